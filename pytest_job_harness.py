@@ -91,7 +91,7 @@ def harness_connection(harness_database_url: str) -> Iterator[Connection]:
     from sqlalchemy import create_engine
     from sqlalchemy.pool import NullPool
 
-    from harness.store.database import with_driver
+    from harness.db.database import with_driver
 
     engine = create_engine(with_driver(harness_database_url), poolclass=NullPool)
     with engine.connect() as connection:

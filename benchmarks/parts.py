@@ -26,11 +26,11 @@ from harness.brokers.redis_fetch import is_readable
 from harness.core.message import Message, digest
 from harness.core.outcome import Completed
 from harness.core.text import uuid7
+from harness.db.session import effect_of
 from harness.delivery.types import Job
 from harness.jobs.task import JobTask
 from harness.observe import event_of
 from harness.store.fence import FenceState, Key
-from harness.store.session import effect_of
 from harness.worker import monitoring
 from harness.worker.child import Reply, trace_job
 

@@ -80,7 +80,7 @@ class Demo:
     def replay(self) -> None:
         """Mend the cause, then give the dead jobs back: what `celery -A … harness dead-letters replay` does."""
         from examples.github_ledger.ledger import open_account
-        from harness.replay import replay
+        from harness.admin.replay import replay
 
         with self.harness.database.begin() as session:
             open_account(session, LATE)

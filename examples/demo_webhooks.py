@@ -113,7 +113,7 @@ class Demo:
 
     def mend(self) -> None:
         """One delivery is dead, and those behind it wait. Mend the cause, then replay it."""
-        from harness.replay import replay
+        from harness.admin.replay import replay
 
         late = len(expected(self.deliveries)[LATE])
         self.wait(lambda: self.count_noted() == len(self.deliveries) - late and self.dead_letters(), "the others")

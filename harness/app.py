@@ -6,11 +6,12 @@ from typing import Any, Literal, overload
 from celery import Celery
 
 from harness.brokers import sending
+from harness.canvas import chords
+from harness.canvas import map as canvas
 from harness.checks.facts import Options
 from harness.checks.run import at_start
 from harness.core.attached import Attached, content_of
 from harness.core.errors import UsageError
-from harness.jobs import canvas, chords, schedule
 from harness.jobs.enqueue import Enqueues
 from harness.jobs.options import check_function, refuse_taken_name
 from harness.jobs.task import JobTask
@@ -18,6 +19,7 @@ from harness.jobs.typed import BoundDecorator, Decorator, F, TypedJob
 from harness.runtime import Runtime
 from harness.sources.source import Receives
 from harness.sources.webhooks import Webhooks
+from harness.watch import schedule
 from harness.worker import bootsteps
 
 
@@ -41,7 +43,7 @@ class Harness(Enqueues, Receives):
         bootsteps.install(self)
         schedule.install_tasks(self)
         chords.install_chord_unlock(self)
-        canvas.install_map(self)
+        canvas.install_map(self, JobTask)
 
     @overload
     def job(self, function: F, /) -> "TypedJob[F]": ...

@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import ConfigError, ContentNotStored, Permanent
 from harness.core.message import ATTACHED, Message
-from harness.store.database import Database
+from harness.db.database import Database
 from harness.store.inbox import message_of
 from harness.store.store import Store
 

@@ -19,9 +19,11 @@ from typing import Any
 from sqlalchemy.exc import DBAPIError
 
 from harness.core import outcome
+from harness.core.failpoints import failpoint
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Event, Events, JobDead, Outcome, Stale
 from harness.core.text import with_app
-from harness.store.database import Database, DatabaseAway, passing
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import Arrival
 from harness.store.store import Store
@@ -63,23 +65,23 @@ def report(database: Database, store: Store, events: Events, event: outcome.JobE
     if not isinstance(event, JobDead):
         events.emit(event)
         return
-    passing("before_alert", event.job_id)
+    failpoint("before_alert", event.job_id)
     events.emit(event)
     try:
         with database.begin("alerted", event.job_id) as session:
             store.dead_letters.alerted(session, event.dead_letter_id)
-    except (DatabaseAway, DBAPIError) as error:
+    except (DatabaseUnavailable, DBAPIError) as error:
         log.warning(
             "dead letter %d: could not note that it was reported (%s)", event.dead_letter_id, type(error).__name__
         )
-    passing("after_alert", event.job_id)
+    failpoint("after_alert", event.job_id)
 
 
 def report_forgotten(database: Database, store: Store, service: str, events: Events) -> int:
     """Emit the event of every pending dead letter that its own process did not report; returns how many.
 
     That process died, or lost PostgreSQL's answer, after the verdict. Each dead letter is reported at least once; twice
-    where this process dies in between. Raises DatabaseAway.
+    where this process dies in between. Raises DatabaseUnavailable.
     """
     with database.begin("forgotten_alerts") as session:
         forgotten = store.dead_letters.unalerted(session, service, after=FORGOTTEN_AFTER, within=FORGOTTEN_WITHIN)

@@ -21,8 +21,10 @@ import psycopg2
 import tenacity
 
 from harness.core.errors import HarnessError
+from harness.core.failpoints import failpoint
 from harness.core.outcome import Events, Relayed
-from harness.store.database import Database, DatabaseAway, passing
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.store.fence import FenceState
 from harness.store.heartbeats import RELAY, HeartbeatSender
 from harness.store.inbox import InboxRow, is_outside
@@ -122,7 +124,7 @@ class Relay:
     def step(self) -> int:
         """Send what is due, one batch; returns how many rows it looked at, also of those whose turn it is not.
 
-        Raises DatabaseAway or the broker's error.
+        Raises DatabaseUnavailable or the broker's error.
         """
         away: Exception | None = None
         try:
@@ -161,7 +163,7 @@ class Relay:
             if rows and not go:
                 raise _NotConnected
             for row in rows:
-                passing("relay_lease_written", row.job_id)
+                failpoint("relay_lease_written", row.job_id)
         self.cursor = cursor
         return rows
 
@@ -177,7 +179,7 @@ class Relay:
             sent = Sent(error=away) if away else self.publish(chunk)
             confirmed = [row for row in chunk if row.id in sent.confirmed]
             for row in confirmed:
-                passing("relay_published", row.job_id)
+                failpoint("relay_published", row.job_id)
             now = datetime.now(UTC)
             delays += [(now - row.available_at).total_seconds() for row in confirmed]
             self._remove_outside([row for row in confirmed if self.outside(row)])
@@ -213,7 +215,7 @@ class Relay:
         try:
             with self.database.begin("release", rows[0].job_id) as session:
                 self.store.inbox.release(session, rows, delay=delay, error=error)
-        except DatabaseAway as away:
+        except DatabaseUnavailable as away:
             log.warning("relay: could not take back %d leases (%s); they expire by themselves", len(rows), away)
 
     def _remove_outside(self, rows: list[InboxRow]) -> None:

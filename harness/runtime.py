@@ -21,11 +21,10 @@ from harness.core.digest import Forms
 from harness.core.errors import ConfigError, UsageError
 from harness.core.outcome import Events, JobEvent
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery.types import JobSpec
-from harness.replay import Destination
 from harness.settings import Settings, read_settings
-from harness.store.database import Database
-from harness.store.dead_letters import Argument
+from harness.store.dead_letters import Argument, Destination
 from harness.store.store import Store
 
 #: Two threads may send the first job of an app at once.

@@ -27,8 +27,8 @@ from sqlalchemy.exc import ArgumentError
 
 from harness.core.errors import ConfigError
 from harness.core.policy import Policy
+from harness.db.database import with_driver
 from harness.delivery.types import JobSpec, Limits
-from harness.store.database import with_driver
 from harness.store.tables import check_schema_name
 
 DAY = 86_400.0

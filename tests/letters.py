@@ -14,8 +14,8 @@ from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message
 from harness.core.outcome import Event, Events
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery.types import JobSpec
-from harness.store.database import Database
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
 from harness.store.store import Store

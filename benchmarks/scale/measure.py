@@ -17,11 +17,11 @@ from benchmarks.apps.common import LEDGER
 from benchmarks.scale.filling import WEEK
 from benchmarks.stats import Median, median
 from harness import Harness
+from harness.admin.prune import prune
 from harness.cli.main import harness as commands
 from harness.core.outcome import Events
 from harness.core.text import uuid7
-from harness.prune import prune
-from harness.store.database import Database
+from harness.db.database import Database
 from harness.store.fence import FenceState, Key
 from harness.worker.sidecars import relay_of
 from tests.letters import Place

@@ -17,10 +17,10 @@ from typing import Self
 
 from sqlalchemy import create_engine, text
 
+from harness.db.database import with_driver
 from harness.dev.postgres import Postgres
 from harness.dev.process import ProcessTree
 from harness.dev.valkey import Valkey
-from harness.store.database import with_driver
 
 ROOT = Path(__file__).resolve().parents[2]
 OUTCOMES = ("completed", "duplicate", "stale", "deferred", "dead")

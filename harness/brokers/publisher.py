@@ -28,11 +28,11 @@ from harness.brokers.messages import (
     REPLAY,
     as_bytes,
 )
+from harness.core.failpoints import failpoint
 from harness.core.failure import Kind
 from harness.core.message import job_key
 from harness.core.text import type_name
 from harness.relay import Sent, Unroutable
-from harness.store.database import passing
 from harness.store.inbox import InboxRow
 
 #: Seconds in which RabbitMQ has to confirm something of what was published; without memory it says nothing.
@@ -118,7 +118,7 @@ def publish_row(producer: Producer, row: InboxRow) -> None:
 
     Raises one of CANNOT_TRAVEL where the broker's protocol has no form for it; else what the transport raises.
     """
-    passing("relay_leased", row.job_id)
+    failpoint("relay_leased", row.job_id)
     message = row.message
     kept = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id")
     properties = {name: value for name, value in message.properties.items() if name in kept and value is not None}

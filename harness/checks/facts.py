@@ -9,7 +9,7 @@ from typing import Any
 from celery import Celery
 from kombu import Connection
 
-from harness.jobs import canvas
+from harness.canvas import map as canvas
 from harness.jobs.task import JobTask
 from harness.runtime import Runtime
 from harness.settings import Settings

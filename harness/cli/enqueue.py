@@ -6,8 +6,8 @@ from typing import Any
 
 import click
 
+from harness.canvas import map as canvas
 from harness.cli.terminal import EXIT_CODES, Duration, current_harness, json_option, line, refuse, say, write_json
-from harness.jobs import canvas
 
 
 class Json(click.ParamType[Any]):

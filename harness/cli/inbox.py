@@ -9,6 +9,8 @@ from typing import Any
 import click
 from sqlalchemy import func, select
 
+from harness.admin.history import waiting
+from harness.admin.steer import NotInInbox, cancel, postpone, run_now
 from harness.app import Harness
 from harness.cli.terminal import (
     EXIT_CODES,
@@ -28,8 +30,6 @@ from harness.cli.terminal import (
     write_entries,
     write_json,
 )
-from harness.history import waiting
-from harness.steer import NotInInbox, cancel, postpone, run_now
 from harness.store.key_locks import HeldKey
 from harness.store.ordering import MOST_COUNTED
 

@@ -12,6 +12,7 @@ import click
 from celery import Celery
 from kombu.exceptions import OperationalError
 
+from harness.admin.history import JobHistory, JobState, histories, waiting
 from harness.app import Harness
 from harness.brokers.connection import waiting_in
 from harness.cli.inbox import due
@@ -34,7 +35,6 @@ from harness.cli.terminal import (
     write_json,
 )
 from harness.core.failure import Kind
-from harness.history import JobHistory, JobState, histories, waiting
 
 _CODES = "Exit codes: 0 done; 1 error; 2 wrong usage; 3 the service does not know this job."
 #: Seconds for the workers to answer, and for the broker to be reached.

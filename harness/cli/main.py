@@ -17,8 +17,8 @@ from harness.app import Harness
 from harness.cli.terminal import COMMAND, EXIT_CODES, line, refuse, where
 from harness.core.errors import HarnessError
 from harness.core.text import with_app
+from harness.db.errors import DatabaseUnavailable, is_unavailable, sqlstate
 from harness.observe import event_log
-from harness.store.database import DatabaseAway, means_away, sqlstate
 from harness.store.server import explain, first_line
 
 #: The commands that only look.
@@ -64,7 +64,7 @@ class Guarded(click.Group):
     def _invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
-        except DatabaseAway as error:
+        except DatabaseUnavailable as error:
             refuse(_away(ctx, str(error)))
         except HarnessError as error:
             refuse(str(error))
@@ -82,7 +82,7 @@ class Guarded(click.Group):
 
 def _database(ctx: click.Context, error: DBAPIError) -> str:
     first = first_line(error)
-    if means_away(error):
+    if is_unavailable(error):
         return _away(ctx, first)
     harness = Harness.of(ctx.obj.app)
     role = make_url(harness.settings.database_url).username or "ROLE"

@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from harness import steer
+from harness.admin import steer
 from harness.cli.terminal import (
     EXIT_CODES,
     NOTHING,

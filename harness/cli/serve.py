@@ -9,11 +9,11 @@ import click
 
 from harness.app import Harness
 from harness.cli.terminal import EXIT_CODES, OK, PARTLY, current_harness, refuse
+from harness.db.errors import DatabaseUnavailable
 from harness.dev.supervisor import run
 from harness.sources import receiver
 from harness.sources.source import chosen_sources
 from harness.sources.webhooks import Http
-from harness.store.database import DatabaseAway
 from harness.watch.watch import run_watch
 from harness.worker.sidecars import run_relay
 
@@ -143,7 +143,7 @@ def _needs_tables(harness: Harness, then: str = "waiting for it") -> None:
     try:
         with harness.database.begin("cli") as session:
             harness.store.inbox.waiting(session, harness.settings.service)
-    except DatabaseAway as error:
+    except DatabaseUnavailable as error:
         click.echo(f"PostgreSQL is away, {then}: {error}", err=True)
 
 

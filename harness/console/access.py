@@ -24,9 +24,9 @@ from harness.console.reading import Reader
 from harness.console.recent import Recent
 from harness.console.view import plain_page
 from harness.core.errors import ConfigError, HarnessError
+from harness.db.database import Database
 from harness.runtime import Runtime
 from harness.store.console import NO_TOKEN, Token
-from harness.store.database import Database
 
 #: Seconds that a session lasts.
 SESSION = 12 * 3600.0
@@ -74,7 +74,7 @@ class Access:
             return bool(self.tokens.all(session, self.service))
 
     def identify(self, request: Request) -> Identity:
-        """Who asks. Raises Unknown, TooManyWrong or DatabaseAway."""
+        """Who asks. Raises Unknown, TooManyWrong or DatabaseUnavailable."""
         scheme, _, secret = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer":
             return _identity(self._known(request, secret.strip(), is_session=False))

@@ -7,8 +7,10 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import cast
 
-from harness import steer
-from harness.bulk import MOST, FewerLeft, cancel_act, confirm
+from harness.admin import steer
+from harness.admin.bulk import MOST, FewerLeft, cancel_act, confirm
+from harness.admin.edit import edit
+from harness.admin.replay import check_reason, discard, discard_many, replay, replay_many
 from harness.console.answers import PROBE
 from harness.console.format import span
 from harness.console.identity import Permission
@@ -24,9 +26,7 @@ from harness.core.errors import (
     Refused,
 )
 from harness.core.reasons import ONE_BY_ONE
-from harness.jobs.edit import edit
 from harness.jobs.enqueue import Enqueues
-from harness.replay import check_reason, discard, discard_many, replay, replay_many
 from harness.store.audit import Action
 from harness.store.bulk import Wanted
 from harness.store.causes import Cause
@@ -39,7 +39,7 @@ Form = Mapping[str, str]
 def act(view: View, form: Form, ids: Sequence[str]) -> str | Shown:
     """Do what a button of the page asks for. Returns the word for what was done, or a page that asks something.
 
-    Raises Refused, Forbidden, NotFound and DatabaseAway.
+    Raises Refused, Forbidden, NotFound and DatabaseUnavailable.
     """
     place, _, number = view.path.strip("/").partition("/")
     found = _ACTS.get((place, form.get("act", "")))

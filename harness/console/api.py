@@ -19,6 +19,9 @@ from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, Field
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
+from harness.admin.edit import Form, edit
+from harness.admin.replay import Result, Then, discard, replay
+from harness.admin.steer import Scheduled
 from harness.console.access import Read
 from harness.console.causes import CauseReader
 from harness.console.identity import Permission
@@ -27,9 +30,6 @@ from harness.core.errors import HarnessError, Refused
 from harness.core.failure import Reason
 from harness.core.message import Message, jsonable
 from harness.core.reasons import Advice
-from harness.jobs.edit import Form, edit
-from harness.replay import Result, Then, discard, replay
-from harness.steer import Scheduled
 from harness.store.causes import Cause
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import Heartbeat

@@ -24,8 +24,8 @@ from harness.console.recent import Recent
 from harness.console.view import plain_page
 from harness.core.errors import HarnessError, InvalidPayload, NoSuchDeadLetter, ReasonMissing, Refused
 from harness.core.text import with_app
+from harness.db.errors import DatabaseUnavailable, is_unavailable, sqlstate
 from harness.runtime import Runtime
-from harness.store.database import DatabaseAway, means_away, sqlstate
 from harness.watch.metrics import ServiceMetrics, exposition
 
 log = logging.getLogger("harness")
@@ -142,10 +142,10 @@ def answer_error(request: Request, error: Exception) -> Response:
         case DBAPIError() if sqlstate(error) in NO_TABLE:
             what = "Run `celery -A yourapp harness migrate`, and the GRANTs of its --grants."
             return answer(request, 503, "The tables are older than this release", what, {"Retry-After": "60"})
-        case DBAPIError() if not means_away(error):
+        case DBAPIError() if not is_unavailable(error):
             log.error("console: %s %s: %s", request.method, request.url.path, error.orig)
             return answer(request, 500, "PostgreSQL refuses this", "The console's log says why.")
-        case DatabaseAway() | DBAPIError():
+        case DatabaseUnavailable() | DBAPIError():
             what = "Nothing is lost: workers hold their messages, and go on when it is back."
             return answer(request, 503, "The database does not answer", what, {"Retry-After": str(RETRY_AFTER)})
         case RequestValidationError():

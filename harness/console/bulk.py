@@ -13,7 +13,7 @@ from fastapi.responses import JSONResponse
 from pydantic import Field
 from sqlalchemy.orm import Session
 
-from harness.bulk import MOST, cancel_act, confirm
+from harness.admin.bulk import MOST, cancel_act, confirm
 from harness.console.access import Read
 from harness.console.api import ERRORS, Body, Chosen, DoOnce, Id, Limit, Text
 from harness.console.identity import Permission

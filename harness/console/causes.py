@@ -27,7 +27,7 @@ BARS = 36
 
 
 class CauseReader:
-    """The causes that the identity of `reader` sees. Each method raises Forbidden, NotFound or DatabaseAway."""
+    """The causes that the identity of `reader` sees. Each method raises Forbidden, NotFound or DatabaseUnavailable."""
 
     def __init__(self, reader: Reader) -> None:
         self.reader, self.store, self.service = reader, reader.store.causes, reader.service

@@ -13,8 +13,8 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from harness.console.identity import HIGHEST
+from harness.db.session import WorkSession
 from harness.runtime import Runtime
-from harness.store.session import WorkSession
 
 log = logging.getLogger("harness")
 

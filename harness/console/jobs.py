@@ -6,6 +6,8 @@ from typing import Any
 
 from markupsafe import Markup
 
+from harness.admin.history import JobState
+from harness.admin.steer import pauses
 from harness.console.answers import where_is
 from harness.console.format import address, cut, many, number, span
 from harness.console.identity import Permission
@@ -14,8 +16,6 @@ from harness.console.reading import MOST, JobLife, NotFound
 from harness.console.view import ROWS, Act, Shown, View
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
-from harness.history import JobState
-from harness.steer import pauses
 from harness.store.dead_letters import Filter
 from harness.store.pauses import Pause, What
 

@@ -8,7 +8,8 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from harness.bulk import MOST as MOST_OF_ACT
+from harness.admin.bulk import MOST as MOST_OF_ACT
+from harness.admin.edit import Form
 from harness.console.answers import (
     PROBE,
     URGENT,
@@ -25,7 +26,6 @@ from harness.console.view import ROWS, Act, Shown, View
 from harness.core.failure import Reason, own_frames
 from harness.core.message import attached_in
 from harness.core.reasons import ADVICE, LOOK_FIRST, NOT_TO_EDIT, ONE_BY_ONE
-from harness.jobs.edit import Form
 from harness.store.bulk import BulkAct
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter

@@ -16,7 +16,7 @@ from fastapi import Request
 from starlette.concurrency import run_in_threadpool
 
 from harness.console.recent import EVERY
-from harness.store.database import DatabaseAway
+from harness.db.errors import DatabaseUnavailable
 
 #: Seconds after which something is sent in any case: a page that hears nothing for ten seconds is not live.
 SIGN = 4.0
@@ -46,7 +46,7 @@ async def events(request: Request, look: Callable[[], Pieces]) -> AsyncIterator[
     while time.monotonic() < end and not await request.is_disconnected():
         try:
             now = await run_in_threadpool(look)
-        except DatabaseAway:
+        except DatabaseUnavailable:
             yield event("away", {})
             known = None
             await sleep(SIGN)

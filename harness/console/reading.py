@@ -19,7 +19,10 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness import steer
+from harness.admin import steer
+from harness.admin.edit import Form, form_of
+from harness.admin.history import JobState, Step, histories, waiting
+from harness.admin.steer import Scheduled, schedule
 from harness.checks.finding import Finding
 from harness.checks.run import diagnose
 from harness.console.clearance import Clearance, JobData
@@ -29,14 +32,12 @@ from harness.core.attached import Attached
 from harness.core.errors import HarnessError
 from harness.core.message import ATTACHED, Message, attached_in, view_of
 from harness.core.reasons import ADVICE, Advice
-from harness.history import JobState, Step, histories, waiting
-from harness.jobs.edit import Form, form_of
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable, sqlstate
 from harness.runtime import Runtime
-from harness.steer import Scheduled, schedule
 from harness.store import counts
 from harness.store.audit import Action
 from harness.store.bulk import BulkAct
-from harness.store.database import Database, DatabaseAway, sqlstate
 from harness.store.dead_letters import DeadLetter, Filter, Summary
 from harness.store.heartbeats import Heartbeat
 from harness.store.pauses import Pause, What
@@ -168,7 +169,7 @@ class JobLife:
 class Reader:
     """Everything that `identity` sees of the service of `harness`.
 
-    Each method is a transaction of its own. It raises Forbidden, NotFound or DatabaseAway.
+    Each method is a transaction of its own. It raises Forbidden, NotFound or DatabaseUnavailable.
     """
 
     def __init__(
@@ -630,7 +631,7 @@ class Reader:
             about = {"status": letter.status, "reason": str(letter.reason)}
             self.store.dead_letters.acted(session, letter, self.identity.name, Action.viewed, **about)
         except DBAPIError as error:
-            raise DatabaseAway(f"The audit log can't be written: {error.orig}") from error
+            raise DatabaseUnavailable(f"The audit log can't be written: {error.orig}") from error
 
 
 def _bare(failure: dict[str, Any]) -> dict[str, Any]:

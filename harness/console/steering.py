@@ -9,7 +9,7 @@ from fastapi import APIRouter, Response
 from fastapi.encoders import jsonable_encoder
 from pydantic import BaseModel, Field
 
-from harness import steer
+from harness.admin import steer
 from harness.console.access import Read
 from harness.console.api import ERRORS, BadRequest, Body, DoOnce, Keep, Text, When
 from harness.console.identity import Permission

@@ -23,16 +23,18 @@ from sqlalchemy.exc import DBAPIError, PendingRollbackError
 from sqlalchemy.orm import Session
 
 from harness.core.errors import TransactionRefused
+from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, classify
 from harness.core.outcome import Completed, Duplicate, Stale, Times
 from harness.core.text import bounded
+from harness.db.database import Database
+from harness.db.errors import RETRYABLE_SQLSTATES, DatabaseUnavailable, is_lock_timeout, is_unavailable, sqlstate
+from harness.db.session import IN_FAILED_TRANSACTION, WorkSession
 from harness.delivery.protocol import settle, take_fence
 from harness.delivery.types import Delivery, Failed, Job, Limits, job_of
 from harness.delivery.verdict import take_turn
-from harness.store.database import AT_ONCE, Database, DatabaseAway, is_lock_timeout, means_away, passing, sqlstate
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
-from harness.store.session import IN_FAILED_TRANSACTION, WorkSession
 from harness.store.store import Store
 
 Handler = Callable[[Session, Job], Any]
@@ -44,7 +46,7 @@ _CANNOT_WRITE = ("53100", "58030", "25006")
 _SWALLOWED_BYTES = 2_000
 
 
-class ConnectionLost(DatabaseAway):
+class ConnectionLost(DatabaseUnavailable):
     """The connection broke while the handler ran, or at COMMIT: the job itself may be the cause."""
 
     def __init__(self, raw: Any, error: BaseException) -> None:
@@ -61,19 +63,22 @@ def attempt(
 
     After a deadlock or a serialization failure it runs again at once, `immediate_attempts` times in all.
 
-    Raises DatabaseAway (ConnectionLost once the handler was called), Failed, or DBAPIError if the fence is held too
-    long. Then the transaction is rolled back. If the answer to COMMIT was lost, the fence tells the next attempt what
-    happened.
+    Raises DatabaseUnavailable (ConnectionLost once the handler was called), Failed, or DBAPIError if the fence is held
+    too long. Then the transaction is rolled back. If the answer to COMMIT was lost, the fence tells the next attempt
+    what happened.
     """
     for number in range(1, limits.immediate_attempts + 1):
         try:
             with open_session(database) as (session, connection):
-                passing("before work", delivery.key.job_id)
+                failpoint("before work", delivery.key.job_id)
                 outcome = _transaction(session, connection, store, delivery, handler, limits, keep)
-            passing("work committed", delivery.key.job_id)
+            failpoint("work committed", delivery.key.job_id)
             return outcome
         except Failed as failed:
-            if number == limits.immediate_attempts or sqlstate(database_error_behind(failed.error)) not in AT_ONCE:
+            if (
+                number == limits.immediate_attempts
+                or sqlstate(database_error_behind(failed.error)) not in RETRYABLE_SQLSTATES
+            ):
                 raise
             time.sleep(random.uniform(0, 0.01 * 2**number))
     raise AssertionError("unreachable: the last attempt returns or raises")
@@ -92,7 +97,7 @@ def _transaction(
     began = time.perf_counter()
     try:
         taken, row = _take_fence_and_row(session, store, delivery, limits)
-        passing("after_fence", delivery.key.job_id)
+        failpoint("after_fence", delivery.key.job_id)
         if not taken:
             outcome = settle(session, store, delivery)
             Session.commit(session)
@@ -101,8 +106,8 @@ def _transaction(
     except DBAPIError as error:
         if is_lock_timeout(error):
             raise
-        if means_away(error):
-            raise DatabaseAway(str(error.orig)) from error
+        if is_unavailable(error):
+            raise DatabaseUnavailable(str(error.orig)) from error
         raise Failed(error) from error
 
     raw: Any = connection.connection.dbapi_connection
@@ -114,7 +119,7 @@ def _transaction(
             store.fence.keep_result(session, delivery.key, keep(result))
         if row is not None and row.letter_id is not None:
             store.dead_letters.resolve(session, delivery.key, delivery.worker)
-        passing("work written", delivery.key.job_id)
+        failpoint("work written", delivery.key.job_id)
         Session.commit(session)
     times = Times(fenced - began, worked - fenced, time.perf_counter() - worked)
     return Completed(result, row.attempts + 1 if row else 1, times)
@@ -204,7 +209,7 @@ def open_session(database: Database) -> Iterator[tuple[WorkSession, Connection]]
     try:
         connection = database.engine.connect()
     except DBAPIError as error:
-        raise DatabaseAway(f"cannot connect: {error.orig}") from error
+        raise DatabaseUnavailable(f"cannot connect: {error.orig}") from error
     with connection:
         session = WorkSession(bind=connection, expire_on_commit=False)
         try:
@@ -242,7 +247,7 @@ def swallowed_failure(error: BaseException, raw: Any) -> TransactionRefused | No
 
     Also None if the earlier one is a deadlock or the like: the job then runs again at once.
     """
-    if raw.failed and raw.failed[0] in AT_ONCE:
+    if raw.failed and raw.failed[0] in RETRYABLE_SQLSTATES:
         return None
     root: Any = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(root, Error):

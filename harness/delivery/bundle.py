@@ -20,9 +20,13 @@ from psycopg2.extensions import TRANSACTION_STATUS_IDLE
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.core.failpoints import failpoint
 from harness.core.failure import Failure
 from harness.core.outcome import Times
 from harness.core.text import type_name
+from harness.db.database import Database
+from harness.db.errors import RETRYABLE_SQLSTATES, DatabaseUnavailable, is_lock_timeout, sqlstate
+from harness.db.session import NotDeferred
 from harness.delivery.attempt import (
     ConnectionLost,
     Handler,
@@ -32,9 +36,7 @@ from harness.delivery.attempt import (
     open_session,
 )
 from harness.delivery.types import Failed, Job
-from harness.store.database import AT_ONCE, Database, DatabaseAway, is_lock_timeout, passing, sqlstate
 from harness.store.fence import FenceState, Key
-from harness.store.session import NotDeferred
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
@@ -97,7 +99,7 @@ def run_in_turn(
             try:
                 if one is not None and not chain.run(place, one):
                     break
-            except DatabaseAway:
+            except DatabaseUnavailable:
                 ends.begun = len(bundle)  # the others wait for PostgreSQL, too, each with its own message
                 break
         chain.settle()
@@ -133,7 +135,10 @@ class _Chain:
     open: _Open | None = None
 
     def run(self, place: int, one: Ready) -> bool:
-        """Run a delivery up to its COMMIT. False if the connection has broken. Raises DatabaseAway without one."""
+        """Run a delivery up to its COMMIT.
+
+        False if the connection has broken. Raises DatabaseUnavailable without one.
+        """
         job_id = one.key.job_id
         try:
             with open_session(self.database) as (session, connection):
@@ -142,19 +147,19 @@ class _Chain:
                     self.settle()
                     self.raw = raw
                 raw.defers = True
-                passing("before work", job_id)
+                failpoint("before work", job_id)
                 began, follows = time.perf_counter(), self.open is not None
                 if not self._take_fence(session, one):
                     return not raw.is_lost
                 self.caller.fenced(place)
-                passing("after_fence", job_id)
+                failpoint("after_fence", job_id)
                 fenced = time.perf_counter()
                 call_handler(session, raw, one.handler, one.job)
                 worked = time.perf_counter()
                 # Behind another delivery the time until the fence was taken is that of the other's COMMIT.
                 self.open = _Open(place, job_id, 0.0 if follows else fenced - began, worked - fenced)
                 with committing(raw):
-                    passing("work written", job_id)
+                    failpoint("work written", job_id)
                     raw.defers = not _hears_of_commit(session)
                     Session.commit(session)
                 if not raw.due:
@@ -211,7 +216,7 @@ class _Chain:
         if self.open is None:
             return
         (place, job_id, fence, handler), self.open = self.open, None
-        passing("work committed", job_id)
+        failpoint("work committed", job_id)
         self.ends.done.append(place)
         self.caller.done(place, Times(fence, handler, seconds))
 
@@ -279,7 +284,7 @@ def run_together(
                 caller.fenced(places[0])
             jobs = [ready[place].job for place in places]
             for job in jobs:
-                passing("after_fence", job.id)
+                failpoint("after_fence", job.id)
             raw.due = False  # the transaction goes on
             started = time.perf_counter()
             with open_session(database) as (session, connection):
@@ -291,7 +296,7 @@ def run_together(
                     return ends, math.inf
                 with committing(raw):
                     for job in jobs:
-                        passing("work written", job.id)
+                        failpoint("work written", job.id)
                     Session.commit(session)
             share = (time.perf_counter() - started) / len(places)
             clock += [(place, share) for place in places]
@@ -300,7 +305,7 @@ def run_together(
     except ConnectionLost:
         ends.lost = places[0] if len(places) == 1 else None
         return ends, 0.0
-    except DatabaseAway:
+    except DatabaseUnavailable:
         return ends, 0.0
     except Failed as failed:
         if isinstance(failed.error, BaseException) and caller.interrupts(failed.error):
@@ -329,4 +334,4 @@ def run_together(
 def _collides(error: BaseException | Failure) -> bool:
     """Did others hold what the transaction needs?"""
     found = database_error_behind(error)
-    return is_lock_timeout(found) or sqlstate(found) in AT_ONCE
+    return is_lock_timeout(found) or sqlstate(found) in RETRYABLE_SQLSTATES

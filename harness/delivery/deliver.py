@@ -27,6 +27,8 @@ from harness.core.errors import HarnessError, InvalidPayload, Unrecorded
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
 from harness.core.policy import Policy
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.delivery.attempt import ConnectionLost, Handler, Keep, attempt
 from harness.delivery.external import ExternalAttempt, give_up_claim
 from harness.delivery.poison import count_delivery, killed_its_workers
@@ -50,7 +52,6 @@ from harness.delivery.verdict import (
     wait_while_paused,
     wake_next,
 )
-from harness.store.database import Database, DatabaseAway, is_lock_timeout
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
@@ -318,12 +319,12 @@ def hold_while_away(limits: Limits, step: Callable[[], Outcome], patience: Patie
     """Repeat `step` while PostgreSQL is away; no attempt of the job is spent. Raises Unrecorded after too long."""
     try:
         return step()
-    except DatabaseAway as error:
+    except DatabaseUnavailable as error:
         away = error
     # The time counts from here: the handler may have worked for hours before its connection broke.
     seconds = patience() if patience else limits.outage_hold
     steps = tenacity.Retrying(
-        retry=tenacity.retry_if_exception_type(DatabaseAway),
+        retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
         wait=tenacity.wait_random_exponential(multiplier=0.1, max=3),
         stop=tenacity.stop_after_delay(seconds),
         before_sleep=_log_away,

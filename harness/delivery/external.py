@@ -18,9 +18,13 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, classify
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.core.policy import Policy
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable, is_lock_timeout
+from harness.db.session import WorkSession
 from harness.delivery.attempt import (
     Handler,
     Keep,
@@ -33,10 +37,8 @@ from harness.delivery.attempt import (
 from harness.delivery.protocol import Abandoned, evict_other_content, settle, settle_alone, take_fence
 from harness.delivery.types import Claim, Delivery, External, Failed, JobSpec, Limits, job_of
 from harness.delivery.verdict import NotOurs, TakeForVerdict, defer_as_busy, take_turn, verdict
-from harness.store.database import Database, DatabaseAway, is_lock_timeout, passing
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
-from harness.store.session import WorkSession
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
@@ -69,8 +71,8 @@ class ExternalAttempt:
     def work(self, handler: Handler) -> Completed | Duplicate | Stale:
         """Claim, call the handler, commit `done`.
 
-        Raises DatabaseAway (to be repeated), Failed (a verdict follows, with `take_back` once the handler was called),
-        or DBAPIError if the fence is held too long.
+        Raises DatabaseUnavailable (to be repeated), Failed (a verdict follows, with `take_back` once the handler was
+        called), or DBAPIError if the fence is held too long.
         """
         if not self.called:
             if (settled := self._claim()) is not None:
@@ -165,10 +167,10 @@ class ExternalAttempt:
 
     def _commit(self, session: WorkSession, raw: Any) -> Completed | Duplicate | Stale:
         wrote, job_id = session.in_transaction(), self.delivery.key.job_id
-        passing("before done", job_id)
+        failpoint("before done", job_id)
         try:
             self._complete(session)
-            passing("done written", job_id)
+            failpoint("done written", job_id)
             Session.commit(session)
         except NotOurs:
             Session.rollback(session)
@@ -180,8 +182,8 @@ class ExternalAttempt:
                 self._ended = _commit_refused(error)
                 raise Failed(self._ended) from error
             self._ended = _outcome_lost("what the handler wrote was lost with its connection", error) if wrote else None
-            raise DatabaseAway(f"the answer to COMMIT was lost: {error}") from error
-        passing("done committed", job_id)
+            raise DatabaseUnavailable(f"the answer to COMMIT was lost: {error}") from error
+        failpoint("done committed", job_id)
         return self._completed()
 
     def _complete_alone(self) -> Completed | Duplicate | Stale:
@@ -284,9 +286,9 @@ def give_up_claim(
 ) -> Dead | Deferred | Duplicate | Stale:
     """Write the dead letter of an abandoned claim. `failure`: how the parent saw its child end, if it did.
 
-    If somebody else was faster, the delivery is a duplicate or stale. Raises DatabaseAway.
+    If somebody else was faster, the delivery is a duplicate or stale. Raises DatabaseUnavailable.
     """
-    passing("before_give_up", delivery.key.job_id)
+    failpoint("before_give_up", delivery.key.job_id)
     unknown = _as_unknown(failure) if failure else _claim_expired()
     take = _take_back(found.generation)
     try:

@@ -12,9 +12,9 @@ from sqlalchemy.orm import Session
 
 from harness.core.failure import Failure, Kind
 from harness.core.outcome import Duplicate, Stale
+from harness.db.database import Database
 from harness.delivery.protocol import check_content, evict_other_content, settle, take_fence, utc_now
 from harness.delivery.types import Delivery, Limits
-from harness.store.database import Database
 from harness.store.fence import FenceState
 from harness.store.store import Store
 

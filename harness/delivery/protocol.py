@@ -19,8 +19,8 @@ from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message, jsonable
 from harness.core.outcome import Dead, Deferred, Duplicate, Stale
 from harness.core.validation import Signature
+from harness.db.database import Database, seconds_until
 from harness.delivery.types import Delivery, Limits, claim_number, row_arrival
-from harness.store.database import Database, seconds_until
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceRow, FenceState, Key
 from harness.store.inbox import Arrival, InboxRow
@@ -73,7 +73,7 @@ def take_fence(session: Session, store: Store, delivery: Delivery, state: FenceS
 def settle_alone(
     database: Database, store: Store, delivery: Delivery, limits: Limits, *, decided: bool = False
 ) -> Duplicate | Stale:
-    """`settle` in a transaction of its own. Raises DatabaseAway."""
+    """`settle` in a transaction of its own. Raises DatabaseUnavailable."""
     with database.begin("duplicate", delivery.key.job_id) as session:
         store.fence.bound_waits(session, limits.fence_wait_ms)
         return settle(session, store, delivery, decided=decided)

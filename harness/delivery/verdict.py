@@ -13,10 +13,13 @@ from typing import Any
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import jsonable
 from harness.core.outcome import Dead, Deferred, Duplicate, Stale
 from harness.core.policy import GiveUp, Policy, Retry, decide
+from harness.db.database import Database, seconds_until
+from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.delivery.poison import with_loss
 from harness.delivery.protocol import (
     evict_other_content,
@@ -26,7 +29,6 @@ from harness.delivery.protocol import (
     utc_now,
 )
 from harness.delivery.types import Delivery, Limits, row_arrival
-from harness.store.database import Database, DatabaseAway, is_lock_timeout, passing, seconds_until
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
 from harness.store.ordering import Turn
@@ -233,7 +235,7 @@ def defer_as_busy(database: Database, store: Store, delivery: Delivery, limits: 
                 return Stale()
         elif (row := store.inbox.find(session, delivery.key)) is not None:
             if is_other_content(store, row, delivery.arrival):
-                raise DatabaseAway("the inbox has another content under this id: the fence is to decide first")
+                raise DatabaseUnavailable("the inbox has another content under this id: the fence is to decide first")
         else:
             store.fence.bound_waits(session, limits.fence_wait_ms)
             try:
@@ -242,7 +244,7 @@ def defer_as_busy(database: Database, store: Store, delivery: Delivery, limits: 
             except DBAPIError as error:
                 if not is_lock_timeout(error):
                     raise
-                raise DatabaseAway("the inbox row of this job is being written by another delivery") from error
+                raise DatabaseUnavailable("the inbox row of this job is being written by another delivery") from error
     busy = Failure(Kind.retry_later, "Busy", "another delivery of this job is at work")
     return Deferred(0, limits.busy_delay, busy, False)
 
@@ -278,7 +280,7 @@ def take_turn(session: Session, store: Store, delivery: Delivery) -> None:
     turn = store.order.take_turn(session, delivery.key, delivery.generation or 0)
     if turn in (Turn.behind, Turn.taken):
         raise OutOfTurn(turn is Turn.taken)
-    passing("turn_taken", delivery.key.job_id)
+    failpoint("turn_taken", delivery.key.job_id)
 
 
 def defer_out_of_turn(
@@ -298,9 +300,9 @@ def wake_next(database: Database, store: Store, delivery: Delivery) -> None:
 
     If only so many deliveries of the job may be in flight, also wake the relay for the rows that wait for room.
     """
-    passing("before_pass_on", delivery.key.job_id)
+    failpoint("before_pass_on", delivery.key.job_id)
     if delivery.ordered is not None:
         store.wake.next_of(database, delivery.arrival.service, delivery.ordered)
     if delivery.capped:
         store.wake.room_for(database, delivery.arrival.service, delivery.arrival.consumer)
-    passing("after_pass_on", delivery.key.job_id)
+    failpoint("after_pass_on", delivery.key.job_id)

@@ -14,13 +14,13 @@ from importlib import util
 from pathlib import Path
 from types import FrameType
 
+from harness.db.database import with_driver
 from harness.dev import flower
 from harness.dev.environment import BROKER, DATABASE, FOLDER, RESULTS, EnvFile, configured, whose, without_password
 from harness.dev.postgres import Postgres
 from harness.dev.process import ProcessTree, ServiceError, port_is_free
 from harness.dev.server import Service, lock_folder
 from harness.dev.valkey import Valkey
-from harness.store.database import with_driver
 
 #: So many lines are held back at most.
 HELD = 1000

@@ -13,13 +13,13 @@ from sqlalchemy.orm import Session, scoped_session
 
 from harness.brokers.messages import arguments_of
 from harness.core.errors import TablesUnusable, UsageError
+from harness.core.failpoints import failpoint
 from harness.core.message import Message, digest
 from harness.core.text import masked
 from harness.jobs.entry import OPTIONS, EnqueueOptions, entry_of, entry_of_call, refuse_arguments
 from harness.jobs.task import JobTask
 from harness.jobs.typed import Both, Call, Late, Later, One, P, Plain, Several, TypedJob, WithJob, WithSession
 from harness.runtime import Runtime
-from harness.store.database import passing
 from harness.store.enqueue import Enqueued, Entry, Statement, Steps, hint_after_commit, put_in
 from harness.store.server import explain
 
@@ -163,9 +163,9 @@ class Enqueues(Runtime):
 
 
 def _run(harness: Runtime, session: Any, entries: list[Entry]) -> list[Enqueued]:
-    passing("before_enqueue")
+    failpoint("before_enqueue")
     answers = run_steps(harness, session, _steps(harness, entries))
-    passing("after_enqueue")
+    failpoint("after_enqueue")
     return answers
 
 

@@ -17,10 +17,10 @@ from pydantic import AfterValidator, AwareDatetime, BaseModel, BeforeValidator, 
 
 from harness.brokers.arguments import no_form
 from harness.brokers.messages import CORRELATION, ORDERING_KEY, TENANT, arguments_of
+from harness.canvas.callbacks import WrongStep, check_steps
 from harness.core.errors import UsageError
 from harness.core.message import Message, digest, job_key
 from harness.core.text import safe_repr, uuid7
-from harness.jobs.next_steps import WrongStep, check_steps
 from harness.jobs.options import printable, wrong_option
 from harness.jobs.task import JobTask
 from harness.store.enqueue import Entry

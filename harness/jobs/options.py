@@ -31,8 +31,8 @@ from harness.core.errors import ConfigError, UsageError
 from harness.core.failure import Permanents
 from harness.core.policy import Policy
 from harness.core.text import bounded, safe_repr
+from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
 from harness.delivery.types import External, JobSpec, OnDead
-from harness.store.database import AT_ONCE, sqlstate
 
 
 def printable(most: int) -> Callable[[str], str]:
@@ -168,7 +168,7 @@ def _is_refusal(error: BaseException) -> bool:
 
 def _is_collision(error: BaseException) -> bool:
     """A deadlock or the like: the database wants the transaction to be run again, whatever the job says."""
-    return sqlstate(error) in AT_ONCE
+    return sqlstate(error) in RETRYABLE_SQLSTATES
 
 
 def check_job(job: type[Task]) -> None:

@@ -5,37 +5,36 @@ import inspect
 import math
 import sys
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import Any, ClassVar, Final, NoReturn
 
-from celery import Task, current_task, signals
+from celery import Task
 from celery.app.task import Context
 from celery.exceptions import MaxRetriesExceededError, Reject, Retry
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.brokers.messages import CORRELATION, SENT_AT, TENANT
+from harness.canvas import step
+from harness.canvas.correlation import IN_HANDLER
+from harness.canvas.errbacks import headers_of_errback
 from harness.core.errors import DualWrite, HarnessError, RetryLater, SignatureError, TablesUnusable, UsageError
+from harness.core.failpoints import failpoint
 from harness.core.failure import Permanents, ask_retry
 from harness.core.message import Message, digest, job_key
 from harness.core.outcome import Completed, Duplicate
 from harness.core.policy import Policy
 from harness.core.text import masked, safe_repr, uuid7
 from harness.core.validation import Signature
+from harness.db.session import WorkSession
 from harness.delivery.attempt import attempt
 from harness.delivery.types import CURRENT_DELIVERY, Batch, Delivery, Failed, Job, JobSpec, OnDead
-from harness.jobs import step
-from harness.jobs.errbacks import headers_of_errback
 from harness.jobs.options import check_handler, check_job, check_names, is_celerys_own, spec_of
 from harness.runtime import Runtime
-from harness.store.database import passing
 from harness.store.inbox import Arrival
 from harness.store.server import explain
-from harness.store.session import WorkSession
 
 #: The types that a handler's parameters are annotated with to have the value injected.
 INJECTED: Mapping[type, str] = {Session: "session", WorkSession: "session", Job: "job"}
@@ -225,16 +224,16 @@ class JobTask(Task):  # type: ignore[misc]
 
     def _invoke(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Session, jobs: Sequence[Job]) -> Any:
         for job in jobs:
-            passing("before_handler", job.id)
+            failpoint("before_handler", job.id)
         args, kwargs = self.spec.signature.bind(args, kwargs, {"session": session, "job": jobs[0]})
         correlation = {job.correlation_id for job in jobs}
-        token = _IN_HANDLER.set(correlation.pop() if len(correlation) == 1 else "")
+        token = IN_HANDLER.set(correlation.pop() if len(correlation) == 1 else "")
         try:
             if self.spec.on_begin is not None:
                 self.spec.on_begin(session, jobs[0].tenant)
             result = self._call_handler(*args, **kwargs)
             for job in jobs:
-                passing("after_handler", job.id)
+                failpoint("after_handler", job.id)
             return result
         except Retry as asked:
             error = self._error_behind(asked)
@@ -243,7 +242,7 @@ class JobTask(Task):  # type: ignore[misc]
                 ask_retry(rejected, 0.0)  # as from a broker: at once. A second time it waits as the policy says
             raise
         finally:
-            _IN_HANDLER.reset(token)
+            IN_HANDLER.reset(token)
         raise error  # outside of the except block: else the error would come after itself in the traceback
 
     def _error_behind(self, asked: Retry) -> BaseException:
@@ -292,7 +291,7 @@ class JobTask(Task):  # type: ignore[misc]
         """`headers` with those that each message of a job has: when it was sent, and its correlation id."""
         made = dict(headers or {})
         made.setdefault(SENT_AT, datetime.now(UTC).isoformat(timespec="milliseconds"))
-        if correlation := _IN_HANDLER.get():
+        if correlation := IN_HANDLER.get():
             made.setdefault(CORRELATION, correlation)
         return made
 
@@ -453,49 +452,13 @@ def _run_eagerly(task: JobTask, args: Sequence[Any], kwargs: Mapping[str, Any]) 
     return outcome.result if isinstance(outcome, Completed) else None
 
 
-# What a job sends, directly or through a canvas, carries the job's correlation id.
-
-
-#: The correlation id of the job whose handler runs now, empty for jobs that have not the same one; None outside of a
-#: handler.
-_IN_HANDLER: ContextVar[str | None] = ContextVar("harness_correlation", default=None)
-#: That of the job whose next steps are sent now.
-_AFTER_COMMIT: ContextVar[str | None] = ContextVar("harness_correlation_behind", default=None)
-
-
-@contextmanager
-def correlated(correlation_id: str | None) -> Iterator[None]:
-    """Let everything that is published in this block carry `correlation_id`."""
-    token = _AFTER_COMMIT.set(correlation_id)
-    try:
-        yield
-    finally:
-        _AFTER_COMMIT.reset(token)
-
-
-@signals.before_task_publish.connect  # type: ignore[untyped-decorator]
-def _add_correlation(headers: Any = None, **_: Any) -> None:
-    if isinstance(headers, dict) and CORRELATION not in headers:
-        found = _IN_HANDLER.get() or _AFTER_COMMIT.get() or _correlation_of_plain_task()
-        if found is not None:
-            headers[CORRELATION] = found
-
-
-def _correlation_of_plain_task() -> str | None:
-    """A plain task between two jobs has got it in its own message."""
-    request = current_task.request if current_task else None
-    headers = getattr(request, "headers", None)
-    found = headers.get(CORRELATION) if isinstance(headers, dict) else None
-    return found if isinstance(found, str) else None
-
-
 #: Names of the tasks of which `DualWrite` was given.
 _warned: set[str] = set()
 
 
 def _warn_of_dual_write(task: JobTask) -> None:
     """Once per task and process: the handler's transaction may still be rolled back, or may commit unsent."""
-    if _IN_HANDLER.get() is None or task.name in _warned or task.app.conf.task_always_eager:
+    if IN_HANDLER.get() is None or task.name in _warned or task.app.conf.task_always_eager:
         return
     _warned.add(task.name)
     warnings.warn(

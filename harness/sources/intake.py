@@ -19,8 +19,10 @@ from sqlalchemy.exc import DBAPIError
 
 from harness.brokers.messages import SENT_AT, BrokerMessage, delivery_of, moment
 from harness.core.errors import HarnessError, TablesUnusable, Unrecorded
+from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, JobEvent, MessageDuplicate, MessageReceived
+from harness.db.errors import DatabaseUnavailable, is_lock_timeout, sqlstate
 from harness.delivery.deliver import deliver, record_failure
 from harness.delivery.protocol import conflict_failure
 from harness.delivery.types import Delivery
@@ -29,7 +31,6 @@ from harness.observe import event_of
 from harness.runtime import Runtime
 from harness.sources.incoming import Received, ReceiveState, known_state, receive_steps
 from harness.sources.subscription import STORE_PAUSE, HeldMessage, NotReadYet, Source, Subscription
-from harness.store.database import DatabaseAway, is_lock_timeout, passing, sqlstate
 from harness.store.enqueue import Entry
 from harness.store.inbox import Arrival
 
@@ -97,7 +98,7 @@ class Intake:
         if stored:
             self.subscription.acknowledge([held for held, _ in stored])
         for held, _ in stored:
-            passing("take_acknowledged", held.job_id)
+            failpoint("take_acknowledged", held.job_id)
 
     def give_up(self) -> None:
         """Hand back what is in hand: it is not stored."""
@@ -123,7 +124,7 @@ class Intake:
             except Exception as error:
                 failures += 1
                 if is_logged(failures):
-                    state = "away" if isinstance(error, DatabaseAway) else "not ready"
+                    state = "away" if isinstance(error, DatabaseUnavailable) else "not ready"
                     why = describe(error) if isinstance(error, DBAPIError) else str(error).splitlines()[0][:300]
                     log.warning("receive: the database is %s, nothing is taken: %s", state, why)
                 stop.wait(pause_after(failures))
@@ -142,7 +143,7 @@ class Intake:
         others = [held for held in batch if held not in jobs]
         if len(jobs) > 1:
             # Where they can't be written together, each is tried alone below.
-            with contextlib.suppress(DatabaseAway, TablesUnusable, *WRITE_ERRORS):
+            with contextlib.suppress(DatabaseUnavailable, TablesUnusable, *WRITE_ERRORS):
                 self._write_jobs(jobs)
         first: CannotStore | None = None
         for held in (*jobs, *others):
@@ -179,7 +180,7 @@ class Intake:
                 self._write_jobs([held])
             elif isinstance(held.content, Failure) and not self._is_known(held):
                 self._write_dead_letter(held, held.content, held.delivery)
-        except (DatabaseAway, Unrecorded) as error:
+        except (DatabaseUnavailable, Unrecorded) as error:
             self._count_failure(held, error)
             text = f"PostgreSQL failed over it {held.failures} times, and serves others: {error}"
             fingerprint = f"{held.source.name}:unstorable"
@@ -259,16 +260,16 @@ class Intake:
 
     def _record(self, held: HeldMessage, delivery: Delivery, failure: Failure) -> None:
         database, store, policy = self.harness.database, self.harness.store, held.source.spec.policy
-        passing("before_take_dead_letter", delivery.arrival.job_id)
+        failpoint("before_take_dead_letter", delivery.arrival.job_id)
         outcome = record_failure(database, store, delivery, failure, policy, self.limits)
         held.event = event_of(delivery.arrival, outcome)
-        passing("after_take_dead_letter", delivery.arrival.job_id)
+        failpoint("after_take_dead_letter", delivery.arrival.job_id)
 
     def _count_failure(self, held: HeldMessage, error: Exception) -> None:
         """Raise CannotStore, unless the database has failed often over this message and serves others."""
         held.failures += 1
         if held.failures >= MOST_FAILURES:
-            with contextlib.suppress(DatabaseAway, DBAPIError):
+            with contextlib.suppress(DatabaseUnavailable, DBAPIError):
                 self._ping()
                 return
         raise CannotStore(str(error)) from error

@@ -202,6 +202,15 @@ class Filter:
         return tuple(terms)
 
 
+@dataclass(frozen=True, slots=True)
+class Destination:
+    """Where a job goes whose task or queue is gone. None: where it was. `consumer`: that of the task."""
+
+    task: str | None = None
+    consumer: str | None = None
+    queue: str | None = None
+
+
 class DeadLetters:
     """The SQL of `dead_letters`. A dead letter that closes because of another event has its audit row at once."""
 

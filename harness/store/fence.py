@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, cast
 from sqlalchemy import CursorResult, Result, Table, delete, select, text, update
 from sqlalchemy.orm import Session
 
-from harness.store.database import first_row
+from harness.db.database import first_row
 from harness.store.tables import PRUNED_BY
 
 #: The shortest time that PostgreSQL knows.

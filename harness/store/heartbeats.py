@@ -14,7 +14,7 @@ from sqlalchemy import CursorResult, Table, delete, func, select, text
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
-from harness.store.database import Database
+from harness.db.database import Database
 
 log = logging.getLogger("harness")
 RELAY, BEAT, RECEIVER, WATCH = "relay", "beat", "receiver", "watch"

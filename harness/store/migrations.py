@@ -25,7 +25,8 @@ from sqlalchemy.exc import DBAPIError
 
 from alembic import command
 from harness.core.errors import HarnessError
-from harness.store.database import AT_ONCE, OWN_ISOLATION, Database, sqlstate
+from harness.db.database import OWN_ISOLATION, Database
+from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
 from harness.store.revisions import VERSION_TABLE, newest_revision, revisions, scripts
 from harness.store.tables import check_schema_name, tables_of
 
@@ -210,7 +211,7 @@ def _take_turn(connection: Connection, patience: Patience) -> None:
 
 
 #: lock_not_available, and the codes of a deadlock, in which two sessions that wait for each other may end.
-_IN_THE_WAY = ("55P03", *AT_ONCE)
+_IN_THE_WAY = ("55P03", *RETRYABLE_SQLSTATES)
 
 
 def _in_the_way(error: BaseException) -> bool:

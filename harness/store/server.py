@@ -12,7 +12,7 @@ from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.store.database import Database
+from harness.db.database import Database
 from harness.store.heartbeats import Heartbeat
 from harness.store.key_locks import HeldKey
 from harness.store.pauses import Pause

@@ -1,8 +1,8 @@
 """Fail points: places in a job's life at which a test makes a real worker fail.
 
 `POINTS` names them all, `arm` arms one. The product says where a job is: by the names of its transactions,
-`database.begin("verdict", job_id)`, and elsewhere by `passing("before_ack", job_id)`. In production nobody listens. In
-a worker that a test has started, `install` does.
+`database.begin("verdict", job_id)`, and elsewhere by `failpoint("before_ack", job_id)`. In production nobody listens.
+In a worker that a test has started, `install` does.
 
 A point is armed by a file in the folder that HARNESS_FAIL_POINTS names. The process that comes there renames the file,
 so each file fires once.
@@ -27,8 +27,8 @@ from celery import current_app
 from kombu.utils.url import parse_url
 from redis.connection import AbstractConnection as RedisConnection
 
-from harness.store import database
-from harness.store.session import GuardedConnection
+from harness.core import failpoints as hooks
+from harness.db.session import GuardedConnection
 
 VARIABLE = "HARNESS_FAIL_POINTS"
 #: Every point and where it is, in the order of a job's life.
@@ -217,7 +217,7 @@ def install() -> None:
 @cache
 def _install() -> None:
     _remember_connections(Path(os.environ[VARIABLE]))
-    database.watcher = _passed
+    hooks.watcher = _passed
 
 
 def _passed(place: str, job_id: str) -> None:

@@ -12,16 +12,16 @@ from celery.app.task import Context
 from sqlalchemy import Connection, func, select
 from sqlalchemy.orm import Session
 
+from harness.admin.replay import arguments_of as gate_arguments
+from harness.admin.replay import ask_gate, gate_session, replay
 from harness.app import Harness
 from harness.brokers.messages import BrokerMessage, arguments_of, delivery_of
 from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.outcome import Outcome
+from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.dev.environment import harness_of, names_a_database
-from harness.replay import arguments_of as gate_arguments
-from harness.replay import ask_gate, gate_session, replay
-from harness.store.database import DatabaseAway
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
@@ -215,7 +215,7 @@ class Jobs(Assertions):
             with self.database.begin() as session:
                 self._is_the_same(session.scalar(select(func.now())))
                 yield session
-        except DatabaseAway as error:
+        except DatabaseUnavailable as error:
             raise UsageError(f"{_ENDED} ({error})") from None
 
     def _is_the_same(self, began: Any) -> None:

@@ -10,10 +10,10 @@ from sqlalchemy.exc import DBAPIError
 
 from harness.app import Harness
 from harness.core.errors import ConfigError
+from harness.db.database import with_driver
 from harness.dev.environment import harness_of, names_a_database, one_url
 from harness.dev.postgres import Postgres
 from harness.dev.valkey import Valkey
-from harness.store.database import with_driver
 from harness.store.migrations import current_revision as revision_of
 from harness.store.revisions import SchemaStatus, status_of
 

@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from harness.core.errors import UsageError
-from harness.store.database import Database
-from harness.store.session import Failing, GuardedCursor, refuse
+from harness.db.database import Database
+from harness.db.session import Failing, GuardedCursor, refuse
 
 _numbers = itertools.count(1)
 #: A COMMIT also asks the constraints that were put off until then.

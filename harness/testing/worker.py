@@ -18,8 +18,8 @@ from sqlalchemy.pool import NullPool
 
 from harness.core.failure import Reason
 from harness.core.policy import Retry
+from harness.db.database import with_driver
 from harness.dev.process import ProcessTree, ServiceError, end_of
-from harness.store.database import with_driver
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
 from harness.testing import failpoints

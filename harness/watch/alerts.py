@@ -27,12 +27,12 @@ from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
 from harness.core.reasons import ADVICE
 from harness.core.text import bounded, with_app
+from harness.db.database import Database
 from harness.runtime import Runtime
 from harness.settings import AlertChannel, Settings
 from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Delivery
 from harness.store.audit import Action
 from harness.store.causes import Cause, State
-from harness.store.database import Database
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, receiver_of
 from harness.store.store import Store
 from harness.store.tables import tables_of
@@ -73,7 +73,7 @@ class Alert:
 def watch_alerts(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]:
     """Count causes, open and close alerts, deliver messages; returns how many were `sent`, and how many `failed`.
 
-    When nothing has changed this is one short query. `patience`: as in `deliver`. Raises DatabaseAway.
+    When nothing has changed this is one short query. `patience`: as in `deliver`. Raises DatabaseUnavailable.
     """
     settings, store = harness.settings, harness.store
     with harness.database.begin("alerts_peek") as session:
@@ -97,14 +97,14 @@ _next_look: "WeakKeyDictionary[Runtime, float]" = WeakKeyDictionary()
 def count_causes(database: Database, store: Store, service: str) -> int:
     """Only count, for who reads causes where nobody watches; returns how many changes. Alerts follow at the next look.
 
-    Raises DatabaseAway.
+    Raises DatabaseUnavailable.
     """
     with database.begin("count_causes") as session:
         return store.causes.count(session, service) if store.causes.exists(session) else 0
 
 
 def look(harness: Runtime, *, thorough: bool = True) -> None:
-    """Open, update and close alerts. Without `thorough` only those of dead letters. Raises DatabaseAway."""
+    """Open, update and close alerts. Without `thorough` only those of dead letters. Raises DatabaseUnavailable."""
     settings, store = harness.settings, harness.store
     with harness.database.begin("alerts") as session:
         if not store.causes.take_turn(session, settings.service):
@@ -119,7 +119,7 @@ def look(harness: Runtime, *, thorough: bool = True) -> None:
 
 
 def check_audit(harness: Runtime) -> None:
-    """Look at the newest part of the audit log's chain; a difference is an alert. Raises DatabaseAway."""
+    """Look at the newest part of the audit log's chain; a difference is an alert. Raises DatabaseUnavailable."""
     store, settings = harness.store, harness.settings
     findings = verify(harness.database, store, newest=NEWEST_SEALS)
     found = []
@@ -368,7 +368,7 @@ _sending: "WeakKeyDictionary[Runtime, dict[str, threading.Thread]]" = WeakKeyDic
 def deliver(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]:
     """Send what is due, to all channels at once; returns how many messages were `sent` and `failed` by now.
 
-    Each channel has a thread, so that a slow one holds up no other. Raises DatabaseAway.
+    Each channel has a thread, so that a slow one holds up no other. Raises DatabaseUnavailable.
     """
     settings = harness.settings
     sending = _sending.setdefault(harness, {})

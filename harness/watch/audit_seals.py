@@ -23,8 +23,8 @@ from sqlalchemy import func, insert, select, text
 from sqlalchemy.orm import Session
 
 from harness.core.text import masked
+from harness.db.database import Database
 from harness.runtime import Runtime
-from harness.store.database import Database
 from harness.store.store import Store
 from harness.store.tables import Tables, tables_of
 
@@ -139,7 +139,7 @@ def _bytes(value: Any) -> bytes | None:
 def seal(database: Database, store: Store, most: int = MOST) -> int:
     """Seal up to about `most` rows that have no seal; returns how many. The head of the chain goes to the log.
 
-    Any number may run at once: one of them seals, the others return 0. Raises DatabaseAway.
+    Any number may run at once: one of them seals, the others return 0. Raises DatabaseUnavailable.
     """
     count, made = 0, BATCH
     while made == BATCH and count < most:
@@ -198,7 +198,7 @@ def _wait_for_writers(session: Session, table: str) -> bool:
 
 
 def newest_head(database: Database, store: Store) -> tuple[int, str] | None:
-    """The newest sealed row and the hash of its seal. None: nothing is sealed. Raises DatabaseAway."""
+    """The newest sealed row and the hash of its seal. None: nothing is sealed. Raises DatabaseUnavailable."""
     seals = tables_of(store.schema).audit_seals
     with database.begin("audit") as session:
         row = session.execute(select(seals.c.last_id, seals.c.hash).order_by(seals.c.last_id.desc()).limit(1)).first()
@@ -215,7 +215,7 @@ class Sealer:
         self._owes = True
 
     def __call__(self, harness: Runtime) -> int:
-        """Seal; returns how many rows. Raises DatabaseAway."""
+        """Seal; returns how many rows. Raises DatabaseUnavailable."""
         count, place = seal(harness.database, harness.store), harness.settings.audit_head
         self._owes = self._owes or count > 0
         if place is None or not self._owes:

@@ -10,8 +10,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.text import masked
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
-from harness.store.database import Database, DatabaseAway
 from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, receiver_of
 from harness.store.revisions import VERSION_TABLE, SchemaStatus, status_of
 
@@ -37,7 +38,7 @@ def look(harness: Runtime) -> list[Part]:
         with database.begin("health") as session:
             session.execute(text(f"SET LOCAL statement_timeout = '{PATIENCE}s'"))
             parts = [Part("database", True, "it answers"), *_tables(harness, session)]
-    except (DatabaseAway, DBAPIError) as error:
+    except (DatabaseUnavailable, DBAPIError) as error:
         parts = [Part("database", False, _first_line(error))]
     finally:
         database.dispose()

@@ -25,9 +25,10 @@ from sqlalchemy.orm import Session
 from harness.brokers.connection import waiting_in
 from harness.core.failure import Reason
 from harness.core.text import masked
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store import counts
-from harness.store.database import Database, DatabaseAway
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, receiver_of
 from harness.store.ordering import MOST_COUNTED
 from harness.watch.counters import OTHERS
@@ -307,7 +308,7 @@ class Tables:
                     with self._database.begin("metrics") as session:
                         session.execute(text(f"SET LOCAL statement_timeout = '{READ_WITHIN}s'"))
                         samples = list(read(session))
-                except DatabaseAway as error:
+                except DatabaseUnavailable as error:
                     answers.errors |= dict.fromkeys(self.parts.keys() - answers.read, _first_line(error))
                     return
                 except Exception as error:

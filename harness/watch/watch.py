@@ -14,9 +14,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from importlib.util import find_spec
 
-from harness import bulk
+from harness.admin import bulk
+from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
-from harness.store.database import DatabaseAway
 from harness.store.heartbeats import EVERY, WATCH, HeartbeatSender
 from harness.watch import alerts, audit_seals
 
@@ -79,7 +79,7 @@ def _log(chore: Chore, error: Exception, failures: int) -> None:
     """Log the first failure in a row, and then ever fewer: an outage is no news each second."""
     if failures not in (1, 10) and failures % 100:
         return
-    if isinstance(error, DatabaseAway):
+    if isinstance(error, DatabaseUnavailable):
         log.warning("watch: %s waits, PostgreSQL is away: %s", chore.name, error)
     else:
         log.error("watch: %s failed; it is tried again every %g s", chore.name, chore.every, exc_info=error)

@@ -28,9 +28,9 @@ from kombu.utils.imports import symbol_by_name
 
 from harness.brokers.connection import acknowledged_together
 from harness.brokers.messages import as_bytes
+from harness.core.failpoints import failpoint
 from harness.core.failure import Kind
 from harness.runtime import Runtime
-from harness.store.database import passing
 from harness.worker import child_bundles
 from harness.worker.child_bundles import BundledMessage, BundleReply, Progress
 from harness.worker.monitoring import send_received, watches_tasks
@@ -286,7 +286,7 @@ class Bundler:
     def _submit(self, given: Bundle) -> bool:
         members, task = given.members, self.task
         for one in members:
-            passing("before_pool", one.id)
+            failpoint("before_pool", one.id)
         try:
             result = self.consumer.pool.apply_async(
                 child_bundles.run_bundle,
@@ -312,7 +312,7 @@ class Bundler:
                 self._alone(one)
             return False
         for one in members:
-            passing("after_pool", one.id)
+            failpoint("after_pool", one.id)
         self._at_work.add(given)
         # Those that share a transaction can't be taken out of it.
         if len(members) > 1 and not self._watches and not task.spec.together:
@@ -398,7 +398,7 @@ class Bundler:
                 if counts is not None:
                     counts.job(self.task.spec.consumer, one.id, "completed", "", times, delay)
                 self._send_event("task-succeeded", one, result=result, runtime=sum(times))
-            passing("before_ack", one.id)
+            failpoint("before_ack", one.id)
         if not done:
             return
         if not self.consumer._maximum_prefetch_restored:
@@ -415,7 +415,7 @@ class Bundler:
         except Exception as error:  # of many types, as the channel or the connection is gone
             log.warning("messages could not be acknowledged, their connection is gone; they come again: %r", error)
         for one in done:
-            passing("after_ack", one.id)
+            failpoint("after_ack", one.id)
 
     def _died(self, given: Bundle, error: Any) -> None:
         """The one that was at work bears it, as a request of its own would. The others have lost nothing."""

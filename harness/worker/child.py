@@ -19,6 +19,10 @@ from celery.exceptions import Ignore, Retry
 from celery.utils.saferepr import saferepr
 
 from harness.brokers.messages import ETA, HANDED_BACK, BrokerMessage, delivery_of, payload_of
+from harness.canvas import step
+from harness.canvas.callbacks import NextSteps, asks_result, check_steps, error_of, has_next_steps, request_of
+from harness.canvas.errbacks import with_failure
+from harness.canvas.publishing import Unpublished
 from harness.core.digest import digest_of_firing
 from harness.core.errors import Unrecorded
 from harness.core.failure import Failure, Kind, Reason, classify
@@ -28,10 +32,6 @@ from harness.core.policy import Policy
 from harness.core.validation import wrong_shape
 from harness.delivery.deliver import deliver, record_failure, wait_if_early
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
-from harness.jobs import step
-from harness.jobs.errbacks import with_failure
-from harness.jobs.next_steps import NextSteps, asks_result, check_steps, error_of, has_next_steps, request_of
-from harness.jobs.publishing import Unpublished
 from harness.jobs.task import JobTask
 from harness.observe import event_of
 from harness.runtime import Runtime

@@ -37,12 +37,12 @@ from harness.core.message import Message, digest, job_key
 from harness.core.outcome import JobCompleted, Times
 from harness.core.text import uuid7_time
 from harness.core.validation import wrong_shape
+from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
 from harness.delivery.attempt import database_error_behind
 from harness.delivery.bundle import Call, Caller, Ends, Ready, run_in_turn, run_together
 from harness.delivery.types import Batch, Job
 from harness.jobs.task import JobTask
 from harness.runtime import Runtime
-from harness.store.database import AT_ONCE, sqlstate
 from harness.store.fence import Key
 from harness.worker import monitoring
 from harness.worker.child import Reply, record_message
@@ -237,7 +237,7 @@ def run_bundle(
         _task_stack.pop()
     failures: dict[int, Reply] = {}
     for place, error in ends.failed.items():
-        if sqlstate(database_error_behind(error)) not in AT_ONCE:  # else it runs again at once, alone
+        if sqlstate(database_error_behind(error)) not in RETRYABLE_SQLSTATES:  # else it runs again at once, alone
             failure = error if isinstance(error, Failure) else spec.classify(error)
             failures[place] = _record(task, worker, messages[place], calls[place], failure, error)
     reply = BundleReply(tuple(ends.done), ends.begun, failures, ends.lost, told=tuple(told))

@@ -28,8 +28,8 @@ from harness.brokers.arguments import CALLS
 from harness.brokers.connection import to_consume
 from harness.brokers.messages import as_bytes, broker_message, is_redis, moment, noted_queue
 from harness.brokers.redis import Refusals
+from harness.canvas import map as canvas
 from harness.core.failure import Failure, Kind
-from harness.jobs import canvas
 from harness.runtime import Runtime
 from harness.watch.counters import OTHERS
 from harness.worker import monitoring

@@ -21,11 +21,11 @@ from celery.app import trace
 from celery.app.task import Context
 from celery.exceptions import Retry
 
+from harness.canvas.callbacks import error_of, state_of
 from harness.core.errors import JobError
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, Deferred, Outcome
 from harness.delivery.types import CURRENT_DELIVERY
-from harness.jobs.next_steps import error_of, state_of
 
 log = logging.getLogger("harness")
 

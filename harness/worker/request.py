@@ -25,11 +25,11 @@ from celery.worker.state import revoked as revoked_ids
 from celery.worker.state import revoked_stamps, task_ready, task_reserved
 
 from harness.brokers.messages import CLAIM, BrokerMessage, broker_message
+from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind
 from harness.core.text import safe_repr, safe_str
 from harness.delivery.types import Claim
 from harness.runtime import Runtime
-from harness.store.database import passing
 from harness.worker.child import Reply, record_message, trace_job
 from harness.worker.pauses import KNOWN
 
@@ -71,7 +71,7 @@ class JobRequest(Request):  # type: ignore[misc]
     # -- a child gets the job --------------------------------------------------------------------------------------
 
     def execute_using_pool(self, pool: Any, **_: Any) -> Any:
-        passing("before_pool", self.id)
+        failpoint("before_pool", self.id)
         try:
             result = self._submit(pool)
         except Exception as error:  # it can't be pickled, for example
@@ -79,7 +79,7 @@ class JobRequest(Request):  # type: ignore[misc]
             self.record(Failure(Kind.undecodable, type(error).__name__, f"it can't be handed to a process: {error}"))
             return None
         self._apply_result = ref(result) if result is not None else None
-        passing("after_pool", self.id)
+        failpoint("after_pool", self.id)
         return result
 
     def _submit(self, pool: Any) -> Any:
@@ -141,9 +141,9 @@ class JobRequest(Request):  # type: ignore[misc]
 
     def acknowledge(self) -> None:
         if not self._accepting:
-            passing("before_ack", self.id)
+            failpoint("before_ack", self.id)
             super().acknowledge()
-            passing("after_ack", self.id)
+            failpoint("after_ack", self.id)
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         """Celery acknowledges here where `acks_late` is off. A job's message stays unacknowledged."""
@@ -273,7 +273,7 @@ class Recorder:
             acquire(self._give_to, self.consumer.pool)
 
     def _give_to(self, pool: Any) -> None:
-        passing("before_record", self.id)
+        failpoint("before_record", self.id)
         try:
             pool.apply_async(
                 record_message,
@@ -286,7 +286,7 @@ class Recorder:
         except Exception as error:
             _free_slot(self.consumer)
             self._on_death(error)
-        passing("after_record", self.id)
+        failpoint("after_record", self.id)
 
     def _on_reply(self, failed__retval__runtime: Any, **_: Any) -> None:
         reply = failed__retval__runtime[1]

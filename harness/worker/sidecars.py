@@ -19,9 +19,9 @@ from functools import cache
 from harness.brokers.messages import is_redis
 from harness.brokers.publisher import Publisher
 from harness.core.failure import Kind, Reason
+from harness.db.database import detach, open_connections
 from harness.relay import Relay, WakeUp
 from harness.runtime import Runtime
-from harness.store.database import detach, open_connections
 from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps
 from harness.store.pauses import Pause

@@ -8,7 +8,7 @@ import time
 import pytest
 from sqlalchemy import event
 
-from harness.prune import prune
+from harness.admin.prune import prune
 from harness.relay import Relay
 from harness.sources.receiver import ReceiverHeartbeats
 from harness.store.heartbeats import HeartbeatSender

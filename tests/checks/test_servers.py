@@ -24,8 +24,8 @@ from harness.checks.facts import RabbitMQ as Seen
 from harness.checks.finding import Start
 from harness.checks.rabbitmq import _api
 from harness.checks.run import CHECKS, diagnose, findings_of
+from harness.db.database import Database
 from harness.store import server
-from harness.store.database import Database
 from harness.store.key_locks import HeldKey, Transaction
 from harness.store.migrations import downgrade
 from harness.watch.alerts import watch_alerts

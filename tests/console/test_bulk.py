@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from harness import bulk
-from harness.bulk import drive
+from harness.admin import bulk
+from harness.admin.bulk import drive
 from harness.console.identity import Permission
+from harness.core import failpoints as hooks
 from harness.core.failure import Reason
-from harness.store import database
 from tests.console.conftest import Console
 from tests.letters import SERVICE, Place, arrival
 
@@ -163,10 +163,10 @@ def test_who_dies_or_works_beside_another_does_nothing_twice(
             raise KeyboardInterrupt
 
     monkeypatch.setattr(bulk, "BATCH", 7)
-    monkeypatch.setattr(database, "watcher", die)
+    monkeypatch.setattr(hooks, "watcher", die)
     with pytest.raises(KeyboardInterrupt):
         work(place)
-    monkeypatch.setattr(database, "watcher", None)
+    monkeypatch.setattr(hooks, "watcher", None)
     assert state(console, act)["replayed"] == 7
     assert work(place) == 0  # its lease
     monkeypatch.setattr(bulk, "BATCH", 3)

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from harness.admin.replay import replay
 from harness.console.causes import CauseReader
 from harness.console.identity import Permission
 from harness.console.reading import NotFound
 from harness.core.failure import Reason
-from harness.replay import replay
 from harness.store.causes import Cause, State
 from harness.watch.alerts import count_causes
 from tests.console.conftest import Console

@@ -13,9 +13,9 @@ from sqlalchemy import event, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
+from harness.db.database import Database
 from harness.delivery.bundle import Caller, Ends, Ready, run_in_turn, run_together
 from harness.delivery.types import Job
-from harness.store.database import Database
 from harness.store.fence import FenceState, Key
 from harness.store.store import Store
 

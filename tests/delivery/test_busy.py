@@ -12,9 +12,9 @@ from harness.core.message import Message
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
 from harness.core.policy import Policy
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery.deliver import deliver, record_failure
 from harness.delivery.types import Delivery, Job, JobSpec, Limits
-from harness.store.database import Database
 from harness.store.dead_letters import Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow

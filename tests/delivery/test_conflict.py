@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import tenacity
 
+from harness.admin.replay import discard, replay
 from harness.core.digest import Forms, conflict_id
 from harness.core.errors import Permanent
 from harness.core.failure import Failure, Kind, Reason
@@ -15,12 +16,11 @@ from harness.core.message import Message, digest
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
 from harness.core.policy import Policy
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery.deliver import deliver, record_failure
 from harness.delivery.poison import count_delivery
 from harness.delivery.types import Delivery, External, JobSpec, Limits
 from harness.delivery.verdict import defer_as_busy
-from harness.replay import discard, replay
-from harness.store.database import Database
 from harness.store.dead_letters import DeadLetter, Filter
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival

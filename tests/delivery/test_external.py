@@ -16,20 +16,21 @@ from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
+from harness.admin.replay import replay
+from harness.canvas import step
 from harness.core.errors import AlreadyReplayed, NotReady, OutcomeUnknown, Permanent
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
 from harness.core.policy import Policy
 from harness.core.validation import Signature
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.delivery import external
 from harness.delivery.deliver import deliver, record_failure
 from harness.delivery.external import ExternalAttempt, ending_itself
 from harness.delivery.protocol import settle_alone
 from harness.delivery.types import Delivery, External, Job, JobSpec, Limits
-from harness.jobs import step
-from harness.replay import replay
-from harness.store.database import Database, DatabaseAway
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 
@@ -322,7 +323,7 @@ def test_a_lost_answer_to_the_claim_is_settled_by_the_claim(
     def losing(self: ExternalAttempt) -> Any:
         if not lost:
             lost.append(claim(self) if committed else None)
-            raise DatabaseAway("lost")
+            raise DatabaseUnavailable("lost")
         return claim(self)
 
     monkeypatch.setattr(ExternalAttempt, "_claim", losing)
@@ -423,7 +424,7 @@ def test_the_database_goes_away_before_the_verdict(db: Database, monkeypatch: py
     def losing(*args: Any, **kwargs: Any) -> Any:
         if not lost:
             lost.append(1)
-            raise DatabaseAway("lost")
+            raise DatabaseUnavailable("lost")
         return verdict(*args, **kwargs)
 
     monkeypatch.setattr(module, "verdict", losing)

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
+from harness.canvas import step as kept
 from harness.core.message import Message
 from harness.core.outcome import Completed, Deferred, Duplicate, Outcome, Stale
 from harness.core.policy import Policy
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery.deliver import deliver
 from harness.delivery.protocol import settle_alone
 from harness.delivery.types import Delivery, JobSpec, Limits
-from harness.jobs import step as kept
-from harness.store.database import Database
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store

@@ -13,10 +13,10 @@ from harness.core.failure import Reason
 from harness.core.message import Message
 from harness.core.outcome import Completed, Dead, Deferred, Events, Outcome
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery.deliver import deliver
 from harness.delivery.types import Delivery, JobSpec, Limits
 from harness.relay import Relay
-from harness.store.database import Database
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.publishing import in_turn

@@ -10,9 +10,9 @@ from harness.core.message import Message
 from harness.core.outcome import Dead, Deferred
 from harness.core.policy import Policy
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery.deliver import deliver, record_failure
 from harness.delivery.types import Delivery, JobSpec, Limits
-from harness.store.database import Database
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 

@@ -13,10 +13,11 @@ from harness.core.failure import Reason
 from harness.core.message import Message
 from harness.core.outcome import Completed, Dead, Deferred, Outcome
 from harness.core.validation import Signature
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.delivery.deliver import Patience, deliver
 from harness.delivery.types import Delivery, JobSpec, Limits
 from harness.delivery.verdict import verdict
-from harness.store.database import Database, DatabaseAway
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 
@@ -157,7 +158,7 @@ def test_a_verdict_that_can_not_be_written_does_not_let_the_job_run_again(
     def away_at_first(*args: Any, **options: Any) -> Any:
         if not failed:
             failed.append(True)
-            raise DatabaseAway("for a moment")
+            raise DatabaseUnavailable("for a moment")
         return verdict(*args, **options)
 
     monkeypatch.setattr("harness.delivery.deliver.verdict", away_at_first)

@@ -15,10 +15,10 @@ from harness.core.message import Message
 from harness.core.outcome import Completed, Dead, Deferred, Outcome
 from harness.core.policy import Policy
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery import verdict
 from harness.delivery.deliver import deliver
 from harness.delivery.types import Delivery, JobSpec, Limits
-from harness.store.database import Database
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 

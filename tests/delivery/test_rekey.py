@@ -7,16 +7,16 @@ from typing import Any
 import pytest
 import tenacity
 
+from harness.admin.replay import replay
 from harness.core.errors import Permanent
 from harness.core.failure import Failure, Kind
 from harness.core.message import Message
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
 from harness.core.policy import Policy
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery.deliver import deliver, record_failure
 from harness.delivery.types import Delivery, JobSpec, Limits
-from harness.replay import replay
-from harness.store.database import Database
 from harness.store.dead_letters import DeadLetter, Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow

@@ -25,7 +25,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job, Policy, backoff
-from harness.store.database import with_driver
+from harness.db.database import with_driver
 
 if sys.platform == "linux":
     # PR_SET_PDEATHSIG: a run that is cut off leaves no worker behind.

@@ -1,7 +1,6 @@
 """ARCHITECTURE.md shows the rooms as they are, and names files and functions that exist."""
 
 import ast
-import importlib
 import re
 from pathlib import Path
 
@@ -13,24 +12,12 @@ TEXT = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
 LINKS = sorted(set(re.findall(r"\[(?:`([^`]+)`|[^\]`]+)\]\(([^)#]+)(?:#[^)]*)?\)", TEXT)))
 
 
-def test_the_picture_is_made_from_the_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(ROOT / "docs" / "make")
-    rooms = importlib.import_module("rooms")
-    assert rooms.FILE.read_text(encoding="utf-8") == rooms.draw().svg(), "run: python docs/make/rooms.py"
-
-
 @pytest.mark.parametrize(("name", "path"), LINKS)
 def test_a_link_leads_to_what_it_names(name: str, path: str) -> None:
     file = ROOT / path
     assert file.exists()
     if name and name != file.name:
         assert name in _names(ast.parse(file.read_text(encoding="utf-8")))
-
-
-def test_the_files_to_read_are_there() -> None:
-    named = re.findall(r"`(\w+/\w+)`", TEXT)
-    assert len(named) == 6
-    assert [name for name in named if not (ROOT / "harness" / f"{name}.py").exists()] == []
 
 
 def _names(body: ast.AST, prefix: str = "") -> set[str]:

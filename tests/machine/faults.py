@@ -8,7 +8,7 @@ from typing import Any
 import psycopg2
 from sqlalchemy import Engine, event
 
-from harness.store.session import GuardedConnection, GuardedCursor
+from harness.db.session import GuardedConnection, GuardedCursor
 from tests.machine.laws import Died
 
 GONE = "server closed the connection unexpectedly"

@@ -16,7 +16,10 @@ from psycopg2.extensions import connection as Connection
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
+from harness.admin.prune import prune
+from harness.admin.replay import discard, replay
 from harness.brokers.publisher import past_times
+from harness.canvas import step as kept
 from harness.core.digest import digest_of_json
 from harness.core.errors import ConflictingJob, NotReady, Permanent, Refused, RetryLater
 from harness.core.failure import Failure, Kind
@@ -24,15 +27,12 @@ from harness.core.message import Message
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
 from harness.core.policy import Policy
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery.deliver import deliver, record_failure
 from harness.delivery.protocol import settle_alone
 from harness.delivery.types import Delivery, Job, JobSpec
 from harness.delivery.verdict import defer_as_busy
-from harness.jobs import step as kept
-from harness.prune import prune
 from harness.relay import Relay
-from harness.replay import discard, replay
-from harness.store.database import Database
 from harness.store.enqueue import Entry, put_in
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store

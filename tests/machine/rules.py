@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from psycopg2.extensions import connection as Connection
 
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.relay import Unroutable
-from harness.store.database import Database, DatabaseAway
 from harness.store.inbox import InboxRow
 from tests.machine.compare import Content, Known, View, broken
 from tests.machine.faults import Plan
@@ -67,7 +68,7 @@ class Machine(RuleBasedStateMachine):
                 said = real()
             except Died:
                 said = ("died",)
-            except DatabaseAway:
+            except DatabaseUnavailable:
                 said = ("away",)
         if plan is not None and plan.fired:
             self.seen[f"fault {plan.kind}{' at work' if plan.at_work else ''}"] += 1

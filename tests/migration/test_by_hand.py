@@ -11,9 +11,9 @@ import psycopg2
 import pytest
 from sqlalchemy.engine import make_url
 
+from harness.db.database import Database
 from harness.dev import postgres
 from harness.store import migrations, revisions
-from harness.store.database import Database
 from harness.store.migrations import grants
 from tests.cli.conftest import Shell
 from tests.letters import Place

@@ -11,16 +11,16 @@ import tenacity
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
+from harness.admin.replay import discard, replay
 from harness.core.failure import Failure, Kind
 from harness.core.message import Message
 from harness.core.outcome import Events, Outcome
 from harness.core.policy import Policy
 from harness.core.validation import Signature
+from harness.db.database import Database
 from harness.delivery.deliver import deliver, record_failure
 from harness.delivery.types import Delivery, Job, JobSpec, Limits
 from harness.relay import Relay
-from harness.replay import discard, replay
-from harness.store.database import Database
 from harness.store.enqueue import Entry
 from harness.store.fence import Key
 from harness.store.inbox import Arrival, InboxRow

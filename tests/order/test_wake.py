@@ -61,7 +61,7 @@ def test_a_connection_that_breaks_is_opened_again(lane: Lane, ear: WakeUp, monke
 
 
 def test_without_a_connection_it_waits_as_a_poll_does(database: str) -> None:
-    from harness.store.database import Database
+    from harness.db.database import Database
 
     nobody = Database("postgresql://nobody:x@127.0.0.1:1/nothing")
     ear = WakeUp(nobody, "core", "s")

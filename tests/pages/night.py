@@ -18,7 +18,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Harness, Permanent
-from harness.bulk import drive
+from harness.admin.bulk import drive
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message
 from harness.store.fence import FenceState, Key

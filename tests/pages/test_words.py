@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from harness.admin.history import JobState
 from harness.console.answers import answers_of_cause, answers_of_letter, standing_of_cause, standing_of_letter, where_is
 from harness.console.format import (
     Clock,
@@ -34,7 +35,6 @@ from harness.console.recent import EVERY, Recent
 from harness.console.system import when_text
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
-from harness.history import JobState
 from harness.store.causes import Cause, State
 from tests.worker.running import until
 

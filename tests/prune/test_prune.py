@@ -7,12 +7,13 @@ from typing import Any
 import pytest
 from sqlalchemy import event
 
+from harness.admin.prune import prune
+from harness.admin.replay import discard, replay
 from harness.core.digest import Forms
 from harness.core.errors import ConfigError
 from harness.core.outcome import Events, Pruned
-from harness.prune import prune
-from harness.replay import discard, replay
-from harness.store.database import Database, DatabaseAway
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.store.fence import FenceState, Key
 from harness.store.migrations import downgrade
 from tests.letters import SERVICE, Place, arrival
@@ -362,5 +363,5 @@ def test_short_ttls_are_refused(place: Place, processed_ttl: float, dead_letters
 
 def test_database_away_is_raised(place: Place) -> None:
     nowhere = Database("postgresql://postgres@127.0.0.1:1/none")
-    with pytest.raises(DatabaseAway):
+    with pytest.raises(DatabaseUnavailable):
         prune(nowhere, place.store, SERVICE, 7 * DAY, 90 * DAY, place.events)

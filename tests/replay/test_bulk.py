@@ -4,10 +4,10 @@ import threading
 
 import pytest
 
+from harness.admin.replay import Result, discard_many, replay_many
 from harness.core.errors import ReasonMissing, Refused
 from harness.core.outcome import Discarded, Events, Replayed
-from harness.replay import Result, discard_many, replay_many
-from harness.store.database import Database
+from harness.db.database import Database
 from harness.store.fence import FenceState
 from tests.letters import SERVICE, Place
 

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import pytest
 from sqlalchemy.exc import DBAPIError
 
+from harness.admin.replay import Result, discard, replay
 from harness.core.errors import (
     AlreadyReplayed,
     DeadLetterChanged,
@@ -18,7 +19,6 @@ from harness.core.errors import (
 from harness.core.outcome import Discarded, Replayed
 from harness.delivery.attempt import attempt as work
 from harness.delivery.types import Delivery, Limits
-from harness.replay import Result, discard, replay
 from harness.store.fence import FenceState
 from tests.letters import SERVICE, Place, arrival
 

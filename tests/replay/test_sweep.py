@@ -8,10 +8,11 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
+from harness.admin.replay import sweep
 from harness.core.message import Message
 from harness.core.outcome import Events
-from harness.replay import sweep
-from harness.store.database import Database, DatabaseAway
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.store.fence import FenceState
 from tests.letters import SERVICE, Place, arrival, decode, job, message
 
@@ -200,7 +201,7 @@ def test_the_claim_holds_no_row_lock_while_the_gate_looks(place: Place) -> None:
 
     def gate(session: Session, arguments: Mapping[str, Any]) -> bool:
         place.run("SET LOCAL lock_timeout = '1s'; UPDATE core.dead_letters SET updated_at = now()")
-        from harness.replay import replay
+        from harness.admin.replay import replay
 
         replay(place.database, place.store, SERVICE, letter_id, "ann", place.events)
         return True
@@ -214,7 +215,7 @@ def test_a_letter_that_failed_again_behind_the_gates_back_is_looked_at_anew(plac
     letter_id = place.dead("a")
 
     def gate(session: Session, arguments: Mapping[str, Any]) -> bool:
-        from harness.replay import replay
+        from harness.admin.replay import replay
 
         replay(place.database, place.store, SERVICE, letter_id, "ann", place.events)
         place.run("DELETE FROM core.inbox")
@@ -242,7 +243,7 @@ def arrival_key(job_id: str) -> Any:
 
 
 def test_database_away_is_raised(place: Place) -> None:
-    with pytest.raises(DatabaseAway):
+    with pytest.raises(DatabaseUnavailable):
         run(place, job(always), database=Database("postgresql://postgres@127.0.0.1:1/none"))
 
 
@@ -255,6 +256,6 @@ def test_a_connection_that_breaks_under_the_gate_is_no_fault_of_the_gate(place: 
         session.execute(text("SELECT 1"))
         return True
 
-    with pytest.raises(DatabaseAway):
+    with pytest.raises(DatabaseUnavailable):
         run(place, job(gate))
     assert place.state("a") is FenceState.DEAD

@@ -106,7 +106,7 @@ class Chaos:
 
     def replay(self) -> None:
         """An operator replays what lies there, also what can't succeed."""
-        from harness.replay import replay_many
+        from harness.admin.replay import replay_many
 
         here = self.operator.harness
         ids = [row.id for row in self.place.state.sql("SELECT id FROM core.dead_letters WHERE resolved_at IS NULL")]

@@ -126,7 +126,7 @@ def settle(place: Place, history: History, tell: Callable[[str], None]) -> None:
 
 def replay_all(place: Place, tell: Callable[[str], None]) -> None:
     """As an operator who has mended what was wrong: the letters of jobs that their worker's death has made."""
-    from harness.replay import replay_many
+    from harness.admin.replay import replay_many
 
     shop = Shop(place.database_url)
     query = "SELECT id FROM core.dead_letters WHERE resolved_at IS NULL AND reason = 'crashed' AND job_id NOT LIKE :bad"

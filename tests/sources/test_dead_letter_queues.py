@@ -12,7 +12,7 @@ from kombu import Connection, Exchange, Queue
 from sqlalchemy.orm import Session
 
 from harness import DeadLetterQueue, Harness, UsageError
-from harness.replay import replay_many
+from harness.admin.replay import replay_many
 from harness.sources.intake import Intake
 from harness.store.store import Store
 from tests.worker.running import State, until

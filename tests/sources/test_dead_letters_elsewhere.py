@@ -13,7 +13,7 @@ from redis import Redis
 from sqlalchemy.orm import Session
 
 from harness import DeadLetterQueue, Fields, Harness, PubSub, RedisStream, UsageError
-from harness.replay import replay_many
+from harness.admin.replay import replay_many
 from harness.sources.intake import Intake
 from harness.sources.subscription import Origin
 from harness.store.store import Store

@@ -14,8 +14,8 @@ from redis import Redis
 from sqlalchemy.orm import Session
 
 from harness import Harness, RedisStream, UsageError, reclaim_stale
+from harness.admin.replay import replay_many
 from harness.core.outcome import Event, Reclaimed
-from harness.replay import replay_many
 from harness.sources.intake import Intake
 from harness.sources.redis_streams import StreamEntry, StreamGroup, connect, trim
 from harness.sources.subscription import HeldMessage

@@ -10,7 +10,7 @@ import psutil
 from celery import Celery
 
 from harness import Harness
-from harness.replay import replay_many
+from harness.admin.replay import replay_many
 from harness.store.store import Store
 from tests.sources.conftest import Place
 from tests.sources.running import message

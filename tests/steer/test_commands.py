@@ -11,7 +11,7 @@ import pytest
 from celery.schedules import crontab
 from click.testing import Result
 
-from harness import steer
+from harness.admin import steer
 from harness.core.errors import ReasonMissing, Refused
 from harness.store.audit import Action
 from harness.store.fence import FenceState

@@ -13,9 +13,9 @@ from sqlalchemy.orm import Session
 from harness.core.failure import Failure
 from harness.core.message import Message
 from harness.core.outcome import Completed, Duplicate
+from harness.db.database import Database, first_row
 from harness.delivery.attempt import attempt as work
 from harness.delivery.types import Delivery, Failed, Limits
-from harness.store.database import Database, first_row
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.services import run_sql

@@ -11,10 +11,10 @@ from datetime import timedelta
 
 import pytest
 
+from harness.admin.replay import discard, replay
+from harness.core import failpoints as hooks
 from harness.core.failure import Reason
 from harness.core.outcome import Events
-from harness.replay import discard, replay
-from harness.store import database as databases
 from harness.store.causes import Cause, State
 from harness.store.fence import Key
 from harness.store.migrations import downgrade, grants, upgrade
@@ -117,7 +117,7 @@ def test_a_counter_that_dies_loses_and_doubles_nothing(place: Place, point: str)
                 os.kill(os.getpid(), signal.SIGKILL)
 
         try:
-            databases.watcher = die
+            hooks.watcher = die
             count(place)
         finally:
             os._exit(0)
@@ -289,7 +289,7 @@ def test_a_role_with_the_rights_of_the_last_release_can_write_dead_letters(place
     new = ("cause", "changes")
     old = [grant for grant in grants("core", role) if not any(word in grant for word in new)]
     place.run(f"CREATE ROLE {role} LOGIN PASSWORD 'old'; {'; '.join(old)}")
-    poor = Place(databases.Database(place.url).url.set(username=role, password="old").render_as_string(False))
+    poor = Place(place.database.url.set(username=role, password="old").render_as_string(False))
     try:
         poor.dead("a")
         assert count(place) == 1

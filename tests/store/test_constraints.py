@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy.exc import DBAPIError
 
 from harness.core.failure import Reason
-from harness.store.database import sqlstate
+from harness.db.errors import sqlstate
 from harness.store.inbox import Arrival
 from harness.store.tables import FENCE_STATES
 from tests.letters import Place, arrival

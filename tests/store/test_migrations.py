@@ -11,8 +11,8 @@ import pytest
 from sqlalchemy import Engine, text
 
 from harness.core.errors import ConfigError
+from harness.db.database import Database
 from harness.store import migrations as migrate
-from harness.store.database import Database
 from harness.store.migrations import current_revision, downgrade, upgrade
 from harness.store.revisions import newest_revision, revisions
 from harness.store.tables import tables_of
@@ -86,7 +86,7 @@ def test_up_down_up_on_a_full_database(empty: Place) -> None:
     place.done("done")
     place.wait("waits")
     letter = place.dead("dead")
-    from harness.replay import discard
+    from harness.admin.replay import discard
 
     discard(place.database, place.store, "billing", letter, "ann", place.events, "no need")
     upgrade(place.url)

@@ -11,10 +11,10 @@ from sqlalchemy.orm import Session
 from harness import Harness
 from harness.core.message import Message
 from harness.core.outcome import Completed
+from harness.db.session import Effect, effect_of
 from harness.delivery.attempt import attempt as work
 from harness.delivery.types import Delivery, Failed, Job, Limits
 from harness.store.inbox import Arrival
-from harness.store.session import Effect, effect_of
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from harness import Harness
-from harness.store.database import with_driver
+from harness.db.database import with_driver
 
 _numbers = itertools.count(1)
 

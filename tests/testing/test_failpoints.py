@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 import harness
-from harness.store import database as store_database
-from harness.store.database import Database
+from harness.core import failpoints as hooks
+from harness.db.database import Database
 from harness.testing import failpoints
 from harness.testing.failpoints import POINTS, FailPointError, Fault
 
@@ -44,7 +44,7 @@ def test_a_point_fires_as_often_as_it_was_armed(tmp_path: Path, monkeypatch: pyt
 def test_no_point_is_lost_when_code_moves() -> None:
     files = [file for file in PACKAGE.rglob("*.py") if file.relative_to(PACKAGE).parts[0] != "testing"]
     source = "".join(file.read_text() for file in files)
-    passed = set(re.findall(r'\bpassing\("([^"]+)"', source))
+    passed = set(re.findall(r'\bfailpoint\("([^"]+)"', source))
     begun = set(re.findall(r'\b(?:database\.begin|lock_dead_letter)\("([^"]+)"', source))
     assert {place for place in passed if failpoints.point_at(place) is None} == set()
     places = passed | {f"{name} {when}" for name in begun for when in ("written", "committed")}
@@ -59,7 +59,7 @@ def test_each_transaction_of_the_product_has_a_name() -> None:
 
 def test_a_transaction_says_where_it_is(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     passed: list[tuple[str, str]] = []
-    monkeypatch.setattr(store_database, "watcher", lambda place, job_id: passed.append((place, job_id)))
+    monkeypatch.setattr(hooks, "watcher", lambda place, job_id: passed.append((place, job_id)))
     here = Database(database)
     with here.begin("verdict", "j"):
         assert passed == [("before verdict", "j")]
@@ -73,4 +73,4 @@ def test_a_transaction_says_where_it_is(database: str, monkeypatch: pytest.Monke
 def test_in_production_nobody_listens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(failpoints.VARIABLE, raising=False)
     failpoints.install()
-    assert store_database.watcher is None
+    assert hooks.watcher is None

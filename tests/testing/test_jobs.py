@@ -16,7 +16,7 @@ from harness import Harness
 from harness.core.errors import Unrecorded, UsageError
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
-from harness.store.database import with_driver
+from harness.db.database import with_driver
 from harness.testing import jobs
 from harness.testing.clock import steady_jitter
 from harness.testing.jobs import Jobs

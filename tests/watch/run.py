@@ -11,10 +11,10 @@ from pathlib import Path
 
 import psutil
 
+from harness.admin.replay import replay_many
 from harness.core.outcome import Events
+from harness.db.database import Database
 from harness.dev.process import free_port
-from harness.replay import replay_many
-from harness.store.database import Database
 from harness.store.store import Store
 from tests.services import Servers
 from tests.watch.prometheus import Prometheus

@@ -13,12 +13,12 @@ import pytest
 from celery import Celery
 from standardwebhooks import Webhook
 
+from harness.admin.replay import discard_many
 from harness.app import Harness
+from harness.core import failpoints as hooks
 from harness.core.errors import ConfigError
 from harness.core.failure import Reason
 from harness.core.outcome import Events
-from harness.replay import discard_many
-from harness.store import database as databases
 from harness.store.heartbeats import RELAY
 from harness.watch import alerts, channels
 from harness.watch.alerts import deliver, look, watch_alerts
@@ -235,7 +235,7 @@ def test_a_process_that_dies_at_any_step_loses_and_doubles_nothing(place: Place,
                     os.kill(os.getpid(), signal.SIGKILL)
 
             try:
-                databases.watcher = die
+                hooks.watcher = die
                 run(make(webhook(hook), better_stack(stack)))
             finally:
                 os._exit(0)

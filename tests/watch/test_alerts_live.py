@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from celery import Celery
 
+from harness.admin.replay import replay
 from harness.core.outcome import Events
-from harness.replay import replay
-from harness.store.database import Database
+from harness.db.database import Database
 from harness.store.store import Store
 from tests.watch.campaign import campaign
 from tests.watch.receivers import Receiver

@@ -24,9 +24,9 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-from harness.cancel import cancel
-from harness.prune import prune
-from harness.replay import discard, replay, replay_many
+from harness.admin.cancel import cancel
+from harness.admin.prune import prune
+from harness.admin.replay import discard, replay, replay_many
 from harness.store.audit import Action
 from harness.store.fence import Key
 from harness.store.migrations import grants

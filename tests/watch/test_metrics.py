@@ -20,12 +20,12 @@ from sqlalchemy.orm import Session
 
 from harness.app import Harness
 from harness.core.failure import Reason
-from harness.jobs.schedule import PRUNE, REPLAY
 from harness.sources.dead_letter_queues import DeadLetterQueue
 from harness.store.heartbeats import HeartbeatSender, receiver_name
 from harness.store.migrations import downgrade
 from harness.watch import metrics
 from harness.watch.metrics import PARTS, ServiceMetrics, exposition
+from harness.watch.schedule import PRUNE, REPLAY
 from tests.cli.conftest import Shell
 from tests.letters import SERVICE, Place
 from tests.worker.forked import Forked

@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.store.database import DatabaseAway
+from harness.db.errors import DatabaseUnavailable
 from harness.watch.watch import Chore, watch
 from tests.worker.forked import Forked
 from tests.worker.running import ROOT, State, Worker, until
@@ -25,7 +25,7 @@ def test_a_chore_that_fails_keeps_no_other_from_its_time_and_is_logged_once(capl
 
     def away(_: object) -> None:
         done.append("away")
-        raise DatabaseAway("no server")
+        raise DatabaseUnavailable("no server")
 
     def breaks(_: object) -> None:
         done.append("breaks")

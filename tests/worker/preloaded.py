@@ -24,7 +24,7 @@ from billiard.util import get_pdeathsig
 
 import harness.store.migrations
 import harness.testing.worker
-from harness.store.database import Database
+from harness.db.database import Database
 from harness.store.store import Store
 
 # Each process of a pool looks after its death signal. For that, cffi reads a line of C, and makes a parser first.

@@ -7,8 +7,8 @@ from celery import Celery
 
 from harness import Harness
 from harness.brokers.messages import BrokerMessage
+from harness.canvas.callbacks import request_of
 from harness.core.message import Message
-from harness.jobs.next_steps import request_of
 
 
 def asked(body: Any, content_type: str = "application/json") -> Any:

@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session
 
 from harness import Batch, Harness, JobTask
 from harness.core.errors import SignatureError
+from harness.db.database import Database
 from harness.delivery.bundle import APART, Ends
-from harness.store.database import Database
 from harness.testing import Jobs
 from harness.worker import child_bundles
 from harness.worker.child_bundles import LONGEST, BundledMessage, run_bundle

@@ -14,7 +14,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.steer import pause, resume
+from harness.admin.steer import pause, resume
 from harness.store.pauses import What
 from harness.testing import failpoints
 from tests.worker.running import State, Worker, on_one_broker, until

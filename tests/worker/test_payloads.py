@@ -11,8 +11,8 @@ import pytest
 from celery import Celery
 
 from harness import Harness
+from harness.admin.replay import replay_many
 from harness.core.message import Message
-from harness.replay import replay_many
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from harness.worker.sidecars import relay_of

@@ -8,7 +8,7 @@ from celery import Celery
 from sqlalchemy import create_engine, text
 from sqlalchemy.pool import NullPool
 
-from harness.store.database import with_driver
+from harness.db.database import with_driver
 from tests.pgbouncer import PgBouncer
 from tests.worker.canvas import new, replay
 from tests.worker.pooler import pooled

@@ -7,7 +7,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.jobs.schedule import run_prune
+from harness.watch.schedule import run_prune
 from tests.worker.running import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("odd_jobs")

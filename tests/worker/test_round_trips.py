@@ -13,7 +13,7 @@ from harness import Harness
 from harness.brokers.messages import BrokerMessage
 from harness.core.message import Message
 from harness.core.text import uuid7
-from harness.store.database import with_driver
+from harness.db.database import with_driver
 from harness.worker.child import Reply, trace_job
 from tests.services import Databases, Postgres, Servers
 

@@ -11,9 +11,9 @@ from pydantic import PositiveInt
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job
-from harness.bulk import confirm
-from harness.jobs.edit import edit
-from harness.replay import replay
+from harness.admin.bulk import confirm
+from harness.admin.edit import edit
+from harness.admin.replay import replay
 from harness.store.bulk import ActState, Wanted
 from tests.worker.running import State, Worker, until
 

@@ -14,9 +14,9 @@ from celery.canvas import maybe_signature
 from kombu.exceptions import OperationalError, SerializerNotInstalled
 from redis.exceptions import DataError, ResponseError
 
-from harness.jobs import publishing
-from harness.jobs.publishing import Unpublished, hold
-from harness.jobs.step import name_errbacks, name_steps
+from harness.canvas import publishing
+from harness.canvas.publishing import Unpublished, hold
+from harness.canvas.step import name_errbacks, name_steps
 
 
 @pytest.fixture

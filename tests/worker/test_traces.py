@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 import pytest
 from celery import Celery
 
+from harness.admin.replay import replay
 from harness.core.outcome import Events
-from harness.replay import replay
-from harness.store.database import Database
+from harness.db.database import Database
 from harness.store.store import Store
 from tests.worker.running import State, Worker, until
 from tests.worker.told import told

@@ -10,13 +10,13 @@ from celery.app.task import Context
 from kombu import Connection, Exchange, Queue
 
 from harness import Harness
+from harness.admin.replay import replay as replay_letter
 from harness.brokers.messages import BrokerMessage, delivery_of
+from harness.canvas import callbacks as next_steps
+from harness.canvas.step import name_steps
 from harness.core.errors import NoMessage
 from harness.core.message import Message
 from harness.core.outcome import Completed
-from harness.jobs import next_steps
-from harness.jobs.step import name_steps
-from harness.replay import replay as replay_letter
 from harness.testing import failpoints
 from tests.worker.canvas import Desk, new
 from tests.worker.running import State, Worker, until

@@ -10,7 +10,7 @@ from sqlalchemy.pool import NullPool
 
 from examples.github_ledger.app import receive
 from examples.github_ledger.ledger import Account, open_account
-from harness.store.database import with_driver
+from harness.db.database import with_driver
 from harness.testing.worker import Worker
 
 

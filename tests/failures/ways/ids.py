@@ -15,9 +15,9 @@ def other_payload(place: Place) -> None:
 
 def pruned(place: Place) -> None:
     """The fence of a job has expired and is pruned; then a copy of old comes, by its sending time."""
+    from harness.admin.prune import prune
     from harness.core.outcome import Events
-    from harness.prune import prune
-    from harness.store.database import Database
+    from harness.db.database import Database
     from harness.store.store import Store
     from tests.worker.running import until
 

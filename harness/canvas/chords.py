@@ -15,13 +15,13 @@ from celery.canvas import Signature, maybe_signature
 from celery.states import SUCCESS
 
 from harness.brokers.messages import CORRELATION
+from harness.canvas.publishing import HOPELESS, Unpublished, held_producer, hold
+from harness.canvas.step import FinishedJob, name_errbacks
+from harness.canvas.unsent import UnsentStep
+from harness.core.failpoints import failpoint
 from harness.core.message import Message
 from harness.delivery.types import Delivery
-from harness.jobs.publishing import HOPELESS, Unpublished, held_producer, hold
-from harness.jobs.step import FinishedJob, name_errbacks
-from harness.jobs.unsent import UnsentStep
 from harness.runtime import Runtime
-from harness.store.database import passing
 from harness.store.inbox import Arrival, consumer_of
 
 #: Seconds between two checks of a body that another worker has begun to send.
@@ -87,9 +87,9 @@ def _held_body(job: FinishedJob) -> Any:
         unsent = UnsentStep(job.harness, job.delivery, seconds, "the body of the chord")
         try:
             with held_producer(job.harness.app, seconds, what, unsent.of_publish) as producer:
-                passing("before_send", request.group)
+                failpoint("before_send", request.group)
                 hold(lambda: send(args, kwargs), seconds, what)
-                passing("after_send", request.group)
+                failpoint("after_send", request.group)
         except HOPELESS as error:
             unsent.of_signature(dict(body), args, error)
             raise

@@ -12,11 +12,11 @@ from celery.backends.base import DisabledBackend
 from celery.canvas import maybe_signature
 from kombu.utils import json
 
+from harness.canvas.publishing import HOPELESS, CantBeSent, held_producer, hold
+from harness.canvas.unsent import UnsentStep
+from harness.core.failpoints import failpoint
 from harness.delivery.types import Delivery
-from harness.jobs.publishing import HOPELESS, CantBeSent, held_producer, hold
-from harness.jobs.unsent import UnsentStep
 from harness.runtime import Runtime
-from harness.store.database import passing
 
 log = logging.getLogger("harness")
 
@@ -62,9 +62,9 @@ class FinishedJob:
             ):
                 return self._given_up(CantBeSent(f"{which} of job {key.job_id} could not be sent before"))
             with held_producer(self.harness.app, self.seconds, what, unsent.of_publish) as producer:
-                passing("before_send", self.request.id)
+                failpoint("before_send", self.request.id)
                 hold(send, self.seconds, what)
-                passing("after_send", self.request.id)
+                failpoint("after_send", self.request.id)
             return self._given_up(producer.given_up)
         except HOPELESS as error:
             made = named if isinstance(named, dict) else {}

@@ -15,6 +15,7 @@ from typing import Any
 from kombu.serialization import dumps, registry
 from sqlalchemy.orm import Session
 
+from harness.admin.replay import WAIT_MS, check_reason, lock_dead_letter
 from harness.brokers.messages import SENT_AT, payload_of
 from harness.core.errors import DeadLetterChanged, Refused
 from harness.core.message import Message, digest, job_key, view_of
@@ -22,7 +23,6 @@ from harness.core.outcome import Discarded
 from harness.core.reasons import ADVICE, NOT_TO_EDIT
 from harness.core.validation import Signature
 from harness.delivery.types import JobSpec
-from harness.replay import WAIT_MS, check_reason, lock_dead_letter
 from harness.runtime import Runtime
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter
@@ -67,7 +67,7 @@ def edit(
 
     `seen`: how many replays the dead letter had when the caller decided. `then` writes more in the same transaction.
     Raises InvalidPayload for arguments that the handler would not take, NotToEdit and other `Refused` errors, and
-    DatabaseAway. After an error nothing is changed.
+    DatabaseUnavailable. After an error nothing is changed.
     """
     reason, store, service = check_reason(reason), harness.store, harness.settings.service
     with lock_dead_letter("edit", harness.database, store, service, letter_id, WAIT_MS) as locked:

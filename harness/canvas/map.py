@@ -17,9 +17,8 @@ from kombu.utils.uuid import uuid
 
 from harness.brokers.arguments import CALLS
 from harness.brokers.messages import TENANT
+from harness.canvas.step import name_steps
 from harness.core.errors import Permanent
-from harness.jobs.step import name_steps
-from harness.jobs.task import JobTask
 from harness.runtime import Runtime
 
 # Celery writes the id of the last step into the chain that it sends, and takes it from there at each further sending.
@@ -199,11 +198,11 @@ def _parameters(task: Any, it: Any) -> tuple[Any, list[Any]]:
     return task, list(it)
 
 
-def install_map(harness: Runtime) -> None:
+def install_map(harness: Runtime, base: type) -> None:
     """Add the two jobs to the app, and have `map` and `starmap` run each item as a job in eager mode as well."""
     app = harness.app
 
-    @app.task(name=MAP, base=JobTask, shared=False, store_errors_even_if_ignored=True)  # type: ignore[untyped-decorator]
+    @app.task(name=MAP, base=base, shared=False, store_errors_even_if_ignored=True)  # type: ignore[untyped-decorator]
     def map_job(task: str, items: list[Any], joined: bool) -> None:
         """Its next steps are the items. `joined`: what comes after those takes all their results."""
         if joined and not _counts_chords(app.backend):
@@ -211,7 +210,7 @@ def install_map(harness: Runtime) -> None:
                 f"What comes after the map of {task} takes all results: set result_backend, then replay this."
             )
 
-    @app.task(name=RESULTS, base=JobTask, shared=False)  # type: ignore[untyped-decorator]
+    @app.task(name=RESULTS, base=base, shared=False)  # type: ignore[untyped-decorator]
     def results(results: list[Any]) -> list[Any]:
         return results
 

@@ -15,12 +15,13 @@ from collections.abc import Callable, Sequence
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.admin.replay import WAIT_MS_OF_MANY, Result, check_reason, discard, replay
 from harness.core.errors import Refused
 from harness.core.outcome import Discarded, Events, Replayed
-from harness.replay import WAIT_MS_OF_MANY, Result, check_reason, discard, replay
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.store.audit import Action
 from harness.store.bulk import ActState, Leased, Wanted
-from harness.store.database import Database, DatabaseAway
 from harness.store.fence import FenceState
 from harness.store.store import Store
 
@@ -55,7 +56,7 @@ def confirm(
     """Begin an act on these dead letters, given with the numbers of their replays; returns the act's id.
 
     `seen`: how many the person has confirmed. `then` writes more in the same transaction. Raises FewerLeft,
-    ReasonMissing and DatabaseAway; then nothing was done.
+    ReasonMissing and DatabaseUnavailable; then nothing was done.
     """
     if wanted.action == "discard":
         check_reason(wanted.reason or "")
@@ -90,7 +91,7 @@ def cancel_act(
 def drive(database: Database, store: Store, service: str, events: Events) -> int:
     """Work on the acts that nobody works on, for about `SLICE` seconds; returns how many dead letters had their turn.
 
-    Any number may run at once, each on other acts. Raises DatabaseAway: the next call goes on.
+    Any number may run at once, each on other acts. Raises DatabaseUnavailable: the next call goes on.
     """
     with database.begin("bulk") as session:
         acts = store.bulk.lease(session, service) if store.bulk.exists(session) else []
@@ -200,7 +201,7 @@ def _turn(
             replay(*where, act.reason, seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
         else:
             discard(*where, act.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
-    except (Ended, DatabaseAway):
+    except (Ended, DatabaseUnavailable):
         raise
     except Exception as error:  # what can't be done must not keep the others from their turn
         if not isinstance(error, Refused):

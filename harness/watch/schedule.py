@@ -12,14 +12,14 @@ from typing import Any
 import tenacity
 from celery import Task
 
+from harness.admin.prune import prune, prune_received
+from harness.admin.replay import discard_many, replay_many, sweep
 from harness.brokers.messages import arguments_of, unpacked_body
+from harness.db.errors import DatabaseUnavailable
 from harness.observe import report_forgotten
-from harness.prune import prune, prune_received
-from harness.replay import discard_many, replay_many, sweep
 from harness.runtime import Runtime
 from harness.settings import project_keys
 from harness.store.alerts import LEASE
-from harness.store.database import DatabaseAway
 from harness.store.heartbeats import BEAT, HeartbeatSender
 from harness.watch import audit_seals
 from harness.watch.alerts import watch_alerts
@@ -132,7 +132,7 @@ def _send_heartbeat(harness: Runtime, task: str) -> None:
 def _patiently(harness: Runtime, run: Callable[[], dict[str, int]]) -> dict[str, int]:
     """Wait for a database that is away for a moment, as a job does."""
     retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception_type(DatabaseAway),
+        retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
         wait=tenacity.wait_random_exponential(multiplier=0.5, max=10),
         stop=tenacity.stop_after_delay(harness.settings.limits.outage_hold),
         reraise=True,

@@ -14,6 +14,7 @@ from kombu import compression
 from kombu.serialization import dumps
 
 from harness.brokers.messages import CORRELATION, NO_TASK, ORDERING_KEY, TENANT, arguments_of
+from harness.canvas.publishing import Incomplete, hold, text_of, unwrapped
 from harness.core.digest import conflict_id, digest_of_json, same_content
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import Message, job_key, jsonable
@@ -21,12 +22,11 @@ from harness.core.message import digest as digest_of
 from harness.core.outcome import Dead
 from harness.core.policy import GiveUp, Policy, decide
 from harness.core.text import bounded
+from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Limits
-from harness.jobs.publishing import Incomplete, hold, text_of, unwrapped
 from harness.observe import event_of
 from harness.runtime import Runtime
 from harness.store import inbox
-from harness.store.database import Database
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival, consumer_of
 from harness.store.store import Store
@@ -265,7 +265,7 @@ def write_unsent(
 
     None where its job is known: it was sent before, waits in the inbox, or is a dead letter. Where the id is that of a
     job with other arguments, the dead letter has an id of its own (`conflict`), as if the step had been delivered.
-    Raises DatabaseAway, and DBAPIError where another transaction holds the fence for too long.
+    Raises DatabaseUnavailable, and DBAPIError where another transaction holds the fence for too long.
     """
     try:
         return _write(database, store, step, step.job_id, failure, worker, limits)

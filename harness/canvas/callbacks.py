@@ -19,21 +19,22 @@ from celery.exceptions import TaskRevokedError
 from celery.utils.serialization import get_pickleable_exception
 
 from harness.brokers.messages import SENT_AT, BrokerMessage, payload_of
+from harness.canvas import chords, step
+from harness.canvas.correlation import correlated
+from harness.canvas.errbacks import failing
+from harness.canvas.map import MAP
+from harness.canvas.publishing import HOPELESS, Incomplete, Unpublished, held_producer, hold, plainly
+from harness.canvas.step import FinishedJob, name_steps
+from harness.canvas.unsent import UnsentStep
+from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
 from harness.core.validation import wrong_shape
+from harness.db.errors import DatabaseUnavailable
 from harness.delivery.protocol import settle_alone
 from harness.delivery.types import Delivery
 from harness.delivery.verdict import wake_next
-from harness.jobs import chords, step
-from harness.jobs.canvas import MAP
-from harness.jobs.errbacks import failing
-from harness.jobs.publishing import HOPELESS, Incomplete, Unpublished, held_producer, hold, plainly
-from harness.jobs.step import FinishedJob, name_steps
-from harness.jobs.task import correlated
-from harness.jobs.unsent import UnsentStep
 from harness.runtime import Runtime
-from harness.store.database import DatabaseAway, passing
 
 log = logging.getLogger("harness")
 
@@ -105,7 +106,7 @@ class NextSteps:
             with harness.database.begin("read_dead_letter", self.delivery.key.job_id) as session:
                 limit = harness.settings.limits.too_old
                 letter = harness.store.dead_letters.open_of(session, self.delivery.key, younger=limit)
-        except DatabaseAway as error:
+        except DatabaseUnavailable as error:
             raise Unpublished(f"the dead letter of job {request.id} can't be read") from error
         if letter is not None:
             failure = Failure(Kind.permanent, letter.error_type, letter.error_message)
@@ -115,7 +116,7 @@ class NextSteps:
     def _remove_row(self) -> None:
         """Nothing is left to be sent. Where this fails, the relay dispatches the row again, and that delivery does."""
         harness = self.harness
-        passing("before_row_removed", self.request.id)
+        failpoint("before_row_removed", self.request.id)
         try:
             delivery = replace(self.delivery, has_next_steps=False)
             settle_alone(harness.database, harness.store, delivery, harness.settings.limits, decided=True)
@@ -123,7 +124,7 @@ class NextSteps:
                 wake_next(harness.database, harness.store, self.delivery)
         except Exception as error:
             log.warning("the inbox row of job %s stays for now: %s", self.request.id, type(error).__name__)
-        passing("after_row_removed", self.request.id)
+        failpoint("after_row_removed", self.request.id)
 
     def _clear_request(self) -> None:
         request = self.request
@@ -185,9 +186,9 @@ def succeed(job: FinishedJob, result: Any, *, again: bool = False) -> None:
         if result is step.NotKept and request.chord:
             raise ResultNotKept
         if step.is_known_result(result) and not (errors and not request.chord):
-            passing("before_store", request.id)
+            failpoint("before_store", request.id)
             store_result(job, result, again)
-            passing("after_store", request.id)
+            failpoint("after_store", request.id)
             request.chord = None
     except HOPELESS as error:
         log.warning("the result of job %s can't be stored: %s", request.id, type(error).__name__)

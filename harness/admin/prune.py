@@ -13,9 +13,11 @@ from datetime import datetime, timedelta
 from sqlalchemy.orm import Session
 
 from harness.core.errors import ConfigError
+from harness.core.failpoints import failpoint
 from harness.core.outcome import Events, Pruned
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
 from harness.store.audit import Action
-from harness.store.database import Database, DatabaseAway, passing
 from harness.store.fence import Expired
 from harness.store.store import Store
 
@@ -49,7 +51,7 @@ def prune(
     deleted, and how many parts `failed`: they are logged, and left for the next time. Any number may run at once. One
     transaction deletes `batch` fences at most. `remember`: seconds by consumer, for rows of workers that did not know
     them. `actor`: for the audit log, which has a row for each batch of dead letters. Raises ConfigError where either
-    time is below a day, and DatabaseAway.
+    time is below a day, and DatabaseUnavailable.
     """
     if not (processed_ttl >= DAY and dead_letters_ttl >= DAY):
         raise ConfigError(
@@ -74,7 +76,7 @@ def prune(
 def prune_received(database: Database, store: Store, service: str, kept: timedelta | None) -> int:
     """Note what became of the messages that sources have taken in, and delete those older than `kept`; how many.
 
-    To be run before `prune`, which deletes the fences that know. None keeps none. Raises DatabaseAway.
+    To be run before `prune`, which deletes the fences that know. None keeps none. Raises DatabaseUnavailable.
     """
     with database.begin("received") as session:
         if not store.received.exists(session):
@@ -127,7 +129,7 @@ class _Run:
         try:
             with self.database.begin("prune_plan") as session:
                 consumers = self.store.fence.consumers(session, old)
-        except DatabaseAway:
+        except DatabaseUnavailable:
             raise
         except Exception:
             log.exception("prune: the old rows of processed_jobs can't be read")
@@ -146,7 +148,7 @@ class _Run:
         def batch(session: Session) -> int:
             nonlocal since
             count, since = self.store.fence.prune(session, old, *tables, since=since, limit=size)
-            passing("prune_fences_written")
+            failpoint("prune_fences_written")
             return count
 
         what = f"the fences of {old.consumer or self.service}"
@@ -175,7 +177,7 @@ class _Run:
                         tenant=tenant,
                         details={"dead_letters": deleted},
                     )
-                passing("prune_dead_letters_written")
+                failpoint("prune_dead_letters_written")
                 return deleted
 
             deleted: int | None = BATCH
@@ -200,7 +202,7 @@ class _Run:
             with self.database.begin("prune_causes") as session:
                 self.store.causes.prune(session, self.service)
                 self.store.alerts.prune(session, self.service)
-        except DatabaseAway:
+        except DatabaseUnavailable:
             raise
         except Exception as error:
             log.error("prune: old rows of presence, order_places and causes can't be deleted: %s", error)
@@ -213,7 +215,7 @@ class _Run:
                 # A TRUNCATE or a migration that waits for this transaction blocks the workers.
                 self.store.fence.bound_waits(session, 5000)
                 count = batch(session)
-        except DatabaseAway:
+        except DatabaseUnavailable:
             raise
         except Exception as error:
             log.log(

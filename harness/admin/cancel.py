@@ -8,16 +8,17 @@ from collections.abc import Callable
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.admin.replay import WAIT_MS, lock_fence
 from harness.core.errors import JobBusy, NotWaiting
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, Events
 from harness.core.policy import Policy
+from harness.db.database import Database
+from harness.db.errors import is_lock_timeout
 from harness.delivery.types import Delivery, Limits
 from harness.delivery.verdict import verdict
 from harness.observe import event_of, report
-from harness.replay import WAIT_MS, lock_fence
 from harness.store.audit import Action
-from harness.store.database import Database, is_lock_timeout
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
 from harness.store.store import Store
@@ -38,7 +39,7 @@ def cancel(
     `then` writes more in the same transaction.
 
     Raises NotWaiting if it has ended meanwhile or its handler is at work outside of the database, JobBusy if it is at
-    work, and DatabaseAway. After an error nothing is changed.
+    work, and DatabaseUnavailable. After an error nothing is changed.
     """
 
     look = f"celery -A yourapp harness job {shlex.quote(row.job_id)}"

@@ -1,0 +1,550 @@
+"""Replay and discard: what operators, and beat's sweep, do with dead letters.
+
+`replay` gives a dead job back to the inbox. It publishes nothing: the relay does, and the fence still decides. `sweep`
+replays the dead letters of tasks that have a gate: a function of the user's that says whether the job can succeed now.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from enum import StrEnum
+from functools import partial
+from typing import Any, TypeVar
+
+import tenacity
+from sqlalchemy import func, select, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.errors import (
+    AlreadyReplayed,
+    DeadLetterChanged,
+    DeadLetterClosed,
+    HarnessError,
+    IdTaken,
+    JobBusy,
+    NoMessage,
+    NoSuchDeadLetter,
+    ReasonMissing,
+    Refused,
+)
+from harness.core.failpoints import failpoint
+from harness.core.failure import Reason
+from harness.core.message import Message
+from harness.core.outcome import Discarded, Events, Replayed, Swept
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable, is_lock_timeout
+from harness.db.session import WorkSession
+from harness.delivery.protocol import evict_other_content
+from harness.delivery.types import JobSpec
+from harness.store.audit import Action
+from harness.store.dead_letters import DeadLetter, Destination
+from harness.store.fence import FenceState, Key
+from harness.store.inbox import Arrival
+from harness.store.store import Store
+
+log = logging.getLogger("harness")
+#: Milliseconds to wait for a locked fence, inbox row or dead letter.
+WAIT_MS = 5000
+#: The same for each of many dead letters: a thousand running jobs must not add up to hours.
+WAIT_MS_OF_MANY = 1000
+#: The same for the sweep, which tries again the next time.
+WAIT_MS_OF_SWEEP = 500
+
+
+class Result(StrEnum):
+    """What was done with a dead letter."""
+
+    replayed = "replayed"
+    resolved = "resolved"
+    """The job has succeeded meanwhile: the dead letter was closed, nothing was sent."""
+    discarded = "discarded"
+
+
+#: Writes more in the transaction of an act, which has had this result.
+Then = Callable[[Session, Result], None]
+
+
+def replay(
+    database: Database,
+    store: Store,
+    service: str,
+    letter_id: int,
+    actor: str,
+    events: Events,
+    reason: str | None = None,
+    *,
+    seen: int | None = None,
+    wait_ms: int = WAIT_MS,
+    to: Destination | None = None,
+    then: Then | None = None,
+) -> Result:
+    """Run the job of an open dead letter again: same id, same bytes, all its attempts.
+
+    `seen`: how many replays the dead letter had when the caller decided. `to`: another task or queue, from now on.
+    `then` writes more in the same transaction.
+    Raises DeadLetterChanged if there were more replays since, other `Refused` errors (see `errors`) where there is
+    nothing to replay, and DatabaseUnavailable. After an error nothing is changed.
+    """
+    with lock_dead_letter("replay", database, store, service, letter_id, wait_ms) as locked:
+        if locked.done:
+            _resolve(store, locked, actor, reason)
+        elif _has_changed(locked.letter, seen):
+            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by somebody else.")
+        elif locked.letter.has_no_message:
+            raise NoMessage(
+                f"Dead letter {letter_id} is a next step of which no message could be made: nothing can be replayed. "
+                "Send the step by hand as a new task, then discard the dead letter. Its arguments: celery -A yourapp "
+                f"harness dead-letters show {letter_id}"
+            )
+        else:
+            _give_back(store, locked, actor, reason, to or Destination())
+        if then is not None:
+            then(locked.session, Result.resolved if locked.done else Result.replayed)
+    _wake_key(database, store, locked.letter)
+    if locked.done:
+        return Result.resolved
+    events.emit(Replayed(letter_id, actor, service))
+    return Result.replayed
+
+
+def _give_back(store: Store, locked: Locked, actor: str, reason: str | None, to: Destination) -> None:
+    letter, session = locked.letter, locked.session
+    failpoint("replay_held", letter.job_id)
+    arrival, changes = _redirected(letter.arrival, to)
+    if arrival.consumer != letter.consumer:
+        _move_fence(session, store, letter, Key(letter.job_id, arrival.consumer))
+    if changes:
+        store.dead_letters.redirect(session, letter.id, arrival)
+    store.fence.set_state(session, Key(letter.job_id, arrival.consumer), FenceState.WAITING)
+    if letter.sequence is not None and (sequence := store.order.sequence_of(session, letter.id)) is not None:
+        arrival = replace(arrival, sequence=sequence)  # where it was before, also after `harness reorder`
+    store.inbox.add(session, arrival, fresh=True, replace=True, letter_id=letter.id)
+    store.dead_letters.replayed(session, [letter.id], actor)
+    store.dead_letters.acted(session, letter, actor, Action.replayed, reason, **changes)
+    failpoint("replay_written", letter.job_id)
+
+
+def _redirected(arrival: Arrival, to: Destination) -> tuple[Arrival, dict[str, Any]]:
+    """The job as it goes to another task or queue; and what that changes, for the audit log."""
+    changes: dict[str, Any] = {}
+    message = arrival.message
+    if to.queue is not None and to.queue != message.queue:
+        changes["queue"] = {"from": message.queue, "to": to.queue}
+        message = replace(message, queue=to.queue)
+    if to.task is not None and to.consumer is not None and to.task != arrival.task:
+        changes["task"] = {"from": arrival.task, "to": to.task}
+        message = replace(message, headers=message.headers | {"task": to.task})
+        arrival = replace(arrival, task=to.task, consumer=to.consumer)
+    return replace(arrival, message=message), changes
+
+
+def _move_fence(session: Session, store: Store, letter: DeadLetter, key: Key) -> None:
+    """Let the job go on under another consumer, whose fence is locked. Raises IdTaken if that one knows the id."""
+    known = store.fence.look(session, key, lock=True)
+    if known is not None or store.inbox.find(session, key) or store.dead_letters.open_of(session, key):
+        raise IdTaken(f"{key.consumer} has had a job {key.job_id} of its own. Nothing was done.")
+    if not store.fence.take(session, key, FenceState.WAITING, relayed=False):
+        raise IdTaken(f"{key.consumer} has just got a job {key.job_id} of its own. Nothing was done.")
+    store.fence.forget(session, letter.key)
+
+
+def discard(
+    database: Database,
+    store: Store,
+    service: str,
+    letter_id: int,
+    actor: str,
+    events: Events,
+    reason: str,
+    *,
+    seen: int | None = None,
+    wait_ms: int = WAIT_MS,
+    then: Then | None = None,
+) -> Result:
+    """Close an open dead letter for good: its job never runs. If the job has succeeded meanwhile, resolve it instead.
+
+    `seen` and `then`: as of `replay`. Raises ReasonMissing and the other `Refused` errors, and DatabaseUnavailable.
+    After an error nothing is changed.
+    """
+    reason = check_reason(reason)
+    with lock_dead_letter("discard", database, store, service, letter_id, wait_ms) as locked:
+        if locked.done:
+            _resolve(store, locked, actor, reason)
+        elif _has_changed(locked.letter, seen):
+            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by somebody else, and failed again.")
+        else:
+            # Its id is remembered from now on. Whoever wrote the fence may not have known the job.
+            remember = store.remember(locked.letter.task)
+            store.fence.set_state(locked.session, locked.letter.key, FenceState.DEAD, remember)
+            store.dead_letters.discard(locked.session, [letter_id], actor=actor, reason=reason)
+            store.dead_letters.acted(locked.session, locked.letter, actor, Action.discarded, reason)
+        if then is not None:
+            then(locked.session, Result.resolved if locked.done else Result.discarded)
+    _wake_key(database, store, locked.letter)
+    if locked.done:
+        return Result.resolved
+    events.emit(Discarded(letter_id, actor, service))
+    return Result.discarded
+
+
+def _has_changed(letter: DeadLetter, seen: int | None) -> bool:
+    return seen is not None and (letter.replays, letter.status) != (seen, "pending_review")
+
+
+def check_reason(reason: str) -> str:
+    """The reason without surrounding blanks. Raises ReasonMissing when nothing is left."""
+    if not reason or not reason.strip():
+        raise ReasonMissing("A dead letter is discarded only with a reason. Say why its job need not run.")
+    return reason.strip()
+
+
+Done = TypeVar("Done")
+#: Called after each dead letter with its id and what was done, or the error that prevented it.
+Progress = Callable[[int, Result | Exception], None]
+
+
+def replay_many(
+    database: Database,
+    store: Store,
+    service: str,
+    letter_ids: Sequence[int],
+    actor: str,
+    events: Events,
+    progress: Progress | None = None,
+    reason: str | None = None,
+    *,
+    to: Destination | None = None,
+) -> dict[str, int]:
+    """Replay dead letters; returns how many were `replayed`, `resolved`, `refused` and `failed`. `to`: as of `replay`.
+
+    Each has a transaction of its own: one that fails does not undo the others, and no two fences are locked at once,
+    which could deadlock with workers. Once the database is away, the rest counts as failed. Calling again with the same
+    ids does what is left, and refuses what is done.
+    """
+
+    def act(letter_id: int) -> Result:
+        return replay(database, store, service, letter_id, actor, events, reason, wait_ms=WAIT_MS_OF_MANY, to=to)
+
+    begin = partial(_begin_bulk, database, store, service, letter_ids, actor, Action.replayed, reason)
+    return _each(letter_ids, begin, act, Result.replayed, progress)
+
+
+def discard_many(
+    database: Database,
+    store: Store,
+    service: str,
+    letter_ids: Sequence[int],
+    actor: str,
+    events: Events,
+    reason: str,
+    progress: Progress | None = None,
+) -> dict[str, int]:
+    """Discard dead letters; as `replay_many`, with a count of `discarded`. Raises ReasonMissing before it begins."""
+    reason = check_reason(reason)
+
+    def act(letter_id: int) -> Result:
+        return discard(database, store, service, letter_id, actor, events, reason, wait_ms=WAIT_MS_OF_MANY)
+
+    begin = partial(_begin_bulk, database, store, service, letter_ids, actor, Action.discarded, reason)
+    return _each(letter_ids, begin, act, Result.discarded, progress)
+
+
+def _begin_bulk(
+    database: Database,
+    store: Store,
+    service: str,
+    letter_ids: Sequence[int],
+    actor: str,
+    action: Action,
+    reason: str | None,
+) -> None:
+    """Write the audit row of an act on several dead letters. Each of them gets a row of its own later."""
+    if len(letter_ids) > 1:
+        details = {"act": str(action), "dead_letters": len(letter_ids)}
+        with database.begin("bulk") as session:
+            store.audit.write(session, service=service, actor=actor, action=Action.bulk, reason=reason, details=details)
+
+
+def _each(
+    letter_ids: Sequence[int],
+    begin: Callable[[], None],
+    act: Callable[[int], Result],
+    wanted: Result,
+    progress: Progress | None,
+) -> dict[str, int]:
+    counts = {str(wanted): 0, str(Result.resolved): 0, "refused": 0, "failed": 0}
+    away: DatabaseUnavailable | None = None
+    try:
+        _with_retries(begin)
+    except DatabaseUnavailable as error:
+        away = error
+    for letter_id in dict.fromkeys(letter_ids):
+        result: Result | Exception
+        try:
+            if away is not None:
+                raise away
+            result = _with_retries(partial(act, letter_id))
+            counts[str(result)] += 1
+        except Refused as error:
+            result = error
+            counts["refused"] += 1
+        except Exception as error:
+            result = error
+            counts["failed"] += 1
+            if away is None:
+                log.warning("dead letter %d: %s: %s", letter_id, type(error).__name__, error)
+            away = error if isinstance(error, DatabaseUnavailable) else away
+        if progress is not None:
+            progress(letter_id, result)
+    return counts
+
+
+def _with_retries(act: Callable[[], Done]) -> Done:
+    """Bridges a stale connection or a short restart of the database."""
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
+        wait=tenacity.wait_exponential(multiplier=0.2),
+        stop=tenacity.stop_after_attempt(4),
+        reraise=True,
+    )
+    return retrying(act)
+
+
+@dataclass(frozen=True, slots=True)
+class Locked:
+    """An open dead letter and its job's fence, both locked until `session` ends.
+
+    `done`: the job has succeeded meanwhile; the dead letter has only to be resolved.
+    """
+
+    session: Session
+    letter: DeadLetter
+    done: bool
+
+
+@contextmanager
+def lock_dead_letter(
+    name: str, database: Database, store: Store, service: str, letter_id: int, wait_ms: int
+) -> Iterator[Locked]:
+    """Lock fence, inbox row and dead letter, in this order, in the transaction `name`, which the block's end commits.
+
+    Raises NoSuchDeadLetter, DeadLetterClosed, AlreadyReplayed (the job is in the inbox), JobBusy (a lock could not be
+    had within `wait_ms` milliseconds) or DatabaseUnavailable.
+    """
+    try:
+        with database.begin(name) as session:
+            store.fence.bound_waits(session, wait_ms)
+            key = store.dead_letters.key_of(session, service, letter_id)
+            if key is None:
+                raise no_such_dead_letter(service, letter_id)
+            state = lock_fence(session, store, key, wait_ms)
+            # A waiting job without a row in the inbox would never run: it is replayed like a dead one.
+            in_inbox = state is FenceState.CLAIMED or (
+                state is FenceState.WAITING and store.inbox.find(session, key) is not None
+            )
+            if not in_inbox:
+                _clear_inbox(session, store, service, letter_id, key)
+            letter = store.dead_letters.get(session, service, letter_id, lock=True)
+            if letter is None:
+                raise NoSuchDeadLetter(f"Dead letter {letter_id} has just been pruned.")
+            if letter.resolved_at is not None:
+                how = "discarded" if letter.status == "discarded" else "resolved: its job has succeeded"
+                raise DeadLetterClosed(
+                    f"Dead letter {letter_id} is closed since {letter.resolved_at:%Y-%m-%d %H:%M}, {how}."
+                )
+            if in_inbox:
+                raise AlreadyReplayed(
+                    f"Dead letter {letter_id} is being tried again: its job waits in the inbox. It ends as resolved, "
+                    "or comes back as pending_review."
+                )
+            yield Locked(session, letter, state is FenceState.DONE)
+    except DBAPIError as error:
+        if not is_lock_timeout(error):
+            raise
+        raise JobBusy(
+            f"The job of dead letter {letter_id} is at work: its rows were locked for {wait_ms / 1000:g} s. Try again "
+            "later."
+        ) from error
+
+
+def no_such_dead_letter(service: str, letter_id: int) -> NoSuchDeadLetter:
+    """The error for a number that the service does not know."""
+    return NoSuchDeadLetter(
+        f"Service {service!r} has no dead letter {letter_id}. To list them: celery -A yourapp harness dead-letters "
+        "list --status all"
+    )
+
+
+def lock_fence(session: Session, store: Store, key: Key, wait_ms: int) -> FenceState:
+    """The state of the job's fence, locked. A missing one is inserted, so that nobody can run the job meanwhile."""
+    while True:
+        fence = store.fence.look(session, key, lock=True)
+        if fence is not None:
+            return fence.state
+        taken = store.fence.take(session, key, FenceState.DEAD, relayed=False, wait_ms=wait_ms)
+        store.fence.bound_waits(session, wait_ms)
+        if taken:
+            return FenceState.DEAD
+
+
+def _clear_inbox(session: Session, store: Store, service: str, letter_id: int, key: Key) -> None:
+    """Remove the row that an outdated delivery has left. One with other arguments becomes a dead letter of its own."""
+    letter = store.dead_letters.get(session, service, letter_id)
+    if letter is None or not evict_other_content(session, store, letter.arrival):
+        store.inbox.remove(session, key)
+
+
+def _resolve(store: Store, locked: Locked, actor: str, reason: str | None) -> None:
+    store.dead_letters.resolve(locked.session, locked.letter.key, actor, reason)
+
+
+def _wake_key(database: Database, store: Store, letter: DeadLetter) -> None:
+    """After the commit: the jobs that the dead letter has blocked are due. Never raises."""
+    if letter.ordering_key is not None and letter.sequence is not None:
+        store.wake.next_of(database, letter.service, letter.ordering_key)
+
+
+#: Reads the arguments from a message: `(args, kwargs)`. May raise anything.
+Decode = Callable[[Message], tuple[Sequence[Any], Mapping[str, Any]]]
+GATE_OPEN = "the gate says that it can succeed now"
+
+
+def sweep(
+    database: Database, store: Store, jobs: Mapping[str, JobSpec], actor: str, events: Events, decode: Decode
+) -> dict[str, int]:
+    """Replay the pending dead letters whose gate says yes; returns counts:
+
+    - `replayed`
+    - `resolved`: the job had succeeded
+    - `not_yet`: the gate said no; nothing is changed
+    - `surfaced`: too old or replayed too often; from now on it waits for a person
+    - `skipped`: another sweep or a person has it, or its arguments don't fit the handler
+    - `failed`: the gate or the database raised; it is logged, and nothing is changed
+
+    Any number of sweeps may run at once. Raises DatabaseUnavailable.
+    """
+    counts = dict.fromkeys(("replayed", "resolved", "not_yet", "surfaced", "skipped", "failed"), 0)
+    for job in jobs.values():
+        if job.can_replay is None:
+            continue
+        with database.begin("replay_sweep") as session:
+            ids = store.dead_letters.pending_ids(session, job.service, job.task, job.consumer)
+        for letter_id in ids:
+            try:
+                counts[_sweep_one(database, store, job, letter_id, actor, events, decode)] += 1
+            except DatabaseUnavailable:
+                raise
+            except Exception as error:
+                if isinstance(error, DBAPIError) and error.connection_invalidated:
+                    raise DatabaseUnavailable(str(error.orig)) from error
+                log.exception("replay sweep: dead letter %d of %s is left as it is", letter_id, job.task)
+                counts["failed"] += 1
+    asked = {name: counts[name] for name in ("replayed", "not_yet", "surfaced", "failed")}
+    if any(asked.values()):
+        events.emit(Swept(**asked, service=next(iter(jobs.values())).service))
+    return counts
+
+
+def _sweep_one(
+    database: Database, store: Store, job: JobSpec, letter_id: int, actor: str, events: Events, decode: Decode
+) -> str:
+    with gate_session(database) as session:
+        # The claim lasts as long as this transaction, and so until the replay's own transaction is committed.
+        letter = store.dead_letters.claim(session, job.service, letter_id)
+        if letter is None:
+            return "skipped"
+        if why := _needs_a_person(session, job, letter):
+            return _surface(database, store, letter, actor, why)
+        try:
+            arguments = arguments_of(job, letter.message, decode)
+        except Exception as error:
+            log.info("replay sweep: dead letter %d of %s has no arguments for its gate: %s", letter_id, job.task, error)
+            return "skipped"
+        if job.on_begin is not None:
+            job.on_begin(session, letter.tenant)
+        if not ask_gate(job, session, arguments):
+            return "not_yet"
+        try:
+            options: dict[str, Any] = {"seen": letter.replays, "wait_ms": WAIT_MS_OF_SWEEP}
+            return str(replay(database, store, job.service, letter_id, actor, events, GATE_OPEN, **options))
+        except Refused as error:
+            log.info("replay sweep: %s", error)
+            return "skipped"
+
+
+def _needs_a_person(session: Session, job: JobSpec, letter: DeadLetter) -> str | None:
+    """Why the sweep may not replay this dead letter any more; None where it may. By the database's clock."""
+    if letter.reason is Reason.outcome_unknown:
+        return "its call may have taken effect: no machine may make it again (outcome_unknown)"
+    if letter.reason is Reason.conflict:
+        return "its id was used with other arguments: a person must decide whether to run it, too"
+    if letter.replays >= job.max_replays:
+        return f"replayed {letter.replays} times already (max_replays = {job.max_replays})"
+    now: datetime = session.execute(select(func.now())).scalar_one()
+    if now - letter.created_at > timedelta(seconds=job.max_age):
+        return f"older than {timedelta(seconds=job.max_age)} (max_age)"
+    return None
+
+
+def _surface(database: Database, store: Store, letter: DeadLetter, actor: str, why: str) -> str:
+    with database.begin("surface", letter.job_id) as session:
+        now = store.dead_letters.get(session, letter.service, letter.id, lock=True)
+        if now is None or (now.status, now.surfaced, now.replays) != ("pending_review", None, letter.replays):
+            return "skipped"
+        store.dead_letters.surface(session, letter.id, why)
+        store.dead_letters.acted(session, letter, actor, Action.surfaced, why)
+    log.warning("dead letter %d of %s needs a person: %s", letter.id, letter.task, why)
+    return "surfaced"
+
+
+#: Seconds that one statement of a gate may take.
+STATEMENT_TIMEOUT = 30
+
+
+@contextmanager
+def gate_session(database: Database) -> Iterator[Session]:
+    """The read-only transaction that a gate gets; always rolled back. Raises DatabaseUnavailable."""
+    try:
+        connection = database.engine.connect()
+    except DBAPIError as error:
+        raise DatabaseUnavailable(f"cannot connect: {error.orig}") from error
+    with connection:
+        session = WorkSession(bind=connection, expire_on_commit=False)
+        session.execute(text(f"SET TRANSACTION READ ONLY; SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT}s'"))
+        raw: Any = connection.connection.dbapi_connection  # kept: a broken connection no longer has it
+        raw.at_work = True
+        try:
+            yield session
+        finally:
+            raw.at_work = False
+            Session.close(session)
+
+
+def ask_gate(job: JobSpec, session: Session, arguments: Mapping[str, Any]) -> bool:
+    """The gate's answer. Raises what the gate raises, or GateFault."""
+    gate = job.can_replay
+    if gate is None:
+        return False
+    answer = gate(session, arguments)
+    # Fails if the gate has written, or has swallowed the error of a statement.
+    session.flush()
+    read_only = session.scalar(text("SELECT current_setting('transaction_read_only')"))
+    if read_only != "on":
+        raise GateFault(f"the gate of {job.task} has ended the read-only transaction that it was given")
+    return bool(answer)
+
+
+class GateFault(HarnessError):
+    """The gate ended the transaction that it was given."""
+
+
+def arguments_of(job: JobSpec, message: Message, decode: Decode) -> dict[str, Any]:
+    """The message's arguments by name, validated as for the handler. Raises where they don't fit it."""
+    args, kwargs = decode(message)
+    valid_args, valid_kwargs = job.signature.validate(args, kwargs)
+    return dict(job.signature.sent.bind(*valid_args, **valid_kwargs).arguments)

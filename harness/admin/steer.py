@@ -1,0 +1,366 @@
+"""Steering: pause and resume, slow a job down, and move, hurry or cancel what waits. Console and commands call this.
+
+Each act is one transaction with its row in the audit log; `then` writes more in it, and is given what the act returns.
+None publishes: the relay does. Each may race with relays and workers: what has been sent meanwhile is left as it is,
+and the caller is told.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from celery.schedules import crontab, maybe_schedule
+from sqlalchemy.orm import Session
+
+from harness.admin.cancel import cancel as cancel_row
+from harness.brokers.messages import payload_of
+from harness.core.errors import NotWaiting, ReasonMissing, Refused, TablesUnusable
+from harness.core.outcome import Dead
+from harness.core.text import uuid7
+from harness.jobs.beat import due_time
+from harness.jobs.enqueue import Enqueues
+from harness.runtime import Runtime
+from harness.store.audit import Action
+from harness.store.enqueue import hint_after_commit
+from harness.store.heartbeats import BEAT
+from harness.store.inbox import InboxRow
+from harness.store.pauses import RATE, Pause, What
+
+#: So many pauses may be in force at once. Each worker has them in its memory.
+MOST = 200
+#: The longest name that can be paused.
+LONGEST = 500
+#: Writes more in the transaction of an act, which returns this.
+Then = Callable[[Session, Any], None]
+
+
+class NothingToResume(Refused):
+    """There is no such pause."""
+
+
+class NotInInbox(NotWaiting):
+    """No job of this id waits."""
+
+
+def pause(
+    harness: Runtime,
+    what: What,
+    name: str,
+    *,
+    reason: str,
+    actor: str,
+    until: datetime | float | None = None,
+    rate: float | None = None,
+    then: Then = lambda session, made: None,
+) -> Pause:
+    """Pause a job, a queue, a tenant or an ordering key, or change its pause. In force within 5 s, in every worker.
+
+    `until`: a time, or in so many seconds; None: until somebody resumes it. `rate`: a job is not stopped, but so many
+    of its rows a second are sent. Raises ReasonMissing, Refused and DatabaseUnavailable.
+    """
+    if not reason.strip():
+        raise ReasonMissing("Nothing is paused without a reason. Say why it has to wait.")
+    if rate is not None and (what is not What.job or not 0 < rate < 1e6):
+        raise Refused("Only a job can be slowed down, to more than 0 a second.")
+    if not name or len(name) > LONGEST:
+        raise Refused(f"A name has 1 to {LONGEST} characters.")
+    if what is What.job and name not in harness.app.tasks:
+        raise Refused(f"The app has no job {name!r}. To list them: celery -A yourapp inspect registered")
+    with harness.database.begin("pause") as session:
+        _need_table(harness, session)
+        service = harness.settings.service
+        known = harness.store.pauses.in_force(session, service)
+        others = [each for each in known if (each.what, each.name) != (what, name)]
+        if len(others) >= MOST:
+            raise Refused(f"{len(others)} pauses are in force, and more are not possible. Pause the job or the queue.")
+        made = harness.store.pauses.put(
+            session, service, what, name, reason=reason.strip(), actor=actor, until=until, rate=rate
+        )
+        facts = {"until": made.until and made.until.isoformat(), "rate": rate}
+        _note(harness, session, Action.paused, made, actor, reason.strip(), facts)
+        then(session, made)
+    return made
+
+
+def resume(
+    harness: Runtime,
+    what: What,
+    name: str,
+    *,
+    actor: str,
+    reason: str | None = None,
+    rate: float = RATE,
+    then: Then = lambda session, ended: None,
+) -> Pause:
+    """End a pause; returns it. What has waited goes on, `rate` jobs a second, so that nothing is overrun.
+
+    Raises NothingToResume and DatabaseUnavailable.
+    """
+    if not 0 < rate < 1e6:
+        raise Refused("The rate is more than 0 jobs a second.")
+    with harness.database.begin("resume") as session:
+        _need_table(harness, session)
+        ended = harness.store.pauses.end(session, harness.settings.service, what, name, rate=rate)
+        if ended is None:
+            raise NothingToResume(f"{what} {name!r} is not paused.")
+        _note(harness, session, Action.resumed, ended, actor, reason, {"rate": rate})
+        then(session, ended)
+    return ended
+
+
+def pauses(harness: Runtime) -> list[Pause]:
+    """The pauses that are in force, the oldest first. Raises DatabaseUnavailable."""
+    with harness.database.begin("pauses") as session:
+        return harness.store.pauses.in_force(session, harness.settings.service)
+
+
+def _need_table(harness: Runtime, session: Session) -> None:
+    if not harness.store.pauses.exists(session):
+        raise TablesUnusable(
+            "The tables are older than this release, or this role may not use `pauses`. Run `celery -A yourapp harness "
+            "migrate`, and the GRANTs of its --grants."
+        )
+
+
+def _note(
+    harness: Runtime,
+    session: Session,
+    action: Action,
+    pause: Pause,
+    actor: str,
+    reason: str | None,
+    facts: Mapping[str, Any],
+) -> None:
+    harness.store.audit.write(
+        session,
+        service=harness.settings.service,
+        actor=actor,
+        action=action,
+        tenant=pause.name if pause.what is What.tenant else None,
+        reason=reason,
+        details={str(pause.what): pause.name} | {name: value for name, value in facts.items() if value is not None},
+    )
+
+
+# -- jobs that wait ----------------------------------------------------------------------------------------------------
+
+
+def run_now(
+    harness: Runtime,
+    actor: str,
+    *,
+    job_ids: Sequence[str] | None = None,
+    task: str | None = None,
+    reason: str | None = None,
+    then: Then = lambda session, job_ids: None,
+) -> list[str]:
+    """End the wait of jobs, of these ids or of a task; returns the ids of those that did wait.
+
+    Raises DatabaseUnavailable.
+    """
+    return _reschedule(harness, Action.run_now, actor, 0.0, job_ids, task, reason, then)
+
+
+def postpone(
+    harness: Runtime,
+    job_ids: Sequence[str],
+    actor: str,
+    *,
+    until: datetime | float,
+    reason: str | None = None,
+    then: Then = lambda session, job_ids: None,
+) -> list[str]:
+    """Let waiting jobs wait until a time, or for so many seconds from now; no attempt is spent.
+
+    Returns the ids of those that did wait: one that is at work, or with the broker, stays as it is. Raises
+    DatabaseUnavailable.
+    """
+    return _reschedule(harness, Action.postponed, actor, until, job_ids, None, reason, then)
+
+
+def _reschedule(
+    harness: Runtime,
+    action: Action,
+    actor: str,
+    until: datetime | float,
+    job_ids: Sequence[str] | None,
+    task: str | None,
+    reason: str | None,
+    then: Then,
+) -> list[str]:
+    service, store = harness.settings.service, harness.store
+    with harness.database.begin(action) as session:
+        rows = store.inbox.reschedule(session, service, until, job_ids=job_ids, task=task)
+        for row in rows:
+            store.audit.write(
+                session,
+                service=service,
+                actor=actor,
+                action=action,
+                consumer=row.consumer,
+                job_id=row.job_id,
+                tenant=row.tenant,
+                reason=reason,
+                details={} if action is Action.run_now else {"until": row.available_at.isoformat()},
+            )
+        done = [row.job_id for row in rows]
+        then(session, done)
+        if rows:
+            hint_after_commit(session, session.connection(), store.wake.channel, service)
+    return done
+
+
+def cancel(
+    harness: Runtime,
+    job_id: str,
+    actor: str,
+    reason: str,
+    *,
+    then: Callable[[Session], None] = lambda session: None,
+) -> list[Dead]:
+    """Cancel a job that waits: it becomes a dead letter, `revoked`, which can be replayed.
+
+    Returns one for each consumer; each has a transaction, and `then` is called in the last one. Raises ReasonMissing,
+    NotWaiting, JobBusy, other `Refused` errors and DatabaseUnavailable.
+    """
+    if not reason.strip():
+        raise ReasonMissing("No job is cancelled without a reason. Say why it must not run.")
+    with harness.database.begin("cancel") as session:
+        rows = harness.store.inbox.rows_of(session, harness.settings.service, job_id)
+    name = shlex.quote(job_id)
+    if not rows:
+        raise NotInInbox(
+            f"Job {job_id} does not wait in the inbox. What became of it: celery -A yourapp harness job {name}"
+        )
+    if any(_tells_others(harness, row) for row in rows):
+        raise Refused(
+            f"Job {job_id} has next steps or errbacks, or is a part of a chord: only a worker can tell them. Run "
+            f"`celery -A yourapp control revoke {name}`, then celery -A yourapp harness inbox now {name}"
+        )
+    where, why = (harness.database, harness.store), reason.strip()
+    dead = [cancel_row(*where, row, actor, harness.events, why) for row in rows[:-1]]
+    dead.append(cancel_row(*where, rows[-1], actor, harness.events, why, then=then))
+    with suppress(Exception):  # who waits for its result is told, if the result backend answers
+        harness.app.backend.mark_as_revoked(job_id, f"cancelled by {actor}")
+    return dead
+
+
+def _tells_others(harness: Runtime, row: InboxRow) -> bool:
+    """Does Celery tell others how the job has ended? Not known of a message that can't be read."""
+    try:
+        payload = payload_of(row.message, harness.accepts)
+        embed = payload if isinstance(payload, Mapping) else payload[2]
+        return any(embed.get(name) for name in ("callbacks", "errbacks", "chain", "chord"))
+    except Exception:
+        return False
+
+
+# -- beat's schedule ---------------------------------------------------------------------------------------------------
+
+
+#: So many of its last due times are looked at, to find when an entry has run.
+LOOKED_BACK = 20
+
+
+@dataclass(frozen=True, slots=True)
+class Scheduled:
+    """An entry of beat's schedule.
+
+    `last`: when it ran last, where that is known: of a job for as long as its id is remembered. `next`: when it is due;
+    in the past: it has not run.
+    """
+
+    name: str
+    task: str
+    schedule: str
+    last: datetime | None
+    next: datetime | None
+
+
+def schedule(harness: Runtime) -> list[Scheduled]:
+    """The entries of beat's schedule by name. Raises DatabaseUnavailable."""
+    entries, now = sorted((harness.app.conf.beat_schedule or {}).items()), datetime.now(UTC)
+    service, store = harness.settings.service, harness.store
+    with harness.database.begin("schedule") as session:
+        beats = store.heartbeats.seen(session, service) if store.heartbeats.exists(session) else []
+        last = {beat.name: now - timedelta(seconds=beat.age) for beat in beats if beat.role == BEAT}
+        for name, entry in entries:
+            if getattr(task := harness.app.tasks.get(entry["task"]), "is_job", False):
+                # A firing's id has the time at which it was due.
+                due = {f"{name}@{at.isoformat()}": at for at in _due_before(harness, entry["schedule"], now)}
+                done = store.fence.known(session, task.spec.consumer, list(due))
+                last |= {name: max(due[job_id] for job_id in done)} if done else {}
+    found = []
+    for name, entry in entries:
+        ran = last.get(name) or last.get(entry["task"])
+        found.append(
+            Scheduled(name, entry["task"], str(entry["schedule"]), ran, _next(harness, entry["schedule"], ran))
+        )
+    return found
+
+
+def _due_before(harness: Runtime, when: Any, now: datetime) -> list[datetime]:
+    """The last times at which a schedule was due, the newest first; none where it can't tell."""
+    found: list[datetime] = []
+    with suppress(Exception):  # a schedule of the project's own class
+        when = maybe_schedule(when, app=harness.app)
+        while len(found) < LOOKED_BACK:
+            now = due_time(when, now - timedelta(days=366), now).astimezone(UTC)
+            found.append(now)
+            now -= timedelta(microseconds=1)
+    return found
+
+
+def _next(harness: Runtime, when: Any, last: datetime | None) -> datetime | None:
+    """When an entry is due; None where that can't be told."""
+    with suppress(Exception):  # a schedule of the project's own class
+        when = maybe_schedule(when, app=harness.app)
+        if isinstance(when, crontab) or last is not None:
+            left: timedelta = when.remaining_estimate(last or datetime.now(UTC))
+            return datetime.now(UTC) + left
+    return None
+
+
+def run_scheduled(
+    harness: Enqueues,
+    entry: str,
+    actor: str,
+    reason: str | None = None,
+    *,
+    then: Then = lambda session, job_id: None,
+) -> str:
+    """Run an entry of beat's schedule now, beside its schedule; returns the job's id.
+
+    A job goes through the inbox, in one transaction with its audit row and what `then` writes. A plain task is sent
+    after that, and `then` has a transaction of its own. Raises Refused where there is no such entry, and
+    DatabaseUnavailable.
+    """
+    found = (harness.app.conf.beat_schedule or {}).get(entry)
+    if found is None:
+        raise Refused(f"Beat's schedule has no entry {entry!r}.")
+    task = harness.app.tasks.get(found["task"])
+    signature = harness.app.signature(found["task"], args=found.get("args") or (), kwargs=found.get("kwargs") or {})
+    options = {name: value for name, value in (found.get("options") or {}).items() if name != "task_id"}
+    job_id, is_job = uuid7(), getattr(task, "is_job", False)
+    with harness.database.begin("run_scheduled") as session:
+        if is_job:
+            harness.enqueue(session, signature.set(**options), job_id=job_id)
+            then(session, job_id)
+        harness.store.audit.write(
+            session,
+            service=harness.settings.service,
+            actor=actor,
+            action=Action.run_now,
+            reason=reason,
+            details={"schedule": entry, "task": found["task"], "job": job_id},
+        )
+    if not is_job:
+        signature.apply_async(task_id=job_id, **options)
+        with harness.database.begin("run_scheduled") as session:
+            then(session, job_id)
+    return job_id

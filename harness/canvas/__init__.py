@@ -1,0 +1,1 @@
+"""Celery canvas support for jobs: callbacks, errbacks, chords and map."""

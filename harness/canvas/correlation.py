@@ -1,0 +1,42 @@
+"""Propagate a job's correlation ID to everything it sends, directly or through a canvas."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from celery import current_task, signals
+
+from harness.brokers.messages import CORRELATION
+
+#: The correlation id of the job whose handler runs now, empty for jobs that have not the same one; None outside of a
+#: handler.
+IN_HANDLER: ContextVar[str | None] = ContextVar("harness_correlation", default=None)
+#: That of the job whose next steps are sent now.
+_AFTER_COMMIT: ContextVar[str | None] = ContextVar("harness_correlation_behind", default=None)
+
+
+@contextmanager
+def correlated(correlation_id: str | None) -> Iterator[None]:
+    """Let everything that is published in this block carry `correlation_id`."""
+    token = _AFTER_COMMIT.set(correlation_id)
+    try:
+        yield
+    finally:
+        _AFTER_COMMIT.reset(token)
+
+
+@signals.before_task_publish.connect  # type: ignore[untyped-decorator]
+def _add_correlation(headers: Any = None, **_: Any) -> None:
+    if isinstance(headers, dict) and CORRELATION not in headers:
+        found = IN_HANDLER.get() or _AFTER_COMMIT.get() or _correlation_of_plain_task()
+        if found is not None:
+            headers[CORRELATION] = found
+
+
+def _correlation_of_plain_task() -> str | None:
+    """A plain task between two jobs has got it in its own message."""
+    request = current_task.request if current_task else None
+    headers = getattr(request, "headers", None)
+    found = headers.get(CORRELATION) if isinstance(headers, dict) else None
+    return found if isinstance(found, str) else None

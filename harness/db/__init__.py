@@ -1,0 +1,1 @@
+"""Connections, error classification and job transactions."""
