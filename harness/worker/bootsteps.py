@@ -27,6 +27,7 @@ from harness.watch.counters import EventCounter, WorkerCounts
 from harness.watch.watch import run_watch
 from harness.worker import monitoring
 from harness.worker.pauses import EVERY, KNOWN, run_teller
+from harness.worker.recycling import QUOTA
 from harness.worker.sidecars import (
     end_child,
     end_with_worker,
@@ -202,6 +203,7 @@ def _worker_begins(instance: Any = None, **_: Any) -> None:
 def _pool_process_starts(sender: Any = None, **_: Any) -> None:
     """In every process of the pool: end with the worker."""
     end_with_worker(signal.SIGKILL)
+    QUOTA.install()
 
 
 @signals.beat_init.connect  # type: ignore[untyped-decorator]

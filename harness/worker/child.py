@@ -40,6 +40,9 @@ from harness.worker.hooks import pool_is_ending, tell, tracer_of
 
 log = logging.getLogger("harness")
 
+#: The arguments of `trace_job`: task name, task ID, Celery's request, the message, and its body if already decoded.
+JobCall = tuple[str, str, dict[str, Any], BrokerMessage, Any]
+
 
 class Reply(NamedTuple):
     """What the parent acts on. `event` is for Celery's monitors, all behind it for the counts.
@@ -69,46 +72,36 @@ def trace_job(
     The parent submits this to the pool. Raises only when the pool ends this process.
     """
     started = time.monotonic()
+    current = load_job(name, uuid, request, received, decoded)
+    if isinstance(current, Failure):
+        return record_message(received, current, name)
+    harness, delivery = current.harness, current.delivery
+    early = delivery.paused or delivery.eta is not None
+    if early and (waits := wait_if_early(harness.database, harness.store, delivery, harness.settings.limits)):
+        harness.report(event_of(delivery.arrival, waits))
+        return 0, _reply(waits, None, 0.0), time.monotonic() - started
+    return 0, current.trace(), time.monotonic() - started
+
+
+def load_job(
+    name: str, uuid: str, request: dict[str, Any], received: BrokerMessage, decoded: Any
+) -> CurrentDelivery | Failure:
+    """Decode a message into a delivery, or return why no handler can run it."""
     app = current_app._get_current_object()
     task, harness = app.tasks[name], Runtime.of(app)
     read = _read(received, decoded, harness.accepts)
     if isinstance(read, Failure):
-        return record_message(received, read, name)
+        return read
     args, kwargs, embed = read
     content = digest_of_firing(received.message) or digest(args, kwargs)
     delivery = delivery_of(received, harness.settings.service, task.spec.consumer, content)
     if has_next_steps(embed):
         delivery = replace(delivery, has_next_steps=True)
     args = with_failure(task, args, received.message.headers)
-    limits = harness.settings.limits
-    early = delivery.paused or delivery.eta is not None
-    if early and (waits := wait_if_early(harness.database, harness.store, delivery, limits)):
-        harness.report(event_of(delivery.arrival, waits))
-        return 0, _reply(waits, None, 0.0), time.monotonic() - started
-    delay = None
-    if delivery.sent_at is not None and delivery.eta is None and not (delivery.relayed or delivery.redelivered):
-        delay = max(0.0, time.time() - delivery.sent_at.timestamp())  # the sender's clock may be ahead
-    current = CurrentDelivery(harness, task, delivery, asks_result(task, request, embed))
-    token = CURRENT_DELIVERY.set(current)
-    try:
-        request.update({"args": args, "kwargs": kwargs, "hostname": received.worker, "is_eager": False}, **embed)
-        _tell_of_delivery(request, received)
-        _run_in_celery(task, uuid, args, kwargs, request)
-        if current.outcome is None and current.unrecorded is None:
-            # Celery did not come as far as the handler: a signal or the result backend was in the way.
-            with contextlib.suppress(Unrecorded):
-                current.decide(args, kwargs)
-        if not current.followed:
-            current.follow(Context(request))
-        if isinstance(current.outcome, (Dead, Deferred)):
-            current.tell(Context(request), None, traced=False)
-        seconds = time.monotonic() - started
-        if current.outcome is None or current.unrecorded is not None:
-            return 0, Reply("unrecorded", str(current.unrecorded), held=current.held), seconds
-        reply = _reply(current.outcome, current.error, seconds)
-        return 0, reply._replace(delay=delay, held=current.held), seconds
-    finally:
-        CURRENT_DELIVERY.reset(token)
+    ask_result = asks_result(task, request, embed)
+    request.update(embed, id=uuid, args=args, kwargs=kwargs, hostname=received.worker, is_eager=False)
+    _tell_of_delivery(request, received)
+    return CurrentDelivery(harness, task, delivery, ask_result, request)
 
 
 def record_message(
@@ -164,7 +157,15 @@ def record_message(
 class CurrentDelivery:
     """The delivery that this process works on, from the message to the reply."""
 
-    def __init__(self, harness: Runtime, task: JobTask, delivery: Delivery, ask_result: bool) -> None:
+    def __init__(
+        self,
+        harness: Runtime,
+        task: JobTask,
+        delivery: Delivery,
+        ask_result: bool,
+        request: dict[str, Any] | None = None,
+    ) -> None:
+        self.request = request or {}
         self.harness, self.task, self.delivery, self.ask_result = harness, task, delivery, ask_result
         #: None until it is committed.
         self.outcome: Outcome | None = None
@@ -178,6 +179,29 @@ class CurrentDelivery:
         self._told = False
         self._begun = False
         self._called = False
+
+    def trace(self) -> Reply:
+        """Run the delivery inside Celery's tracer. An `outcome` that is already committed is only reported."""
+        started, delivery, request = time.monotonic(), self.delivery, self.request
+        args, kwargs, delay = request["args"], request["kwargs"], None
+        if delivery.sent_at is not None and delivery.eta is None and not (delivery.relayed or delivery.redelivered):
+            delay = max(0.0, time.time() - delivery.sent_at.timestamp())  # the sender's clock may be ahead
+        token = CURRENT_DELIVERY.set(self)
+        try:
+            _run_in_celery(self.task, request["id"], args, kwargs, request)
+            if self.outcome is None and self.unrecorded is None:
+                # A signal receiver or the result backend raised before the tracer reached the handler.
+                with contextlib.suppress(Unrecorded):
+                    self.decide(args, kwargs)
+            if not self.followed:
+                self.follow(Context(request))
+            if isinstance(self.outcome, (Dead, Deferred)):
+                self.tell(Context(request), None, traced=False)
+            if self.outcome is None or self.unrecorded is not None:
+                return Reply("unrecorded", str(self.unrecorded), held=self.held)
+            return _reply(self.outcome, self.error, time.monotonic() - started)._replace(delay=delay, held=self.held)
+        finally:
+            CURRENT_DELIVERY.reset(token)
 
     def begins(self, task: Any) -> bool:
         """Is this call of `task` the delivery's own run, not a nested call of the handler?"""
@@ -205,6 +229,8 @@ class CurrentDelivery:
     def decide(self, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
         """Deliver the job; `outcome` is then what was committed. Raises Unrecorded."""
         self._begun = True
+        if self.outcome is not None:
+            return
         started = time.perf_counter()
         harness, delivery = self.harness, self.delivery
         try:

@@ -58,8 +58,7 @@ class Consumer(CeleryConsumer):  # type: ignore[misc]
         super().__init__(*args, **kwargs)
         self._refusals = Refusals()
         self._paused_queues: set[str] = set()
-        #: Those of this connection to the broker.
-        self.bundlers: list[Bundler] = []
+        self.bundler = Bundler(self)
         self.prefetch = Prefetch(self)
         self._events_due = 0.0
         loop: Callable[..., Any] = vars(self)["loop"]
@@ -210,9 +209,8 @@ class Consumer(CeleryConsumer):  # type: ignore[misc]
         """Celery's hook at a lost connection and at the worker's end: forget what was received and does not run."""
         if is_requested(worker_state.should_stop):
             _wait_until_accepted(self.pool)
-        for bundler in self.bundlers:
-            bundler.close()
-        self.bundlers, self.prefetch = [], Prefetch(self)
+        self.bundler.close()
+        self.bundler, self.prefetch = Bundler(self), Prefetch(self)
         super().on_close()
 
     def _reconnecting(self, loop: Callable[..., Any]) -> Callable[..., Any]:
@@ -318,10 +316,6 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
             utc=utc,
         )
 
-    bundler = Bundler.of(task, consumer, request_of)
-    if bundler is not None:
-        consumer.bundlers.append(bundler)
-
     def on_message(message: Any, body: Any, ack: Any, reject: Any, callbacks: Any) -> None:
         nonlocal looks_for_expiration
         if looks_for_expiration and message.properties.get("expiration"):
@@ -331,12 +325,6 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
                 "if it expires in the queue. See 'What a sender is told' in docs/howto/adopt.md",
                 task.name,
             )
-        if bundler is not None and body is None and not callbacks and bundler.takes(message):
-            _log_received(message.headers["id"], task.name)
-            bundler.add(message, ack, reject)
-            return
-        if bundler is not None:
-            consumer.prefetch.note(bundler.pace, bundler.most)
         request = request_of(message, body, ack, reject)
         _log_received(request.id, request.name)
         signals.task_received.send(sender=consumer, request=request)
@@ -349,7 +337,7 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
         task_reserved(request)
         for callback in callbacks or ():
             callback(request)
-        consumer.on_task_request(request)
+        consumer.bundler.add(request)
 
     return on_message
 

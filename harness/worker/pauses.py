@@ -82,11 +82,6 @@ class KnownPauses:
         """The queues that are not consumed."""
         return frozenset(self._names.get(What.queue, ()))
 
-    @property
-    def any(self) -> bool:
-        """Is anything paused or slowed?"""
-        return bool(self._names)
-
     def marked(self, received: BrokerMessage) -> BrokerMessage:
         """The message, with a mark if its job must wait."""
         if not self._names:

@@ -30,7 +30,7 @@ from harness.core.failure import Failure, Kind
 from harness.core.text import safe_repr, safe_str
 from harness.delivery.types import Claim
 from harness.runtime import Runtime
-from harness.worker.child import Reply, record_message, trace_job
+from harness.worker.child import JobCall, Reply, record_message, trace_job
 from harness.worker.pauses import KNOWN
 
 log = logging.getLogger("harness")
@@ -59,6 +59,8 @@ class JobRequest(Request):  # type: ignore[misc]
         self._accepting = False
         self._held_since: float | None = None
         self._redelivered = False
+        #: Set while the request is in a running bundle, which knows whether its process may be signalled.
+        self.on_terminate: Callable[[JobRequest, Any], None] | None = None
 
     def exact_message(self, revoked: str | None = None) -> BrokerMessage:
         """The exact message, for a child."""
@@ -82,13 +84,17 @@ class JobRequest(Request):  # type: ignore[misc]
         failpoint("after_pool", self.id)
         return result
 
-    def _submit(self, pool: Any) -> Any:
-        hard, soft = self.time_limits
+    def build_call(self) -> JobCall:
+        """Return the arguments of `trace_job`, with the revocations and pauses known at this moment."""
         received = KNOWN.marked(self.exact_message(self._terminated or _why_revoked(self.id, self.stamps)))
         self._redelivered = received.redelivered
+        return self.type, self.id, self.request_dict, received, self._decoded_body
+
+    def _submit(self, pool: Any) -> Any:
+        hard, soft = self.time_limits
         result = pool.apply_async(
             trace_job,
-            args=(self.type, self.id, self.request_dict, received, self._decoded_body),
+            args=self.build_call(),
             accept_callback=self.on_accepted,
             timeout_callback=self.on_timeout,
             callback=self.on_success,
@@ -112,6 +118,7 @@ class JobRequest(Request):  # type: ignore[misc]
         if not isinstance(reply, Reply):
             self.record(Failure(Kind.crashed, "WorkerLost", f"the child replied without an outcome: {reply!r}"[:500]))
         elif reply.outcome != "unrecorded" or not self._hold(seconds):
+            self._consumer.bundler.record_duration(self.type, seconds)
             self.settled(reply)
 
     def settled(self, reply: Reply) -> None:
@@ -140,7 +147,7 @@ class JobRequest(Request):  # type: ignore[misc]
             )
 
     def acknowledge(self) -> None:
-        if not self._accepting:
+        if not self._accepting and not self.acknowledged:
             failpoint("before_ack", self.id)
             super().acknowledge()
             failpoint("after_ack", self.id)
@@ -219,7 +226,10 @@ class JobRequest(Request):  # type: ignore[misc]
     def terminate(self, pool: Any, signal: Any = None) -> None:
         """`revoke(terminate=True)`: the child is killed. The signal will stand in the dead letter."""
         self._terminated = f"terminated while it ran (signal {signal or 'TERM'})"
-        super().terminate(pool, signal)
+        if self.on_terminate is not None:
+            self.on_terminate(self, signal)
+        elif self.time_start or self._apply_result is not None:  # otherwise it is recorded as revoked when dispatched
+            super().terminate(pool, signal)
 
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
         """Celery's hook would acknowledge here, before anything is recorded."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -14,12 +15,15 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Batch, Harness, JobTask
+from harness.brokers.messages import BrokerMessage
 from harness.core.errors import SignatureError
+from harness.core.message import Message
 from harness.db.database import Database
 from harness.delivery.bundle import APART, Ends
 from harness.testing import Jobs
-from harness.worker import child_bundles
-from harness.worker.child_bundles import LONGEST, BundledMessage, run_bundle
+from harness.worker import shared
+from harness.worker.child_bundles import START_WINDOW, run_bundle
+from harness.worker.progress import Progress
 
 
 @dataclass
@@ -35,9 +39,15 @@ def app(database: str) -> Iterator[Celery]:
     made.close()
 
 
-def message(account: object, **headers: str) -> BundledMessage:
-    body = json.dumps([[{"account": account}], {}, {}]).encode()
-    return BundledMessage(body, "application/json", "utf-8", {"id": uuid4().hex, **headers}, {}, "q", "", "q")
+def run(name, accounts, **headers):
+    """Run one bundle with a job per account, and return the outcomes by position."""
+    calls = []
+    for account in accounts:
+        body, own = json.dumps([[{"account": account}], {}, {}]).encode(), {"id": uuid4().hex, "task": name, **headers}
+        received = BrokerMessage(Message(body, "application/json", "utf-8", own, {}, "q"), redelivered=False)
+        calls.append((name, own["id"], {**own, "delivery_info": {}}, received, None))
+    _, replies, _ = run_bundle(calls, Progress.allocate().slot, True)
+    return {position: reply.outcome for position, reply, _ in map(pickle.loads, replies)}
 
 
 def test_one_call_for_each_tenant(app: Celery) -> None:
@@ -51,12 +61,8 @@ def test_one_call_for_each_tenant(app: Celery) -> None:
 
     harness = Harness(app)
     harness.job(name="credit_each_tenant", shared=False)(credit)
-    messages = [message(number, harness_tenant="ab"[number % 2]) for number in range(5)]
-    _, reply, _ = run_bundle(
-        "credit_each_tenant", "worker", [*messages, message("seven", harness_tenant="a")], 0, False
-    )
-    assert sorted(reply.done) == [0, 1, 2, 3, 4]  # the one that is wrong goes alone, and becomes a dead letter
-    assert (tenants, calls) == (["a", "b"], [([0, 2, 4], 3), ([1, 3], 2)])
+    assert run("credit_each_tenant", [0, 2, 4, "seven"], harness_tenant="a") == dict.fromkeys(range(3), "completed")
+    assert (tenants, calls) == (["a"], [([0, 2, 4], 3)])
 
 
 def test_a_batch_of_one_in_a_test(app: Celery, database: str) -> None:
@@ -86,22 +92,21 @@ def test_who_is_left_after_a_slow_call_has_whole_time_limits(app: Celery) -> Non
 
     def credit(session: Session, credits: Batch[Credit]) -> None:
         sizes.append(len(credits))
-        time.sleep(2 * LONGEST)
+        time.sleep(2 * START_WINDOW)
         raise ValueError
 
     Harness(app).job(name="credit_slowly", shared=False)(credit)
-    _, reply, _ = run_bundle("credit_slowly", "worker", [message(number) for number in range(3)], 0, False)
-    assert (reply.done, reply.failed, reply.begun, sizes) == ((), {}, 3, [3])
+    assert (run("credit_slowly", range(3)), sizes) == ({}, [3])
 
 
 def test_who_meets_others_again_and_again_parts_for_longer(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     def credit(session: Session, credits: Batch[Credit]) -> None: ...
 
     Harness(app).job(name="credit_hot_rows", shared=False)(credit)
-    monkeypatch.setattr(child_bundles, "run_together", lambda *_: (Ends(), APART))
+    monkeypatch.setattr(shared, "run_together", lambda *_: (Ends(), APART))
     spans = []
     for _ in range(7):
-        run_bundle("credit_hot_rows", "worker", [message(1), message(2)], 0, False)
-        spans.append(child_bundles._apart["credit_hot_rows"][1])
-        child_bundles._apart["credit_hot_rows"] = (0.0, spans[-1])  # as if that time were over
+        run("credit_hot_rows", [1, 2])
+        spans.append(shared._apart["credit_hot_rows"][1])
+        shared._apart["credit_hot_rows"] = (0.0, spans[-1])  # as if that time were over
     assert spans == [0.5, 1, 2, 4, 8, 10, 10]

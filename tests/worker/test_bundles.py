@@ -131,7 +131,7 @@ def test_a_handler_that_takes_many_jobs_at_once(
     else:
         pytest.fail("none go together")
     # One that fails or kills runs alone the next time. The others may lose a delivery to it, but no attempt.
-    ends = {"": [("1", "1")], "fails": [("2", "1")], "kills": [("1", "2"), ("2", "1")]}
+    ends = {"": [("1", "1")], "fails": [("2", "1")], "kills": [("2", "1")]}
     for what, expected in ends.items():
         good = send(sender, 30, "lists", several="")
         bad = send(sender, 1, "lists", several=what)

@@ -1,0 +1,100 @@
+"""A running bundle's progress, in memory shared by the worker's parent and its pool processes.
+
+The pool delivers one result per bundle, at its end. The parent needs to know more when a job is slow or kills its
+process: which job is running, and how the earlier ones ended.
+"""
+
+from __future__ import annotations
+
+import mmap
+import struct
+import time
+from collections import deque
+
+SLOTS = 1024
+SLOT_BYTES = 32 * 1024
+#: Seconds before an abandoned slot is reused. Its process may still write to it.
+QUARANTINE = 600.0
+
+# A slot starts with four one-byte fields. Length-prefixed replies follow.
+_CLAIMED, _RUNNING, _FINISHED, _STOPPED, _REPLIES = range(5)
+_LENGTH = struct.Struct("H")
+
+_memory = mmap.mmap(-1, SLOTS * SLOT_BYTES)
+_free = list(range(SLOTS))  # a stack, so only a few pages are ever touched
+_quarantined: deque[tuple[float, int]] = deque()
+
+
+class Progress:
+    """One bundle's slot. Positions are indexes into the bundle, which holds at most 255 jobs."""
+
+    def __init__(self, slot: int) -> None:
+        self.slot = slot
+        self._start = slot * SLOT_BYTES
+        self._end = self._start + _REPLIES
+
+    # -- in the parent ---------------------------------------------------------------------------------------------
+
+    @classmethod
+    def allocate(cls) -> Progress | None:
+        """Return a cleared slot, or None if all are in use."""
+        while _quarantined and _quarantined[0][0] < time.monotonic():
+            _free.append(_quarantined.popleft()[1])
+        if not _free:
+            return None
+        progress = cls(_free.pop())
+        _memory[progress._start : progress._end] = bytes(_REPLIES)
+        return progress
+
+    def release(self) -> None:
+        """Free the slot of a bundle whose process has replied."""
+        _free.append(self.slot)
+
+    def abandon(self) -> None:
+        """Free the slot later, because its process may still be alive."""
+        _quarantined.append((time.monotonic() + QUARANTINE, self.slot))
+
+    def stop(self) -> int:
+        """Prevent further jobs from starting, and return how many the process has claimed.
+
+        Each side writes its own field before reading the other's, so a job is not both started and taken back. If it
+        were, the fence would deduplicate it.
+        """
+        _memory[self._start + _STOPPED] = 1
+        return _memory[self._start + _CLAIMED]
+
+    @property
+    def running(self) -> int | None:
+        """The position of the running job. None if the process is not working for one particular job."""
+        value = _memory[self._start + _RUNNING]
+        return value - 1 if value else None
+
+    def replies(self) -> list[bytes]:
+        """Return the replies published so far, in order."""
+        replies, offset = [], self._start + _REPLIES
+        for _ in range(_memory[self._start + _FINISHED]):
+            start = offset + _LENGTH.size
+            offset = start + _LENGTH.unpack_from(_memory, offset)[0]
+            replies.append(_memory[start:offset])
+        return replies
+
+    # -- in the pool process ---------------------------------------------------------------------------------------
+
+    def claim(self, count: int) -> bool:
+        """Claim the first `count` jobs. Return False if the parent has stopped the bundle."""
+        _memory[self._start + _CLAIMED] = count
+        return not _memory[self._start + _STOPPED]
+
+    def set_running(self, position: int | None) -> None:
+        """Name the job that a crash would be attributed to."""
+        _memory[self._start + _RUNNING] = 0 if position is None else position + 1
+
+    def publish(self, reply: bytes) -> bool:
+        """Publish a reply whose outcome is committed. Return False if the slot is full."""
+        end = self._end + _LENGTH.size + len(reply)
+        if end > self._start + SLOT_BYTES:
+            return False
+        _memory[self._end : end] = _LENGTH.pack(len(reply)) + reply
+        self._end = end
+        _memory[self._start + _FINISHED] += 1
+        return True
