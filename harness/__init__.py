@@ -19,6 +19,7 @@ from harness.core.errors import (
 )
 from harness.core.policy import Policy, backoff
 from harness.delivery.types import Batch, Job
+from harness.deprecated import imports as _imports  # noqa: F401
 from harness.jobs.task import JobTask
 from harness.sources.dead_letter_queues import DeadLetterQueue
 from harness.sources.incoming import Incoming, Received

@@ -24,6 +24,7 @@ from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Event, Ev
 from harness.core.text import with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
+from harness.deprecated.names import FIELDS, with_old_keys
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import Arrival
 from harness.store.store import Store
@@ -209,6 +210,7 @@ def _quoted(value: object) -> str:
 def _fields_of(kind: type[Event]) -> tuple[str, ...]:
     """The names of an event's fields as they stand in the line."""
     names = [field.name for field in fields(kind) if field.name not in _LEFT_OUT]
+    names += [old for old, new in FIELDS.items() if new in names]
     return (*(name for name in _FIRST if name in names), *(name for name in names if name not in _FIRST))
 
 
@@ -244,7 +246,9 @@ def send_to_sentry(event: Event) -> None:
             scope.set_tag(key, value[:200])
         scope.set_context(
             "dead letter",
-            {"dead_letter_id": event.dead_letter_id, "attempts": event.attempt, "traceback": event.traceback},
+            with_old_keys(
+                {"dead_letter_id": event.dead_letter_id, "attempts": event.attempt, "traceback": event.traceback}
+            ),
         )
         scope.capture_event(
             {

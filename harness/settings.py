@@ -29,6 +29,7 @@ from harness.core.errors import ConfigError
 from harness.core.policy import Policy
 from harness.db.database import with_driver
 from harness.delivery.types import JobSpec, Limits
+from harness.deprecated.names import SETTINGS, rename_settings, with_old_fields
 from harness.store.tables import check_schema_name
 
 DAY = 86_400.0
@@ -97,6 +98,7 @@ class QuietHours(BaseModel):
         return now >= self.start or now < self.end
 
 
+@with_old_fields
 class Settings(BaseModel):
     """Times are in seconds. Every field `x` is read from the Celery setting `harness_x`."""
 
@@ -289,12 +291,13 @@ def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
     """The settings of `app`; ConfigError names every one that is wrong and what is expected."""
     names = [field.alias or name for name, field in Settings.model_fields.items()]
     written = {key: spelt for key, spelt in project_keys(app.conf).items() if key.startswith("harness_")}
-    given = {name: app.conf[written[f"harness_{name}"]] for name in names if f"harness_{name}" in written}
-    given |= overrides
+    known = [*names, *SETTINGS]
+    given = {name: app.conf[written[f"harness_{name}"]] for name in known if f"harness_{name}" in written}
+    given = rename_settings(given) | rename_settings(overrides)
     if given.get("database_url") is None:
         given.pop("database_url", None)
-    unknown = sorted({spelt for key, spelt in written.items() if key.removeprefix("harness_") not in names})
-    unknown += sorted(f"Harness(…, {name}=…)" for name in overrides if name not in names)
+    unknown = sorted({spelt for key, spelt in written.items() if key.removeprefix("harness_") not in known})
+    unknown += sorted(f"Harness(…, {name}=…)" for name in overrides if name not in known)
     if unknown:
         raise ConfigError(_unknown_text(unknown, names))
     _refuse_unread(app.conf, given, names)

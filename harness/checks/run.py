@@ -27,6 +27,7 @@ from harness.checks.facts import Facts, Options, configured
 from harness.checks.finding import Check, Finding, Found, Start, Verdict
 from harness.core.errors import ConfigError
 from harness.core.text import masked, with_app
+from harness.deprecated.names import is_accepted_by_old_name
 from harness.runtime import Runtime
 from harness.store import server
 
@@ -107,7 +108,8 @@ def _finding(check: Check, found: Found) -> Finding:
 
 
 def _accepted(finding: Finding, accept: Collection[str]) -> Finding:
-    if finding.name in accept and finding.verdict in (Verdict.broken, Verdict.warning, Verdict.unknown):
+    is_named = finding.name in accept or is_accepted_by_old_name(accept, finding.name, finding.verdict, finding.what)
+    if is_named and finding.verdict in (Verdict.broken, Verdict.warning, Verdict.unknown):
         return replace(finding, verdict=Verdict.accepted, crashed=False)
     return finding
 

@@ -11,6 +11,7 @@ import click
 
 from harness.checks.finding import Finding, Verdict
 from harness.checks.run import CHECKS, diagnose
+from harness.cli.deprecated import CheckName
 from harness.cli.terminal import OK, REFUSED, current_harness, json_option, many, say, width, write_json
 from harness.core.text import masked
 from harness.watch.health import look
@@ -37,7 +38,7 @@ _COUNTED = {
     "--accept",
     metavar="NAME",
     multiple=True,
-    type=click.Choice(list(CHECKS)),
+    type=CheckName(list(CHECKS)),
     help="A finding that is known and accepted: it is shown and does not count. May be given several times.",
 )
 @click.option("--strict", is_flag=True, help="End with 1 for a warning, too.")

@@ -54,6 +54,14 @@ _WHERE = {
 class Guarded(click.Group):
     """A group whose commands end with a message and a code where they would end with a traceback."""
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        from harness.cli.deprecated import translate
+
+        name, command, args = super().resolve_command(ctx, args)
+        return (name, None, args) if command is None else (name, *translate(command, args))
+
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return self._invoke(ctx)

@@ -13,6 +13,7 @@ from harness.core.failure import Reason, own_frames
 from harness.core.message import Message, jsonable, view_of
 from harness.core.reasons import ADVICE
 from harness.core.text import idempotency_key
+from harness.deprecated.names import AUDIT_COLUMNS
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceRow, FenceState
 from harness.store.inbox import InboxRow
@@ -81,6 +82,7 @@ def dead_letter_json(dead_letter: DeadLetter, *, brief: bool = False) -> dict[st
 def audit_json(trail: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     """Who did what to a dead letter, when, and why."""
     names = {"at": "at", "action": "action", "actor": "actor", "note": "reason", "details": "details"}
+    names |= {column: column for column in AUDIT_COLUMNS}
     return [{name: row[column] for name, column in names.items()} for row in trail]
 
 

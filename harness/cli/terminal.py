@@ -17,6 +17,7 @@ from sqlalchemy.engine import make_url
 
 from harness.app import Harness
 from harness.core.text import masked, with_app
+from harness.deprecated.names import with_old_json_keys
 
 #: The exit codes, as every --help says them.
 OK, REFUSED, USAGE, NOTHING, PARTLY = 0, 1, 2, 3, 4
@@ -148,6 +149,7 @@ def say(text: str = "") -> None:
 
 def write_json(value: Any) -> None:
     """Write a value for machines: times in ISO 8601, bytes in hexadecimal."""
+    value = with_old_json_keys(click.get_current_context().command_path.rpartition("harness ")[2], value)
     click.echo(
         json.dumps(value, indent=2, default=lambda one: one.hex() if isinstance(one, bytes) else one.isoformat())
     )

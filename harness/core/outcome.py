@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from harness.core.failure import Failure, Reason
+from harness.deprecated.names import with_old_fields
 
 _log = logging.getLogger(__name__)
 
@@ -51,6 +52,7 @@ class Stale:
     conflict: bool = False
 
 
+@with_old_fields
 @dataclass(frozen=True, slots=True)
 class Deferred:
     """The job waits in the inbox for `delay` seconds, after `attempt` has failed."""
@@ -61,6 +63,7 @@ class Deferred:
     spends_attempt: bool
 
 
+@with_old_fields
 @dataclass(frozen=True, slots=True)
 class Dead:
     """The job is the dead letter `dead_letter_id`, after `attempts`.
@@ -141,6 +144,7 @@ class JobDeferred(JobEvent):
     error_type: str
 
 
+@with_old_fields
 @dataclass(frozen=True, kw_only=True)
 class JobDead(JobEvent):
     """The job became the dead letter `dead_letter_id`."""
@@ -185,6 +189,7 @@ class Reclaimed(Event):
     dead_lettered: int
 
 
+@with_old_fields
 @dataclass(frozen=True)
 class Replayed(Event):
     """`actor` sent the dead letter's job again."""
@@ -194,6 +199,7 @@ class Replayed(Event):
     service: str = ""
 
 
+@with_old_fields
 @dataclass(frozen=True)
 class Discarded(Event):
     """`actor` closed the dead letter without a replay."""

@@ -15,6 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from harness.deprecated.process import spawn as spawn
+
 _LAUNCHER = Path(__file__).with_name("launcher.py")
 T = TypeVar("T")
 

@@ -19,6 +19,7 @@ from harness.core.digest import conflict_id
 from harness.core.errors import UsageError
 from harness.core.message import Message, digest, job_key
 from harness.delivery.protocol import conflict_failure, utc_now
+from harness.deprecated.names import with_old_fields
 from harness.jobs.entry import EnqueueOptions, make_entry
 from harness.jobs.task import JobTask
 from harness.runtime import Runtime
@@ -64,6 +65,7 @@ class ReceiveState(StrEnum):
     """Its id was used before with other content: it is a dead letter of its own."""
 
 
+@with_old_fields
 @dataclass(frozen=True, slots=True)
 class Received:
     """The answer to a receive. `job_id` is a conflict's own; `dead_letter_id` is that of a new conflict."""

@@ -29,6 +29,7 @@ from redis.connection import AbstractConnection as RedisConnection
 
 from harness.core import failpoints as hooks
 from harness.db.session import GuardedConnection
+from harness.deprecated.names import FAIL_POINTS
 
 VARIABLE = "HARNESS_FAIL_POINTS"
 #: Every point and where it is, in the order of a job's life.
@@ -184,7 +185,7 @@ def arm(folder: Path, point: str, fault: Fault | str, job_id: str | None = None,
     `folder` is the one in HARNESS_FAIL_POINTS of the process that is to fail; a `Worker` has it as `points`. Raises
     ValueError for a point that does not exist, and for a fault that can't happen there.
     """
-    fault = Fault(fault)
+    point, fault = FAIL_POINTS.get(point, point), Fault(fault)
     if point not in POINTS:
         raise ValueError(f"there is no fail point {point!r}; there are {', '.join(POINTS)}")
     if fault is Fault.raise_error and point not in RAISING:

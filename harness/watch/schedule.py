@@ -16,6 +16,7 @@ from harness.admin.prune import prune, prune_received
 from harness.admin.replay import discard_many, replay_many, sweep
 from harness.brokers.messages import arguments_of, unpacked_body
 from harness.db.errors import DatabaseUnavailable
+from harness.deprecated.names import PRUNE_COUNTS, with_old_keys
 from harness.observe import report_forgotten
 from harness.runtime import Runtime
 from harness.settings import project_keys
@@ -108,7 +109,7 @@ def run_prune(
     except OSError as error:  # and what other file systems make of theirs
         log.error("prune: old attached contents can't be removed: %s", error)
         counts["failed"] += 1
-    return counts
+    return with_old_keys(counts, PRUNE_COUNTS)
 
 
 def run_sweep(harness: Runtime, actor: str) -> dict[str, int]:

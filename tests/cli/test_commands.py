@@ -124,7 +124,7 @@ def test_prune(place: Place, shell: Shell) -> None:
     place.done("a")
     place.run("UPDATE core.processed_jobs SET processed_at = now() - interval '99 days'")
     assert shell("prune").stdout == "deleted 1 fence and 0 dead letters\n"
-    assert shell.json("prune") == {"fences": 0, "dead_letters": 0, "failed": 0}
+    assert shell.json("prune") == {"fences": 0, "dead_letters": 0, "letters": 0, "failed": 0}
     place.done("b")
     place.run("UPDATE core.processed_jobs SET processed_at = now() - interval '99 days'")
     place.run(

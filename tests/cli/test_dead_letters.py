@@ -222,6 +222,7 @@ def test_exit_codes_of_replay(place: Place, shell: Shell) -> None:
     first, second = place.dead("a"), place.dead("b")
     place.run("ALTER TABLE core.inbox ADD CONSTRAINT no_b CHECK (job_id <> 'b')")
     found = shell.json("dead-letters", "replay", first, second, 999, code=4)
+    del found["letters"]  # deprecated
     assert {**found, "results": None} == {
         "matched": 3, "dry_run": False, "replayed": 1, "resolved": 0, "refused": 1, "failed": 1, "results": None,
     }  # fmt: skip
@@ -267,7 +268,7 @@ class Terminal:
 def test_numbers_and_filters_together_narrow(place: Place, shell: Shell) -> None:
     first, second = place.dead("a"), place.dead("b", task="ship")
     found = shell.json("dead-letters", "replay", first, second, "--task", "ship", "--dry-run")
-    assert found == {"matched": 1, "dry_run": True, "results": [{"dead_letter_id": second}]}
+    assert found == {"matched": 1, "dry_run": True, "results": [{"dead_letter_id": second}], "ids": [second]}
 
 
 @pytest.mark.parametrize("reason", ["", "  ", "\n"])

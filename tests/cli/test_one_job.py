@@ -102,7 +102,7 @@ def test_a_job_that_is_not_known(shell: Shell) -> None:
     ):
         assert words in said
     assert shell.json("job", "nobody", code=3) == []
-    assert "harness job order-1" in shell("inbox", "order-1", code=2).stderr
+    assert "harness job order-1" in shell("inbox", "order-1", code=3).stderr
 
 
 def test_a_job_that_may_wait_in_its_queue() -> None:

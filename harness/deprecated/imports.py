@@ -1,0 +1,61 @@
+"""Keep the import paths of modules that have moved."""
+
+import sys
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from pkgutil import resolve_name
+from types import ModuleType
+
+#: Old path -> current path.
+MOVED = {
+    "harness.bulk": "harness.admin.bulk",
+    "harness.cancel": "harness.admin.cancel",
+    "harness.core.events": "harness.core.outcome",
+    "harness.core.reason": "harness.core.failure",
+    "harness.history": "harness.admin.history",
+    "harness.prune": "harness.admin.prune",
+    "harness.replay": "harness.admin.replay",
+    "harness.steer": "harness.admin.steer",
+    "harness.store.database": "harness.db.database",
+    "harness.worker.settings": "harness.settings",
+}
+#: Old path -> the names that did not move with their module, and where they are now.
+RELOCATED = {
+    "harness.replay": {
+        "AlreadyReplayed": "harness.core.errors:AlreadyReplayed",
+        "JobBusy": "harness.core.errors:JobBusy",
+        "LetterChanged": "harness.core.errors:DeadLetterChanged",
+        "LetterClosed": "harness.core.errors:DeadLetterClosed",
+        "NoMessage": "harness.core.errors:NoMessage",
+        "NoSuchLetter": "harness.core.errors:NoSuchDeadLetter",
+        "ReasonMissing": "harness.core.errors:ReasonMissing",
+        "Refused": "harness.core.errors:Refused",
+    },
+    "harness.store.database": {
+        "DatabaseAway": "harness.db.errors:DatabaseUnavailable",
+        "is_lock_timeout": "harness.db.errors:is_lock_timeout",
+        "means_away": "harness.db.errors:is_unavailable",
+        "passing": "harness.core.failpoints:failpoint",
+        "sqlstate": "harness.db.errors:sqlstate",
+    },
+}
+
+
+class _MovedModules(MetaPathFinder, Loader):
+    """Resolve an old path to the current module itself, so that `mock.patch` works through either path."""
+
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(fullname, self) if fullname in MOVED else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        current = import_module(MOVED[module.__name__])
+        for name, location in RELOCATED.get(module.__name__, {}).items():
+            vars(current).setdefault(name, resolve_name(location))
+        # A thread that imports the old path concurrently may already hold the placeholder.
+        vars(module).update({name: value for name, value in vars(current).items() if not name.startswith("__")})
+        sys.modules[module.__name__] = current
+
+
+# First, because an upgraded checkout can keep an old package's directory, which Python imports as an empty namespace.
+sys.meta_path.insert(0, _MovedModules())

@@ -1,0 +1,109 @@
+"""Keep the old names of fields, settings, checks, fail points and JSON keys."""
+
+import logging
+from collections.abc import Collection, Mapping
+from functools import wraps
+from operator import attrgetter
+from typing import Any, TypeVar
+
+log = logging.getLogger("harness")
+T = TypeVar("T")
+
+# Every table maps an old name to the current one.
+
+FIELDS = {"letter_id": "dead_letter_id", "spends_try": "spends_attempt", "letters_ttl": "dead_letters_ttl"}
+SETTINGS = {"letters_ttl": "dead_letters_ttl"}
+PRUNE_COUNTS = {"letters": "dead_letters"}
+FAIL_POINTS = {
+    "after_take_letter": "after_take_dead_letter",
+    "before_take_letter": "before_take_dead_letter",
+    "prune_letters_written": "prune_dead_letters_written",
+}
+#: These checks were merged into others. The verdict and a word of the finding select the part that the old name
+#: covered: accepting `schema-behind` must not accept a missing schema.
+CHECKS = {
+    "ack-emulation": ("no-ack", "broken", "ack_emulation"),
+    "clock-drift": ("clock", "warning", ""),
+    "delivery-mode": ("queue-durable", "broken", "delivery_mode"),
+    "external-pool": ("pool", "broken", "external"),
+    "external-request": ("job-classes", "warning", ""),
+    "pool-limits": ("pool", "warning", ""),
+    "pooler": ("connections", "ok", ""),
+    "prune": ("beat-tasks", "warning", "harness_prune_every"),
+    "queue-no-ack": ("no-ack", "broken", "no_ack"),
+    "redis-tracking": ("redis-rights", "ok", ""),
+    "replay": ("beat-tasks", "warning", "harness_replay_every"),
+    "schema-ahead": ("schema", "warning", "older release"),
+    "schema-behind": ("schema", "warning", "behind"),
+    "soft-time-limit": ("time-limit", "warning", "soft time limit"),
+    "synchronous-standby": ("synchronous-commit", "warning", ""),
+}
+#: Columns that `dead-letters show --json` prints in each audit row under their own names.
+AUDIT_COLUMNS = ("id", "service", "consumer", "job_id", "letter_id", "reason")
+_DAY = 86_400.0
+
+
+def with_old_keys(values: Mapping[str, T], aliases: Mapping[str, str] = FIELDS) -> dict[str, T]:
+    """Return a copy of `values` in which each renamed key also appears under its old name."""
+    return {**values, **{old: values[new] for old, new in aliases.items() if new in values}}
+
+
+def with_old_fields(cls: type[T]) -> type[T]:
+    """Let a class's renamed fields be read, and passed to its constructor, under their old names."""
+    aliases = {old: new for old, new in FIELDS.items() if new in cls.__annotations__}
+    construct = cls.__init__
+
+    @wraps(construct)
+    def init(self: T, *args: Any, **kwargs: Any) -> None:
+        for old in aliases.keys() & kwargs.keys():
+            kwargs[aliases[old]] = kwargs.pop(old)
+        construct(self, *args, **kwargs)
+
+    cls.__init__ = init  # type: ignore[assignment]
+    for old, new in aliases.items():
+        setattr(cls, old, property(attrgetter(new), doc=f"Deprecated alias of `{new}`."))
+    return cls
+
+
+def rename_settings(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings under their current names. If both names are set, the current one wins."""
+    renamed = dict(given)
+    for old in SETTINGS.keys() & given.keys():
+        value, new = renamed.pop(old), SETTINGS[old]
+        if old == "letters_ttl" and _is_less_than_a_day(value):
+            value = _DAY  # The old name allowed it. Keeping dead letters for longer loses nothing.
+        renamed.setdefault(new, value)
+        log.warning("harness_%s is deprecated. Using harness_%s = %r.", old, new, renamed[new])
+    return renamed
+
+
+def _is_less_than_a_day(seconds: Any) -> bool:
+    try:
+        return 0 < float(seconds) < _DAY
+    except (TypeError, ValueError):
+        return False
+
+
+def is_accepted_by_old_name(accept: Collection[str], check: str, verdict: str, text: str) -> bool:
+    """Return whether `accept` contains the name under which this finding used to be reported."""
+    covered = (CHECKS[name] for name in accept if name in CHECKS)
+    return any((name, result) == (check, verdict) and word in text for name, result, word in covered)
+
+
+def with_old_json_keys(command: str, output: Any) -> Any:
+    """Return the `--json` output of a command, such as "dead-letters show", with the keys that it used to have."""
+    match command, output:
+        case "dead-letters show", dict():
+            aliases = {"id": "dead_letter_id", "payload": "arguments", "discard_reason": "discard_note"}
+            return with_old_keys(output, aliases)
+        case "dead-letters replay" | "dead-letters discard", {"results": results}:
+            if output["dry_run"] or not results:
+                return output | {"ids": [result["dead_letter_id"] for result in results]}
+            return output | {"letters": [with_old_keys(result, {"id": "dead_letter_id"}) for result in results]}
+        case "inbox", list():
+            return [with_old_keys(row) for row in output]
+        case "migrate", dict():
+            return with_old_keys(output, {"after": "current"})
+        case "reorder", dict():
+            return with_old_keys(output, {"ahead": "matched"})
+    return output

@@ -1,3 +1,0 @@
-"""Released import path of `harness.admin.replay`."""
-
-from harness.admin.replay import *  # noqa: F403

@@ -1,3 +1,0 @@
-"""Released import path of `harness.db.database`."""
-
-from harness.db.database import *  # noqa: F403
