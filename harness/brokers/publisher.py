@@ -6,14 +6,14 @@ Begin with `Publisher`. It sends a batch in one of three ways, as the broker all
 import contextlib
 import struct
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import amqp
 from amqp.exceptions import FrameSyntaxError
 from celery import Celery
 from celery.exceptions import Reject
 from kombu import Producer
-from kombu.exceptions import BatchPublishError
+from kombu.transport import redis as kombu_redis
 
 from harness.brokers.messages import (
     CAPPED,
@@ -94,7 +94,7 @@ class Publisher:
             if isinstance(connection.default_channel, amqp.Channel):
                 self._sender = Confirmed(connection, producer)
             else:
-                self._sender = Pipelined(producer) if producer.supports_batch_publish else OneByOne(producer)
+                self._sender = Pipelined(producer) if _can_pipeline(producer.channel) else OneByOne(producer)
         return self._sender
 
 
@@ -307,7 +307,7 @@ def _identity(headers: dict[str, Any], body: bytes) -> tuple[Any, ...]:
 
 
 class Pipelined:
-    """For brokers of the Redis protocol: many rows in one round trip, through kombu's batches.
+    """For brokers of the Redis protocol: many rows in one round trip.
 
     A row counts as confirmed when the server has answered each of its commands without an error. Where the connection
     breaks before the answers, nobody knows which rows the server has taken, and all are sent again.
@@ -320,69 +320,36 @@ class Pipelined:
 
     def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
         """Send rows in their order; see `Sender`."""
-        gathered: list[_Gathered] = []
-        size = 0
-        # A message is one command, and one more for each priority where the queue expires. kombu's own limit, which
-        # counts commands, is set so high that this loop decides when to flush.
-        with self.producer.batch(max_size=MOST * 16) as batch:
-            for row in rows:
-                try:
-                    publish_row(self.producer, row)
-                except CANNOT_TRAVEL as error:
-                    sent.refused[row.id] = _no_form(row, error)
-                    continue
-                gathered.append(_Gathered(row.id, len(_pipeline(batch).command_stack)))
-                size += len(row.message.body)
-                if size >= MOST_BYTES or len(gathered) >= MOST:
-                    _flush(batch, gathered, sent)
-                    size = 0
-            _flush(batch, gathered, sent)
-        return ()
+        channel = self.producer.channel
+        queued: list[int] = []
+        size = taken = 0
+        with channel.conn_or_acquire() as client, client.pipeline(transaction=False) as pipeline:
+            # This channel declares no queues, so kombu publishes each message with exactly one LPUSH.
+            channel.conn_or_acquire = lambda: contextlib.nullcontext(pipeline)
+            try:
+                while taken < min(len(rows), MOST) and size < MOST_BYTES:
+                    row = rows[taken]
+                    taken += 1
+                    try:
+                        publish_row(self.producer, row)
+                    except CANNOT_TRAVEL as error:
+                        sent.refused[row.id] = _no_form(row, error)
+                    else:
+                        queued.append(row.id)
+                        size += len(row.message.body)
+            finally:
+                del channel.conn_or_acquire
+            replies = dict(zip(queued, pipeline.execute(raise_on_error=False), strict=True))
+        sent.confirmed.update(row_id for row_id, reply in replies.items() if not isinstance(reply, Exception))
+        for reply in replies.values():
+            if isinstance(reply, Exception):
+                raise reply
+        return rows[taken:]
 
 
-class _Gathered(NamedTuple):
-    """A row that waits for its round trip. `end`: how many commands there are up to its last one."""
-
-    row_id: int
-    end: int
-
-
-def _pipeline(batch: Any) -> Any:
-    return batch.state.session.pipeline
-
-
-def _flush(batch: Any, gathered: list[_Gathered], sent: Sent) -> None:
-    """Send the gathered rows, and put into `sent` those that the server has taken."""
-    if not gathered:
-        return
-    pipeline = _pipeline(batch)
-    pipeline.execute = execute = _Execute(pipeline)
-    begin = 0
-    try:
-        batch.flush()
-    except BatchPublishError as error:
-        raise error.__cause__ or error from None
-    finally:
-        del pipeline.execute
-        for row_id, end in gathered:
-            answers = execute.answers[begin:end]
-            if len(answers) == end - begin and not any(isinstance(answer, Exception) for answer in answers):
-                sent.confirmed.add(row_id)
-            begin = end
-        gathered.clear()
-
-
-class _Execute:
-    """Stands in for a pipeline's `execute`, which says only that something has failed; keeps each answer."""
-
-    def __init__(self, pipeline: Any) -> None:
-        self.usual, self.answers = pipeline.execute, list[Any]()
-
-    def __call__(self) -> list[Any]:
-        """Raises the server's error for the first command that it has refused."""
-        self.answers = []
-        self.answers = self.usual(raise_on_error=False)
-        for answer in self.answers:
-            if isinstance(answer, Exception):
-                raise answer
-        return self.answers
+def _can_pipeline(channel: Any) -> bool:
+    """Return whether this is a Redis channel whose client never resends a whole pipeline on its own."""
+    if not isinstance(channel, kombu_redis.Channel):
+        return False
+    options = channel.pool.connection_kwargs
+    return not (channel.retry_on_timeout or any(map(options.get, ("retry", "retry_on_error", "retry_on_timeout"))))

@@ -18,6 +18,7 @@ from kombu.utils.json import dumps, loads
 from redis import Redis
 from redis.exceptions import NoPermissionError, RedisError, ResponseError
 
+from harness.brokers import redis_backports
 from harness.brokers.messages import ExactMessage, NotesQueue
 from harness.brokers.redis_fetch import Fetch, is_readable, noted_item, wrapped
 
@@ -183,7 +184,7 @@ class PrefixedClient(_Readable, kombu_redis.PrefixedStrictRedis):  # type: ignor
     """kombu's client for the transport option `global_keyprefix`."""
 
 
-class Channel(NotesQueue, kombu_redis.Channel):  # type: ignore[misc]
+class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
     """kombu's, with messages taken by `fetch`. That is None, and kombu's own way is used, where the server refuses the
     script or nothing is acknowledged.
     """
@@ -304,7 +305,7 @@ class Channel(NotesQueue, kombu_redis.Channel):  # type: ignore[misc]
         super().close()
 
 
-class Poller(kombu_redis.MultiChannelPoller):  # type: ignore[misc]
+class Poller(redis_backports.Poller):  # type: ignore[misc]
     """kombu's, which finds the channel of a socket that can be read."""
 
     def maybe_refresh_binding_expiry(self) -> None:
@@ -331,7 +332,7 @@ class Poller(kombu_redis.MultiChannelPoller):  # type: ignore[misc]
             connection.disconnect()  # kombu connects again when the channel may take more
 
 
-class Transport(kombu_redis.Transport):  # type: ignore[misc]
+class Transport(redis_backports.Transport):  # type: ignore[misc]
     """kombu's, with these classes."""
 
     Channel = Channel

@@ -75,8 +75,13 @@ class Heartbeat:
             self._next = 0.0
             self.send_if_due()
             if self._in_thread:
-                threading.Thread(target=self._send_on, name="harness-heartbeats", daemon=True).start()
+                self.start_thread()
         return f"{self.name}:{uuid4().hex}"
+
+    def start_thread(self) -> None:
+        """Send heartbeats from a background thread until the channel closes."""
+        if self.timeout:
+            threading.Thread(target=self._send_on, name="harness-heartbeats", daemon=True).start()
 
     def check(self) -> None:
         """`send_if_due`, which also raises what the thread was told."""

@@ -19,7 +19,7 @@ from celery.exceptions import TaskRevokedError
 from celery.utils.serialization import get_pickleable_exception
 
 from harness.brokers.messages import SENT_AT, BrokerMessage, payload_of
-from harness.canvas import chords, step
+from harness.canvas import chords, redis_chords, step
 from harness.canvas.correlation import correlated
 from harness.canvas.errbacks import failing
 from harness.canvas.map import MAP
@@ -278,6 +278,8 @@ def fail(job: FinishedJob, error: BaseException, traceback: str, state: str = st
     def mark() -> None:
         # A success under this id may be another consumer's, because a message without a task may carry any id.
         keep = stored and not job.has_result()
+        if request.chord and not redis_chords.prepare_count(backend, request, state):
+            request.chord = None
         said: dict[str, Any] = {"request": request, "store_result": keep, "state": state}
         backend.mark_as_failure(request.id, error, traceback, call_errbacks=False, **said)
 

@@ -15,6 +15,7 @@ from celery.canvas import Signature, maybe_signature
 from celery.states import SUCCESS
 
 from harness.brokers.messages import CORRELATION
+from harness.canvas import redis_chords
 from harness.canvas.publishing import HOPELESS, Unpublished, held_producer, hold
 from harness.canvas.step import FinishedJob, name_errbacks
 from harness.canvas.unsent import UnsentStep
@@ -26,8 +27,6 @@ from harness.store.inbox import Arrival, consumer_of
 
 #: Seconds between two checks of a body that another worker has begun to send.
 _CHECK_EVERY = 0.5
-#: Seconds by which we wait longer than Celery's claim on the body lives.
-_MARGIN = 5.0
 
 
 def return_part(job: FinishedJob, result: Any, again: bool, store: Callable[[], None]) -> None:
@@ -46,10 +45,11 @@ def return_part(job: FinishedJob, result: Any, again: bool, store: Callable[[], 
         if again and _counts_blindly(backend) and backend.get_state(request.id) == SUCCESS:
             return True  # it was counted, most likely; to count it twice would send the body too early
         store()
-        backend.on_chord_part_return(request, SUCCESS, result)
-        return not (again and isinstance(backend, RedisBackend) and _claimed_by_another(backend, request.group))
+        if redis_chords.prepare_count(backend, request, SUCCESS):
+            backend.on_chord_part_return(request, SUCCESS, result)
+        return not (again and redis_chords.is_claimed(backend, request.group))
 
-    deadline = time.monotonic() + _claim_lives(backend, body) + seconds if again else 0.0
+    deadline = time.monotonic() + redis_chords.get_claim_timeout(backend, body) + seconds if again else 0.0
     errbacks = UnsentStep(job.harness, job.delivery, seconds, "an errback of the chord's body")
     with held_producer(job.harness.app, seconds, what, errbacks.of_publish):
         while not hold(part, seconds, what):
@@ -94,32 +94,13 @@ def _held_body(job: FinishedJob) -> Any:
             unsent.of_signature(dict(body), args, error)
             raise
         except Unpublished:
-            if isinstance(backend, RedisBackend):
-                # Without our claim Celery leaves the chord as it is, and the next delivery of this job sends the body.
-                backend.client.delete(_claim(backend, request.group))
+            redis_chords.release_body(backend, request.group)
             raise
         if producer.given_up is not None:
             raise producer.given_up  # Celery calls the body's errbacks
 
     body.delay = delay
     return body
-
-
-def _claim(backend: Any, group: str) -> Any:
-    return backend.get_key_for_group(group, ".c")
-
-
-def _claimed_by_another(backend: Any, group: str) -> bool:
-    """Are all parts there, and has another worker claimed the body? It may have died; then its claim expires."""
-    claim = backend.client.get(_claim(backend, group))
-    return claim not in (None, b"done", "done") and bool(backend.client.exists(backend.get_key_for_group(group, ".s")))
-
-
-def _claim_lives(backend: Any, body: Any) -> float:
-    if not isinstance(backend, RedisBackend):
-        return 0.0
-    joining = backend.app.conf.result_chord_join_timeout or 5.0
-    return float(backend._chord_publish_claim_expires(max(5, int(joining * 2)), body)) + _MARGIN
 
 
 # With a result backend that can't count, Celery's own task `celery.chord_unlock` sends a chord's body. It is no job and

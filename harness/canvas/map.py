@@ -202,7 +202,7 @@ def install_map(harness: Runtime, base: type) -> None:
     """Add the two jobs to the app, and have `map` and `starmap` run each item as a job in eager mode as well."""
     app = harness.app
 
-    @app.task(name=MAP, base=base, shared=False, store_errors_even_if_ignored=True)  # type: ignore[untyped-decorator]
+    @app.task(name=MAP, base=base, shared=False, ignore_result=True, store_errors_even_if_ignored=True)  # type: ignore[untyped-decorator]
     def map_job(task: str, items: list[Any], joined: bool) -> None:
         """Its next steps are the items. `joined`: what comes after those takes all their results."""
         if joined and not _counts_chords(app.backend):

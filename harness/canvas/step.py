@@ -7,7 +7,6 @@ from typing import Any
 from uuid import UUID, uuid5
 
 from celery import states
-from celery.app.task import get_actual_ignore_result
 from celery.backends.base import DisabledBackend
 from celery.canvas import maybe_signature
 from kombu.utils import json
@@ -106,9 +105,8 @@ class FinishedJob:
             log.warning("the end of job %s is not in the result backend: %s", self.request.id, kind)
 
     def _ignored(self) -> bool:
-        if self.task is not None:
-            return bool(get_actual_ignore_result(self.task, self.request))
-        return bool(self.request.ignore_result)
+        requested = vars(self.request).get("ignore_result")  # Context has a class-level default
+        return bool(getattr(self.task, "ignore_result", False) if requested is None else requested)
 
 
 def _as_signature(signature: Any) -> Any:

@@ -130,11 +130,11 @@ def acknowledge_late(facts: Facts) -> None:
 )
 def acks_on_failure(facts: Facts) -> Iterator[Found]:
     names = ("acks_on_failure_or_timeout", "acks_on_failure", "acks_on_timeout")
-    changed = [f"task_{name}" for name in names if facts.conf.get(f"task_{name}") != DEFAULTS[f"task_{name}"]]
+    changed = [f"task_{name}" for name in names if facts.conf.get(f"task_{name}") != DEFAULTS.get(f"task_{name}")]
     for name in changed:
         yield f"{name} is {facts.conf.get(name)!r}."
     for task in facts.jobs():
-        off = [name for name in names if getattr(task, name) is False]
+        off = [name for name in names if getattr(task, name, None) is False]
         if off and not changed:
             yield f"Job {task.name} has {off[0]}=False."
 

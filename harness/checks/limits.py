@@ -61,7 +61,7 @@ def visibility_timeout(facts: Facts) -> Iterator[Found]:
     ),
 )
 def prefetch(facts: Facts) -> Iterator[Found]:
-    if facts.conf.worker_disable_prefetch:
+    if facts.conf.get("worker_disable_prefetch"):
         return
     if facts.prefetch == 0:
         yield "worker_prefetch_multiplier is 0: one worker takes the whole queue."

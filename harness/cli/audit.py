@@ -30,7 +30,7 @@ from harness.store.server import NO_RIGHT, code_of
 from harness.watch import audit_seals
 
 
-class Hash(click.ParamType[str]):
+class Hash(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
     """A head of the chain: 64 hexadecimal digits."""
 
     name = "hash"

@@ -51,7 +51,7 @@ MOST_SAID = 20
 LIST_EXIT_CODES = "Exit codes: 0 done, also if no dead letter matches; 1 error; 2 wrong usage."
 
 
-class DeadLetterId(click.ParamType[int]):
+class DeadLetterId(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
     """The id of a dead letter. Who gives a job's id is told how to search by it."""
 
     name = "id"
@@ -75,7 +75,7 @@ reason_option = click.option(
 )
 
 
-class SearchedArgument(click.ParamType[Argument]):
+class SearchedArgument(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
     """`account_id=7`: an argument of a job, its value in JSON or as plain text."""
 
     name = "name=value"

@@ -10,7 +10,7 @@ from harness.canvas import map as canvas
 from harness.cli.terminal import EXIT_CODES, Duration, current_harness, json_option, line, refuse, say, write_json
 
 
-class Json(click.ParamType[Any]):
+class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
     """A JSON value of one type."""
 
     def __init__(self, kind: type, name: str) -> None:

@@ -22,7 +22,7 @@ from harness.cli.terminal import (
 from harness.store.pauses import RATE, Pause, What
 
 
-class Named(click.ParamType[tuple[What, str]]):
+class Named(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
     """`job:NAME`, `queue:NAME`, `tenant:NAME` or `key:NAME`; a name alone is a job's."""
 
     name = "what"

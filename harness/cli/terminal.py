@@ -94,7 +94,7 @@ def options(*several: Callable[[Any], Any]) -> Callable[[Any], Any]:
     return add
 
 
-class Duration(click.ParamType[float]):
+class Duration(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
     """`90s`, `15m`, `2h`, `7d`, `1d12h`: seconds."""
 
     name = "duration"
@@ -111,7 +111,7 @@ class Duration(click.ParamType[float]):
         return seconds
 
 
-class Moment(click.ParamType[datetime]):
+class Moment(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
     """A time in ISO 8601. Without a zone it is this machine's."""
 
     name = "time"

@@ -15,6 +15,8 @@ from uuid import UUID
 import pydantic
 from pydantic_core import to_jsonable_python
 
+#: Accept field names as well as aliases. Before pydantic 2.11, only a model's `populate_by_name` allows that.
+_BY_NAME: dict[str, Any] = {"by_name": True} if "validate_by_name" in pydantic.ConfigDict.__annotations__ else {}
 Adapter = pydantic.TypeAdapter[Any]
 _MARKED = (bytes, date, time, Decimal, UUID)
 #: Ways to write a value, the usual one first: as JSON, or with objects that Celery's JSON marks; with the aliases of a
@@ -75,7 +77,7 @@ def readable(adapter: Adapter, value: Any) -> Any:
     except pydantic.ValidationError:
         pass
     try:
-        return adapter.validate_json(json.dumps(value), by_name=True)
+        return adapter.validate_json(json.dumps(value), **_BY_NAME)
     except (ValueError, TypeError, RecursionError):
         return value
 

@@ -395,7 +395,7 @@ def _adapter(handler: Handler, sent: inspect.Signature) -> Adapter:
 def _schema(handler: Handler | None, what: str, annotation: Any) -> Adapter:
     try:
         adapter = pydantic.TypeAdapter(annotation)
-        if not adapter.pydantic_complete:
+        if not getattr(adapter, "pydantic_complete", True):  # pydantic < 2.10 has raised already
             adapter.rebuild(raise_errors=True)
         return adapter
     except Exception as error:

@@ -18,7 +18,6 @@ from celery.app import trace as celery_trace
 from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.exceptions import InvalidTaskError
 from celery.worker import state as worker_state
-from celery.worker.consumer import Consumer as CeleryConsumer
 from celery.worker.state import task_reserved
 from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.serialization import dumps, registry
@@ -32,7 +31,7 @@ from harness.canvas import map as canvas
 from harness.core.failure import Failure, Kind
 from harness.runtime import Runtime
 from harness.watch.counters import OTHERS
-from harness.worker import monitoring
+from harness.worker import backports, monitoring
 from harness.worker.bundles import Bundler
 from harness.worker.child import Reply
 from harness.worker.monitoring import send_received, watches_tasks
@@ -51,7 +50,7 @@ EVENTS_WAIT, EVENTS_TOGETHER = 0.02, 240
 ACCEPTED_WITHIN = 2.0
 
 
-class Consumer(CeleryConsumer):  # type: ignore[misc]
+class Consumer(backports.Consumer):  # type: ignore[misc]
     """Celery's consumer, which loses no message and does not end the worker because of one."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

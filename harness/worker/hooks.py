@@ -163,4 +163,4 @@ def _harmless(what: str, request: Any) -> Iterator[None]:
 
 def pool_is_ending(error: BaseException) -> bool:
     """Has the pool's own signal handler begun to end this process? Then the job is cut off, it has not failed."""
-    return isinstance(error, SystemExit) and billiard_common.terminate_handler_fired()
+    return isinstance(error, SystemExit) and billiard_common._should_have_exited[0]

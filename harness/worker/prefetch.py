@@ -51,4 +51,4 @@ class Prefetch:
     def _can_change(self) -> bool:
         """RabbitMQ's quorum queues keep the number that their consumer has begun with."""
         fixed = self.consumer.qos_global is False and self.consumer.connection.transport.driver_type == "amqp"
-        return not fixed and not self.consumer.app.conf.worker_disable_prefetch
+        return not fixed and not self.consumer.app.conf.get("worker_disable_prefetch")
