@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, Literal, overload
 
-from celery import Celery
+from celery import Celery, Task
 
 from harness.brokers import sending
 from harness.canvas import chords
@@ -12,6 +12,7 @@ from harness.checks.facts import Options
 from harness.checks.run import at_start
 from harness.core.attached import Attached, content_of
 from harness.core.errors import UsageError
+from harness.jobs.bases import combine
 from harness.jobs.enqueue import Enqueues
 from harness.jobs.options import check_function, refuse_taken_name
 from harness.jobs.task import JobTask
@@ -55,16 +56,24 @@ class Harness(Enqueues, Receives):
     def job(self, function: None = None, /, *, bind: Literal[False] = False, **options: Any) -> Decorator: ...
 
     def job(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
-        """Make a job of a function: short for `@app.task(base=JobTask, …)`.
+        """Turn a function into a job. Short for `@app.task(base=JobTask, …)`.
 
-        Takes every option of `app.task`, and `consumer`, `policy`, `permanent`, `retry`, `can_replay`, `max_replays`,
-        `max_age`, `remember`, `effects`, `unknown`, `claim_margin`, `on_dead`, `max_in_flight` (see `JobTask`). Raises
-        SignatureError when a parameter cannot be a part of the message, ConfigError for external effects without a
-        time limit, UsageError for what is no plain function, and for options that are misspelt or of a wrong type.
+        Args:
+            function: The handler, when the decorator is used without options.
+            options: Any option of `app.task` or `JobTask`. `base` may be any task class, and defaults to the app's.
+
+        Returns:
+            The job, or a decorator if `function` is omitted.
+
+        Raises:
+            SignatureError: A parameter can be neither sent nor injected.
+            ConfigError: The options contradict each other, such as external effects without a time limit.
+            UsageError: The handler is not a function, or an option is misspelt or has the wrong type.
         """
         base = options.pop("base", JobTask)
-        if not (isinstance(base, type) and issubclass(base, JobTask)):
-            raise UsageError(f"harness.job(base={base!r}): it is a subclass of JobTask.")
+        if not (isinstance(base, type) and issubclass(base, Task)):
+            raise UsageError(f"base must be a subclass of celery.Task, got {base!r}.")
+        base = combine(base, JobTask)
 
         def decorate(function: Callable[..., Any]) -> Any:
             check_function(function)

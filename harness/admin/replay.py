@@ -546,5 +546,4 @@ class GateFault(HarnessError):
 def arguments_of(job: JobSpec, message: Message, decode: Decode) -> dict[str, Any]:
     """The message's arguments by name, validated as for the handler. Raises where they don't fit it."""
     args, kwargs = decode(message)
-    valid_args, valid_kwargs = job.signature.validate(args, kwargs)
-    return dict(job.signature.sent.bind(*valid_args, **valid_kwargs).arguments)
+    return job.signature.by_name(*job.signature.validate(args, kwargs))

@@ -1,22 +1,24 @@
-"""The handler's signature is the schema of its messages.
+"""Use a handler's signature as the schema of its messages.
 
-`Signature.of` reads a handler, and refuses one whose messages could not be validated. `validate` checks a message: what
-does not fit is an invalid payload. `bind` makes the arguments of the call."""
+`Signature.of` reads the handler, `validate` checks and converts a message's arguments, and `bind` adds the injected
+ones. Both keep the shape of the call, because base classes and decorators read `args` and `kwargs`.
+"""
 
+import copy
 import inspect
 import typing
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from types import SimpleNamespace
 from typing import Any, Self, cast
 
 import pydantic
 from pydantic_core import ArgsKwargs
 
+from harness.core import hints
 from harness.core.attached import STORE, ContentStore, stored
 from harness.core.errors import InvalidPayload, SignatureError, UsageError
-from harness.core.serialization import Adapter, is_json, readable, rewrite, write
+from harness.core.serialization import Adapter, is_json, readable, rewrite, typed, write
 from harness.core.text import bounded, clean, type_name
 
 Handler = Callable[..., Any]
@@ -24,31 +26,37 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 """Positional and keyword arguments."""
 
 _PARAMETER = inspect.Parameter
+_POSITIONAL = (_PARAMETER.POSITIONAL_ONLY, _PARAMETER.POSITIONAL_OR_KEYWORD)
 _STARRED = (_PARAMETER.VAR_POSITIONAL, _PARAMETER.VAR_KEYWORD)
-#: Types of a message's arguments: nobody injects one of them.
-_OF_MESSAGES = (str, int, float, list, tuple, dict)
-_MOST_NAMED = 20
+#: A value of one of these types is never a session or a `Job`.
+_JSON_TYPES = (str, int, float, list, tuple, dict)
+_MAX_ERRORS = 20
 _NAME_BYTES = 200
 
 
 @dataclass(frozen=True)
 class Signature:
-    """A handler's parameters, split into what a message carries and what the harness injects.
+    """A handler's parameters, split into those that are sent and those that are injected.
 
-    `injected` maps the name of each injected parameter to the key of its value. `adapter` is pydantic's for all that a
-    message carries. `several`: the one parameter of which each message carries a value, and that gets the values of
-    several messages at once.
+    Attributes:
+        full: All parameters, without the `self` of a bound task.
+        sent: The parameters that a message carries.
+        injected: The name of each injected parameter, mapped to the key of its value.
+        adapter: The pydantic validator for a whole call.
+        returns: The return type.
+        several: The batch parameter, annotated with the type of one item.
+        store: Returns the store for `Attached` arguments. None if the handler takes none.
+        wrapped: Whether a base class or decorator can add or consume arguments before the handler is called.
     """
 
     full: inspect.Signature
     sent: inspect.Signature
     injected: Mapping[str, str]
     adapter: Adapter
-    plan: "_Plan | None" = None
     returns: Any = Any
     several: inspect.Parameter | None = None
-    #: Where the contents of `Attached` arguments are; None where there are none.
     store: Callable[[], ContentStore] | None = None
+    wrapped: bool = False
 
     @classmethod
     def of(
@@ -58,94 +66,156 @@ class Signature:
         bound: bool = False,
         objects: tuple[type, ...] = (),
         several: type | None = None,
+        *,
+        validate: bool = True,
+        wrapped: bool = False,
     ) -> Self:
-        """Read `handler`.
+        """Read the signature of a handler.
 
-        `injected` maps a type to the key under which `bind` finds the value for a parameter with exactly that
-        annotation. `bound` skips the first parameter, the `self` of a bound task. `objects`: types that no message
-        carries, but that the harness makes of one; a parameter of such a type takes its instances only. `several`: a
-        generic type; a parameter `several[T]` gets the values of several messages, each of which carries a `T`.
+        Args:
+            handler: The job's function.
+            injected: The injectable types, each mapped to the key under which `bind` receives its value.
+            bound: Whether the first parameter is the task.
+            objects: Types that the worker builds from a message. They are checked with `isinstance`.
+            several: The generic type that marks a batch parameter.
+            validate: If false, hints only select the injected and batch parameters.
+            wrapped: Whether a base class or decorator runs before the handler.
 
-        Raises `SignatureError`, at once, for what could not be validated or called later.
+        Raises:
+            SignatureError: Messages could not be validated, or the handler could not be called.
         """
-        _refuse_unawaited(handler)
+        if not wrapped:
+            _reject_lazy_function(handler)
         whole = _signature(handler)
         parameters = list(whole.parameters.values())
-        if bound:
-            if not parameters or parameters[0].kind not in (
-                _PARAMETER.POSITIONAL_ONLY,
-                _PARAMETER.POSITIONAL_OR_KEYWORD,
-            ):
+        if bound and not (parameters and parameters[0].kind is _PARAMETER.VAR_POSITIONAL):
+            if not parameters or parameters[0].kind not in _POSITIONAL:
                 raise SignatureError(f"{_name(handler)} is a bound task but takes no `self`. Add it.")
             parameters = parameters[1:]
-        parameters = [p.replace(annotation=_instance(_hint(handler, p), objects)) for p in parameters]
-        parameters, taker = _one_of(several, handler, parameters)
-        keys = {p.name: key for p in parameters if (key := _key(p, injected)) is not None}
-        _refuse_unannotated(handler, parameters, injected)
+        parameters = [p.replace(annotation=_instance(_hint(handler, p, validate), objects)) for p in parameters]
+        parameters, batch = _split_batch(several, handler, parameters)
+        keys = {p.name: key for p in parameters if (key := _key(p.annotation, injected)) is not None}
         for parameter in parameters:
             if parameter.name in keys and parameter.kind in _STARRED:
-                raise SignatureError(
-                    f"{_name(handler)}: the parameter {parameter} would be injected, but only a single value "
-                    "can be. Write it without the star."
-                )
+                raise SignatureError(f"{_name(handler)}: {parameter} cannot be injected. Write it without the star.")
         sent = [p for p in parameters if p.name not in keys]
-        if taker is not None and (len(sent) > 1 or set(keys.values()) - {"session"}):
+        if batch is not None and (len(sent) > 1 or set(keys.values()) - {"session"}):
             raise SignatureError(
-                f"{_name(handler)}: beside {taker.name!r}, which is for several messages at once, a handler can take "
-                "the Session only. Put what belongs to one message into the type in the brackets."
+                f"{_name(handler)}: apart from the batch {batch.name!r}, the handler can take the Session only. "
+                "Move per-message values into the batch's item type."
             )
-        sent_signature = inspect.Signature(sent)
-        try:
-            adapter = _adapter(handler, sent_signature)
-        except SignatureError:
-            _adapters(handler, sent)  # its error names the parameter
-            raise
-        plan, returns = _Plan.of(parameters, keys), _return_hint(handler, whole)
-        return cls(inspect.Signature(parameters), sent_signature, keys, adapter, plan, returns, taker)
+        if validate:
+            _reject_unannotated(handler, sent, injected)
+            sent = [hints.allow_none_default(p) for p in sent]
+        else:
+            sent = [p if _is_attached(p) else p.replace(annotation=Any) for p in sent]
+        adapter = _build_call_adapter(handler, sent)
+        if hints.has_iterables(adapter.core_schema):
+            sent = [_with_reusable_iterables(p) for p in sent]
+            adapter = _build_call_adapter(handler, sent)
+        result = _PARAMETER("returns", _PARAMETER.KEYWORD_ONLY, annotation=whole.return_annotation)
+        returns = _hint(handler, result, required=False) if validate else Any
+        full = inspect.Signature(parameters)
+        return cls(full, inspect.Signature(sent), keys, adapter, returns, batch, wrapped=wrapped and batch is None)
 
     @cached_property
     def adapters(self) -> Mapping[str, Adapter]:
-        """pydantic's adapter for each argument alone. Only who sends the job needs them: a worker starts without."""
-        return _adapters(None, self.sent.parameters.values())
+        """One adapter per parameter. Built on first use, because workers rarely need them."""
+        return _build_adapters(None, self.sent.parameters.values())
 
     def validate(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        """The message's arguments, converted to what the type hints say, with the defaults filled in.
+        """Convert a message's arguments to the annotated types.
 
-        Raises `InvalidPayload`, with a message that names each wrong argument.
+        Keywords stay keywords, and only defaults that pydantic computes are added. If the handler is `wrapped`, missing
+        and surplus arguments are accepted: see `find_mismatch`.
+
+        Raises:
+            InvalidPayload: An argument is invalid. The message names each one.
         """
         problem = wrong_shape(args, kwargs, self.injected)
         if problem is not None:
             raise problem
-        valid = self._checked(args, kwargs)
-        if isinstance(valid, InvalidPayload):
-            again = self._checked(*self.each(args, kwargs, readable))
-            if isinstance(again, InvalidPayload):
-                raise valid
-            valid = again
-        return valid.args, valid.kwargs or {}
-
-    def _checked(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> ArgsKwargs | InvalidPayload:
-        """Returns the error. Raised here, it would show pydantic's, which says the same with a URL for each line."""
         token = None if self.store is None else STORE.set(self.store)
         try:
-            valid: ArgsKwargs = self.adapter.validate_python(ArgsKwargs(tuple(args), dict(kwargs)))
-            return valid
-        except pydantic.ValidationError as error:
-            return _invalid(error, self.sent)
+            valid = self._validate_call(args, kwargs)
+            if not isinstance(valid, InvalidPayload):
+                return valid
+            args, kwargs = self.each(args, kwargs, readable)
+            if not isinstance(again := self._validate_call(args, kwargs), InvalidPayload):
+                return again
+            if self.wrapped and not self._accepts(args, kwargs):
+                return self._validate_partial_call(args, kwargs, again)
+            raise valid
         finally:
             if token is not None:
                 STORE.reset(token)
 
+    def _validate_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments | InvalidPayload:
+        # The error is returned so that pydantic's, which contains the values, does not become its context.
+        try:
+            valid: ArgsKwargs = self.adapter.validate_python(ArgsKwargs(tuple(args), dict(kwargs)))
+        except pydantic.ValidationError as error:
+            return _invalid(error, self.sent)
+        values = valid.kwargs or {}
+        named = {name: values[name] for name in kwargs if name in values}
+        if len(named) < len(values):
+            named |= {name: value for name, value in values.items() if not self._is_default(name, value)}
+        return valid.args, named
+
+    def _is_default(self, name: str, value: Any) -> bool:
+        if name in self._mutable_defaults:
+            return bool(value == self._mutable_defaults[name])
+        return name in self.sent.parameters and value is self.sent.parameters[name].default
+
+    def _validate_partial_call(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], problem: InvalidPayload
+    ) -> Arguments:
+        """Validate the arguments whose parameter is certain, and leave the rest to the handler's wrappers."""
+        known = {name: value for name, value in kwargs.items() if name in self.adapters}
+        if self._accepts(args, known):
+            valid = self._validate_call(args, known)
+            if isinstance(valid, InvalidPayload):
+                raise valid
+            return valid[0], {**kwargs, **valid[1]}
+        try:
+            known = {name: self.adapters[name].validate_python(value) for name, value in known.items()}
+        except pydantic.ValidationError:
+            raise problem from None
+        # A wrapper may shift the positions, so only undo the conversion that `write` applied.
+        return self.each(args, {}, typed)[0], {**kwargs, **known}
+
+    def _accepts(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        try:
+            self.sent.bind(*args, **kwargs)
+        except TypeError:
+            return False
+        return True
+
+    def find_mismatch(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> InvalidPayload | None:
+        """Return the error for missing or surplus arguments, to be raised if the wrappers did not resolve them."""
+        if not self.wrapped or self._accepts(args, kwargs):
+            return None
+        problem = self._validate_call(args, kwargs)
+        return problem if isinstance(problem, InvalidPayload) else None
+
+    def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Map validated arguments to their names, including defaults and keywords that a wrapper consumes."""
+        parameters = self.sent.parameters.values()
+        defaults = {p.name: p.default for p in parameters if p.default is not p.empty}
+        try:
+            return defaults | self.sent.bind_partial(*args, **kwargs).arguments
+        except TypeError:
+            return defaults | dict(zip(_positional_names(self.sent), args, strict=False)) | dict(kwargs)
+
     def with_store(self, store: Callable[[], ContentStore]) -> Self:
-        """The same signature with a store for its `Attached` arguments, if it has any."""
-        hints = (parameter.annotation for parameter in self.sent.parameters.values())
-        return replace(self, store=store) if any("Attached[" in repr(hint) for hint in hints) else self
+        """Return the signature with a store for its `Attached` arguments, if it has any."""
+        return replace(self, store=store) if any(map(_is_attached, self.sent.parameters.values())) else self
 
     def write(self, args: Sequence[Any], kwargs: Mapping[str, Any], first: int = 0) -> Arguments:
-        """The arguments as a message carries them: each in JSON, as pydantic writes the type that is declared for it.
+        """Serialize each argument to JSON according to its annotation.
 
-        What has no such form that reads back as equal stays, for the message's serialiser. `first`: the place of the
-        first positional one, if others will be put before it.
+        A value that would not survive the round trip is left to the message's serializer. `first` is the position of
+        `args[0]` when other arguments will be prepended.
         """
         if self.store is not None:
             token = STORE.set(self.store)
@@ -159,16 +229,16 @@ class Signature:
         self,
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
-        do: Callable[[Adapter, Any], Any],
+        convert: Callable[[Adapter, Any], Any],
         first: int = 0,
     ) -> Arguments:
-        """The arguments, each as `do` makes it of its adapter and its value; one that nothing is declared for stays."""
+        """Apply `convert(adapter, value)` to each argument that has a parameter."""
         parameters = self.sent.parameters.values()
-        names = [p.name for p in parameters if p.kind in (_PARAMETER.POSITIONAL_ONLY, _PARAMETER.POSITIONAL_OR_KEYWORD)]
+        names = _positional_names(self.sent)
         rest, more = (next((p.name for p in parameters if p.kind is kind), "") for kind in _STARRED)
 
         def one(name: str, value: Any) -> Any:
-            return do(self.adapters[name], value) if name in self.adapters else value
+            return convert(self.adapters[name], value) if name in self.adapters else value
 
         places = [*names[first:], *[rest] * len(args)]
         return (
@@ -177,119 +247,106 @@ class Signature:
         )
 
     def write_result(self, result: Any) -> Any:
-        """What the handler has returned, as `write` writes an argument of the type that it declares."""
+        """Serialize the handler's result according to its return annotation."""
         return result if is_json(result) or self._result is None else write(self._result, result)
 
     @cached_property
     def _result(self) -> Adapter | None:
         try:
             return pydantic.TypeAdapter(self.returns)
-        except Exception:  # pydantic need not know the type: nothing is checked by it
+        except Exception:  # results are not validated, so any return annotation is allowed
             return None
 
     @cached_property
     def written(self) -> inspect.Signature:
-        """`sent` with its defaults as a message would carry them."""
+        """`sent` with serialized defaults."""
         parameters = self.sent.parameters.values()
         defaults = self.each((), {p.name: p.default for p in parameters if p.default is not p.empty}, rewrite)[1]
         return self.sent.replace(parameters=[p.replace(default=defaults.get(p.name, p.default)) for p in parameters])
 
-    def not_given(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
-        """The first parameter to inject for which a direct call has no value, or one of a message in its place."""
+    def find_missing_injected(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        """Return the first injected parameter that a direct call omits or fills with a sent argument."""
         try:
             given = self.full.bind_partial(*args, **kwargs).arguments
         except TypeError:
-            return None  # Python says what is wrong
+            return None  # the call itself raises a better error
         for name in self.injected:
             default = self.full.parameters[name].default
-            if isinstance(given.get(name), _OF_MESSAGES) or (name not in given and default is _PARAMETER.empty):
+            if isinstance(given.get(name), _JSON_TYPES) or (name not in given and default is _PARAMETER.empty):
                 return name
         return None
 
-    def of_several(self, values: Any) -> Arguments:
-        """The arguments for a handler that takes the values of several messages at once."""
+    def batch_arguments(self, values: Any) -> Arguments:
+        """Return the arguments that pass `values` to a batch handler."""
         if self.several is not None and self.several.kind is _PARAMETER.KEYWORD_ONLY:
             return (), {self.several.name: values}
         return (values,), {}
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], injected_values: Mapping[str, Any]) -> Arguments:
-        """The arguments to call the handler with: validated ones, and `injected_values` by their keys.
+        """Add the injected values to a call: by position if all earlier arguments are positional, else by keyword.
 
-        Raises `UsageError` if a value to inject is missing.
+        Raises:
+            UsageError: `injected_values` lacks a value that the handler takes.
         """
-        if self.plan is not None and (call := self.plan.call(args, kwargs, injected_values)) is not None:
-            return call
-        arguments = dict(self.sent.bind(*args, **kwargs).arguments)
-        for name, key in self.injected.items():
+        positional, named = list(args), dict(kwargs)
+        for name, default in self._mutable_defaults.items():
+            if name not in named and name not in _positional_names(self.sent)[: len(args)]:
+                named[name] = copy.deepcopy(default)
+        for name, key, position in self._injections:
             if key not in injected_values:
-                raise UsageError(f"{name!r} needs the value {key!r}, which is not there to inject.")
-            arguments[name] = injected_values[key]
-        ordered = {name: arguments[name] for name in self.full.parameters if name in arguments}
-        bound = inspect.BoundArguments(self.full, ordered)
-        bound.apply_defaults()
-        return bound.args, bound.kwargs
+                raise UsageError(f"Cannot inject {name!r}: no {key!r} is available.")
+            if position is not None and position <= len(positional):
+                positional.insert(position, injected_values[key])
+            else:
+                named[name] = injected_values[key]
+        return tuple(positional), named
+
+    @cached_property
+    def _injections(self) -> list[tuple[str, str, int | None]]:
+        positions = {name: position for position, name in enumerate(_positional_names(self.full))}
+        return [(name, key, positions.get(name)) for name, key in self.injected.items()]
+
+    @cached_property
+    def _mutable_defaults(self) -> dict[str, Any]:
+        """Defaults such as `[]`. Each call gets a copy, so that a failed attempt leaves nothing behind in them."""
+        return {p.name: p.default for p in self.sent.parameters.values() if not isinstance(p.default, Hashable)}
 
 
-@dataclass(frozen=True, slots=True)
-class _Plan:
-    """How a handler without starred parameters is called, worked out once: `inspect` would do it for every message.
-
-    `sent` are the names of what a message can give by position, `positional` and `named` those of the whole call.
-    `unnamed` can't be given by name.
-    """
-
-    sent: tuple[str, ...]
-    positional: tuple[str, ...]
-    named: tuple[str, ...]
-    unnamed: frozenset[str]
-    injected: Mapping[str, str]
-
-    @classmethod
-    def of(cls, parameters: list[inspect.Parameter], injected: Mapping[str, str]) -> "_Plan | None":
-        if any(parameter.kind in _STARRED for parameter in parameters):
-            return None
-        positional = tuple(p.name for p in parameters if p.kind is not _PARAMETER.KEYWORD_ONLY)
-        return cls(
-            sent=tuple(name for name in positional if name not in injected),
-            positional=positional,
-            named=tuple(p.name for p in parameters if p.kind is _PARAMETER.KEYWORD_ONLY),
-            unnamed=frozenset(p.name for p in parameters if p.kind is _PARAMETER.POSITIONAL_ONLY),
-            injected=injected,
-        )
-
-    def call(self, args: Sequence[Any], kwargs: Mapping[str, Any], values: Mapping[str, Any]) -> Arguments | None:
-        """The call, or None if a value is missing, given twice or unknown: `inspect` says best what is wrong."""
-        found = {**dict(zip(self.sent, args, strict=False)), **kwargs}
-        if len(args) > len(self.sent) or len(found) != len(args) + len(kwargs) or self.unnamed & kwargs.keys():
-            return None
-        try:
-            found.update([(name, values[key]) for name, key in self.injected.items()])
-            if len(found) != len(self.positional) + len(self.named):
-                return None
-            return tuple([found[name] for name in self.positional]), {name: found[name] for name in self.named}
-        except KeyError:
-            return None
+def without_injected(handler: Handler, injected: Mapping[type, str]) -> inspect.Signature:
+    """Return the handler's signature as written, minus the injected parameters."""
+    whole = _signature(handler)
+    sent = [p for p in whole.parameters.values() if _key(_hint(handler, p, required=False), injected) is None]
+    return whole.replace(parameters=sent)
 
 
 # -- reading a handler -------------------------------------------------------------------------------------------------
 
 
 def _name(handler: object) -> str:
-    """The handler as errors call it."""
     return str(getattr(handler, "__qualname__", None) or handler)
+
+
+def _positional_names(signature: inspect.Signature) -> list[str]:
+    return [p.name for p in signature.parameters.values() if p.kind in _POSITIONAL]
+
+
+def _is_attached(parameter: inspect.Parameter) -> bool:
+    return "Attached[" in repr(parameter.annotation)
+
+
+def _is_unpacked(parameter: inspect.Parameter) -> bool:
+    return parameter.kind is _PARAMETER.VAR_KEYWORD and "Unpack" in str(typing.get_origin(parameter.annotation))
 
 
 def _signature(handler: Handler) -> inspect.Signature:
     try:
-        return inspect.signature(handler)
+        return hints.read_signature(handler)
     except (TypeError, ValueError) as error:
-        raise SignatureError(
-            f"{_name(handler)} shows no signature, the schema of its messages. Wrap it in a function."
-        ) from error
+        raise SignatureError(f"{_name(handler)} has no signature to inspect. Wrap it in a function.") from error
 
 
-def _refuse_unawaited(handler: Handler) -> None:
-    """Calling such a function runs nothing: the job would be done without any effect."""
+def _reject_lazy_function(handler: Handler) -> None:
+    """Reject a function whose body does not run when it is called."""
     plain = inspect.unwrap(handler)
     for is_kind, what in (
         (inspect.iscoroutinefunction, "a coroutine function"),
@@ -300,47 +357,33 @@ def _refuse_unawaited(handler: Handler) -> None:
             raise SignatureError(f"{_name(handler)} is {what}: a call would run nothing. Use a function.")
 
 
-def _hint(handler: Handler, parameter: inspect.Parameter) -> Any:
-    """The type of a parameter. Names in strings are resolved."""
-    if parameter.annotation is _PARAMETER.empty:
-        return Any
-    if type(parameter.annotation) is type:
-        return parameter.annotation  # nothing to resolve
-    target: Any = inspect.unwrap(getattr(handler, "func", handler))
-    names = getattr(target, "__globals__", None) or getattr(type(target).__call__, "__globals__", {})
-    holder: Any = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+def _hint(handler: Handler, parameter: inspect.Parameter, required: bool) -> Any:
+    """Resolve a parameter's annotation. If that fails and it is not `required`, return `Any`."""
     try:
-        return typing.get_type_hints(holder, globalns=names, include_extras=True)[parameter.name]
+        return hints.resolve(handler, parameter.annotation)
     except Exception as error:
+        if not required:
+            return Any
         raise SignatureError(
-            f"{_name(handler)}: the annotation of {parameter.name!r}, {parameter.annotation!r}, cannot be "
-            f"resolved ({error}). Import or define the name at module level, not under TYPE_CHECKING or in "
-            "a function."
+            f"{_name(handler)}: cannot resolve the annotation {parameter.annotation!r} of {parameter.name!r} "
+            f"({error}). Import or define the name at module level, above the job, or set validate=False."
         ) from error
 
 
-def _return_hint(handler: Handler, whole: inspect.Signature) -> Any:
-    try:
-        return _hint(handler, _PARAMETER("returns", _PARAMETER.KEYWORD_ONLY, annotation=whole.return_annotation))
-    except SignatureError:
-        return Any
-
-
-def _one_of(
+def _split_batch(
     several: type | None, handler: Handler, parameters: list[inspect.Parameter]
 ) -> tuple[list[inspect.Parameter], inspect.Parameter | None]:
-    """The parameters as one message fills them, and the one that takes the values of several."""
-    taker = next((p for p in parameters if several in (p.annotation, typing.get_origin(p.annotation))), None)
-    if several is None or taker is None:
+    """Replace `Batch[T]` by `T`. Return all parameters, and the batch parameter if there is one."""
+    batch = next((p for p in parameters if several in (p.annotation, typing.get_origin(p.annotation))), None)
+    if several is None or batch is None:
         return parameters, None
-    kind = several.__name__
-    if not typing.get_args(taker.annotation) or taker.kind in _STARRED or taker.default is not _PARAMETER.empty:
+    if not typing.get_args(batch.annotation) or batch.kind in _STARRED or batch.default is not _PARAMETER.empty:
         raise SignatureError(
-            f"{_name(handler)}: write {taker.name}: {kind}[…], without a star or a default, and in the brackets the "
-            "type of what one message carries."
+            f"{_name(handler)}: write {batch.name}: {several.__name__}[…] with the type of one item, and without a "
+            "star or a default."
         )
-    one = taker.replace(annotation=typing.get_args(taker.annotation)[0])
-    return [one if p is taker else p for p in parameters], one
+    item = batch.replace(annotation=typing.get_args(batch.annotation)[0])
+    return [item if p is batch else p for p in parameters], item
 
 
 def _instance(hint: Any, objects: tuple[type, ...]) -> Any:
@@ -348,51 +391,57 @@ def _instance(hint: Any, objects: tuple[type, ...]) -> Any:
     return instance_of[hint] if isinstance(hint, type) and issubclass(hint, objects) else hint
 
 
-def _key(parameter: inspect.Parameter, injected: Mapping[type, str]) -> str | None:
-    """The key of the value to inject for this parameter; None if a message carries it."""
-    hint = parameter.annotation
+def _key(hint: Any, injected: Mapping[type, str]) -> str | None:
+    """Return the key of the value to inject for `hint`, or None for a sent parameter."""
     if typing.get_origin(hint) is typing.Annotated:
         hint = typing.get_args(hint)[0]
     return injected.get(hint) if isinstance(hint, type) else None
 
 
-def _refuse_unannotated(
-    handler: Callable[..., Any], parameters: list[inspect.Parameter], injected: Mapping[type, str]
-) -> None:
-    """A `session` without a type would be expected in every message, and every message would be refused."""
+def _reject_unannotated(handler: Handler, parameters: list[inspect.Parameter], injected: Mapping[type, str]) -> None:
+    """Reject a bare `session`: it would be expected in the message, so every message would be invalid."""
     for parameter in parameters:
-        if parameter.annotation is Any and parameter.name in injected.values():
+        if parameter.annotation in (Any, hints.Unchecked) and parameter.name in injected.values():
             kind = next(kind.__name__ for kind, key in injected.items() if key == parameter.name)
             raise SignatureError(
-                f"{_name(handler)}: the parameter {parameter.name!r} has no type, so it would be expected in the "
-                f"message. To have it injected, write {parameter.name}: {kind}."
+                f"{_name(handler)}: the parameter {parameter.name!r} has no type at run time. To have it injected, "
+                f"write {parameter.name}: {kind}. If the caller or a decorator passes it, set validate=False."
             )
 
 
-def _adapters(handler: Handler | None, sent: Iterable[inspect.Parameter]) -> dict[str, Adapter]:
-    """pydantic's adapter for each parameter alone; of `**more: Unpack[…]` for each key."""
-    hints: dict[str, Any] = {}
+def _with_reusable_iterables(parameter: inspect.Parameter) -> inspect.Parameter:
+    if not any(hints.has_iterables(adapter.core_schema) for adapter in _build_adapters(None, [parameter]).values()):
+        return parameter
+    if _is_unpacked(parameter):
+        raise SignatureError(f"{parameter} contains an Iterable. Use list or Sequence there, or set validate=False.")
+    return parameter.replace(annotation=hints.with_reusable_iterables(parameter.annotation))
+
+
+def _build_adapters(handler: Handler | None, sent: Iterable[inspect.Parameter]) -> dict[str, Adapter]:
+    """Build one adapter per parameter, and one per key of `**kwargs: Unpack[…]`."""
+    types: dict[str, Any] = {}
     for parameter in sent:
-        hint = parameter.annotation
-        if parameter.kind is _PARAMETER.VAR_KEYWORD and "Unpack" in str(typing.get_origin(hint)):
-            hints |= typing.get_type_hints(*typing.get_args(hint))
+        if _is_unpacked(parameter):
+            types |= typing.get_type_hints(*typing.get_args(parameter.annotation))
         else:
-            hints[parameter.name] = hint
-    return {name: _schema(handler, repr(name), hint) for name, hint in hints.items()}
+            types[parameter.name] = parameter.annotation
+    return {name: _build_adapter(handler, repr(name), hint) for name, hint in types.items()}
 
 
-def _adapter(handler: Handler, sent: inspect.Signature) -> Adapter:
-    """pydantic's validator for all arguments."""
-
+def _build_call_adapter(handler: Handler, sent: list[inspect.Parameter]) -> Adapter:
     def collect(*args: Any, **kwargs: Any) -> ArgsKwargs:
         return ArgsKwargs(args, kwargs)
 
-    collect.__signature__ = sent  # type: ignore[attr-defined]
-    collect.__annotations__ = {p.name: p.annotation for p in sent.parameters.values()}
-    return _schema(handler, "its parameters", collect)
+    collect.__signature__ = inspect.Signature(sent)  # type: ignore[attr-defined]
+    collect.__annotations__ = {p.name: p.annotation for p in sent}
+    try:
+        return _build_adapter(handler, "its parameters", collect)
+    except SignatureError:
+        _build_adapters(handler, sent)  # raises an error that names the parameter
+        raise
 
 
-def _schema(handler: Handler | None, what: str, annotation: Any) -> Adapter:
+def _build_adapter(handler: Handler | None, what: str, annotation: Any) -> Adapter:
     try:
         adapter = pydantic.TypeAdapter(annotation)
         if not getattr(adapter, "pydantic_complete", True):  # pydantic < 2.10 has raised already
@@ -400,18 +449,17 @@ def _schema(handler: Handler | None, what: str, annotation: Any) -> Adapter:
         return adapter
     except Exception as error:
         raise SignatureError(
-            f"{_name(handler)}: pydantic cannot make a schema of {what} ({str(error).splitlines()[0]}). "
-            "Annotate it with a type that a message can carry (a number, str, list, dict, date, dataclass, "
-            "pydantic model, …), or with exactly a type that is injected, such as Session: neither optional "
-            "nor a subclass."
+            f"{_name(handler)}: pydantic cannot build a schema for {what} ({str(error).splitlines()[0]}). "
+            "Annotate it with a serializable type (a number, str, list, dict, date, dataclass or pydantic model), or "
+            "set validate=False. An injected type such as Session must be neither optional nor a subclass."
         ) from error
 
 
-# -- what does not fit, in words for the operator who finds the dead letter --------------------------------------------
+# -- describing invalid arguments --------------------------------------------------------------------------------------
 
 
 def wrong_shape(args: object, kwargs: object, injected: Iterable[str]) -> InvalidPayload | None:
-    """What is wrong before any type hint counts: foreign producers send anything as arguments."""
+    """Check the argument containers and keyword names, which a foreign producer may get wrong."""
     plain = type(args) in (list, tuple) and type(kwargs) is dict
     if not plain and (problem := _not_containers(args, kwargs)) is not None:
         return problem
@@ -435,12 +483,8 @@ def _not_containers(args: object, kwargs: object) -> InvalidPayload | None:
 
 
 def _invalid(error: pydantic.ValidationError, sent: inspect.Signature) -> InvalidPayload:
-    """pydantic's findings in terms of the parameters. Without the values: the dead letter has the body."""
-    positional = [
-        p.name
-        for p in sent.parameters.values()
-        if p.kind in (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    ]
+    """Describe pydantic's errors by parameter. Values are omitted: the dead letter stores the body."""
+    positional = _positional_names(sent)
     return _invalid_payload(
         [
             {
@@ -454,7 +498,7 @@ def _invalid(error: pydantic.ValidationError, sent: inspect.Signature) -> Invali
 
 
 def _argument(loc: tuple[int | str, ...], positional: list[str]) -> str:
-    """`order.lines.0.price`: pydantic knows a positional argument by its number only."""
+    """Format an error location as `order.lines.0.price`, naming positional arguments."""
     first, *rest = loc or ("arguments",)
     if isinstance(first, int):
         first = positional[first] if first < len(positional) else f"positional argument {first + 1}"
@@ -466,7 +510,7 @@ def _wrong(argument: str, kind: str, message: str) -> InvalidPayload:
 
 
 def _invalid_payload(errors: list[dict[str, Any]]) -> InvalidPayload:
-    lines = [f"{found['argument']}: {found['message']}" for found in errors[:_MOST_NAMED]]
-    if len(errors) > _MOST_NAMED:
-        lines.append(f"and {len(errors) - _MOST_NAMED} more")
-    return InvalidPayload("the arguments do not fit the handler: " + "; ".join(lines), errors[:_MOST_NAMED])
+    lines = [f"{found['argument']}: {found['message']}" for found in errors[:_MAX_ERRORS]]
+    if len(errors) > _MAX_ERRORS:
+        lines.append(f"and {len(errors) - _MAX_ERRORS} more")
+    return InvalidPayload("the arguments do not fit the handler: " + "; ".join(lines), errors[:_MAX_ERRORS])

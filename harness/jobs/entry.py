@@ -160,6 +160,8 @@ def make_entry(
     args, kwargs = task.spec.signature.write(args, kwargs)  # first: the check would use up an iterator
     if validate:
         task.spec.signature.validate(args, kwargs)
+        if task.has_fixed_parameters and (mismatch := task.spec.signature.find_mismatch(args, kwargs)):
+            raise mismatch
     job_id = options.job_id or uuid7()
     message, expires = _message_of(task, job_id, args, kwargs, options)
     headers, priority = message.headers, message.properties.get("priority")

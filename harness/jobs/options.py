@@ -1,6 +1,6 @@
 """The options of a job, and what may be a job at all. All is checked at import, so that no slip waits for a message.
 
-`check_job` looks at the class that Celery has made of a function; `spec_of` makes the job's spec from its options.
+`check_job` looks at the class that Celery has made of a function; `build_spec` makes the job's spec from its options.
 """
 
 import difflib
@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Annotated, Any, get_args
+from uuid import UUID
 
 from celery import Task
 from celery.exceptions import Ignore, Reject
@@ -27,8 +28,10 @@ from pydantic import (
     ValidationError,
 )
 
+from harness.brokers.messages import TENANT
 from harness.core.errors import ConfigError, UsageError
 from harness.core.failure import Permanents
+from harness.core.hints import read_signature
 from harness.core.policy import Policy
 from harness.core.text import bounded, safe_repr
 from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
@@ -88,6 +91,11 @@ _LIMIT = "a number of seconds, or None"
 MOST_TOGETHER, TOGETHER = 255, 100
 #: Where the class of a job has an option that can't have its own name there: `retry()` is a method.
 _ATTRIBUTES = {"retry": "_retry_only"}
+_ENQUEUE_ONLY = {
+    "job_id": "Use task_id= here.",
+    "delay": "Use countdown= here.",
+    "ordering_key": "Jobs sent directly to the broker are not ordered.",
+}
 
 Errors = Annotated[Any, AfterValidator(_as_errors)]
 
@@ -124,7 +132,9 @@ class JobOptions(BaseModel):
         # `getattr` would bind a function to the task, as if it were a method.
         said: dict[str, Any] = {}
         for one in reversed(job.__mro__ if isinstance(job, type) else (job, *type(job).__mro__)):
-            said |= vars(one)
+            is_plain = isinstance(one, type) and issubclass(one, Task) and not hasattr(one, "_retry_only")
+            # On a class written for plain tasks, an attribute such as `policy` means something else.
+            said |= {name: value for name, value in vars(one).items() if not is_plain or name in vars(Task)}
         given = {name: said[_ATTRIBUTES.get(name, name)] for name in cls.model_fields}
         given = {name: value.__func__ if isinstance(value, staticmethod) else value for name, value in given.items()}
         try:
@@ -133,7 +143,7 @@ class JobOptions(BaseModel):
             raise UsageError(f"{job.name}: {wrong_option(cls, given, error)}") from None
 
 
-def spec_of(task: Task) -> JobSpec:
+def build_spec(task: Task) -> JobSpec:
     """The spec of a job, from its options and the app's settings."""
     settings, options = task.harness.settings, JobOptions.of(task)
     external = None
@@ -159,6 +169,26 @@ def spec_of(task: Task) -> JobSpec:
         together=options.together or (TOGETHER if task.signature_of_handler.several else 0),
         on_begin=settings.on_begin,
     )
+
+
+def apply_job_options(task: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return `apply_async` options with `tenant` copied to its header. Celery ignores options it does not know.
+
+    Raises:
+        UsageError: The tenant is invalid, or an option is only supported by `enqueue`.
+    """
+    for name, advice in _ENQUEUE_ONLY.items():
+        if options.get(name) is not None:
+            raise UsageError(f"{task}: {name}= is only supported by harness.enqueue(). {advice}")
+    if (tenant := options.get("tenant")) is None:
+        return options
+    try:
+        tenant = printable(1000)(str(tenant) if isinstance(tenant, str | int | UUID) else "")
+    except ValueError:
+        raise UsageError(
+            f"{task}: tenant must be a printable string of 1 to 1000 bytes, got {safe_repr(tenant)}."
+        ) from None
+    return options | {"tenant": tenant, "headers": {**(options.get("headers") or {}), TENANT: tenant}}
 
 
 def _is_refusal(error: BaseException) -> bool:
@@ -226,7 +256,7 @@ def _is_positive(value: object) -> bool:
 CUTOFF = 0.85
 #: Options of the decorator that do not stay in the class, and those of which a Task has no attribute to begin with.
 _OF_DECORATOR = frozenset(
-    {"base", "bind", "name", "shared", "lazy"}
+    {"base", "bind", "name", "shared", "lazy", "validate"}
     | {"pydantic", "pydantic_strict", "pydantic_context", "pydantic_dump_kwargs"}
     | {"autoretry_for", "dont_autoretry_for", "retry_kwargs"}
     | {"retry_backoff", "retry_backoff_max", "retry_jitter"}
@@ -243,7 +273,7 @@ _OF_MESSAGE = {
 #: Options of a job whose value is a function.
 _FUNCTIONS = ["can_replay", "permanent", "unknown"]
 #: Real words that are like an option: never taken for a slip. The last two are set as Celery binds a job.
-_WORDS = frozenset(("shard", "is_job", "store_eager_result"))
+_WORDS = frozenset(("shard", "validated", "validates", "invalidate", "is_job", "store_eager_result"))
 
 
 def check_names(job: type[Task], root: type[Task]) -> None:
@@ -274,6 +304,8 @@ def _names_of_options(root: type[Task]) -> frozenset[str]:
 def _own_attributes(job: type[Task], root: type[Task]) -> Iterator[tuple[str, Any]]:
     """What the decorator was given, and what classes below `root` say."""
     for one in job.__mro__[: job.__mro__.index(root)] if root in job.__mro__ else ():
+        if issubclass(one, Task) and not issubclass(one, root):
+            continue  # written for plain tasks
         for name, value in vars(one).items():
             if not name.startswith("_"):
                 yield name, value
@@ -341,7 +373,7 @@ def check_handler(job: type[Task], function: Any, bound: bool) -> None:
     """Raise UsageError for a task or a method, whichever decorator has made the class of it."""
     _refuse_task(function)
     try:
-        first = next(iter(inspect.signature(function).parameters.values()), None)
+        first = next(iter(read_signature(function).parameters.values()), None)
     except (TypeError, ValueError):
         return  # `Signature.of` refuses it
     is_self = first is not None and first.name in ("self", "cls") and first.annotation is first.empty
@@ -366,7 +398,7 @@ def _refuse_task(function: Any) -> None:
     )
 
 
-def is_celerys_own(cls: type[Task]) -> bool:
+def is_builtin_task(cls: type[Task]) -> bool:
     """Is it one of the tasks that Celery itself brings? UsageError for a task of the project with such a name."""
     if not str(cls.name).startswith(RESERVED):
         return False

@@ -1,18 +1,17 @@
-"""`JobTask`, the base class: a Celery task whose run is one delivery of a job."""
+"""`JobTask`, the Celery task class whose run is one delivery of a job."""
 
 import functools
 import inspect
-import math
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
-from typing import Any, ClassVar, Final, NoReturn
+from typing import Any, ClassVar, NoReturn, Self
 
 from celery import Task
 from celery.app.task import Context
-from celery.exceptions import MaxRetriesExceededError, Reject, Retry
+from celery.exceptions import Reject, Retry
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
@@ -20,81 +19,80 @@ from harness.brokers.messages import CORRELATION, SENT_AT, TENANT
 from harness.canvas import step
 from harness.canvas.correlation import IN_HANDLER
 from harness.canvas.errbacks import headers_of_errback
-from harness.core.errors import DualWrite, HarnessError, RetryLater, SignatureError, TablesUnusable, UsageError
+from harness.core.errors import DualWrite, HarnessError, SignatureError, TablesUnusable, UsageError
 from harness.core.failpoints import failpoint
 from harness.core.failure import Permanents, ask_retry
 from harness.core.message import Message, digest, job_key
 from harness.core.outcome import Completed, Duplicate
 from harness.core.policy import Policy
-from harness.core.text import masked, safe_repr, uuid7
+from harness.core.text import masked, uuid7
 from harness.core.validation import Signature
 from harness.db.session import WorkSession
 from harness.delivery.attempt import attempt
 from harness.delivery.types import CURRENT_DELIVERY, Batch, Delivery, Failed, Job, JobSpec, OnDead
-from harness.jobs.options import check_handler, check_job, check_names, is_celerys_own, spec_of
+from harness.jobs import retries
+from harness.jobs.bases import inherit_app_task, overrides
+from harness.jobs.invocation import Invocation, build_run, intercept_decorated, is_decorated
+from harness.jobs.options import (
+    RESERVED,
+    apply_job_options,
+    build_spec,
+    check_handler,
+    check_job,
+    check_names,
+    is_builtin_task,
+)
 from harness.runtime import Runtime
 from harness.store.inbox import Arrival
 from harness.store.server import explain
 
-#: The types that a handler's parameters are annotated with to have the value injected.
+#: Parameters annotated with these types are injected.
 INJECTED: Mapping[type, str] = {Session: "session", WorkSession: "session", Job: "job"}
-#: Celery's default of `max_retries`, told apart from the same number where a project gives it. The policy counts then.
-_BY_POLICY: Final = float(Task.max_retries)
-#: In an eager request: its job has begun, so that a further call is one of the plain function.
-_BEGUN = "harness_begun"
-
-
-class RetryCalled(RetryLater, MaxRetriesExceededError):  # type: ignore[misc]
-    """`retry()` was called without an error. Who waits for the result gets this when no attempt is left."""
-
-
-class _Retry(Retry):  # type: ignore[misc]
-    """What `retry()` raises. `error` is its `exc`, of which Celery's class keeps only what can be pickled."""
-
-    def __init__(self, exc: Any, when: Any, attempts: float | None) -> None:
-        super().__init__(exc=exc, when=when)
-        self.error, self.attempts = exc if isinstance(exc, BaseException) else None, attempts
+#: Marks an eager request whose job has started, so that a nested call runs the plain function.
+_STARTED = "harness_begun"
+#: Result backends store this exception under this module's name.
+RetryCalled = retries.RetryCalled
 
 
 class JobTask(Task):  # type: ignore[misc]
     """Base class of jobs: `@app.task(base=JobTask)`, `@shared_task(base=JobTask)` or `Celery(task_cls=JobTask)`.
 
-    The function's signature is the schema of its message. Parameters annotated `Session` or `Job` are injected. Its
-    effects through the session are committed together with the fence, exactly once.
+    The function's signature is the schema of its messages. Parameters annotated `Session` or `Job` are injected. Writes
+    through the session commit together with the fence, exactly once. With `base=JobTask`, a job also inherits from the
+    app's task class.
 
-    Options, as class attributes or as options of the decorator:
+    Options, set in the decorator or as class attributes:
 
-    - `consumer`: the stable second half of the fence's key (default: the task's name). Keep the old one when renaming.
-    - `policy`: a `Policy`; default 5 attempts, 30 s base, 1 h cap. `permanent`: exception types or predicates that mean
-      dead at once. `retry`: the same, but only these are tried again, and no other error of the handler; `()`: none.
-    - `effects="external"`: what the handler does is not in the database (an e-mail, a card charge). The job is claimed
-      first, and never called again in doubt: one that is not known to have ended is a dead letter, `outcome_unknown`.
-      Needs a `time_limit`. `claim_margin` (30 s): how long after that a claim is given up. `unknown`: as `permanent`,
-      for errors that leave it open whether the other side has acted; a handler may also raise `OutcomeUnknown`.
-      `effects="none"`: it takes no `Session`, and may be done twice without harm. It runs as any other job; no worker
-      warns of it.
-    - `can_replay(session, arguments) -> bool`: lets beat replay its dead letters; with `max_replays` (3) and `max_age`
-      (seconds, 7 days).
-    - `remember`: for how long the id of a job is remembered after its end: seconds, a `timedelta` or "forever"; default
-      `harness_processed_ttl`, a week. Until then the same id is a duplicate; after that it is a new job. Each id keeps
-      what was said when its job ran.
-    - `on_dead`: what becomes of the jobs with the same `ordering_key` when one is dead: "go_on" (default), or "block":
-      they wait until its dead letter is closed. `max_in_flight`: so many rows of the inbox are with the broker or at
-      work at once (default: `harness_max_in_flight`).
-    - `together`: up to so many jobs that wait share one transaction. For short ones, of which there are very many: all
-      of them are committed, or none is and each runs alone. A handler that takes a `Batch` is called once for all; then
-      the default is 100.
+    - `consumer`: the name under which job IDs are deduplicated. Defaults to the task name; keep it across a rename.
+    - `validate`: set to `False` to pass arguments through without checking or converting them.
+    - `policy`: the retry `Policy`. Defaults to 5 attempts, with a backoff from 30 seconds up to 1 hour.
+    - `permanent`: exception types or predicates that are never retried.
+    - `retry`: exception types or predicates. If set, only these are retried; `()` retries none.
+    - `effects`: `"external"` for a handler that acts outside the database, such as charging a card. It requires a
+      `time_limit`, and a run with an unknown outcome becomes an `outcome_unknown` dead letter instead of being
+      repeated. `"none"` declares that a handler without a `Session` is idempotent, and silences the startup warning.
+    - `claim_margin`: seconds after the time limit until an external job's claim expires. Defaults to 30.
+    - `unknown`: exception types or predicates that an external job treats like `OutcomeUnknown`.
+    - `can_replay`: a function `(session, arguments) -> bool` that allows beat to replay a dead letter, at most
+      `max_replays` times (3) and within `max_age` seconds (7 days).
+    - `remember`: how long a finished job's ID is deduplicated, as seconds, a `timedelta` or `"forever"`. Defaults to
+      `harness_processed_ttl`. A change does not affect jobs that have already run.
+    - `on_dead`: whether later jobs with the same `ordering_key` continue after a dead letter (`"go_on"`, the default)
+      or wait until it is closed (`"block"`).
+    - `max_in_flight`: maximum number of inbox rows published but not finished. Defaults to `harness_max_in_flight`.
+    - `together`: maximum number of jobs that share a transaction. If one fails, each runs alone. Defaults to 100 for a
+      handler that takes a `Batch`.
 
-    Called directly, it is the plain function. `apply()` and `task_always_eager` run the work transaction at once,
+    A direct call runs the plain function. `apply()` and `task_always_eager` run the job's transaction immediately,
     without retries or dead letters.
     """
 
     abstract = True
     acks_late = True
     reject_on_worker_lost = True
-    #: Whether `delay()` checks the arguments: Celery's option `typing`, which is off in `apply_async()` of a job.
+    #: Whether `delay()` checks the arguments. Takes over Celery's `typing` option.
     checks_arguments: ClassVar[bool] = False
-    max_retries = _BY_POLICY
+    max_retries = retries.BY_POLICY
     Strategy = "harness.worker.consumer:job_strategy"
     Request = "harness.worker.request:JobRequest"
 
@@ -112,27 +110,52 @@ class JobTask(Task):  # type: ignore[misc]
     on_dead: ClassVar[OnDead] = "go_on"
     max_in_flight: ClassVar[int | None] = None
     together: ClassVar[int | None] = None
-    #: Why it can't be a job, where nobody could be told when it was made.
+    send_on_commit: ClassVar[bool | None] = None
+    _validate_arguments: ClassVar[bool] = True
+    #: The definition error, if it could not be raised when the task was created.
     refusal: ClassVar[HarnessError | None] = None
     _signature_of_handler: ClassVar[Signature]
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Take the option `retry=` out of the way of the method `retry()`."""
+        """Move the `retry=` and `validate=` options aside, so that they do not hide methods of those names."""
         super().__init_subclass__(**kwargs)
         if "retry" in vars(cls) and getattr(cls.retry, "__name__", "") != "retry":
             cls._retry_only = vars(cls)["retry"]
             del cls.retry
+        if isinstance(vars(cls).get("validate"), bool):
+            cls._validate_arguments = cls.validate
+            if callable(getattr(super(cls, cls), "validate", None)):
+                del cls.validate
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        # Not in `__init__`: base classes inspect `run` in theirs, and may not call ours.
+        inherit_app_task(cls, JobTask)
+        task: Self = super().__new__(cls)
+        if not str(cls.name).startswith(RESERVED):
+            task.run = build_run(task, INJECTED)
+        return task
 
     @classmethod
     def bind(cls, app: Any) -> Any:
-        """Celery's, which calls `on_bound`. Raises what is wrong with the class; it is none of the app's tasks then.
+        """Bind the class to `app` and check its definition.
 
-        But where the app makes all its tasks at once, an error would keep it from making the others. The task that is
-        refused raises it whenever somebody sends it. `harness check` names it, and no worker starts with it.
+        While the app is being finalized, an error would prevent the remaining tasks from being created. It is stored in
+        `refusal` instead: sending the job raises it, `harness check` reports it, and workers do not start.
+
+        Raises:
+            UsageError: The handler or an option is invalid. The task is unregistered.
+            ConfigError: The options contradict each other or the configuration. The task is unregistered.
         """
         cls.refusal = None
+        # `register_task` stores a generated name on the instance only.
+        cls.name = cls.name or next((name for name, task in app._tasks.items() if type(task) is cls), None)
         try:
-            return super().bind(app)
+            # An application factory may assign `app.Task` after the job was defined.
+            rebased = inherit_app_task(cls, JobTask)
+            if rebased and cls.name in app._tasks:
+                cls.__init__(app._tasks[cls.name])
+            super().bind(app)
+            cls._configure(rebased)
         except HarnessError as error:
             if app._finalize_mutex._is_owned():
                 cls.is_job, cls.refusal = True, error
@@ -140,43 +163,57 @@ class JobTask(Task):  # type: ignore[misc]
             if type(app._tasks.get(cls.name)) is cls:
                 del app._tasks[cls.name]  # Celery has registered it already
             raise
+        return app
 
     @classmethod
-    def on_bound(cls, app: Any) -> None:
-        """Celery's hook: the class belongs to `app` now. UsageError and ConfigError for what can't be a job."""
-        cls.is_job = bool(cls.name) and not is_celerys_own(cls)
+    def _configure(cls, rebased: bool) -> None:
+        cls.is_job = bool(cls.name) and not is_builtin_task(cls)
         if not cls.is_job:
-            # Celery's own tasks, which `task_cls=JobTask` turns into this class too, stay what they are.
+            # With `task_cls=JobTask`, Celery's built-in tasks get this class too. They remain plain tasks.
             cls.Strategy = Task.Strategy
             cls.Request = Task.Request
             cls.acks_late = Task.acks_late
-            if cls.max_retries is _BY_POLICY:
+            if cls.max_retries is retries.BY_POLICY:
                 cls.max_retries = Task.max_retries
             return
         check_job(cls)
-        if "_signature_of_handler" in vars(cls):
-            return  # as the app is finalized, Celery binds each task once more; only the configuration may have changed
+        if "_signature_of_handler" in vars(cls) and not rebased:
+            return  # finalizing the app binds each task again, and only the configuration can have changed
         check_names(cls, JobTask)
         if cls.effects == "external" and cls.Request == JobTask.Request:
             cls.Request = "harness.worker.request:ExternalRequest"
         own = inspect.getattr_static(cls, "throws")
         cls.throws = own if isinstance(own, Throws) else Throws(own)
-        # `delay` checks, against what a message carries. Celery would check in the schedule and the canvas as well.
+        # Celery's own check would also run in beat and the canvas, where its error is lost.
         cls.checks_arguments, cls.typing = cls.checks_arguments or bool(cls.typing), False
-        # Celery calls an errback with more than one parameter in place, as a plain function; a job is sent: `errbacks`.
+        # Celery calls an errback with several parameters in-process. With one, it sends a message.
         cls.__header__ = staticmethod(_errback_signature)
-        function = getattr(cls, "__wrapped__", cls.run)
-        bound = not isinstance(inspect.getattr_static(cls, "run"), staticmethod)
-        check_handler(cls, function, bound)
-        signature = Signature.of(function, INJECTED, bound=bound, objects=(Context, BaseException), several=Batch)
-        if signature.several is not None and cls.effects == "external":
-            raise SignatureError(f"Job {cls.name} has external effects, which are claimed one by one: take no Batch.")
-        cls._signature_of_handler = signature.with_store(lambda: Runtime.of(cls.app).attachments)
-        if cls.__call__ is not JobTask.__call__ and not hasattr(cls.__call__, "begins_delivery"):
-            # One of the project's, which may call `run`: it belongs around the handler, not around the delivery.
+        cls._dump_pydantic_arguments = None  # `Signature.write` covers `pydantic=True`
+        cls._signature_of_handler = cls._read_handler()
+        if overrides(cls, "__call__", JobTask) and not hasattr(cls.__call__, "begins_delivery"):
+            # A custom `__call__` wraps the handler, inside the transaction.
             cls._call_handler = cls.__call__  # type: ignore[method-assign]
-            cls.__call__ = _beginning(cls.__call__)  # type: ignore[method-assign]
-        cls._dump_pydantic_arguments = None  # Celery's, for `pydantic=True`: ours writes all types, for every sender
+            cls.__call__ = _with_delivery(cls.__call__)  # type: ignore[method-assign]
+
+    @classmethod
+    def _read_handler(cls) -> Signature:
+        function = getattr(cls, "__wrapped__", cls.run)
+        declared = inspect.getattr_static(cls, "__wrapped__" if hasattr(cls, "__wrapped__") else "run")
+        bound = not isinstance(declared, staticmethod | classmethod)
+        check_handler(cls, function, bound)
+        signature = Signature.of(
+            function,
+            INJECTED,
+            bound=bound,
+            objects=(Context, BaseException),
+            several=Batch,
+            validate=cls._validate_arguments,
+            wrapped=is_decorated(function) or overrides(cls, "__call__", JobTask),
+        )
+        if signature.several is not None and cls.effects == "external":
+            raise SignatureError(f"Job {cls.name} can take no Batch: external jobs are claimed one by one.")
+        intercept_decorated(function)
+        return signature.with_store(lambda: Runtime.of(cls.app).attachments)
 
     @property
     def harness(self) -> Runtime:
@@ -184,85 +221,74 @@ class JobTask(Task):  # type: ignore[misc]
 
     @cached_property
     def spec(self) -> JobSpec:
-        """What the harness knows of the job before any message; it reads the app's settings."""
-        return spec_of(self)
+        """The job's options, combined with the app's settings."""
+        return build_spec(self)
 
     @property
     def signature_of_handler(self) -> Signature:
-        """What a message carries, and what is injected. Whoever sends the job asks, and is told if it is refused."""
+        """The sent and injected parameters. Raises the definition error of an invalid job."""
         if self.refusal is not None:
             raise self.refusal.with_traceback(None)
         return self._signature_of_handler
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         return self._begin(super().__call__, args, kwargs)
 
     def _begin(self, call: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Run the delivery that this call begins, if it does; else `call` the plain function."""
+        """Run the delivery if this call starts one. Otherwise continue with `call`."""
         current, request = CURRENT_DELIVERY.get(), self.request
         if current is not None and current.begins(self):
             return current.run(args, kwargs)
-        if self.is_job and request.is_eager and not request.called_directly and not request.get(_BEGUN):
-            request.update({_BEGUN: True})
+        if self.is_job and request.is_eager and not request.called_directly and not request.get(_STARTED):
+            request.update({_STARTED: True})
             return _run_eagerly(self, args, kwargs)
-        if self.is_job and self.refusal is None and (name := self._signature_of_handler.not_given(args, kwargs)):
-            raise _not_injected(self, name)
         return call(*args, **kwargs)
 
-    def _call_handler(self, *args: Any, **kwargs: Any) -> Any:
+    def _call_handler(self, /, *args: Any, **kwargs: Any) -> Any:
         return self.run(*args, **kwargs)
 
     def invoke(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Session, job: Job) -> Any:
-        """Call the handler with validated arguments and what it wants injected."""
+        """Call the handler with validated arguments and the injected values."""
         if self.spec.signature.several is not None:
             return self.invoke_once(Batch((*args, *kwargs.values()), (job,)), session)
         return self._invoke(args, kwargs, session, (job,))
 
     def invoke_once(self, batch: Batch[Any], session: Session) -> Any:
-        """Call a handler that takes a `Batch`, for all jobs in it. They have one tenant."""
-        return self._invoke(*self.spec.signature.of_several(batch), session, batch.jobs)
+        """Call a `Batch` handler once for all jobs in `batch`, which share a tenant."""
+        return self._invoke(*self.spec.signature.batch_arguments(batch), session, batch.jobs)
 
     def _invoke(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Session, jobs: Sequence[Job]) -> Any:
         for job in jobs:
             failpoint("before_handler", job.id)
-        args, kwargs = self.spec.signature.bind(args, kwargs, {"session": session, "job": jobs[0]})
         correlation = {job.correlation_id for job in jobs}
         token = IN_HANDLER.set(correlation.pop() if len(correlation) == 1 else "")
         try:
             if self.spec.on_begin is not None:
                 self.spec.on_begin(session, jobs[0].tenant)
-            result = self._call_handler(*args, **kwargs)
+            result = Invocation(self, session, jobs[0]).call(self._call_handler, args, kwargs)
             for job in jobs:
                 failpoint("after_handler", job.id)
             return result
-        except Retry as asked:
-            error = self._error_behind(asked)
+        except Retry as requested:
+            error = retries.unwrap(requested, self.default_retry_delay)
         except Reject as rejected:
             if rejected.requeue and not (self.request.delivery_info or {}).get("redelivered"):
-                ask_retry(rejected, 0.0)  # as from a broker: at once. A second time it waits as the policy says
+                ask_retry(rejected, 0.0)  # immediate, like a broker's requeue; later ones follow the policy
             raise
         finally:
             IN_HANDLER.reset(token)
-        raise error  # outside of the except block: else the error would come after itself in the traceback
+        raise error  # outside the except block, or the error would become its own context
 
-    def _error_behind(self, asked: Retry) -> BaseException:
-        """The error that `retry()` was given, as if the handler had raised it there; or one that says it had none."""
-        delay = _seconds_until(self.default_retry_delay if asked.when is None else asked.when)
-        error: BaseException | None = getattr(asked, "error", asked.exc)
-        if error is None:
-            why = asked.excs or (asked.__context__ and safe_repr(asked.__context__))
-            error = RetryCalled(delay, asked.message or f"retry() called: {why or 'without an error'}")
-        if error.__traceback__ is None:
-            error.__traceback__, error.__context__ = asked.__traceback__, asked.__context__
-        ask_retry(error, delay, getattr(asked, "attempts", None))
-        return error
+    def delay(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Send the job with these arguments.
 
-    def delay(self, *args: Any, **kwargs: Any) -> Any:
-        """Send the job. TypeError, as of a plain task, for arguments that the handler could not be called with.
+        Returns:
+            The job's `AsyncResult`.
 
-        Only here: beat and the canvas use `apply_async`. They would lose the error; the worker makes a dead letter.
+        Raises:
+            TypeError: An argument is missing or unexpected. Values are validated by the worker.
         """
-        if self.is_job and self.checks_arguments:
+        if self.is_job and self.has_fixed_parameters:
             try:
                 self.signature_of_handler.sent.bind(*args, **kwargs)
             except TypeError as error:
@@ -271,29 +297,54 @@ class JobTask(Task):  # type: ignore[misc]
                 raise TypeError(f"{self.__name__}() {error}{more}") from None
         return super().delay(*args, **kwargs)
 
-    def apply_async(self, args: Any = None, kwargs: Any = None, task_id: str | None = None, **options: Any) -> Any:
-        """Send the job. Its id is a UUIDv7 unless `task_id` names a natural one, such as the order's.
+    @cached_property
+    def has_fixed_parameters(self) -> bool:
+        """Whether a producer can reject missing or unexpected arguments, as Celery would for a plain task."""
+        cls = type(self)
+        return self.checks_arguments and not is_decorated(cls.run) and not overrides(cls, "apply_async", JobTask)
 
-        Beat sends it under the name of its entry and the time that it was due.
+    def apply_async(
+        self, args: Any = None, kwargs: Any = None, task_id: str | None = None, *more: Any, **options: Any
+    ) -> Any:
+        """Send the job. The worker validates the arguments, and records a dead letter if they are invalid.
+
+        Args:
+            args: Positional arguments for the handler.
+            kwargs: Keyword arguments for the handler.
+            task_id: The ID under which the job is deduplicated, such as `"order-17"`. Defaults to a new UUIDv7.
+            more: Celery's remaining positional options.
+            options: Celery's options, and `tenant`.
+
+        Returns:
+            The job's `AsyncResult`.
+
+        Raises:
+            UsageError: `tenant` is invalid, or an option is only supported by `enqueue`.
         """
         if not self.is_job:
-            return super().apply_async(args, kwargs, task_id, **options)
-        Runtime.of(self.app)  # made if there is none yet: with it the app sends as `brokers.sending` does
+            return super().apply_async(args, kwargs, task_id, *more, **options)
+        Runtime.of(self.app)  # creates the harness if necessary, which installs `brokers.sending`
+        options |= dict(zip(("producer", "link", "link_error", "shadow"), more, strict=False))
+        options = apply_job_options(self.name, options)
         _warn_of_dual_write(self)
-        if self.app.conf.task_always_eager:  # Celery serialises them itself, before the message would be made
+        if self.app.conf.task_always_eager:  # Celery serializes eager arguments without building a message
             args, kwargs = self.signature_of_handler.write(args or (), kwargs or {})
         headers = self.job_headers(options.pop("headers", None))
         headers |= headers_of_errback(self.signature_of_handler.sent, args, kwargs or {}, options.get("parent_id"))
-        return super().apply_async(args, kwargs, task_id or uuid7(), headers=headers, **options)
+        return super().apply_async(args, kwargs, task_id=task_id or uuid7(), headers=headers, **options)
+
+    def apply(self, *args: Any, **options: Any) -> Any:
+        """Run the job in this process. Takes the arguments of Celery's `apply`, and `tenant`."""
+        return super().apply(*args, **(apply_job_options(self.name, options) if self.is_job else options))
 
     @staticmethod
     def job_headers(headers: Mapping[str, Any] | None) -> dict[str, Any]:
-        """`headers` with those that each message of a job has: when it was sent, and its correlation id."""
-        made = dict(headers or {})
-        made.setdefault(SENT_AT, datetime.now(UTC).isoformat(timespec="milliseconds"))
+        """Return `headers` plus the send time and, inside a handler, the correlation ID."""
+        merged = dict(headers or {})
+        merged.setdefault(SENT_AT, datetime.now(UTC).isoformat(timespec="milliseconds"))
         if correlation := IN_HANDLER.get():
-            made.setdefault(CORRELATION, correlation)
-        return made
+            merged.setdefault(CORRELATION, correlation)
+        return merged
 
     def retry(
         self,
@@ -306,56 +357,50 @@ class JobTask(Task):  # type: ignore[misc]
         max_retries: int | None = None,
         **options: Any,
     ) -> Any:
-        """End this attempt; the job runs again at `eta` or after `countdown` seconds, else `default_retry_delay`.
+        """Roll back this attempt and schedule another through the inbox.
 
-        `exc` is the attempt's error, as if the handler had raised it: a permanent one ends the job. `max_retries`, here
-        or as an option of the task, says how often the job may be tried again; without it the policy does.
+        Args:
+            args: Must be omitted or unchanged: a job keeps its arguments.
+            kwargs: Must be omitted or unchanged.
+            exc: The error to record for this attempt. A permanent error ends the job.
+            throw: Ignored. This method always raises.
+            eta: When to run again.
+            countdown: Seconds to wait. Defaults to `default_retry_delay`.
+            max_retries: Overrides the task's `max_retries`. If neither is set, the policy decides.
+            options: Options for later attempts: `queue`, `priority`, `headers`, `time_limit`, `soft_time_limit`.
 
-        Nothing is published: the job waits in the inbox. It keeps its id and its message, so that new arguments and
-        other options are refused. `expires` means nothing, because a job that has run once does not expire. Always
-        raises, also with `throw=False`: a job that returns is done.
+        Raises:
+            Retry: Another attempt is allowed.
+            MaxRetriesExceededError: No attempt is left. If `exc` is given, it is raised instead.
+            UsageError: The arguments were changed, or an option cannot be applied.
         """
         if not self.is_job:
             return super().retry(args, kwargs, exc, throw, eta, countdown, max_retries, **options)
-        refused = sorted(name for name, value in options.items() if value is not None and name != "expires")
-        if args is not None or kwargs is not None or refused:
-            raise UsageError(
-                f"retry() of a job does not take {', '.join(refused) or 'new arguments'}, but exc, countdown, eta and "
-                "max_retries: a job keeps its id and its message over all attempts."
-            )
-        exc = exc() if isinstance(exc, type) else exc
-        if self.request.called_directly and isinstance(exc, BaseException):
-            raise exc
-        attempts: float | None = None
-        if max_retries is not None:
-            attempts = max_retries + 1
-        elif self.max_retries is not _BY_POLICY:
-            attempts = math.inf if self.max_retries is None else self.max_retries + 1
-        raise _Retry(exc, eta or countdown, attempts)
+        retries.check_arguments(self, args, kwargs)
+        raise retries.build_exception(self, exc, eta or countdown, max_retries, options)
 
     def delay_on_commit(self, *args: Any, **kwargs: Any) -> None:
-        """As with Celery's task class for Django: `delay` when Django's transaction has committed."""
-        _of_django().delay_on_commit(self, *args, **kwargs)
+        """Call `delay` after Django's transaction commits, as `DjangoTask` does."""
+        _import_django_task().delay_on_commit(self, *args, **kwargs)
 
     def apply_async_on_commit(self, *args: Any, **kwargs: Any) -> None:
-        """As with Celery's task class for Django: `apply_async` when Django's transaction has committed."""
-        _of_django().apply_async_on_commit(self, *args, **kwargs)
+        """Call `apply_async` after Django's transaction commits, as `DjangoTask` does."""
+        _import_django_task().apply_async_on_commit(self, *args, **kwargs)
 
     def replace(self, sig: Any, *args: Any, **kwargs: Any) -> NoReturn:
-        """Refused."""
-        raise _no_canvas("replace()")
+        """Raise `UsageError`: a job cannot be replaced."""
+        raise _unsupported("replace()")
 
     def add_to_chord(self, sig: Any, *args: Any, **kwargs: Any) -> NoReturn:
-        """Refused."""
-        raise _no_canvas("add_to_chord()")
+        """Raise `UsageError`: a job cannot extend its chord."""
+        raise _unsupported("add_to_chord()")
 
 
 class Throws:
-    """`throws` of a job: the exceptions that Celery, Sentry and tracers take for expected.
+    """Descriptor for `throws`, the exceptions that Celery, Sentry and tracers treat as expected.
 
-    All of them while a delivery is at work, whose outcome is recorded, logged and reported: a retry must not be
-    reported, a dead letter not twice. When the hooks are called they are those that the project names, so that the span
-    of a dead job is marked as that of a plain task.
+    During a delivery it covers every exception, because the harness reports the outcome itself. In hooks it has the
+    application's value, so that a dead job's span is marked like that of a failed plain task.
     """
 
     def __init__(self, own: Any) -> None:
@@ -365,14 +410,14 @@ class Throws:
         return self.own if task is None or CURRENT_DELIVERY.get() is None else (Exception,)
 
 
-def _of_django() -> Any:
-    from celery.contrib.django.task import DjangoTask  # imports Django, which other projects do not have
+def _import_django_task() -> Any:
+    from celery.contrib.django.task import DjangoTask  # Django is optional
 
     return DjangoTask
 
 
-def _beginning(call: Callable[..., Any]) -> Callable[..., Any]:
-    """The `__call__` of a job whose class has one of its own, `call`."""
+def _with_delivery(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a custom `__call__` so that the delivery starts before it runs."""
 
     @functools.wraps(call)
     def __call__(self: JobTask, *args: Any, **kwargs: Any) -> Any:
@@ -383,33 +428,14 @@ def _beginning(call: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _errback_signature(task_id: str) -> None:
-    """The parameters by which Celery sees that an errback is to be sent."""
+    """Provide the signature that makes Celery send an errback as a message."""
 
 
-def _not_injected(task: JobTask, name: str) -> TypeError:
-    """The error of a direct call to which nobody gives a session."""
-    call, sent = task.__name__, task.signature_of_handler.sent.parameters
-    named = ", ".join(f"{one}=…" for one in sent)
-    return TypeError(
-        f"{call}() missing 1 required argument: {name!r}. A direct call runs the plain function; nothing is injected. "
-        f"To send the job: {call}.delay({named}). To run it here, in a transaction of its own: "
-        f"{call}.apply(kwargs=dict({named})). Or pass it yourself: {call}({', '.join([f'{name}={name}', named])})."
-    )
-
-
-def _no_canvas(what: str) -> UsageError:
+def _unsupported(method: str) -> UsageError:
     return UsageError(
-        f"{what} is refused in a job: it would publish outside the transaction and give the job a second life under "
-        "its own id. Return a value and let a `link` or a chain go on, or send the next job from the handler."
+        f"{method} is not supported in a job, because it publishes outside the transaction. Return a value to a "
+        "`link` or chain, or enqueue the next job from the handler."
     )
-
-
-def _seconds_until(when: Any) -> float:
-    """Seconds from now, from Celery's countdown (a number) or eta (a time)."""
-    if isinstance(when, datetime):
-        now = datetime.now(UTC) if when.tzinfo else datetime.now()
-        return max(0.0, (when - now).total_seconds())
-    return max(0.0, float(when))
 
 
 def _run_eagerly(task: JobTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

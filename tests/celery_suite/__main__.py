@@ -25,7 +25,7 @@ from tests.services import Servers, end_on_sigterm
 
 ROOT = Path(__file__).resolve().parents[2]
 #: What a job refuses on purpose, as the dead letters say it.
-REFUSED = re.compile(r"replace\(\) is refused|add_to_chord\(\) is refused|retry\(\) of a job does not take")
+REFUSED = re.compile(r"replace\(\) is not supported|add_to_chord\(\) is not supported|retry\(\) cannot \w+")
 #: Tests of something that is otherwise on purpose, by a part of their name.
 ON_PURPOSE = {
     "test_trace_log_arguments": "Celery's log lines say nothing of the arguments",

@@ -40,9 +40,9 @@ class EveryTask(JobTask):
     retry = ()  # type: ignore[assignment]  # an error of a plain task is final at once
 
     @classmethod
-    def on_bound(cls, app: Any) -> None:
+    def _configure(cls, rebased: bool) -> None:
         try:
-            super().on_bound(app)
+            super()._configure(rebased)
         except HarnessError:
             cls.is_job = False
             for name in ("Strategy", "Request", "acks_late", "throws", "max_retries"):

@@ -7,7 +7,7 @@ from tests.celery_suite.__main__ import Ended, read
 
 
 def test_the_worst_phase_counts_and_the_dead_letter_is_the_cause(tmp_path: Path) -> None:
-    refused = ["add_replaced", "permanent", "UsageError", "replace() is refused in a job: it would publish outside"]
+    refused = ["add_replaced", "permanent", "UsageError", "replace() is not supported in a job"]
     other = ["add", "exhausted", "ValueError", "no 17"]
     said = [
         {"test": "good", "outcome": "passed", "error": "", "letters": []},
@@ -20,7 +20,7 @@ def test_the_worst_phase_counts_and_the_dead_letter_is_the_cause(tmp_path: Path)
     record.write_text("".join(json.dumps(line) + "\n" for line in said))
     assert read(record) == {
         "good": Ended("passed"),
-        "refused": Ended("failed", "on purpose: replace() is refused"),
+        "refused": Ended("failed", "on purpose: replace() is not supported"),
         "dead": Ended("failed", "add: exhausted: ValueError: no …"),
         "late": Ended("failed", "TimeoutError: … s"),
     }

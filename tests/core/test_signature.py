@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import pickle
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -12,7 +11,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Optional, Unpack
 
 import pytest
-from hypothesis import example, given
+from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import AfterValidator, BaseModel, Field, PositiveInt
 from typing_extensions import TypedDict
@@ -305,7 +304,7 @@ def test_an_annotated_injected_type_is_still_injected() -> None:
     assert run(handler) is VALUES["session"]
 
 
-def unresolved(value: Fraction) -> None: ...
+def unresolved(value: Undefined) -> None: ...  # noqa: F821
 def optional(db: Optional[Session]) -> None: ...  # noqa: UP045
 def subclass(db: SubSession) -> None: ...
 def starred(*db: Session) -> None: ...
@@ -315,7 +314,7 @@ def no_schema(value: Callable[[], Session] | Iterator[Session]) -> None: ...
 @pytest.mark.parametrize(
     ("handler", "words"),
     [
-        (unresolved, ["unresolved", "value", "TYPE_CHECKING"]),
+        (unresolved, ["unresolved", "value", "validate=False"]),
         (optional, ["optional", "db", "neither optional"]),
         (subclass, ["subclass", "db", "Annotate"]),
         (starred, ["starred", "db", "without the star"]),
@@ -362,34 +361,11 @@ def test_a_refusal_travels_between_processes() -> None:
     assert (str(copy), copy.errors) == (str(error), error.errors)
 
 
-def many(
-    a: int, session: Session, /, b: int = 2, *, c: int = 3, job: Job, d: int
-) -> None: ...  # every kind of parameter that has no star
-
-
-@given(
-    st.lists(st.integers(), max_size=3),
-    st.dictionaries(st.sampled_from(["a", "b", "c", "d", "e"]), st.integers()),
-    st.booleans(),
+@pytest.mark.parametrize(
+    ("args", "kwargs"), [((7, 50), {}), ((7,), {"points": 50}), ((), {"note": "none", "points": 50, "account_id": 7})]
 )
-@example([], {"a": 0, "b": 0, "c": 0, "d": 0}, True)
-def test_the_planned_call_is_the_one_that_inspect_would_make(
-    args: list[int], kwargs: dict[str, int], with_job: bool
-) -> None:
-    signature = Signature.of(many, INJECTED)
-    assert signature.plan is not None
-    values = VALUES if with_job else {"session": VALUES["session"]}
-    call = signature.plan.call(args, kwargs, values)
-    slow = dataclasses.replace(signature, plan=None)
-    try:
-        expected = slow.bind(args, kwargs, values)
-    except (TypeError, UsageError):
-        assert call is None
-    else:
-        assert call is None or call == expected
-        assert signature.bind(args, kwargs, values) == expected
-        # With every argument there, as after validation, nothing is left for inspect to do.
-        assert call is not None or len(args) + len(kwargs) < 4
+def test_validation_keeps_the_shape_of_the_call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    assert repr(Signature.of(credit, INJECTED).validate(args, kwargs)) == repr((args, kwargs))
 
 
 def test_a_handler_of_several_messages_has_the_schema_of_one() -> None:
@@ -401,7 +377,7 @@ def test_a_handler_of_several_messages_has_the_schema_of_one() -> None:
     with pytest.raises(InvalidPayload, match="several"):
         signature.validate((), {"several": 7})
     values = Several([Order()])
-    args, kwargs = signature.bind(*signature.of_several(values), VALUES)
+    args, kwargs = signature.bind(*signature.batch_arguments(values), VALUES)
     assert (args, kwargs) == ((VALUES["session"],), {"several": values})
 
 

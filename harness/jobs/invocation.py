@@ -1,0 +1,210 @@
+"""Call a handler through the application's base classes and decorators.
+
+    Invocation.call -> base class __call__ -> task.run -> decorators -> handler
+
+Base classes see only the sent arguments: `task.run` adds the injected ones. The session is flushed as soon as the
+handler returns, while any context that its wrappers set up, such as the current tenant, is still active.
+"""
+
+import contextlib
+import functools
+import inspect
+import traceback
+from collections.abc import Awaitable, Coroutine, Mapping
+from contextvars import ContextVar
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any
+
+from celery import Task
+from celery.local import Proxy
+from sqlalchemy.orm import Session
+
+from harness.core.errors import InvalidPayload, OutcomeUnknown, SignatureError, UsageError
+from harness.core.failure import ask_retry
+from harness.core.text import safe_str, type_name
+from harness.core.validation import Handler, without_injected
+from harness.delivery.types import Job
+
+CURRENT_INVOCATION: ContextVar["Invocation | None"] = ContextVar("harness_invocation", default=None)
+#: Results that represent work which has not run yet.
+_LAZY = (Awaitable, GeneratorType, AsyncGeneratorType)
+
+
+class Invocation:
+    """One attempt's call of a handler."""
+
+    def __init__(self, task: Task, session: Session, job: Job) -> None:
+        self.task, self.session, self.job = task, session, job
+        #: Whether the handler is running. A call of the task from there is a direct call.
+        self.running = False
+        #: Raised when the call returns, even if the application has caught it.
+        self.pending_error: BaseException | None = None
+        #: Whether `retry()` has found that no attempt is left.
+        self.exhausted = False
+        self._returned = False
+        self._unfinished: list[Any] = []
+
+    def call(self, entry: Handler, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call `entry`, the outermost wrapper, and check that the handler has really finished.
+
+        Raises:
+            InvalidPayload: No wrapper supplied a missing argument or consumed an unexpected one.
+            UsageError: The handler produced a coroutine or generator that was never run.
+        """
+        token = CURRENT_INVOCATION.set(self)
+        try:
+            result = entry(*args, **kwargs)
+            self._reject_unfinished(result)
+        except Exception as error:
+            if isinstance(self.pending_error, OutcomeUnknown):
+                raise self.pending_error from error
+            if (mismatch := self._find_mismatch(error, args, kwargs)) is not None:
+                raise mismatch from None
+            if self.exhausted:
+                ask_retry(error, None, self.job.attempt)
+            raise
+        finally:
+            CURRENT_INVOCATION.reset(token)
+        if self.pending_error is not None:
+            raise self.pending_error
+        return result
+
+    def run(self, function: Handler, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call the task's function with the injected values."""
+        args, kwargs = self.task.spec.signature.bind(args, kwargs, {"session": self.session, "job": self.job})
+        self.running = True
+        try:
+            return self.finish(function(*args, **kwargs))
+        finally:
+            self.running = False
+
+    def finish(self, result: Any) -> Any:
+        """Flush after the handler has returned `result`. For a coroutine, flush when it has been awaited."""
+        self._returned = True
+        if result is None or not isinstance(result, _LAZY):
+            self._flush()
+        elif isinstance(result, CoroutineType):
+            self._unfinished.append(result)
+            result = self._finish_later(result)
+            self._unfinished.append(result)
+        elif isinstance(result, GeneratorType):
+            self._unfinished.append(result)
+        return result
+
+    async def _finish_later(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        was_running, self.running = self.running, True
+        try:
+            return self.finish(await coroutine)
+        finally:
+            self.running = was_running
+
+    def _flush(self) -> None:
+        if self.pending_error is not None:
+            return
+        try:
+            self.session.flush()
+        except Exception as error:
+            if self.task.spec.external is None:
+                raise
+            # The external call has been made, so no wrapper may see this error and retry.
+            self.pending_error = OutcomeUnknown(
+                f"The handler returned, but its writes could not be committed: {type_name(error)}: {safe_str(error)}"
+            )
+            self.pending_error.__cause__ = error
+
+    def _reject_unfinished(self, result: Any) -> None:
+        unfinished = [item for item in self._unfinished if getattr(item, "cr_frame", getattr(item, "gi_frame", None))]
+        if result is not None and isinstance(result, _LAZY):
+            unfinished.append(result)
+        if not unfinished:
+            return
+        for item in unfinished:
+            with contextlib.suppress(Exception):
+                item.close()
+        fix = "Await it, for example with asyncio.run()" if isinstance(unfinished[0], Awaitable) else "Iterate over it"
+        raise UsageError(
+            f"Job {self.task.name} returned an unfinished {type(unfinished[0]).__name__}, so its work was not done. "
+            f"{fix} before returning."
+        )
+
+    def _find_mismatch(self, error: Exception, args: tuple[Any, ...], kwargs: dict[str, Any]) -> InvalidPayload | None:
+        cause = error if isinstance(error, TypeError) else error.__context__  # `autoretry_for` wraps it
+        if self._returned or not isinstance(cause, TypeError):
+            return None
+        code = getattr(inspect.unwrap(type(self.task).run), "__code__", None)
+        if any(frame.f_code is code for frame, _ in traceback.walk_tb(cause.__traceback__)):
+            return None
+        mismatch: InvalidPayload | None = self.task.spec.signature.find_mismatch(args, kwargs)
+        return mismatch
+
+
+def build_run(task: Task, injected: Mapping[type, str]) -> Handler:
+    """Build `task.run`, which shows libraries only the sent parameters and injects the others during an attempt."""
+    mro = type(task).mro
+
+    def get_function() -> Any:
+        # Looked up for each call: `task_annotations` and mocks replace it on the class.
+        declared = next(vars(base)["run"] for base in mro() if "run" in vars(base))
+        return declared.__get__(task, type(task)) if hasattr(type(declared), "__get__") else declared
+
+    def run(*args: Any, **kwargs: Any) -> Any:
+        invocation, function = CURRENT_INVOCATION.get(), get_function()
+        if invocation is not None and invocation.task is task and not invocation.running:
+            return invocation.run(function, args, kwargs)
+        signature = getattr(task, "_signature_of_handler", None)
+        if signature and not is_decorated(function) and (name := signature.find_missing_injected(args, kwargs)):
+            raise _build_direct_call_error(task, name)
+        return function(*args, **kwargs)
+
+    functools.update_wrapper(run, get_function())
+    with contextlib.suppress(SignatureError):  # reported when the task is bound
+        vars(run)["__signature__"] = without_injected(get_function(), injected)
+    return run
+
+
+def _build_direct_call_error(task: Task, name: str) -> TypeError:
+    call = task.__name__
+    named = ", ".join(f"{parameter}=…" for parameter in task.signature_of_handler.sent.parameters)
+    return TypeError(
+        f"{call}() missing 1 required argument: {name!r}. A direct call runs the plain function; nothing is injected. "
+        f"To send the job: {call}.delay({named}). To run it here, in a transaction of its own: "
+        f"{call}.apply(kwargs=dict({named})). Or pass it yourself: {call}({', '.join([f'{name}={name}', named])})."
+    )
+
+
+def is_decorated(function: Any) -> bool:
+    """Return whether a decorator wraps `function`. Celery's wrapper for `pydantic=True` does not count."""
+    if not hasattr(function, "__wrapped__"):
+        return False
+    is_celery = getattr(function, "__globals__", {}).get("__name__", "").startswith("celery.")
+    return not is_celery or is_decorated(function.__wrapped__)
+
+
+class _InterceptedHandler(Proxy):  # type: ignore[misc]
+    """A transparent proxy for a decorated function that reports its return to the current invocation."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        function, invocation = self._get_current_object(), CURRENT_INVOCATION.get()
+        result = function(*args, **kwargs)
+        if invocation is None or inspect.unwrap(type(invocation.task).run) is not function:
+            return result
+        return invocation.finish(result)
+
+
+def intercept_decorated(function: Any) -> None:
+    """Arrange for the flush to happen inside the handler's decorators, where a plain task would commit.
+
+    Python has no hook between a decorator and its function, so this replaces the innermost decorator's reference to the
+    function with a proxy. If the decorator keeps it elsewhere, the flush happens after the decorators.
+    """
+    if not is_decorated(function):
+        return
+    handler = inspect.unwrap(function)
+    innermost = inspect.unwrap(function, stop=lambda wrapper: wrapper.__wrapped__ is handler)
+    proxy = _InterceptedHandler(lambda: handler)
+    for cell in getattr(innermost, "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # an empty cell
+            if cell.cell_contents is handler:
+                cell.cell_contents = proxy
+    attributes = getattr(innermost, "__dict__", {})
+    attributes.update({name: proxy for name, value in attributes.items() if value is handler and name != "__wrapped__"})
