@@ -6,8 +6,6 @@ trigger.
 Releases before this one work with it unchanged. They don't know the column: the trigger keeps what they would prune.
 """
 
-import sqlalchemy as sa
-
 from alembic import op
 
 revision = "0007"
@@ -27,8 +25,9 @@ END) EXECUTE FUNCTION {schema}.keep_remembered()
 
 def upgrade() -> None:
     schema = op.get_context().version_table_schema
-    remember = sa.Column("remember", sa.Double, nullable=False, server_default=sa.text("0"))
-    op.add_column("processed_jobs", remember, schema=schema, if_not_exists=True)
+    op.execute(
+        f'ALTER TABLE "{schema}".processed_jobs ADD COLUMN IF NOT EXISTS remember DOUBLE PRECISION DEFAULT 0 NOT NULL'
+    )
     op.execute(
         f'CREATE FUNCTION "{schema}".keep_remembered() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NULL; END $$'
     )

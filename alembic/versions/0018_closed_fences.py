@@ -6,7 +6,6 @@ trigger.
 Releases before this one work with it unchanged: the trigger writes the column, whoever closes the dead letter.
 """
 
-import sqlalchemy as sa
 
 from alembic import op
 
@@ -34,7 +33,7 @@ WHEN (OLD.resolved_at IS NULL) EXECUTE FUNCTION {schema}.close_fence()
 
 def upgrade() -> None:
     schema = op.get_context().version_table_schema
-    op.add_column("processed_jobs", sa.Column("closed", sa.Boolean), schema=schema, if_not_exists=True)
+    op.execute(f'ALTER TABLE "{schema}".processed_jobs ADD COLUMN IF NOT EXISTS closed BOOLEAN')
     op.drop_index("processed_jobs_age_idx", table_name="processed_jobs", schema=schema, if_exists=True)
     op.execute(CLOSE.format(schema=f'"{schema}"'))
     op.execute(TRIGGERS.format(schema=f'"{schema}"'))
