@@ -1,34 +1,82 @@
-"""A harness for Celery jobs: each takes effect exactly once, or leaves evidence.
+"""Celery jobs whose PostgreSQL writes happen exactly once, and whose failures are never lost.
 
-from harness import Harness, JobTask, Job, Batch, Permanent, RetryLater, NotReady, Policy, backoff
+The public API is the names in `__all__`, `harness.testing`, `harness.contrib`, and any other import path shown in the
+documentation. All other modules are internal and may change in any release.
+
+Names are imported on first use, because every `celery` command imports this package through its entry point.
 """
 
-from harness.app import Harness
-from harness.core.attached import Attached
-from harness.core.errors import (
-    ConflictingJob,
-    DualWrite,
-    HarnessError,
-    InvalidPayload,
-    NoRoute,
-    NotReady,
-    OutcomeUnknown,
-    Permanent,
-    RetryLater,
-    UsageError,
-)
-from harness.core.policy import Policy, backoff
-from harness.delivery.types import Batch, Job
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from harness.deprecated import imports as _imports  # noqa: F401
-from harness.jobs.task import JobTask
-from harness.sources.dead_letter_queues import DeadLetterQueue
-from harness.sources.incoming import Incoming, Received
-from harness.sources.pubsub import PubSub
-from harness.sources.readers import CloudEvents, Delivered, Fields, Unfit, Unreadable
-from harness.sources.redis_streams import RedisStream, reclaim_stale
-from harness.sources.signatures import Hmac
-from harness.sources.webhooks import Http
-from harness.store.enqueue import Enqueued
+
+_EXPORTS = {
+    "harness.app": ["Harness"],
+    "harness.core.attached": ["Attached"],
+    "harness.core.errors": [
+        "ConflictingJob",
+        "DualWrite",
+        "HarnessError",
+        "InvalidPayload",
+        "NoRoute",
+        "NotReady",
+        "OutcomeUnknown",
+        "Permanent",
+        "RetryLater",
+        "UsageError",
+    ],
+    "harness.core.policy": ["Policy", "backoff"],
+    "harness.delivery.types": ["Batch", "Job"],
+    "harness.jobs.task": ["JobTask"],
+    "harness.sources.dead_letter_queues": ["DeadLetterQueue"],
+    "harness.sources.incoming": ["Incoming", "Received"],
+    "harness.sources.pubsub": ["PubSub"],
+    "harness.sources.readers": ["CloudEvents", "Delivered", "Fields", "Unfit", "Unreadable"],
+    "harness.sources.redis_streams": ["RedisStream", "reclaim_stale"],
+    "harness.sources.signatures": ["Hmac"],
+    "harness.sources.webhooks": ["Http"],
+    "harness.store.enqueue": ["Enqueued"],
+}
+
+if TYPE_CHECKING:
+    from harness.app import Harness
+    from harness.core.attached import Attached
+    from harness.core.errors import (
+        ConflictingJob,
+        DualWrite,
+        HarnessError,
+        InvalidPayload,
+        NoRoute,
+        NotReady,
+        OutcomeUnknown,
+        Permanent,
+        RetryLater,
+        UsageError,
+    )
+    from harness.core.policy import Policy, backoff
+    from harness.delivery.types import Batch, Job
+    from harness.jobs.task import JobTask
+    from harness.sources.dead_letter_queues import DeadLetterQueue
+    from harness.sources.incoming import Incoming, Received
+    from harness.sources.pubsub import PubSub
+    from harness.sources.readers import CloudEvents, Delivered, Fields, Unfit, Unreadable
+    from harness.sources.redis_streams import RedisStream, reclaim_stale
+    from harness.sources.signatures import Hmac
+    from harness.sources.webhooks import Http
+    from harness.store.enqueue import Enqueued
+else:
+
+    def __getattr__(name: str) -> object:
+        for module, names in _EXPORTS.items():
+            if name in names:
+                value = globals()[name] = getattr(import_module(module), name)
+                return value
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
 
 __all__ = [
     "Attached",

@@ -8,16 +8,15 @@ from celery import Celery, Task
 from harness.brokers import sending
 from harness.canvas import chords
 from harness.canvas import map as canvas
-from harness.checks.facts import Options
-from harness.checks.run import at_start
+from harness.checks.startup import CheckStep
 from harness.core.attached import Attached, content_of
 from harness.core.errors import UsageError
+from harness.jobs.activation import activate
 from harness.jobs.bases import combine
 from harness.jobs.enqueue import Enqueues
 from harness.jobs.options import check_function, refuse_taken_name
 from harness.jobs.task import JobTask
 from harness.jobs.typed import BoundDecorator, Decorator, F, TypedJob
-from harness.runtime import Runtime
 from harness.sources.source import Receives
 from harness.sources.webhooks import Webhooks
 from harness.watch import schedule
@@ -41,6 +40,8 @@ class Harness(Enqueues, Receives):
     def __init__(self, app: Celery, **settings: Any) -> None:
         super().__init__(app, **settings)
         sending.install(app)
+        activate(app)
+        app.steps["worker"].add(CheckStep)
         bootsteps.install(self)
         schedule.install_tasks(self)
         chords.install_chord_unlock(self)
@@ -107,12 +108,3 @@ class Harness(Enqueues, Receives):
         from harness.store.migrations import upgrade  # Alembic: a worker has no need of it
 
         upgrade(self.settings.database_url, self.settings.schema_name)
-
-
-def _check(harness: Runtime, command_line: dict[str, Any]) -> None:
-    at_start(harness, Options(**command_line))
-
-
-# The rooms below can't import these.
-Runtime.make = Harness
-bootsteps.RelayStep.check = _check

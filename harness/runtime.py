@@ -6,13 +6,13 @@
 import contextlib
 import json
 import threading
-from collections.abc import Callable
 from functools import cached_property, partial
-from typing import Any, ClassVar, Self, cast
+from typing import Any, Self, cast
 from weakref import WeakKeyDictionary
 
 from celery import Celery
 from kombu.serialization import prepare_accept_content
+from kombu.utils.imports import symbol_by_name
 
 from harness import observe
 from harness.attachments import Attachments
@@ -27,6 +27,8 @@ from harness.settings import Settings, read_settings
 from harness.store.dead_letters import Argument, Destination
 from harness.store.store import Store
 
+#: Instantiated for an app that uses `JobTask` without declaring a harness.
+HARNESS_CLASS = "harness:Harness"
 #: Two threads may send the first job of an app at once.
 _making = threading.RLock()
 
@@ -37,9 +39,6 @@ class Runtime:
     `settings` override `harness_*` of the app's configuration. Nothing is read or opened before it is needed. Raises
     ConfigError for a second one on the same app.
     """
-
-    #: Makes the runtime of an app that has none yet. `harness.app` puts `Harness` there, which can't be imported here.
-    make: ClassVar[Callable[[Celery], "Runtime"]]
 
     def __init__(self, app: Celery, **settings: Any) -> None:
         if app in _by_app:
@@ -59,7 +58,7 @@ class Runtime:
         app = app._get_current_object() if hasattr(app, "_get_current_object") else app
         if (found := _by_app.get(app)) is None:
             with _making:
-                found = _by_app.get(app) or Runtime.make(app)
+                found = _by_app.get(app) or symbol_by_name(HARNESS_CLASS)(app)
         return cast(Self, found)
 
     @cached_property

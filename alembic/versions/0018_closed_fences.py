@@ -6,7 +6,6 @@ trigger.
 Releases before this one work with it unchanged: the trigger writes the column, whoever closes the dead letter.
 """
 
-
 from alembic import op
 
 revision = "0018"

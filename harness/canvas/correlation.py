@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from celery import current_task, signals
+from celery import current_task
 
 from harness.brokers.messages import CORRELATION
 
@@ -26,8 +26,8 @@ def correlated(correlation_id: str | None) -> Iterator[None]:
         _AFTER_COMMIT.reset(token)
 
 
-@signals.before_task_publish.connect  # type: ignore[untyped-decorator]
-def _add_correlation(headers: Any = None, **_: Any) -> None:
+def add_header(headers: Any = None, **_: Any) -> None:
+    """Handle `before_task_publish` by adding the current correlation ID, if there is one."""
     if isinstance(headers, dict) and CORRELATION not in headers:
         found = IN_HANDLER.get() or _AFTER_COMMIT.get() or _correlation_of_plain_task()
         if found is not None:

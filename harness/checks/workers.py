@@ -7,6 +7,7 @@ from kombu.utils.imports import symbol_by_name
 
 from harness.checks.facts import Facts
 from harness.checks.finding import NOTE, Answer, Found, Start, Verdict, check
+from harness.jobs.task import JobTask
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, receiver_of
 from harness.worker.consumer import Consumer
 
@@ -55,7 +56,8 @@ def accept_content(facts: Facts) -> Iterator[Found]:
         Verdict.broken,
         means="The harness was not proven with gevent, eventlet or a pool of your own. The database driver blocks "
         "green threads, and the worker's heartbeats stop.",
-        do="Use prefork: celery -A yourapp worker -P prefork",
+        do="Route jobs to a queue that this worker does not consume (-Q), or use prefork: "
+        "celery -A yourapp worker -P prefork",
     ),
     EXTERNAL := Answer(
         Verdict.broken,
@@ -71,16 +73,32 @@ def accept_content(facts: Facts) -> Iterator[Found]:
     ),
 )
 def pool(facts: Facts) -> Iterator[Found]:
-    if facts.pool == "prefork":
+    if facts.pool == "prefork" or not (jobs := _consumed_jobs(facts)):
         return
     if facts.pool in ("solo", "thread"):
         size, threads = facts.settings.pool_size, facts.concurrency
         few = f", with {threads} threads but harness_pool_size = {size}" if size < threads else ""
         yield NO_LIMITS, "The pool is solo." if facts.pool == "solo" else f"The pool is threads{few}."
     else:
-        yield f"The pool is {facts.pool}."
-    if external := [task.name for task in facts.jobs() if task.effects == "external"]:
+        yield f"The pool is {facts.pool}, and this worker consumes the queue of job {jobs[0].name}."
+    if external := [task.name for task in jobs if task.effects == "external"]:
         yield EXTERNAL, f"The pool is {facts.pool}, and there are jobs with external effects: {', '.join(external)}."
+
+
+def _consumed_jobs(facts: Facts) -> list[JobTask]:
+    """Return the jobs whose default route may lead to a queue that this worker consumes."""
+    amqp = facts.harness.app.amqp
+    # Routing adds missing queues, so work on a copy.
+    router = amqp.Router(amqp.Queues(list(amqp.queues.values())), create_missing=True)
+
+    def is_consumed(task: JobTask) -> bool:
+        try:
+            route = router.route(dict(task._get_exec_options()), task.name, (), {}, task)
+        except Exception:  # a custom router may need the call's arguments
+            return True
+        return "queue" not in route or route["queue"].name in amqp.queues.consume_from
+
+    return list(filter(is_consumed, facts.jobs()))
 
 
 @check(

@@ -31,6 +31,7 @@ from harness.db.session import WorkSession
 from harness.delivery.attempt import attempt
 from harness.delivery.types import CURRENT_DELIVERY, Batch, Delivery, Failed, Job, JobSpec, OnDead
 from harness.jobs import retries
+from harness.jobs.activation import activate
 from harness.jobs.bases import inherit_app_task, overrides
 from harness.jobs.invocation import Invocation, build_run, intercept_decorated, is_decorated
 from harness.jobs.options import (
@@ -146,6 +147,7 @@ class JobTask(Task):  # type: ignore[misc]
             UsageError: The handler or an option is invalid. The task is unregistered.
             ConfigError: The options contradict each other or the configuration. The task is unregistered.
         """
+        activate(app)
         cls.refusal = None
         # `register_task` stores a generated name on the instance only.
         cls.name = cls.name or next((name for name, task in app._tasks.items() if type(task) is cls), None)

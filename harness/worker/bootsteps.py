@@ -1,14 +1,13 @@
 """Every bootstep and signal of a worker, and of beat. `install` adds them to an app.
 
-`RelayStep` checks the configuration when a worker starts, then keeps a relay, a receiver and a watch process running
-beside it.
+`RelayStep` keeps a relay, a receiver and a watch process running alongside the worker.
 """
 
 import logging
 import signal
 from collections.abc import Callable
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any
 
 from celery import bootsteps, signals
 from celery.app.defaults import DEFAULTS
@@ -17,12 +16,9 @@ from celery.worker import state as worker_state
 from celery.worker.components import Pool
 
 from harness.brokers.messages import is_redis
-from harness.core.errors import ConfigError
-from harness.jobs import beat
 from harness.runtime import Runtime
 from harness.settings import project_keys
 from harness.sources.receiver import run_receiver
-from harness.sources.source import chosen_sources
 from harness.watch.counters import EventCounter, WorkerCounts
 from harness.watch.watch import run_watch
 from harness.worker import monitoring
@@ -56,6 +52,8 @@ CHECK_EVERY = 2.0
 def install(harness: Runtime) -> None:
     """Add the harness to its app; nothing is read from the configuration yet."""
     harness.app.steps["worker"].add(RelayStep)
+    signals.worker_process_init.connect(_pool_process_starts)
+    signals.beat_embedded_init.connect(_beat_starts_in_worker)
     harness.app.on_after_configure.connect(_configure, sender=harness.app, weak=False)
     if harness.app.configured:
         # Somebody has read the configuration before, so the signal does not come any more.
@@ -81,15 +79,11 @@ def _configure(sender: Any, source: Any = None, **_: Any) -> None:
 
 
 class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Checks the configuration, then keeps one relay running beside the worker, unless `harness_relay = "off"`.
+    """Keeps one relay running beside the worker, unless `harness_relay = "off"`.
 
     Likewise a receiver, where the app declares sources, unless `harness_receive = "off"`, and a watch process, unless
     `harness_watch = "off"`. They start before the pool, while the worker has no threads.
     """
-
-    #: Checks the app and what the worker's command line says. `harness.app` puts this here: the checks import the
-    #: worker. A ConfigError keeps the worker from starting.
-    check: ClassVar[Callable[[Runtime, dict[str, Any]], None]]
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
         self.pids: dict[str, int] = {}
@@ -110,13 +104,6 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self.harness = Runtime.of(worker.app)
         remember_worker()
         monitoring.install_log_filters()
-        try:
-            RelayStep.check(self.harness, _command_line(worker))
-            if self._receives:
-                chosen_sources(self.harness)
-        except ConfigError as error:
-            log.critical("%s", error)
-            raise SystemExit("harness: the worker does not start; the CRITICAL line of its log says why") from None
         settings = self.harness.settings
         if settings.metrics_port is not None and settings.watch != "off":
             self.harness.counts = WorkerCounts(settings.service)
@@ -179,40 +166,12 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
     terminate = stop
 
 
-def _command_line(worker: Any) -> dict[str, Any]:
-    """What the worker was told on its command line; None where it was not."""
-    pool = getattr(worker, "pool_cls", None)
-    return {
-        # Celery has the class by now: celery.concurrency.prefork.
-        "pool": pool.__module__.rpartition(".")[2] if isinstance(pool, type) else pool,
-        "concurrency": getattr(worker, "concurrency", None),
-        "time_limit": getattr(worker, "time_limit", None),
-        "soft_time_limit": getattr(worker, "soft_time_limit", None),
-        "prefetch_multiplier": getattr(worker, "prefetch_multiplier", None),
-    }
-
-
-@signals.celeryd_init.connect  # type: ignore[untyped-decorator]
-def _worker_begins(instance: Any = None, **_: Any) -> None:
-    """A project may say `task_cls=JobTask` and make no harness. Its worker needs one before it takes a message."""
-    if any(getattr(task, "is_job", False) for task in instance.app.tasks.values()):
-        Runtime.of(instance.app)
-
-
-@signals.worker_process_init.connect  # type: ignore[untyped-decorator]
 def _pool_process_starts(sender: Any = None, **_: Any) -> None:
     """In every process of the pool: end with the worker."""
     end_with_worker(signal.SIGKILL)
     QUOTA.install()
 
 
-@signals.beat_init.connect  # type: ignore[untyped-decorator]
-def _beat_starts(sender: Any = None, **_: Any) -> None:
-    """In beat, alone or inside of a worker, before it looks at the schedule for the first time."""
-    beat.install_ids(sender.app, sender.scheduler)
-
-
-@signals.beat_embedded_init.connect  # type: ignore[untyped-decorator]
 def _beat_starts_in_worker(sender: Any = None, **_: Any) -> None:
     """End with the worker. Else this beat would send everything a second time, beside that of the next worker."""
     end_with_worker()

@@ -15,6 +15,9 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import cache
+from importlib import import_module
+
+from kombu.utils.compat import detect_environment
 
 from harness.brokers.messages import is_redis
 from harness.brokers.publisher import Publisher
@@ -106,6 +109,7 @@ def start_child(harness: Runtime, main: Callable[[Runtime], None], name: str) ->
         # Ctrl-C on a terminal reaches the whole group, but the worker decides when its children end.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         end_with_worker()
+        _abandon_greenlets()
         main(harness)
         code = 0
     except BaseException:
@@ -113,6 +117,17 @@ def start_child(harness: Runtime, main: Callable[[Runtime], None], name: str) ->
     finally:
         sys.stderr.flush()
         os._exit(code)
+
+
+def _abandon_greenlets() -> None:
+    """Switch to a new gevent or eventlet hub. Greenlets survive a fork, so the worker's tasks would also run here."""
+    environment = detect_environment()
+    if environment == "gevent":
+        local = import_module("gevent._hub_local")
+        local.set_loop(None)
+        local.set_hub(local.get_hub_class()(default=False))
+    elif environment == "eventlet":
+        import_module("eventlet.hubs").use_hub()
 
 
 def is_alive(pid: int) -> bool:

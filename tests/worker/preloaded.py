@@ -22,6 +22,8 @@ import redis.utils
 from billiard import popen_fork, sharedctypes
 from billiard.util import get_pdeathsig
 
+import harness.app
+import harness.cli.main
 import harness.store.migrations
 import harness.testing.worker
 from harness.db.database import Database

@@ -1,0 +1,164 @@
+"""Every patch that the harness applies to Celery's own classes.
+
+Celery writes generated task IDs into a canvas and reuses them when the same object is sent again. The fence would
+discard that second send as a duplicate, so these patches give each send new IDs. IDs chosen by the caller are kept.
+Celery instantiates its canvas classes directly, so no subclass, setting or signal can do this.
+
+Nothing is patched until `install` is called, and each patch calls straight through for other apps.
+"""
+
+import functools
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
+from weakref import WeakSet
+
+from celery import Celery, Task, canvas, current_app
+from celery.utils.functional import _regen
+
+Method = Callable[..., Any]
+
+_apps: "WeakSet[Celery]" = WeakSet()
+_lock = threading.Lock()
+#: True while a patched method runs, so that the IDs it generates are marked.
+_MARK_IDS: ContextVar[bool] = ContextVar("harness_mark_ids", default=False)
+#: True while a canvas is being sent. Its parts pass through the same methods and must keep their IDs.
+_SENDING: ContextVar[bool] = ContextVar("harness_sending_canvas", default=False)
+
+
+def install(app: Celery) -> None:
+    """Enable the patches for `app`. Idempotent."""
+    with _lock:
+        _patch_celery()
+        _apps.add(_unwrap(app))
+
+
+@functools.cache
+def _patch_celery() -> None:
+    _patch(canvas._chain, "run", _run_chain)
+    _patch(canvas._chain, "apply", _apply_chain)
+    _patch(Task, "add_to_chord", _add_to_chord)
+    for cls in (canvas.Signature, canvas._basemap, canvas._chain, canvas.group, canvas._chord):
+        for name, patch in (("apply_async", _send), ("apply", _send), ("freeze", _freeze)):
+            if name in vars(cls):
+                _patch(cls, name, patch)
+    uuid = canvas.uuid
+    canvas.uuid = lambda: _GeneratedId(uuid()) if _MARK_IDS.get() else uuid()
+    with suppress(ImportError):  # kombu's YAML serializer is optional
+        import yaml  # type: ignore[import-untyped]
+
+        yaml.SafeDumper.add_representer(_GeneratedId, yaml.representer.SafeRepresenter.represent_str)
+
+
+def _patch(cls: type, name: str, patch: Method) -> None:
+    """Route a method through `patch(original, self, ...)` for objects of an enabled app."""
+    original = vars(cls)[name]
+
+    @functools.wraps(original)
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if _unwrap(_find_app(self) or current_app) not in _apps:
+            return original(self, *args, **kwargs)
+        with _enabled(_MARK_IDS):
+            return patch(original, self, *args, **kwargs)
+
+    setattr(cls, name, method)
+
+
+def _find_app(subject: Any) -> Any:
+    """Return the app of a task or canvas, or None. Avoids `Signature.app`, which caches its answer."""
+    if (app := getattr(subject, "_app", None)) is not None:
+        return app
+    if isinstance(subject, (canvas._chain, canvas.group, canvas._chord)):
+        members = subject.tasks
+        first = members if isinstance(members, dict) else next(iter(members), None)
+        return _find_app(first) or _find_app(subject.kwargs.get("body"))
+    return getattr(getattr(subject, "_type", None), "app", None)
+
+
+def _unwrap(app: Any) -> Any:
+    return app._get_current_object() if hasattr(app, "_get_current_object") else app
+
+
+@contextmanager
+def _enabled(flag: ContextVar[bool]) -> Iterator[None]:
+    token = flag.set(True)
+    try:
+        yield
+    finally:
+        flag.reset(token)
+
+
+def _run_chain(run: Method, chain: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Send a copy, because Celery stores the last step's ID in the chain."""
+    return run(_copy_chain(chain), *args, **kwargs)
+
+
+def _apply_chain(apply: Method, chain: Any, /, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+    """Give an eager chain's ID to its last step only, as sending does. Celery gives it to every step."""
+    copy = _copy_chain(chain)
+    ids = options.pop("task_id", None), copy.options.pop("task_id", None)
+    if any(ids) and copy.tasks:
+        last = canvas.maybe_signature(copy.tasks[-1], app=copy.app, clone=True)
+        last.options.setdefault("task_id", ids[0] or ids[1])
+        copy.tasks = [*copy.tasks[:-1], last]
+    return apply(copy, args, kwargs, **options)
+
+
+def _copy_chain(chain: Any) -> Any:
+    """Copy a chain's options but not its steps, which Celery clones itself."""
+    copy = dict.__new__(type(chain))
+    copy.update(chain, kwargs=dict(chain.kwargs), options=dict(chain.options))
+    vars(copy).update(vars(chain))
+    return copy
+
+
+def _add_to_chord(add: Method, task: Any, /, sig: Any, *args: Any, **kwargs: Any) -> Any:
+    """Add a clone, because Celery stores an ID in the signature."""
+    return add(task, sig.clone(), *args, **kwargs)
+
+
+def _freeze(freeze: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Freeze as usual; `_patch` marks the generated IDs."""
+    return freeze(signature, *args, **kwargs)
+
+
+def _send(send: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Drop generated IDs that an earlier send used. A failed send keeps its IDs: part of it may have been published."""
+    if _SENDING.get():
+        return send(signature, *args, **kwargs)
+    for options in list(_options_with_generated_id(signature)):
+        if getattr(options.get("task_id"), "sent", False):  # one signature can appear several times
+            options.pop("task_id", None)
+    with _enabled(_SENDING):
+        result = send(signature, *args, **kwargs)
+    for options in _options_with_generated_id(signature):
+        options["task_id"].sent = True
+    return result
+
+
+class _GeneratedId(str):
+    """A task ID that Celery generated in this process. It serializes as a plain string."""
+
+    sent = False
+
+    def __deepcopy__(self, _: Any) -> "_GeneratedId":
+        return self
+
+    def __reduce__(self) -> Any:
+        return str, (str(self),)
+
+
+def _options_with_generated_id(step: Any) -> Iterator[dict[str, Any]]:
+    """Search a signature, its members, its body and its links."""
+    if isinstance(step, (list, tuple)):
+        for member in step:
+            yield from _options_with_generated_id(member)
+    elif isinstance(step, dict):
+        options, parts = step.get("options") or {}, step["kwargs"] if step.get("subtask_type") else {}
+        if generated := isinstance(options.get("task_id"), _GeneratedId):
+            yield options
+        for inner in (*map(options.get, ("link", "link_error")), *map(parts.get, ("tasks", "header", "body"))):
+            if generated or not isinstance(inner, _regen):  # leave a lazy group unevaluated
+                yield from _options_with_generated_id(inner)
