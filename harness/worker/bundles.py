@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 
 from billiard import forking_is_enabled
 from billiard.exceptions import TimeLimitExceeded
-from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.platforms import signals as system_signals
 from celery.worker import state as worker_state
 from celery.worker.request import TERM_SIGNAME
@@ -28,12 +27,14 @@ from harness.core.failpoints import failpoint
 from harness.runtime import Runtime
 from harness.worker.child_bundles import START_WINDOW, run_bundle
 from harness.worker.progress import Progress
-from harness.worker.request import JobRequest, drop_late_soft_limit, is_requested, kill
+from harness.worker.request import JobRequest, drop_late_soft_limit, has_slots, is_requested, kill
 
 log = logging.getLogger("harness")
 
 #: Seconds of expected work in one bundle.
 BUDGET = 0.05
+#: Seconds assumed for a task that has not run yet, so that its first job is dispatched alone.
+UNMEASURED = BUDGET
 #: Seconds after which the jobs waiting behind a slow one are given to other processes.
 SLOW = 0.1
 
@@ -54,12 +55,8 @@ class Bundler:
         self.consumer = consumer
         self.running: set[Bundle] = set()
         self._size = Runtime.of(consumer.app).settings.bundle
-        self._enabled = (
-            self._size > 1
-            and isinstance(consumer.pool, PreforkPool)
-            and getattr(consumer.controller, "_quick_acquire", None) is not None
-            and forking_is_enabled()  # otherwise parent and child share no memory
-        )
+        # Parent and child share memory only if the child was forked.
+        self._enabled = self._size > 1 and has_slots(consumer) and forking_is_enabled()
         self._waiting: deque[Bundle] = deque()
         self._filling: dict[BundleKey, Bundle] = {}
         #: Moving average of each task's duration, in seconds.
@@ -77,7 +74,9 @@ class Bundler:
         if not self._enabled or type(request) is not JobRequest or request.delivery_info["redelivered"]:
             self.consumer.on_task_request(request)
             return
-        self.consumer.prefetch.note(self._durations.get(request.type, BUDGET), request.task.spec.together or self._size)
+        self.consumer.prefetch.note(
+            self._durations.get(request.type, UNMEASURED), request.task.spec.together or self._size
+        )
         if bundle := self._place(request, self._filling):
             self._waiting.append(bundle)
             self.consumer.controller._quick_acquire(self._dispatch)
@@ -113,7 +112,7 @@ class Bundler:
     def _place(self, request: JobRequest, filling: dict[BundleKey, Bundle]) -> Bundle | None:
         """Add a request to a bundle that has capacity. Return the bundle if it had to be created."""
         task, (hard, soft) = request.task, request.time_limits
-        together, seconds = task.spec.together, self._durations.get(request.type, BUDGET)
+        together, seconds = task.spec.together, self._durations.get(request.type, UNMEASURED)
         shared = (task.name, text_of(request.request_dict.get(TENANT))) if together else None
         key = BundleKey(hard or task.time_limit, soft or task.soft_time_limit, shared)
         bundle, created = filling.get(key), None

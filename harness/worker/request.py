@@ -19,6 +19,7 @@ from weakref import ref
 from billiard.common import human_status
 from billiard.einfo import ExceptionWithTraceback
 from billiard.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
+from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 from celery.worker.state import revoked as revoked_ids
@@ -31,6 +32,7 @@ from harness.core.text import safe_repr, safe_str
 from harness.delivery.types import Claim
 from harness.runtime import Runtime
 from harness.worker.child import JobCall, Reply, record_message, trace_job
+from harness.worker.guard import run_guarded
 from harness.worker.pauses import KNOWN
 
 log = logging.getLogger("harness")
@@ -93,8 +95,8 @@ class JobRequest(Request):  # type: ignore[misc]
     def _submit(self, pool: Any) -> Any:
         hard, soft = self.time_limits
         result = pool.apply_async(
-            trace_job,
-            args=self.build_call(),
+            run_guarded,
+            args=(trace_job, *self.build_call()),
             accept_callback=self.on_accepted,
             timeout_callback=self.on_timeout,
             callback=self.on_success,
@@ -115,8 +117,8 @@ class JobRequest(Request):  # type: ignore[misc]
     def on_success(self, failed__retval__runtime: Any, **_: Any) -> None:
         """The child has replied. A reply without an outcome is a crash."""
         _failed, reply, seconds = failed__retval__runtime
-        if not isinstance(reply, Reply):
-            self.record(Failure(Kind.crashed, "WorkerLost", f"the child replied without an outcome: {reply!r}"[:500]))
+        if isinstance(reply, Failure):
+            self.record(replace(reply, fingerprint=f"{self.type}:crash"))
         elif reply.outcome != "unrecorded" or not self._hold(seconds):
             self._consumer.bundler.record_duration(self.type, seconds)
             self.settled(reply)
@@ -130,8 +132,14 @@ class JobRequest(Request):  # type: ignore[misc]
             return
         self.acknowledge()
         if reply.event is not None:
-            with contextlib.suppress(Exception):
-                self.send_event(reply.event.type, **reply.event.fields)
+            self.send_event(reply.event.type, **reply.event.fields)
+
+    def send_event(self, type: str, **fields: Any) -> None:
+        """Send a monitoring event. An error must not keep the job from running or from being acknowledged."""
+        try:
+            super().send_event(type, **fields)
+        except Exception as error:
+            log.debug("Could not send the %s event of job %s: %r", type, self.id, error)
 
     def _count(self, reply: Reply) -> None:
         if (counts := Runtime.of(self._app).counts) is not None:
@@ -275,19 +283,17 @@ class Recorder:
         self.consumer.timer.call_after(after, self._acquire_slot)
 
     def _acquire_slot(self) -> None:
-        # Only the prefork pool has slots. It frees this one itself when the child has replied.
-        acquire = getattr(self.consumer.controller, "_quick_acquire", None)
-        if acquire is None:
-            self._give_to(self.consumer.pool)
+        if has_slots(self.consumer):
+            self.consumer.controller._quick_acquire(self._give_to, self.consumer.pool)
         else:
-            acquire(self._give_to, self.consumer.pool)
+            self._give_to(self.consumer.pool)
 
     def _give_to(self, pool: Any) -> None:
         failpoint("before_record", self.id)
         try:
             pool.apply_async(
-                record_message,
-                args=(self.received, self.failure, self.task, self.deaths < PLAIN_AFTER),
+                run_guarded,
+                args=(record_message, self.received, self.failure, self.task, self.deaths < PLAIN_AFTER),
                 callback=self._on_reply,
                 error_callback=self._on_death,
                 correlation_id=self.id,
@@ -351,13 +357,22 @@ def _exited(code: int) -> str:
 
 def _free_slot(consumer: Any) -> None:
     """Free the slot of a prefork pool that has not taken what the slot was acquired for."""
-    release = getattr(consumer.controller, "_quick_release", None)
-    if release is not None:
-        release()
+    if has_slots(consumer):
+        consumer.controller._quick_release()
+
+
+def has_slots(consumer: Any) -> bool:
+    """Return whether submissions must acquire the worker's semaphore.
+
+    A worker with an event loop has one whatever its pool, but only the prefork pool ever releases it.
+    """
+    return isinstance(consumer.pool, PreforkPool) and hasattr(consumer.controller, "_quick_acquire")
 
 
 def _type_and_place(failed: Any) -> str:
     """The type of an error and where it was raised. Its text may quote the message and is left out."""
+    if isinstance(failed, Failure):
+        return failed.error_type
     error = getattr(failed, "exception", failed)
     kind = type(getattr(error, "exc", error)).__name__
     frames = [line.strip() for line in str(getattr(failed, "traceback", "")).splitlines() if line.startswith("  File ")]

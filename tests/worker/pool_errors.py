@@ -1,0 +1,16 @@
+"""Worker module (`-I`) that raises before the handler is reached. The second error hits the failure's recording."""
+
+from sqlalchemy.exc import TimeoutError
+
+from harness.worker import child
+
+ERRORS = {"timeout": [TimeoutError()], "bug": [KeyError()], "exit": [SystemExit()], "twice": [KeyError(), KeyError()]}
+
+
+def failing(received, *args, build=child.delivery_of):
+    if errors := ERRORS[received.header("id")]:
+        raise errors.pop()
+    return build(received, *args)
+
+
+child.delivery_of = failing

@@ -1,0 +1,21 @@
+"""An exception outside the handler does not strand a message, in any pool."""
+
+import pytest
+
+from tests.worker.running import on_one_broker, until
+
+
+@on_one_broker
+@pytest.mark.parametrize("pool", ["threads", "solo", "prefork"])
+def test_job_completes_after_error_outside_handler(pool, start_worker, sender, state, odd_jobs):
+    start_worker(
+        concurrency=1,
+        options=["-P", pool, "-I", "tests.worker.pool_errors"],
+        worker_prefetch_multiplier=4,
+        broker_transport_options={"visibility_timeout": 3600},
+    )
+    attempts = {"timeout": "1", "bug": "2", "exit": "2", "twice": "2"}
+    for job_id in attempts:
+        sender.send_task("mixed", task_id=job_id)
+    until(lambda: all(map(state.settled, attempts)), 60, "all jobs end")
+    assert {row.job_id: row.note.split()[1] for row in state.sql("SELECT * FROM ledger")} == attempts
