@@ -62,6 +62,11 @@ def confirm(
         check_reason(wanted.reason or "")
     if len(letters) < seen or not letters:
         raise FewerLeft(f"{len(letters)} dead letters are left of the {seen} that you have seen. Nothing was done.")
+    if len(letters) > seen:
+        raise Refused(
+            f"More than the {seen} expected dead letters match. Nothing was done. Narrow the filter, or specify `ids`, "
+            "`newest` or `limit`."
+        )
     with database.begin("bulk") as session:
         act_id = store.bulk.create(session, service, actor, wanted, letters)
         about = {"act": act_id, "action": wanted.action, "dead_letters": len(letters)}

@@ -7,20 +7,25 @@ its next steps. The old dead letter is closed in the same transaction.
 from __future__ import annotations
 
 import inspect
+import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
+from celery.utils.saferepr import saferepr
 from kombu.serialization import dumps, registry
+from kombu.utils import json as kombu_json
 from sqlalchemy.orm import Session
 
+from harness.admin.masking import Masker, without_values
 from harness.admin.replay import WAIT_MS, check_reason, lock_dead_letter
 from harness.brokers.messages import SENT_AT, payload_of
 from harness.core.errors import DeadLetterChanged, Refused
-from harness.core.message import Message, digest, job_key, view_of
+from harness.core.message import Message, digest, job_key, jsonable, view_of
 from harness.core.outcome import Discarded
 from harness.core.reasons import ADVICE, NOT_TO_EDIT
+from harness.core.redaction import MASK
 from harness.core.validation import Signature
 from harness.delivery.types import JobSpec
 from harness.runtime import Runtime
@@ -46,11 +51,60 @@ class Form:
     values: dict[str, Any]
 
 
-def form_of(harness: Runtime, letter: DeadLetter) -> Form:
-    """The form for a dead letter's arguments, from the signature of its handler. Raises NotToEdit."""
+def build_form(harness: Runtime, letter: DeadLetter) -> Form:
+    """Return the form for a dead letter's arguments, with secrets masked. Raises NotToEdit."""
     spec = _spec(harness, letter)
     args, kwargs, _ = _payload(harness, letter)
-    return Form(letter.task, schema_of(spec.signature), _by_name(spec.signature, args, kwargs))
+    stored = {"args": list(args), "kwargs": dict(kwargs)}
+    encoded = json.loads(kombu_json.dumps(stored, default=_encode))
+    masked = Masker(harness, letter.task, encoded, letter.message.headers).arguments
+    shown = _apply_masks(stored, masked)
+    return Form(letter.task, build_schema(spec.signature), _by_name(spec.signature, shown["args"], shown["kwargs"]))
+
+
+def _encode(value: Any) -> Any:
+    try:
+        return kombu_json.JSONEncoder().default(value)
+    except TypeError:  # from another serializer
+        return repr(value)
+
+
+def _apply_masks(value: Any, masked: Any) -> Any:
+    """Return `value` as plain JSON, with a mask wherever `masked` has one."""
+    if masked == MASK:
+        return MASK
+    if isinstance(value, dict):
+        pairs = zip(value.values(), masked.items(), strict=False)
+        return {name: _apply_masks(item, mask) for item, (name, mask) in pairs}
+    if isinstance(value, (list, tuple)):
+        return [_apply_masks(item, mask) for item, mask in zip(value, masked, strict=True)]
+    return value if isinstance(value, (str, int, float)) else jsonable(value)
+
+
+def is_same(one: Any, other: Any) -> bool:
+    """Compare JSON values strictly: 1, 1.0 and true all differ, and NaN equals itself."""
+    return json.dumps(one, sort_keys=True, default=repr) == json.dumps(other, sort_keys=True, default=repr)
+
+
+def get_changed_names(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
+    """Return the names of the arguments that were added, removed or changed."""
+    return [name for name in {**before, **after} if not is_same(before.get(name, ...), after.get(name, ...))]
+
+
+def _restore(given: Any, shown: Any, stored: Any) -> Any:
+    """Return `given`, with the stored value in every place that still has the value that the form showed."""
+    if is_same(given, shown):
+        return stored
+    if isinstance(given, dict) and isinstance(shown, dict):
+        return {name: _restore(item, shown.get(name), stored.get(name)) for name, item in given.items()}
+    if isinstance(given, list) and isinstance(shown, list) and len(given) == len(shown):
+        # Several changed items may have been reordered, which would attach secrets to the wrong ones.
+        changed = sum(not is_same(*pair) for pair in zip(given, shown, strict=True))
+        if changed == 1 or MASK not in repr(given):
+            return [_restore(*items) for items in zip(given, shown, stored, strict=True)]
+    if repr(MASK) in repr(given):
+        raise NotToEdit("A masked value was moved, so its original cannot be determined. Enter the real value.")
+    return given
 
 
 def edit(
@@ -76,7 +130,8 @@ def edit(
             raise NotToEdit(f"The job of dead letter {letter_id} has succeeded meanwhile. A replay only closes it.")
         if seen is not None and (letter.replays, letter.status) != (seen, "pending_review"):
             raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by somebody else.")
-        arrival = _changed(harness, letter, arguments)
+        shown = build_form(harness, letter).values
+        arrival = _changed(harness, letter, arguments, shown)
         store.fence.set_state(session, letter.key, FenceState.DEAD, store.remember(letter.task))
         store.dead_letters.discard(
             session, [letter_id], actor=actor, reason=f"goes on as job {arrival.job_id}: {reason}"
@@ -86,7 +141,13 @@ def edit(
             arrival = replace(arrival, sequence=letter.sequence if sequence is None else sequence)
         if not store.inbox.add(session, arrival):
             raise NotToEdit(f"There is a job {arrival.job_id} already.")
-        contents = {"before": view_of(letter.message), "after": view_of(arrival.message), "job_id": arrival.job_id}
+        # Sealed entries cannot be erased, so they name the arguments but hold no values.
+        contents = {
+            "before": without_values(view_of(letter.message)),
+            "after": without_values(view_of(arrival.message)),
+            "changed": jsonable(get_changed_names(shown, arguments)),
+            "job_id": arrival.job_id,
+        }
         store.dead_letters.acted(session, letter, actor, Action.edited, reason, **contents)
         if then is not None:
             then(session, arrival.job_id)
@@ -96,7 +157,12 @@ def edit(
     return arrival.job_id
 
 
-def schema_of(signature: Signature) -> dict[str, Any]:
+def validate_edit(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any]) -> None:
+    """Raise InvalidPayload or NotToEdit if `edit` would reject these arguments."""
+    _changed(harness, letter, arguments, build_form(harness, letter).values)
+
+
+def build_schema(signature: Signature) -> dict[str, Any]:
     """The JSON schema of an object with a handler's arguments by name."""
     properties: dict[str, Any] = {}
     definitions: dict[str, Any] = {}
@@ -142,11 +208,21 @@ def _payload(harness: Runtime, letter: DeadLetter) -> tuple[Sequence[Any], Mappi
 
 
 def _by_name(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Name every argument, even if the call does not fit the handler. A surplus positional one is `#<position>`."""
     try:
-        return dict(signature.sent.bind_partial(*args, **kwargs).arguments)
-    except TypeError:  # they don't fit the code of today, which may be why the job is dead
-        names = [name for name, each in signature.sent.parameters.items() if each.kind is not each.KEYWORD_ONLY]
-        return dict(zip(names, args, strict=False)) | dict(kwargs)
+        bound = signature.sent.bind_partial(*args, **kwargs).arguments
+        return {name: list(value) if isinstance(value, tuple) else value for name, value in bound.items()}
+    except TypeError:
+        parameters = signature.sent.parameters.values()
+    names = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    rest = next((each.name for each in parameters if each.kind is each.VAR_POSITIONAL), None)
+    named: dict[str, Any] = {}
+    for index, value in enumerate(args):
+        if index >= len(names) and rest is not None and rest not in kwargs:
+            named.setdefault(rest, []).append(value)
+        else:
+            named[names[index] if index < len(names) and names[index] not in kwargs else f"#{index + 1}"] = value
+    return named | dict(kwargs)
 
 
 def _call(signature: Signature, arguments: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
@@ -162,7 +238,7 @@ def _call(signature: Signature, arguments: Mapping[str, Any]) -> tuple[list[Any]
             continue
         elif each.kind is inspect.Parameter.VAR_POSITIONAL:
             values = kwargs.pop(each.name)
-            args += values if isinstance(values, list) else [values]
+            args += values if isinstance(values, (list, tuple)) else [values]
         elif each.kind is inspect.Parameter.POSITIONAL_ONLY or (
             each.kind is inspect.Parameter.POSITIONAL_OR_KEYWORD and kwargs.get(rest or "")
         ):
@@ -170,17 +246,26 @@ def _call(signature: Signature, arguments: Mapping[str, Any]) -> tuple[list[Any]
     return args, kwargs
 
 
-def _changed(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any]) -> Arrival:
+def _changed(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any], shown: dict[str, Any]) -> Arrival:
     """The new job. Raises InvalidPayload."""
     spec = _spec(harness, letter)
-    _, _, embed = _payload(harness, letter)
-    args, kwargs = spec.signature.write(*_call(spec.signature, arguments))
+    old_args, old_kwargs, embed = _payload(harness, letter)
+    stored = _by_name(spec.signature, old_args, old_kwargs)
+    args, kwargs = _call(spec.signature, _restore(dict(arguments), shown, stored))
     spec.signature.validate(args, kwargs)
     job_id = job_key(f"{letter.job_id[:200]}~{letter.id}", b"")
     serializer = registry.type_to_name.get(letter.message.content_type, "json")
     content_type, encoding, body = dumps([list(args), dict(kwargs), embed], serializer=serializer)
     now = datetime.now(UTC).isoformat(timespec="milliseconds")
     headers = {name: value for name, value in letter.message.headers.items() if name not in _OF_OLD}
+    if hidden := {name for name, value in shown.items() if MASK in repr(value)}:
+        public = _call(spec.signature, {name: MASK if name in hidden else value for name, value in arguments.items()})
+        headers |= {"argsrepr": saferepr(public[0], harness.app.amqp.argsrepr_maxsize)}
+        headers |= {
+            "kwargsrepr": saferepr(
+                dict(sorted(public[1].items(), key=lambda item: item[1] != MASK)), harness.app.amqp.kwargsrepr_maxsize
+            )
+        }
     message = Message(
         body=body.encode("utf-8") if isinstance(body, str) else bytes(body),
         content_type=content_type,

@@ -168,6 +168,8 @@ def _steps(session: Session, store: Store, row: InboxRow | None, letters: list[D
         if not trail or trail[0]["action"] != "dead_lettered":
             steps.append(Step(letter.created_at, f"dead letter {letter.id} written: {letter.reason}"))
         for act in trail:
+            if act["action"] in ("viewed", "revealed"):
+                continue
             why = f": {act['reason']}" if act["reason"] else ""
             who = "" if act["action"] == "dead_lettered" else f" by {act['actor']}"
             steps.append(

@@ -12,12 +12,14 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 from celery.schedules import crontab, maybe_schedule
 from sqlalchemy.orm import Session
 
 from harness.admin.cancel import cancel as cancel_row
+from harness.admin.queues import get_queue_names
 from harness.brokers.messages import payload_of
 from harness.core.errors import NotWaiting, ReasonMissing, Refused, TablesUnusable
 from harness.core.outcome import Dead
@@ -30,6 +32,7 @@ from harness.store.enqueue import hint_after_commit
 from harness.store.heartbeats import BEAT
 from harness.store.inbox import InboxRow
 from harness.store.pauses import RATE, Pause, What
+from harness.store.tables import EVERY_ROW, Tenants
 
 #: So many pauses may be in force at once. Each worker has them in its memory.
 MOST = 200
@@ -81,6 +84,8 @@ def pause(
         made = harness.store.pauses.put(
             session, service, what, name, reason=reason.strip(), actor=actor, until=until, rate=rate
         )
+        if made.until is not None and made.until <= made.since:
+            raise Refused(f"A pause must end in the future, got {made.until:%Y-%m-%d %H:%M %Z}. Nothing was changed.")
         facts = {"until": made.until and made.until.isoformat(), "rate": rate}
         _note(harness, session, Action.paused, made, actor, reason.strip(), facts)
         then(session, made)
@@ -117,6 +122,13 @@ def pauses(harness: Runtime) -> list[Pause]:
     """The pauses that are in force, the oldest first. Raises DatabaseUnavailable."""
     with harness.database.begin("pauses") as session:
         return harness.store.pauses.in_force(session, harness.settings.service)
+
+
+def get_pause_warning(harness: Runtime, what: What, name: str) -> str | None:
+    """Return a warning if a pause names a queue that the app neither declares nor routes to."""
+    if what is not What.queue or name in (known := get_queue_names(harness)):
+        return None
+    return f"The app has no queue {name!r}, so this pause may have no effect. Known queues: {', '.join(known)}."
 
 
 def _need_table(harness: Runtime, session: Session) -> None:
@@ -156,6 +168,7 @@ def run_now(
     *,
     job_ids: Sequence[str] | None = None,
     task: str | None = None,
+    tenants: Tenants = EVERY_ROW,
     reason: str | None = None,
     then: Then = lambda session, job_ids: None,
 ) -> list[str]:
@@ -163,7 +176,7 @@ def run_now(
 
     Raises DatabaseUnavailable.
     """
-    return _reschedule(harness, Action.run_now, actor, 0.0, job_ids, task, reason, then)
+    return _reschedule(harness, Action.run_now, actor, 0.0, job_ids, task, tenants, reason, then)
 
 
 def postpone(
@@ -172,6 +185,8 @@ def postpone(
     actor: str,
     *,
     until: datetime | float,
+    task: str | None = None,
+    tenants: Tenants = EVERY_ROW,
     reason: str | None = None,
     then: Then = lambda session, job_ids: None,
 ) -> list[str]:
@@ -180,7 +195,7 @@ def postpone(
     Returns the ids of those that did wait: one that is at work, or with the broker, stays as it is. Raises
     DatabaseUnavailable.
     """
-    return _reschedule(harness, Action.postponed, actor, until, job_ids, None, reason, then)
+    return _reschedule(harness, Action.postponed, actor, until, job_ids, task, tenants, reason, then)
 
 
 def _reschedule(
@@ -190,12 +205,13 @@ def _reschedule(
     until: datetime | float,
     job_ids: Sequence[str] | None,
     task: str | None,
+    tenants: Tenants,
     reason: str | None,
     then: Then,
 ) -> list[str]:
     service, store = harness.settings.service, harness.store
     with harness.database.begin(action) as session:
-        rows = store.inbox.reschedule(session, service, until, job_ids=job_ids, task=task)
+        rows = store.inbox.reschedule(session, service, until, job_ids=job_ids, task=task, tenants=tenants)
         for row in rows:
             store.audit.write(
                 session,
@@ -221,6 +237,8 @@ def cancel(
     actor: str,
     reason: str,
     *,
+    task: str | None = None,
+    tenants: Tenants = EVERY_ROW,
     then: Callable[[Session], None] = lambda session: None,
 ) -> list[Dead]:
     """Cancel a job that waits: it becomes a dead letter, `revoked`, which can be replayed.
@@ -231,7 +249,9 @@ def cancel(
     if not reason.strip():
         raise ReasonMissing("No job is cancelled without a reason. Say why it must not run.")
     with harness.database.begin("cancel") as session:
-        rows = harness.store.inbox.rows_of(session, harness.settings.service, job_id)
+        find = partial(harness.store.inbox.rows_of, session, harness.settings.service, job_id)
+        rows = [row for row in find(tenants) if task in (None, row.task)]
+        is_shared = len(find()) > len(rows)
     name = shlex.quote(job_id)
     if not rows:
         raise NotInInbox(
@@ -245,8 +265,9 @@ def cancel(
     where, why = (harness.database, harness.store), reason.strip()
     dead = [cancel_row(*where, row, actor, harness.events, why) for row in rows[:-1]]
     dead.append(cancel_row(*where, rows[-1], actor, harness.events, why, then=then))
-    with suppress(Exception):  # who waits for its result is told, if the result backend answers
-        harness.app.backend.mark_as_revoked(job_id, f"cancelled by {actor}")
+    if not is_shared:  # the result backend has one entry per ID
+        with suppress(Exception):
+            harness.app.backend.mark_as_revoked(job_id, f"cancelled by {actor}")
     return dead
 
 

@@ -5,6 +5,7 @@ from ipaddress import ip_address
 
 import click
 
+from harness.admin.identity import HIGHEST, Permission
 from harness.app import Harness
 from harness.cli.terminal import (
     EXIT_CODES,
@@ -20,7 +21,6 @@ from harness.cli.terminal import (
     write_entries,
     write_json,
 )
-from harness.console.identity import HIGHEST, Permission
 
 PORT = 8100
 

@@ -12,6 +12,7 @@ from typing import Any
 import click
 from sqlalchemy import func, select
 
+from harness.admin.causes import count_causes
 from harness.admin.replay import Result, discard_many, no_such_dead_letter, replay_many
 from harness.app import Harness
 from harness.cli.show import audit_json, command, dead_letter_json, spent_attempts, write_dead_letter
@@ -44,7 +45,6 @@ from harness.core.reasons import ONE_BY_ONE, SELDOM_REPLAYED
 from harness.store.causes import Cause
 from harness.store.dead_letters import Argument, DeadLetter, Filter
 from harness.store.tables import DEAD_LETTER_STATUSES
-from harness.watch.alerts import count_causes
 from harness.watch.schedule import run_prune, run_sweep
 
 MOST_SAID = 20

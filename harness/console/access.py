@@ -19,9 +19,9 @@ from anyio import from_thread
 from fastapi import APIRouter, Depends, Form, Request
 from fastapi.responses import HTMLResponse, RedirectResponse, Response
 
-from harness.console.identity import HIGHEST, Identity, Permission
-from harness.console.reading import Reader
-from harness.console.recent import Recent
+from harness.admin.cache import Recent
+from harness.admin.identity import Identity, Permission
+from harness.admin.service import Admin
 from harness.console.view import plain_page
 from harness.core.errors import ConfigError, HarnessError
 from harness.db.database import Database
@@ -98,12 +98,11 @@ class Access:
     def link(self, name: str) -> str:
         """The secret of a link that signs `name` in once, with every permission."""
         secret = secrets.token_urlsafe(32)
-        self._links[secret] = Identity(name, frozenset(Permission), None, HIGHEST)
+        self._links[secret] = Identity.superuser(name)
         return secret
 
     def follow(self, request: Request, secret: str) -> str:
         """Open a session with such a link; returns the session's secret."""
-        self._refuse_guesses(request)
         identity = self._links.pop(secret, None)
         if identity is None:
             self._count_wrong(request)
@@ -130,8 +129,6 @@ class Access:
             )
 
     def _known(self, request: Request, secret: str, *, is_session: bool) -> Token:
-        if not is_session:
-            self._refuse_guesses(request)
         with self.database.begin("console") as session:
             found = self.tokens.find(session, self.service, secret, is_session=is_session)
         if found is None:
@@ -153,28 +150,20 @@ class Access:
         if len(names) != 1 or not names[0].strip() or not any(address in proxy for proxy in self.proxies):
             return None
         named = {group.strip() for line in request.headers.getlist(groups_header) for group in line.split(",")}
-        theirs = [self.groups[group] for group in sorted(named) if group in self.groups]
-        tenants = [group.tenants for group in theirs]
-        return Identity(
-            names[0].strip(),
-            frozenset().union(*(group.permissions for group in theirs)),
-            None if None in tenants else frozenset().union(*(each for each in tenants if each is not None)),
-            max((group.clearance for group in theirs), default=0),
-        )
-
-    def _refuse_guesses(self, request: Request) -> None:
-        with self._lock:
-            wrong = self._wrong.get(_host(request))
-            while wrong and wrong[0] < time.monotonic() - WITHIN:
-                wrong.popleft()
-            if wrong and len(wrong) >= MOST_WRONG:
-                raise TooManyWrong("Too many wrong secrets from this address. Wait a minute.")
+        return Identity.combine(names[0].strip(), [self.groups[group] for group in sorted(named & self.groups.keys())])
 
     def _count_wrong(self, request: Request) -> None:
+        """Throttle invalid credentials only. Valid ones always pass, because users behind a proxy share an address."""
+        now = time.monotonic()
         with self._lock:
             if len(self._wrong) > 10_000:
                 self._wrong.clear()
-            self._wrong[_host(request)].append(time.monotonic())
+            wrong = self._wrong[_host(request)]
+            while wrong and wrong[0] < now - WITHIN:
+                wrong.popleft()
+            if len(wrong) >= MOST_WRONG:
+                raise TooManyWrong("Too many invalid tokens from this address. Valid tokens still work.")
+            wrong.append(now)
 
 
 async def _await(found: Any) -> Any:
@@ -217,14 +206,14 @@ def identity(request: Request) -> Identity:
     return access.identify(request)
 
 
-def reader(request: Request, who: Annotated[Identity, Depends(identity)]) -> Reader:
+def reader(request: Request, who: Annotated[Identity, Depends(identity)]) -> Admin:
     """What they see; for `Depends`."""
     access: Access = request.app.state.access
-    return Reader(access.harness, who, access.database, access.recent)
+    return Admin(access.harness, who, access.database, access.recent)
 
 
 Who = Annotated[Identity, Depends(identity)]
-Read = Annotated[Reader, Depends(reader)]
+Read = Annotated[Admin, Depends(reader)]
 
 
 # -- signing in -------------------------------------------------------------------------------------------------------

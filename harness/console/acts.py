@@ -1,21 +1,21 @@
-"""What the buttons of the pages do. Each goes through the functions that the command line uses, too."""
+"""Handle the pages' forms. Each handler parses its fields and calls `Admin`, which authorises and audits."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import cast
+from functools import partial
 
 from harness.admin import steer
-from harness.admin.bulk import MOST, FewerLeft, cancel_act, confirm
-from harness.admin.edit import edit
-from harness.admin.replay import check_reason, discard, discard_many, replay, replay_many
+from harness.admin.bulk import MOST, FewerLeft
+from harness.admin.errors import NotFound, requiring_audit
+from harness.admin.identity import Permission
+from harness.admin.replay import Result, check_reason
 from harness.console.answers import PROBE
-from harness.console.format import span
-from harness.console.identity import Permission
-from harness.console.letters import arguments_from, chosen, given_until, letters, matching
-from harness.console.reading import NotFound
+from harness.console.editing import build_diff, parse_arguments
+from harness.console.format import many, span
+from harness.console.letters import cause_filter, chosen, given_until, letter, letters, matching
 from harness.console.view import ROWS, Shown, Told, View
 from harness.core.errors import (
     AlreadyReplayed,
@@ -24,333 +24,306 @@ from harness.core.errors import (
     InvalidPayload,
     NotWaiting,
     Refused,
+    UsageError,
 )
 from harness.core.reasons import ONE_BY_ONE
-from harness.jobs.enqueue import Enqueues
-from harness.store.audit import Action
 from harness.store.bulk import Wanted
-from harness.store.causes import Cause
 from harness.store.dead_letters import Filter
 from harness.store.pauses import What
 
 Form = Mapping[str, str]
+#: Takes the view, the form, and the ID in the path or the selected IDs.
+Handler = Callable[[View, Form, Sequence[int]], str | Shown]
+_FIELDS = {"act", "once", "id", "reason", "seen", "newest", "at", "number", "rate", "stop", "until", "kind", "name"}
+_NAVIGATION = {"do", "told", "act", "before", "after"}
+#: The query parameters that each page's forms may be posted with.
+_FILTERS = {
+    "/dead-letters": {"job", "reason", "tenant", "q", "since", "correlation", "which"},
+    "/jobs": {"id"},
+    "/inbox": {"key", "for"},
+}
 
 
 def act(view: View, form: Form, ids: Sequence[str]) -> str | Shown:
-    """Do what a button of the page asks for. Returns the word for what was done, or a page that asks something.
-
-    Raises Refused, Forbidden, NotFound and DatabaseUnavailable.
-    """
-    place, _, number = view.path.strip("/").partition("/")
-    found = _ACTS.get((place, form.get("act", "")))
-    if found is None:
-        raise NotFound("There is no such button.")
-    return found(view, form, [int(number)] if number else [*chosen(ids)])
+    """Run a form's action, and return the key of its notice or a page that asks for confirmation."""
+    page, _, number = view.path.strip("/").partition("/")
+    handler = HANDLERS.get(f"/{page}/{{id}}" if number else f"/{page}", {}).get(form.get("act", ""))
+    if handler is None or len(number) > 18:
+        raise NotFound("No such action.")
+    fields = _FIELDS | {"task"} if page == "jobs" else _FIELDS
+    unknown = view.query.keys() - _NAVIGATION - _FILTERS.get(view.path, set())
+    unknown |= {name for name in form.keys() - fields if not name.startswith(("argument.", "remove."))}
+    if unknown:
+        raise UsageError(f"Unknown parameters: {', '.join(sorted(unknown))}. Nothing was done.")
+    return handler(view, form, [int(number)] if number else [*chosen(ids)])
 
 
 def refusal(view: View, error: Refused | InvalidPayload) -> Told:
-    """What is said where nothing was done: who was faster, if somebody was."""
+    """Build the notice for a rejected action, naming the operator who acted first if there is one."""
     match error:
         case InvalidPayload():
-            return Told(str(error).partition(": ")[2], "The job would not take these arguments.", "amber")
+            return Told(str(error).partition(": ")[2], "Invalid arguments.", "amber")
+        case PartlyDone():
+            return Told(str(error), "Some were skipped.", "amber")
         case FewerLeft():
-            return Told(f"Somebody has settled some of them since. Look again: {error}", "Nothing was done.", "amber")
+            return Told(f"Some were handled in the meantime. {error}", "The list has changed.", "amber")
         case AlreadyReplayed() | DeadLetterChanged() | DeadLetterClosed():
             number = view.path.rpartition("/")[2]
             if view.path.startswith("/dead-letters/") and number.isdecimal():
-                letter = view.reader.dead_letter(int(number), look=False)
-                if letter.reviewer is not None and letter.reviewed_at is not None:
-                    did = "discarded" if letter.row.status == "discarded" else "replayed"
-                    before = span(view.clock.age(letter.reviewed_at))
-                    then = "It runs once." if did == "replayed" else "It does not run."
-                    return Told(f"{letter.reviewer} {did} this dead letter {before} before you. {then}")
+                found = view.reader.dead_letter(int(number), look=False)
+                if found.reviewer is not None and found.reviewed_at is not None:
+                    did = "discarded" if found.row.status == "discarded" else "replayed"
+                    before = span(view.clock.age(found.reviewed_at))
+                    then = "It runs once." if did == "replayed" else "It will not run."
+                    return Told(f"{found.reviewer} {did} this dead letter {before} before you. {then}")
             return Told(str(error), "Nothing was done.", "amber")
     return Told(str(error), "Nothing was done.", "red")
+
+
+class PartlyDone(Refused):
+    """Some of the selected dead letters were left unchanged."""
+
+
+def _number(form: Form, name: str) -> int | None:
+    text = form.get(name, "")
+    if text and not (text.isascii() and text.isdecimal() and len(text) < 19):
+        raise UsageError(f"{name} must be a number, got {text!r}.")
+    return int(text) if text else None
 
 
 # -- one dead letter ---------------------------------------------------------------------------------------------------
 
 
 def _replay(view: View, form: Form, ids: Sequence[int]) -> str:
-    reader = view.reader
-    reader.need(Permission.replay)
-    letter_id = ids[0]
-    reader.require(letter_id)
-    seen = int(form["seen"]) if form.get("seen", "").isdecimal() else None
-    who, events = reader.identity.name, reader.harness.events
-    where = (reader.database, reader.store, reader.service)
-    return str(replay(*where, letter_id, who, events, form.get("reason") or None, seen=seen))
-
-
-def _discard(view: View, form: Form, ids: Sequence[int]) -> str:
-    reader = view.reader
-    reader.need(Permission.discard)
-    letter_id = ids[0]
-    reader.require(letter_id)
-    who, events = reader.identity.name, reader.harness.events
-    return str(discard(reader.database, reader.store, reader.service, letter_id, who, events, form.get("reason", "")))
+    return str(view.reader.replay(ids[0], form.get("reason") or None, seen=_number(form, "seen")))
 
 
 def _replay_with_reason(view: View, form: Form, ids: Sequence[int]) -> str:
-    """A replay of what may have taken effect, or of what runs beside another job: only with a word on why."""
     check_reason(form.get("reason", ""))
     return _replay(view, form, ids)
 
 
+def _discard(view: View, form: Form, ids: Sequence[int]) -> str:
+    return str(view.reader.discard(ids[0], form.get("reason", ""), seen=_number(form, "seen")))
+
+
+def _reveal(view: View, form: Form, ids: Sequence[int]) -> Shown:
+    return letter(view, ids[0], reveal=True)
+
+
+def _review(view: View, form: Form, ids: Sequence[int]) -> Shown:
+    """Validate the edited arguments and show the differences. Nothing is sent yet."""
+    original = view.reader.form(ids[0])
+    arguments = parse_arguments(original, form)
+    view.reader.validate_edit(ids[0], arguments)
+    view.given = form
+    return letter(view, ids[0], diff=build_diff(original, arguments))
+
+
 def _change(view: View, form: Form, ids: Sequence[int]) -> str:
-    """Send its job with other arguments, as a new one."""
-    reader, letter_id = view.reader, ids[0]
-    arguments = arguments_from(reader.form(letter_id), form)
-    edit(reader.harness, letter_id, arguments, reader.identity.name, form.get("reason", ""), seen=_number(form, "seen"))
+    arguments = parse_arguments(view.reader.form(ids[0]), form)
+    view.reader.edit(ids[0], arguments, form.get("reason", ""), seen=_number(form, "seen"))
     return "changed"
 
 
-# -- several dead letters ----------------------------------------------------------------------------------------------
+# -- selected dead letters ---------------------------------------------------------------------------------------------
+
+
+def _check_selection(ids: Sequence[int]) -> None:
+    if not 0 < len(ids) <= ROWS:
+        raise Refused(f"Select between 1 and {ROWS} dead letters.")
+
+
+def _run_each(action: Callable[..., object]) -> None:
+    """Run `replay_many` or `discard_many`, and raise unless it succeeded for every dead letter."""
+    results: dict[int, Result | Exception] = {}
+    with requiring_audit():
+        action(progress=results.__setitem__)
+        errors = [each for each in results.values() if isinstance(each, Exception)]
+        if len(errors) == len(results):
+            raise errors[0]
+    if errors:
+        why = errors[0] if isinstance(errors[0], Refused) else "See the console's log."
+        raise PartlyDone(f"{len(errors)} of {many(len(results), 'dead letter')} did not change. {why}")
 
 
 def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
-    """Replay the rows that were ticked on one page of a list."""
-    reader = view.reader
-    reader.need(Permission.replay)
-    rows = reader.dead_letters(Filter(ids=tuple(ids[:ROWS]))).rows if ids else []
-    mine = [row.id for row in rows]
-    if not mine:
-        raise NothingChosen("Tick the dead letters that you mean.")
-    if alone := [str(row.id) for row in rows if row.reason in ONE_BY_ONE]:
-        which = ", ".join(alone[:3]) + ", …" * (len(alone) > 3)
-        raise NothingChosen(f"Nothing was replayed. These may take effect a second time: {which}. Open each of them.")
-    where = (reader.database, reader.store, reader.service)
-    replay_many(*where, sorted(mine), reader.identity.name, reader.harness.events, reason=form.get("reason") or None)
+    view.reader.need(Permission.replay)
+    _check_selection(ids)
+    rows = view.reader.dead_letters(Filter(ids=tuple(ids)), look=False).rows
+    if risky := [str(row.id) for row in rows if row.reason in ONE_BY_ONE]:
+        which = ", ".join(risky[:3]) + ", …" * (len(risky) > 3)
+        raise Refused(f"These may take effect a second time: {which}. Review them individually.")
+    _run_each(partial(view.reader.replay_many, ids, form.get("reason") or None))
     return "replaying"
 
 
 def _ask_discard(view: View, form: Form, ids: Sequence[int]) -> Shown:
-    """Ask why the rows that were ticked shall be discarded."""
     view.reader.need(Permission.discard)
-    if not ids:
-        raise NothingChosen("Tick the dead letters that you mean.")
-    return letters(view, asked=ids[:ROWS])
+    _check_selection(ids)
+    return letters(view, asked=ids)
 
 
 def _discard_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
-    reader = view.reader
-    reader.need(Permission.discard)
-    reason = check_reason(form.get("reason", ""))
-    mine = [row.id for row in reader.dead_letters(Filter(ids=tuple(ids[:ROWS]))).rows] if ids else []
-    where = (reader.database, reader.store, reader.service)
-    discard_many(*where, sorted(mine), reader.identity.name, reader.harness.events, reason)
+    view.reader.need(Permission.discard)
+    _check_selection(ids)
+    _run_each(partial(view.reader.discard_many, ids, form.get("reason", "")))
     return "discarding"
 
 
-class NothingChosen(Refused):
-    """No row was ticked."""
+# -- bulk operations and causes ----------------------------------------------------------------------------------------
 
 
-# -- a cause -----------------------------------------------------------------------------------------------------------
-
-
-def _oldest(view: View, cause: Cause, most: int) -> list[int]:
-    """The oldest dead letters of a cause that wait for a decision."""
-    which = Filter(status="pending_review", consumer=cause.consumer, reason=cause.reason, fingerprint=cause.fingerprint)
-    return [row.id for row in view.reader.dead_letters(which, limit=most, after=0).rows]
-
-
-def _many(view: View, form: Form, ids: Sequence[int], wanted: Wanted, seen: int) -> str:
-    """Begin an act on the oldest dead letters of a cause, or on all that match the filter of a list.
-
-    Which ones is decided now, among those that the person has seen.
-    """
-    reader = view.reader
-    reader.need(Permission(wanted.action), Permission.bulk)
-    if ids:
-        cause = view.causes.get(ids[0])
-        which = Filter(consumer=cause.consumer, reason=cause.reason, fingerprint=cause.fingerprint)
-        wanted = replace(wanted, cause_id=cause.id)
+def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: Wanted, limit: int = MOST) -> str:
+    """Start an operation on a cause, or on a list's filter, limited to the dead letters that the form showed."""
+    view.reader.need(Permission(wanted.action), Permission.bulk)
+    if view.path.startswith("/causes/"):
+        which, wanted = cause_filter(view.causes.get(ids[0])), replace(wanted, cause_id=ids[0])
     else:
-        newest, without = _number(form, "newest"), ONE_BY_ONE if wanted.action == "replay" else ()
-        which = replace(matching(view, _time(form)), newest=newest, without=without)
-    found = reader.chosen(which, min(seen, MOST))
-    act = confirm(reader.database, reader.store, reader.service, reader.identity.name, wanted, found, seen=seen)
-    return f"act={act}"
+        which = matching(view, _rendered_at(form))
+    which = replace(which, newest=_number(form, "newest"), without=ONE_BY_ONE if wanted.action == "replay" else ())
+    return f"act={view.reader.start_bulk(wanted, which, expect=_number(form, 'seen') or 0, limit=limit)}"
 
 
-def _time(form: Form) -> datetime:
-    """When the list was drawn."""
+def _rendered_at(form: Form) -> datetime:
     try:
         return datetime.fromisoformat(form.get("at", "")).astimezone(UTC)
     except (ValueError, OverflowError):
-        raise NothingChosen("Load the page again: it does not say when it was drawn.") from None
+        raise Refused("The form has no timestamp. Reload the page.") from None
 
 
 def _probe(view: View, form: Form, ids: Sequence[int]) -> str:
-    """Replay the oldest few dead letters of a cause, at once."""
-    return _many(view, form, ids, Wanted("replay", "As a probe"), min(PROBE, view.causes.get(ids[0]).pending))
+    found = view.reader.narrowed(Permission.replay, Permission.bulk).chosen(
+        cause_filter(view.causes.get(ids[0])), PROBE
+    )
+    return _start_bulk(view, {"seen": str(len(found))}, ids, Wanted("replay", "As a probe"), PROBE)
 
 
 def _replay_all(view: View, form: Form, ids: Sequence[int]) -> str:
-    rate, stop = form.get("rate", ""), form.get("stop", "")
-    wanted = Wanted(
-        "replay",
-        form.get("reason", "").strip() or None,
-        float(rate) if rate in ("1", "10") else None,
-        int(stop) if stop in ("1", "5") else None,
-    )
-    return _many(view, form, ids, wanted, _number(form, "seen"))
+    rate, stop_after = (min(_number(form, name) or 0, MOST) or None for name in ("rate", "stop"))
+    return _start_bulk(view, form, ids, Wanted("replay", form.get("reason", "").strip() or None, rate, stop_after))
 
 
 def _discard_all(view: View, form: Form, ids: Sequence[int]) -> str:
-    seen, typed = _number(form, "seen"), form.get("number", "").replace(",", "").strip()
+    seen, typed = _number(form, "seen") or 0, form.get("number", "").replace(",", "").strip()
     if seen > 1 and typed != str(seen):
-        raise NumberWrong(f"You typed {typed or 'nothing'}, and {seen:,} dead letters would be discarded.")
-    wanted = Wanted("discard", check_reason(form.get("reason", "")))
-    return _many(view, form, ids, wanted, seen)
-
-
-def _number(form: Form, name: str) -> int:
-    text = form.get(name, "")
-    return int(text) if text.isascii() and text.isdecimal() and len(text) < 19 else 0
-
-
-def _stop(view: View, form: Form, ids: Sequence[int]) -> str:
-    """End an act on many dead letters: what has not had its turn stays."""
-    reader, number = view.reader, form.get("number", "")
-    reader.need(Permission.bulk)
-    if not number.isdecimal() or not reader.acts(int(number)):
-        raise NotFound("No such act.")
-    cancel_act(reader.database, reader.store, reader.service, int(number))
-    return f"act={number}"
-
-
-class NumberWrong(Refused):
-    """The number that was typed is not that of the dead letters."""
+        raise Refused(f"You typed {typed or 'nothing'}, and {seen:,} dead letters would be discarded.")
+    if seen == 1 and view.path.startswith("/causes/") and not view.may("bulk"):
+        return _discard_chosen(view, form, _only_pending(view, ids[0], _number(form, "newest")))
+    return _start_bulk(view, form, ids, Wanted("discard", check_reason(form.get("reason", ""))))
 
 
 def _replay_one(view: View, form: Form, ids: Sequence[int]) -> str:
-    """Replay the only dead letter of a cause."""
-    return _replay_chosen(view, form, _oldest(view, view.causes.get(ids[0]), 1))
+    return _replay_chosen(view, form, _only_pending(view, ids[0], _number(form, "newest")))
+
+
+def _only_pending(view: View, cause_id: int, newest: int | None) -> list[int]:
+    found = view.reader.chosen(replace(cause_filter(view.causes.get(cause_id)), newest=newest), 2)
+    if len(found) != 1:
+        raise Refused("This cause no longer has exactly one pending dead letter.")
+    return [found[0][0]]
+
+
+def _stop(view: View, form: Form, ids: Sequence[int]) -> str:
+    view.reader.stop_bulk(number := _number(form, "number") or 0)
+    return f"act={number}"
 
 
 def _note(view: View, form: Form, ids: Sequence[int]) -> str:
-    reader, cause = view.reader, view.causes.get(ids[0])
-    reader.need(Permission.replay)
-    text = check_reason(form.get("reason", ""))
-    with reader.begin() as session:
-        reader.store.causes.add_note(session, reader.service, cause.id, reader.identity.name, text)
+    view.reader.add_note(ids[0], form.get("reason", ""))
     return "noted"
 
 
 def _mute(view: View, form: Form, ids: Sequence[int]) -> str:
-    reader, cause = view.reader, view.causes.get(ids[0])
-    reader.need(Permission.replay)
-    why = check_reason(form.get("reason", ""))
-    with reader.begin() as session:
-        who, seconds = reader.identity.name, given_until(form)
-        reader.store.causes.mute(session, reader.service, cause.id, who, why, seconds)
-        about = {"cause_id": cause.id, "task": cause.task, "seconds": seconds}
-        reader.store.audit.write(
-            session, service=reader.service, actor=who, action=Action.muted, reason=why, details=about
-        )
+    view.reader.mute(ids[0], form.get("reason", ""), given_until(form))
     return "muted"
 
 
 def _unmute(view: View, form: Form, ids: Sequence[int]) -> str:
-    reader, cause = view.reader, view.causes.get(ids[0])
-    reader.need(Permission.replay)
-    with reader.begin() as session:
-        reader.store.causes.unmute(session, reader.service, cause.id)
+    view.reader.mute(ids[0], "ended", 0.0)
     return "unmuted"
 
 
-# -- what waits --------------------------------------------------------------------------------------------------------
-
-
-def _job(view: View) -> str:
-    """The id of the job that the page is about, if it may be seen."""
-    view.reader.need(Permission.steer)
-    return view.reader.job(view.query.get("id", ""))[0].job_id
+# -- waiting jobs ------------------------------------------------------------------------------------------------------
 
 
 def _now(view: View, form: Form, ids: Sequence[int]) -> str:
-    steer.run_now(view.reader.harness, view.reader.identity.name, job_ids=[_job(view)])
+    if not view.reader.run_now([view.query.get("id", "")], task=form.get("task")):
+        raise NotWaiting("The job is no longer waiting.")
     return "now"
 
 
 def _postpone(view: View, form: Form, ids: Sequence[int]) -> str:
-    who, why = view.reader.identity.name, check_reason(form.get("reason", ""))
-    if not steer.postpone(view.reader.harness, [_job(view)], who, until=given_until(form), reason=why):
-        raise NotWaiting("The job is at work, or with the broker, by now.")
+    reason = check_reason(form.get("reason", ""))
+    if not view.reader.postpone([view.query.get("id", "")], given_until(form), reason, task=form.get("task")):
+        raise NotWaiting("The job is no longer waiting.")
     return "postponed"
 
 
 def _cancel(view: View, form: Form, ids: Sequence[int]) -> str:
-    steer.cancel(view.reader.harness, _job(view), view.reader.identity.name, form.get("reason", ""))
+    view.reader.cancel(view.query.get("id", ""), form.get("reason", ""), task=form.get("task"))
     return "cancelled"
 
 
 def _pause(view: View, form: Form, ids: Sequence[int]) -> str:
-    what, name = _paused(view, form)
-    until = given_until(form) if form.get("until") else None
-    who, why = view.reader.identity.name, form.get("reason", "")
-    steer.pause(view.reader.harness, what, name, reason=why, actor=who, until=until)
-    return "paused"
+    target = _pause_target(form)
+    view.reader.pause(*target, form.get("reason", ""), until=given_until(form) if form.get("until") else None)
+    return "unknown-queue" if steer.get_pause_warning(view.reader.harness, *target) else "paused"
 
 
 def _pause_job(view: View, form: Form, ids: Sequence[int]) -> str:
-    """Pause the job of a cause."""
     return _pause(view, {**form, "kind": "job", "name": view.causes.get(ids[0]).task}, ids)
 
 
 def _resume(view: View, form: Form, ids: Sequence[int]) -> str:
-    steer.resume(view.reader.harness, *_paused(view, form), actor=view.reader.identity.name)
+    view.reader.resume(*_pause_target(form))
     return "resumed"
 
 
-def _paused(view: View, form: Form) -> tuple[What, str]:
-    """What a form is about. What is not one of their own tenants may stop the jobs of others."""
-    view.reader.need(Permission.steer)
-    kind, name = form.get("kind", ""), form.get("name", "").strip()
-    if kind not in list(What):
-        raise NotFound("No such thing can be paused.")
-    tenants = view.reader.tenants.names
-    if kind != What.tenant or (tenants is not None and name not in tenants):
-        view.reader.need(Permission.platform)
-    return What(kind), name
+def _pause_target(form: Form) -> tuple[What, str]:
+    if (kind := form.get("kind", "")) not in list(What):
+        raise UsageError(f"kind must be one of {', '.join(What)}, got {kind!r}.")
+    return What(kind), form.get("name", "").strip()
 
 
 def _run(view: View, form: Form, ids: Sequence[int]) -> str:
-    """Run an entry of beat's schedule once, beside its schedule."""
-    view.reader.need(Permission.steer, Permission.platform)
-    steer.run_scheduled(cast(Enqueues, view.reader.harness), form.get("name", ""), view.reader.identity.name)
+    view.reader.run_scheduled(form.get("name", ""))
     return "run"
 
 
-_ACTS: dict[tuple[str, str], Callable[[View, Form, Sequence[int]], str | Shown]] = {
-    ("dead-letters", "replay"): _replay,
-    ("dead-letters", "absent"): _replay_with_reason,
-    ("dead-letters", "beside"): _replay_with_reason,
-    ("dead-letters", "change"): _change,
-    ("dead-letters", "discard"): _discard,
-    ("dead-letters", "there"): _discard,
-    ("dead-letters", "replay-chosen"): _replay_chosen,
-    ("dead-letters", "ask-discard"): _ask_discard,
-    ("dead-letters", "discard-chosen"): _discard_chosen,
-    ("dead-letters", "replay-all"): _replay_all,
-    ("dead-letters", "discard-all"): _discard_all,
-    ("dead-letters", "stop"): _stop,
-    ("causes", "probe"): _probe,
-    ("causes", "replay"): _replay_all,
-    ("causes", "discard"): _discard_all,
-    ("causes", "stop"): _stop,
-    ("", "stop"): _stop,
-    ("jobs", "now"): _now,
-    ("jobs", "postpone"): _postpone,
-    ("jobs", "cancel"): _cancel,
-    ("inbox", "pause"): _pause,
-    ("inbox", "resume"): _resume,
-    ("system", "run"): _run,
-    ("causes", "replay-one"): _replay_one,
-    ("causes", "note"): _note,
-    ("causes", "pause"): _pause_job,
-    ("causes", "mute"): _mute,
-    ("causes", "unmute"): _unmute,
+#: Every form action, by page.
+HANDLERS: dict[str, dict[str, Handler]] = {
+    "/": {"stop": _stop},
+    "/dead-letters/{id}": {
+        "replay": _replay,
+        "absent": _replay_with_reason,
+        "beside": _replay_with_reason,
+        "reveal": _reveal,
+        "review": _review,
+        "change": _change,
+        "discard": _discard,
+        "there": _discard,
+    },
+    "/dead-letters": {
+        "replay-chosen": _replay_chosen,
+        "ask-discard": _ask_discard,
+        "discard-chosen": _discard_chosen,
+        "replay-all": _replay_all,
+        "discard-all": _discard_all,
+        "stop": _stop,
+    },
+    "/causes/{id}": {
+        "probe": _probe,
+        "replay": _replay_all,
+        "replay-one": _replay_one,
+        "discard": _discard_all,
+        "stop": _stop,
+        "note": _note,
+        "pause": _pause_job,
+        "mute": _mute,
+        "unmute": _unmute,
+    },
+    "/jobs": {"now": _now, "postpone": _postpone, "cancel": _cancel},
+    "/inbox": {"pause": _pause, "resume": _resume},
+    "/system": {"run": _run},
 }

@@ -12,8 +12,8 @@ from datetime import datetime, timedelta
 from markupsafe import Markup
 
 from harness.admin.history import JobState
+from harness.admin.records import Details, JobLife
 from harness.console.format import Clock, many, number, span
-from harness.console.reading import Details, JobLife
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE, LOOK_FIRST, happened, means
 from harness.core.text import idempotency_key

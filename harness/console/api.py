@@ -1,6 +1,6 @@
 """The HTTP API, `/api/v1`: what the command line does, for other systems.
 
-Each route reads through `Reader`, or calls the function that the command of the same name calls. An act with an
+Each route reads through `Admin`, or calls the function that the command of the same name calls. An act with an
 `Idempotency-Key` is done once: who sends it again gets the first answer.
 """
 
@@ -10,22 +10,26 @@ import hashlib
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, fields
 from datetime import UTC, datetime
+from functools import partial
 from io import BytesIO
 from typing import IO, Annotated, Any, Literal
 
 from fastapi import APIRouter, Depends, Header, Path, Query, Request, Response
+from fastapi.dependencies.models import Dependant
 from fastapi.responses import JSONResponse, StreamingResponse
 from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, Field
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-from harness.admin.edit import Form, edit
-from harness.admin.replay import Result, Then, discard, replay
+from harness.admin.causes import CauseReader
+from harness.admin.edit import Form
+from harness.admin.identity import Permission
+from harness.admin.records import JobLife, Page, Row
+from harness.admin.replay import Result
+from harness.admin.service import Admin
 from harness.admin.steer import Scheduled
 from harness.console.access import Read
-from harness.console.causes import CauseReader
-from harness.console.identity import Permission
-from harness.console.reading import JobLife, Page, Reader, Row
+from harness.console.system import run_checks
 from harness.core.errors import HarnessError, Refused
 from harness.core.failure import Reason
 from harness.core.message import Message, jsonable
@@ -136,6 +140,7 @@ class DeadLetter(BaseModel):
     in_inbox: bool
     blocks: bool
     audit: list[dict[str, Any]]
+    masked: bool
 
 
 def _act(row: dict[str, Any]) -> dict[str, Any]:
@@ -219,9 +224,13 @@ def list_dead_letters(
 
 
 @router.get("/dead-letters/{dead_letter_id}", summary="One dead letter")
-def show_dead_letter(dead_letter_id: DeadLetterId, read: Read) -> DeadLetter:
+def show_dead_letter(
+    dead_letter_id: DeadLetterId,
+    read: Read,
+    reveal: Annotated[bool, Query(description="Show masked values. Audited.")] = False,
+) -> DeadLetter:
     """The audit log gets a row that says who has looked at it."""
-    found = read.dead_letter(dead_letter_id)
+    found = read.dead_letter(dead_letter_id, reveal=reveal)
     shown = {field.name: getattr(found, field.name) for field in fields(found)}
     shown["message"] = found.message and MessageView.of(found.message)
     return DeadLetter(**shown | {"audit": [_act(row) for row in found.audit]})
@@ -323,8 +332,6 @@ def list_inbox(
     ordering_key: Annotated[Text | None, Query(description="Only jobs of this key. Needs view_payload.")] = None,
 ) -> list[dict[str, Any]]:
     """For their next attempt, a replay, their turn, or the broker."""
-    if ordering_key is not None:
-        read.need(Permission.view_payload)
     rows = read.inbox(limit=limit + 1, ordering_key=ordering_key, after=_cursor(after))
     page = _page(request, response, rows, limit, lambda row: row["cursor"])
     return [{name: value for name, value in row.items() if name != "cursor"} for row in page]
@@ -355,7 +362,7 @@ def list_schedule(read: Read) -> list[Scheduled]:
 @router.get("/checks", summary="What the `check` command finds")
 def list_checks(read: Read) -> list[dict[str, Any]]:
     """The worst first. Needs platform. It asks PostgreSQL and the broker, which may take seconds."""
-    return [{**asdict(finding), "verdict": str(finding.verdict)} for finding in read.checks()]
+    return [{**asdict(finding), "verdict": str(finding.verdict)} for finding in run_checks(read)]
 
 
 @router.get("/audit", summary="Who did what to which dead letter")
@@ -387,19 +394,13 @@ class KeyUsed(HarnessError):
     """An Idempotency-Key was used for another request."""
 
 
-#: Keeps the answer to a request in the transaction of its act, which has had this result.
-Keep = Callable[[Session, Any], None]
-
-
 class Once:
     """An act that is done once for each `Idempotency-Key` of its actor. Without a key it is just done."""
 
-    def __init__(self, read: Reader, key: str | None, digest: bytes) -> None:
+    def __init__(self, read: Admin, key: str | None, digest: bytes) -> None:
         self.read, self.key, self.digest = read, key, digest
 
-    def __call__(
-        self, act: Callable[[Callable[[Session, Any], None]], Any], answer: Callable[[Any], dict[str, Any]], status: int
-    ) -> Response:
+    def __call__(self, act: Callable[..., Any], answer: Callable[[Any], dict[str, Any]], status: int) -> Response:
         """Do it. `act` is given what it has to call in its transaction; `answer` makes the body from its result."""
         if (kept := self._kept()) is not None:
             return kept
@@ -408,7 +409,7 @@ class Once:
             self.keep(session, {"status": status, "body": answer(result)})
 
         try:
-            result = act(keep)
+            result = act(then=keep)
         except (Refused, IntegrityError):  # the same request may have been faster, in another process
             if (kept := self._kept()) is not None:
                 return kept
@@ -441,8 +442,26 @@ async def once(
         Text | None, Header(description="Any text of your own. The same request with the same key is done once.")
     ] = None,
 ) -> Once:
-    what = f"{request.method} {request.url.path}\n".encode() + await request.body()
+    """Guard a mutating route: reject parameters that it would ignore, and honour `Idempotency-Key`."""
+    _check_parameters(request)
+    query = f"?{request.url.query}" if request.url.query else ""
+    what = f"{request.method} {request.url.path}{query}\n".encode() + await request.body()
     return Once(read, idempotency_key, hashlib.sha256(what).digest())
+
+
+def _check_parameters(request: Request) -> None:
+    """Raise BadRequest for an unknown, empty or repeated query parameter: ignoring it would widen the selection."""
+    known = sorted(_get_query_names(request.scope["route"].dependant))
+    for name in request.query_params:
+        values = request.query_params.getlist(name)
+        if name not in known:
+            raise BadRequest(f"Unknown query parameter {name!r}. This route accepts: {', '.join(known) or 'none'}.")
+        if not all(values) or (len(values) > 1 and name != "argument"):
+            raise BadRequest(f"Query parameter {name!r} must have exactly one non-empty value.")
+
+
+def _get_query_names(dependant: Dependant) -> set[str]:
+    return {each.alias for each in dependant.query_params}.union(*map(_get_query_names, dependant.dependencies))
 
 
 DoOnce = Annotated[Once, Depends(once)]
@@ -496,13 +515,7 @@ def show_form(dead_letter_id: DeadLetterId, read: Read) -> Form:
 def edit_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Edit) -> Response:
     """A new job runs with them, and this dead letter is closed. 422: the handler would not take them."""
     read.need(Permission.view, Permission.view_payload, Permission.edit)
-
-    def act(then: Callable[[Session, str], None]) -> str:
-        read.require(dead_letter_id)
-        return edit(
-            read.harness, dead_letter_id, given.arguments, read.identity.name, given.note, seen=given.seen, then=then
-        )
-
+    act = partial(read.edit, dead_letter_id, given.arguments, given.note, seen=given.seen)
     return do(act, lambda job_id: {"dead_letter_id": dead_letter_id, "job_id": job_id}, 202)
 
 
@@ -520,6 +533,7 @@ class Acted(BaseModel):
     result: Result
 
 
+@router.post("/dead-letters/{dead_letter_id}/retry", status_code=202, summary="Alias of replay", response_model=Acted)
 @router.post("/dead-letters/{dead_letter_id}/replay", status_code=202, summary="Run it again", response_model=Acted)
 def replay_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Replay | None = None) -> Response:
     """The same job with the same message, and all its attempts again. The dead letter tells how it ended."""
@@ -528,12 +542,7 @@ def replay_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, giv
     if asked.to_task or asked.to_queue:
         read.need(Permission.edit)
     to = read.harness.destination(asked.to_task, asked.to_queue)
-
-    def act(then: Then) -> Result:
-        read.require(dead_letter_id)
-        who = (read.identity.name, read.harness.events, asked.note)
-        return replay(read.database, read.store, read.service, dead_letter_id, *who, seen=asked.seen, to=to, then=then)
-
+    act = partial(read.replay, dead_letter_id, asked.note, seen=asked.seen, to=to)
     done = do(act, lambda result: {"dead_letter_id": dead_letter_id, "result": result}, 202)
     done.headers["Location"] = f"/api/v1/dead-letters/{dead_letter_id}"
     return done
@@ -543,10 +552,5 @@ def replay_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, giv
 def discard_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Discard) -> Response:
     """Its job will not run again."""
     read.need(Permission.view, Permission.discard)
-
-    def act(then: Then) -> Result:
-        read.require(dead_letter_id)
-        who = (read.identity.name, read.harness.events, given.note)
-        return discard(read.database, read.store, read.service, dead_letter_id, *who, seen=given.seen, then=then)
-
+    act = partial(read.discard, dead_letter_id, given.note, seen=given.seen)
     return do(act, lambda result: {"dead_letter_id": dead_letter_id, "result": result}, 200)

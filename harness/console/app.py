@@ -18,9 +18,9 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from harness.admin.cache import Recent
+from harness.admin.errors import AuditUnavailable, Forbidden, NotFound
 from harness.console import access, api, bulk, pages, steering
-from harness.console.reading import Forbidden, NotFound
-from harness.console.recent import Recent
 from harness.console.view import plain_page
 from harness.core.errors import HarnessError, InvalidPayload, NoSuchDeadLetter, ReasonMissing, Refused
 from harness.core.text import with_app
@@ -145,6 +145,10 @@ def answer_error(request: Request, error: Exception) -> Response:
         case DBAPIError() if not is_unavailable(error):
             log.error("console: %s %s: %s", request.method, request.url.path, error.orig)
             return answer(request, 500, "PostgreSQL refuses this", "The console's log says why.")
+        case AuditUnavailable():
+            log.error("console: %s", error)
+            what = "Nothing was shown or changed. See the console's log."
+            return answer(request, 503, "Audit log unavailable", what, {"Retry-After": str(RETRY_AFTER)})
         case DatabaseUnavailable() | DBAPIError():
             what = "Nothing is lost: workers hold their messages, and go on when it is back."
             return answer(request, 503, "The database does not answer", what, {"Retry-After": str(RETRY_AFTER)})

@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from dataclasses import replace
-from typing import Annotated, Any, Literal
+from functools import partial
+from typing import Annotated, Literal
 
 from fastapi import APIRouter, Path, Response
 from fastapi.encoders import jsonable_encoder
 from fastapi.responses import JSONResponse
 from pydantic import Field
-from sqlalchemy.orm import Session
 
-from harness.admin.bulk import MOST, cancel_act, confirm
+from harness.admin.bulk import MOST
+from harness.admin.errors import NotFound
+from harness.admin.identity import Permission
 from harness.console.access import Read
 from harness.console.api import ERRORS, Body, Chosen, DoOnce, Id, Limit, Text
-from harness.console.identity import Permission
-from harness.console.reading import NotFound
 from harness.core.reasons import ONE_BY_ONE
 from harness.store.bulk import BulkAct, Wanted
 
@@ -32,7 +31,7 @@ class Bulk(Body):
     a second. `stop_after`: so many jobs that fail again end it. `note`: why; a discard needs it.
     """
 
-    action: Literal["replay", "discard"]
+    action: Literal["replay", "retry", "discard"]
     expect: Annotated[int, Field(ge=1, le=MOST)]
     newest: Id | None = None
     limit: Annotated[int, Field(ge=1, le=MOST)] | None = None
@@ -49,21 +48,15 @@ def begin_bulk(read: Read, which: Chosen, do: DoOnce, given: Bulk) -> Response:
     A replay leaves out what may have taken effect (`outcome_unknown`, `too_old`) and what would run beside another job
     (`conflict`), unless `ids` names them.
     """
-    action = Permission(given.action)
+    action = Permission.discard if given.action == "discard" else Permission.replay
     read.need(Permission.view, action, Permission.bulk)
     spared = () if given.ids or given.action == "discard" else ONE_BY_ONE
     which = replace(which, ids=tuple(given.ids or ()), newest=given.newest, without=spared)
-
-    def act(then: Callable[[Session, int], None]) -> int:
-        wanted = Wanted(given.action, given.note, given.rate, given.stop_after)
-        seen = min(given.expect, given.limit or MOST)
-        who = read.identity.name
-        found = read.chosen(which, seen)
-        return confirm(read.database, read.store, read.service, who, wanted, found, seen=seen, then=then)
-
+    wanted = Wanted(str(action), given.note, given.rate, given.stop_after)
+    act = partial(read.start_bulk, wanted, which, expect=given.expect, limit=given.limit)
     begun = do(act, lambda act_id: {"id": act_id}, 202)
     act_id = json.loads(bytes(begun.body))["id"]
-    return JSONResponse(jsonable_encoder(read.acts(act_id)[0]), 202, headers={"Location": f"/api/v1/bulk/{act_id}"})
+    return JSONResponse(jsonable_encoder(show_act(act_id, read)), 202, headers={"Location": f"/api/v1/bulk/{act_id}"})
 
 
 @router.get("/bulk", summary="List acts on many dead letters")
@@ -87,10 +80,6 @@ def cancel_bulk(
 ) -> Response:
     """What has not had its turn stays a dead letter. What was replayed goes on."""
     read.need(Permission.view, Permission.bulk)
-
-    def act(then: Callable[[Session, Any], None]) -> None:
-        show_act(act_id, read)
-        cancel_act(read.database, read.store, read.service, act_id, then=lambda session: then(session, None))
-
+    act = partial(read.stop_bulk, act_id)
     do(act, lambda _: {"id": act_id}, 200)
     return JSONResponse(jsonable_encoder(show_act(act_id, read)))

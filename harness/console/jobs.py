@@ -6,13 +6,13 @@ from typing import Any
 
 from markupsafe import Markup
 
+from harness.admin.errors import NotFound
 from harness.admin.history import JobState
-from harness.admin.steer import pauses
+from harness.admin.reader import MOST
+from harness.admin.records import JobLife
 from harness.console.answers import where_is
 from harness.console.format import address, cut, many, number, span
-from harness.console.identity import Permission
-from harness.console.letters import UNTIL, first_line
-from harness.console.reading import MOST, JobLife, NotFound
+from harness.console.letters import UNTIL, build_row, first_line
 from harness.console.view import ROWS, Act, Shown, View
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
@@ -49,14 +49,20 @@ def job(view: View) -> Shown:
     if not job_id:
         return Shown("job.html", model)
     try:
-        found = view.reader.job(job_id)
+        found = view.reader.job(job_id, look=not view.live)
     except NotFound:
+        if model["sees"] and not view.live and any(results := view.reader.search(job_id, limit=ROWS)):
+            rows = [build_row(view, row, by_error=False) for row in results[0]]
+            listed = {"words": job_id, "letters": rows, "waiting": [_waiting(row) for row in results[1]]}
+            return Shown("search.html", listed | {"is_cut": max(map(len, results)) >= ROWS, "live": ""})
         model["answer"] = "No job has this id"
         model["lead"] = (
             "Either it was never sent, or it still waits in its queue for a worker, or it was done so long ago that "
             "its id is forgotten."
         )
         return Shown("job.html", model, status=404)
+    view.query = {**view.query, "id": job_id}
+    found.sort(key=lambda each: each.state is not JobState.waiting)  # the buttons belong to the first
     model["jobs"] = [_life(view, each) for each in found]
     model["related"] = _related(view, found)
     model["acts"] = _acts(view, found[0])
@@ -100,10 +106,10 @@ def _related(view: View, jobs: list[JobLife]) -> list[dict[str, str]]:
     ]
     found = {}
     for correlation in {*known} - {None}:
-        for row in view.reader.dead_letters(Filter(correlation_id=correlation), limit=MOST_RELATED).rows:
+        for row in view.reader.dead_letters(Filter(correlation_id=correlation), limit=MOST_RELATED, look=False).rows:
             ended = "discarded" if row.status == "discarded" else "succeeded"
             found[str(row.job_id), row.task] = "is a dead letter" if row.resolved_at is None else ended
-        for each in view.reader.inbox(correlation_id=correlation, limit=MOST_RELATED):
+        for each in view.reader.inbox(correlation_id=correlation, limit=MOST_RELATED, look=False):
             found[each["job_id"], each["task"]] = "waits"
     mine = {job.job_id for job in jobs}
     return [{"job_id": job, "task": task, "state": state} for (job, task), state in found.items() if job not in mine]
@@ -126,7 +132,7 @@ def _acts(view: View, job: JobLife) -> list[Act]:
     if job.state is not JobState.waiting or not view.may("steer"):
         return []
     return [
-        Act("now", "Run it now"),
+        Act("now", "Run now", fields={"task": job.task}),
         Act("postpone", "Postpone…", asks=True),
         Act("cancel", "Cancel…", asks=True, apart=True),
     ]
@@ -151,19 +157,17 @@ def inbox(view: View) -> Shown:
     """Keys that stand still, what is paused, and why the others wait."""
     stuck = [key for key in view.reader.blocked_keys(limit=ROWS) if key["waiting"]]
     before = Filter(ids=tuple(key["letter_id"] for key in stuck))
-    errors = {row.id: row.error_message for row in view.reader.dead_letters(before).rows} if stuck else {}
+    errors = {row.id: row.error_message for row in view.reader.dead_letters(before, look=False).rows} if stuck else {}
     waits = view.reader.waits()
     total = sum(each.jobs for each in waits.values())
     key, kind = view.query.get("key"), view.query.get("for")
-    if key:  # who may not see keys must not find out by asking for one
-        view.reader.need(Permission.view_payload)
     jobs = None
     told = ""
     if key or kind:
-        found = view.reader.inbox(ordering_key=key) if key else view.reader.inbox(limit=MOST)
+        found = view.reader.inbox(ordering_key=key or None, limit=ROWS if key else MOST, look=False)
         jobs = [job for job in found if key or kind_of(job) == kind][:ROWS]
         told = f"Jobs of the key {key}" if key else next((what for name, what, *_ in WAITS if name == kind), "Jobs")
-    steers, paused = view.may("steer"), pauses_seen(view)
+    steers, paused = view.may("steer"), view.reader.pauses()
     heading = "No key stands still"
     lead = "Jobs wait here for their next attempt, their time or their turn. They go on by themselves."
     if stuck:
@@ -184,13 +188,6 @@ def inbox(view: View) -> Shown:
         "jobs_told": told,
     }
     return Shown("inbox.html", model, "inbox")
-
-
-def pauses_seen(view: View) -> list[Pause]:
-    """What is paused: all of it for who sees all tenants, else what is about theirs."""
-    names = view.reader.tenants.names
-    found = pauses(view.reader.harness)
-    return [each for each in found if names is None or (each.what is What.tenant and each.name in names)]
 
 
 def _paused(view: View, pause: Pause) -> dict[str, Any]:
@@ -216,7 +213,7 @@ def kind_of(row: dict[str, Any]) -> str:
 
 def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> dict[str, Any]:
     name = row["ordering_key"]
-    behind = view.reader.inbox(limit=3, ordering_key=name) if name and together <= 10 else []
+    behind = view.reader.inbox(limit=3, ordering_key=name, look=False) if name and together <= 10 else []
     return {
         "name": name or "–",
         "title": f"{row['task']}: {first_line(error) or ADVICE[Reason(row['reason'])].said}",

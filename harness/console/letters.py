@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 from harness.admin.bulk import MOST as MOST_OF_ACT
-from harness.admin.edit import Form
+from harness.admin.identity import Permission
+from harness.admin.reader import MOST
+from harness.admin.records import Details, Page, Row
 from harness.console.answers import (
     PROBE,
     URGENT,
@@ -20,9 +22,10 @@ from harness.console.answers import (
     standing_of_cause,
     standing_of_letter,
 )
-from harness.console.format import address, cut, in_one_line, many, number, value_text
-from harness.console.reading import MOST, Details, Page, Row
+from harness.console.editing import build_fields
+from harness.console.format import address, cut, in_one_line, many, number
 from harness.console.view import ROWS, Act, Shown, View
+from harness.core.errors import UsageError
 from harness.core.failure import Reason, own_frames
 from harness.core.message import attached_in
 from harness.core.reasons import ADVICE, LOOK_FIRST, NOT_TO_EDIT, ONE_BY_ONE
@@ -70,7 +73,7 @@ def causes(view: View) -> Shown:
     elif which == "muted":
         heading = f"{many(len(shown), 'muted cause')}{plus}"
     elif not shown:
-        heading = "No dead letters" if not filtered else "No dead letter matches"
+        heading = "No dead letter matches" if filtered or view.scope_warning else "No dead letters"
     lead = "Each is a job that did not succeed. It is kept with all it needs, and does not run until it is replayed."
     model = {
         "heading": heading,
@@ -87,6 +90,8 @@ def causes(view: View) -> Shown:
 
 def matching(view: View, at: datetime | None = None) -> Filter:
     """The dead letters that the address of a list chooses. `at`: when the list was drawn, for "the last hour"."""
+    if view.query.get("since", "") not in ("", "all") and not 0 < (view.number("since") or 0) < 10**10:
+        raise UsageError(f"since must be a number of seconds or 'all', got {view.query['since']!r}.")
     since = view.number("since") or (SEARCHED if view.query.get("q") and not view.query.get("since") else None)
     return Filter(
         task=view.query.get("job") or None,
@@ -104,7 +109,9 @@ def letters(view: View, asked: Sequence[int] = ()) -> Shown:
     """Dead letters one by one, the newest first. `asked`: these were ticked, and shall be discarded."""
     job, correlation, closed = view.query.get("job"), view.query.get("correlation"), view.query.get("which") == "closed"
     which = matching(view)
-    page = view.reader.dead_letters(which, limit=ROWS, before=view.number("before"), after=view.number("after"))
+    page = view.reader.dead_letters(
+        which, limit=ROWS, before=view.number("before"), after=view.number("after"), look=not view.live
+    )
     filtered = any(view.query.get(name) for name in ("job", "reason", "correlation", "since", "tenant", "q"))
     choose = not closed and (view.may("replay") or view.may("discard"))
     more = choose and view.may("bulk") and (page.truncated or page.total > len(page.rows))
@@ -116,8 +123,9 @@ def letters(view: View, asked: Sequence[int] = ()) -> Shown:
     model = {
         "heading": (count[0].upper() + count[1:] + of) if page.rows else "No dead letter matches",
         "lead": f"{first}. Choose some to settle them together." if page.rows else "",
-        "letters": [_row(view, row, by_error=True) for row in page.rows],
+        "letters": [build_row(view, row, by_error=True) for row in page.rows],
         "asked": asked,
+        "errors": view.reader.distinct_errors(asked) if asked else [],
         "second": "Error",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
         "choose": choose,
@@ -133,19 +141,15 @@ def letters(view: View, asked: Sequence[int] = ()) -> Shown:
 def _all(view: View) -> dict[str, Any]:
     """All that match the filter and wait for a decision, as they are now: for an act on them."""
     at = datetime.now(UTC)
-    which = matching(view, at)
-    if view.do == "replay-all":
-        which = replace(which, without=ONE_BY_ONE)
-    found = view.reader.chosen(which, MOST_OF_ACT)
-    count, whole = number(len(found)), "The oldest" if len(found) == MOST_OF_ACT else "All"
+    found = _preview(view, matching(view, at), view.do.rpartition("-")[0])
+    count, whole = number(found["count"]), "The oldest" if found["count"] == MOST_OF_ACT else "All"
     acts = [Act("replay-all", f"Replay {count}…", asks=True)] if view.may("replay") else []
     acts += [Act("discard-all", f"Discard {count}…", asks=True, apart=bool(acts))] if view.may("discard") else []
-    return {
-        "count": len(found),
+    return found | {
         "told": f"{whole} {count} that match",
-        "acts": acts if found else [],
+        "acts": acts if found["count"] else [],
         "do": view.asks(acts),
-        "fields": {"seen": len(found), "newest": found[-1][0] if found else 0, "at": at.isoformat()},
+        "fields": found["fields"] | {"at": at.isoformat()},
     }
 
 
@@ -197,7 +201,7 @@ def first_line(error: str | None) -> str:
     return cut((error or "").strip().partition("\n")[0], LONGEST_ERROR)
 
 
-def _row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
+def build_row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
     error = first_line(row.error_message) or row.error_type
     standing = None
     if row.resolved_at is not None:
@@ -218,7 +222,9 @@ def _row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
 
 def _reason(view: View) -> Reason | None:
     text = view.query.get("reason", "")
-    return Reason(text) if text in list(Reason) else None
+    if text and text.lower() not in list(Reason):
+        raise UsageError(f"reason must be one of {', '.join(Reason)}, got {text!r}.")
+    return Reason(text.lower()) if text else None
 
 
 def _nothing(view: View, what: str) -> str:
@@ -229,7 +235,7 @@ def _nothing(view: View, what: str) -> str:
         return f"No open {what}{recent} has “{cut(words, 80)}” in its error."
     if any(view.query.get(name) for name in ("job", "reason", "tenant", "since", "correlation")):
         return f"No {what} matches the filter."
-    return f"No {what} is open. When a job does not succeed, you find it here."
+    return f"No open {what}s{'' if view.reader.sees_everything else ' are visible to you'}."
 
 
 def _around_list(view: View, here: str, filtered: bool) -> dict[str, Any]:
@@ -281,14 +287,21 @@ def cause(view: View, cause_id: int) -> Shown:
     found = view.causes.get(cause_id)
     bars = view.causes.bars([found]).get(found.id, [])
     standing, said = standing_of_cause(found, view.clock, bars), answers_of_cause(found)
-    which = Filter(consumer=found.consumer, reason=found.reason, fingerprint=found.fingerprint)
-    which = _only_open(which) if found.state is not State.closed else which
-    page = view.reader.dead_letters(which, limit=ROWS // 2, before=view.number("before"), after=view.number("after"))
+    which = replace(cause_filter(found), unresolved=found.state is not State.closed)
+    page = view.reader.dead_letters(
+        which, limit=ROWS // 2, before=view.number("before"), after=view.number("after"), look=not view.live
+    )
     affected = view.causes.affected(found)
     acts = acts_of_cause(view, found, said.is_safe)
     notes = acts_on_history(view, found)
     hours = [f"{view.clock.local(view.clock.now - timedelta(hours=ago)):%H:%M}" for ago in (3, 2, 1)]
+    asked = view.asks([*acts, *notes])
+    readable = [row.id for row in page.rows if row.error_message is not None and not view.live]
+    example = view.reader.record(readable[0]) if readable else None
     model = {
+        "example": example,
+        "frames": own_frames(example.traceback) if example else "",
+        "preview": _preview(view, which, asked) if asked in ("replay", "discard") else None,
         "cause": found,
         "error": first_line(found.error_message) or found.error_type,
         "standing": standing,
@@ -297,14 +310,14 @@ def cause(view: View, cause_id: int) -> Shown:
         "urgent": found.state in URGENT,
         "hours": hours,
         "acts": acts,
-        "do": view.asks([*acts, *notes]),
+        "do": asked,
         "under_way": under_way(view),
         "may_not": may_not(view, "replay") if found.pending else "",
         "notes": notes,
         "until": UNTIL,
         "affected": affected if affected != [(None, found.open)] else [],
         "history": _history_of_cause(found),
-        "letters": [_row(view, row, by_error=False) for row in page.rows],
+        "letters": [build_row(view, row, by_error=False) for row in page.rows],
         "second": "Arguments",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
         "choose": False,
@@ -313,8 +326,20 @@ def cause(view: View, cause_id: int) -> Shown:
     return Shown("cause.html", model, "dead-letters")
 
 
-def _only_open(which: Filter) -> Filter:
-    return Filter(consumer=which.consumer, reason=which.reason, fingerprint=which.fingerprint, unresolved=True)
+def cause_filter(cause: Cause) -> Filter:
+    """Return the filter that selects a cause's dead letters."""
+    return Filter(consumer=cause.consumer, reason=cause.reason, fingerprint=cause.fingerprint)
+
+
+def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
+    """Select what a bulk action would change, and return its distinct errors and the form fields that pin it."""
+    scope = view.reader.narrowed(*[Permission(action)] if action else [])
+    if action and view.may("bulk"):
+        scope = scope.narrowed(Permission.bulk)
+    which = replace(which, without=ONE_BY_ONE if action == "replay" else ())
+    ids = [letter_id for letter_id, _ in scope.chosen(which, MOST_OF_ACT)]
+    errors = scope.distinct_errors(ids) if action else []
+    return {"count": len(ids), "errors": errors, "fields": {"seen": len(ids), "newest": max(ids, default=0)}}
 
 
 def under_way(view: View) -> BulkAct | None:
@@ -349,7 +374,7 @@ def acts_on_history(view: View, found: Cause) -> list[Act]:
     if not view.may("replay"):
         return []
     mute = Act("unmute", "Send alerts again") if found.muted_until else Act("mute", "Mute…", asks=True)
-    return [Act("note", "Add a note…", asks=True), mute]
+    return [Act("note", "Add a note…", asks=True), *[mute] * view.reader.may_mute]
 
 
 def may_not(view: View, permission: str) -> str:
@@ -374,9 +399,9 @@ def _history_of_cause(found: Cause) -> list[dict[str, Any]]:
 # -- one dead letter ---------------------------------------------------------------------------------------------------
 
 
-def letter(view: View, letter_id: int) -> Shown:
+def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[str, str]] | None = None) -> Shown:
     """One dead letter: is it safe to replay this one?"""
-    found = view.reader.dead_letter(letter_id, look=not view.live)
+    found = view.reader.dead_letter(letter_id, look=not view.live, reveal=reveal)
     row = found.row
     cause = view.causes.of(row)
     behind = _behind(view, row.id) if found.blocks else 0
@@ -394,7 +419,8 @@ def letter(view: View, letter_id: int) -> Shown:
         "do": view.asks(acts),
         "may_not": may_not(view, "replay") if row.resolved_at is None else "",
         "behind": behind,
-        "fields": fields_of(view, row.id) if view.asks(acts) == "change" else [],
+        "diff": diff,
+        "fields": build_fields(view.reader.form(row.id), view.given) if view.asks(acts) == "change" else [],
         "sees": found.message is not None,
         "attached": attached_in(found.message) if found.message else [],
         "frames": own_frames(found.traceback),
@@ -427,60 +453,22 @@ def acts_of_letter(view: View, found: Details, safe: bool) -> list[Act]:
     row = found.row
     if row.resolved_at is not None or found.in_inbox:
         return []
-    acts = []
+    acts, may = [], partial(view.reader.may, tenant=row.tenant)
     if row.reason in LOOK_FIRST and found.fence != "done":
-        if view.may("discard"):
+        if may(Permission.discard):
             acts.append(Act("there", "It took effect…", asks=True))
-        if view.may("replay"):
+        if may(Permission.replay):
             acts.append(Act("absent", "It did not…", asks=True))
         return [*acts, Act("leave", "I can’t tell: leave it", href="/causes")] if acts else []
-    if view.may("replay") and row.reason == Reason.conflict and found.fence != "done":
+    if may(Permission.replay) and row.reason == Reason.conflict and found.fence != "done":
         acts.append(Act("beside", "Run it as well…", asks=True))
-    elif view.may("replay"):
+    elif may(Permission.replay):
         acts.append(Act("replay", "Replay", first=safe, fields={"seen": row.replays}))
-    if view.may("edit") and view.may("view_payload") and row.known and row.reason not in NOT_TO_EDIT:
+    if may(Permission.edit) and may(Permission.view_payload) and row.known and row.reason not in NOT_TO_EDIT:
         acts.append(Act("change", "Change and replay…", asks=True))
-    if view.may("discard"):
+    if may(Permission.discard):
         acts.append(Act("discard", "Discard…", asks=True, apart=bool(acts)))
     return acts
-
-
-# -- other arguments ---------------------------------------------------------------------------------------------------
-
-
-def fields_of(view: View, letter_id: int) -> list[dict[str, Any]]:
-    """The form for a dead letter's arguments: text as it is, all else as JSON. What was typed stays."""
-    form = view.reader.form(letter_id)
-    fields = []
-    for name, schema in form.schema["properties"].items():
-        value = form.values.get(name, "")
-        text = value if isinstance(value, str) and _is_text(schema) else value_text(value)
-        shown = text if name in form.values else ""
-        required = name in form.schema["required"]
-        fields.append({"name": name, "value": view.given.get(f"argument.{name}", shown), "required": required})
-    return fields
-
-
-def arguments_from(form: Form, typed: Mapping[str, str]) -> dict[str, Any]:
-    """The arguments that were typed. An empty field that need not be there is left out."""
-    found: dict[str, Any] = {}
-    for name, schema in form.schema["properties"].items():
-        text = typed.get(f"argument.{name}", "")
-        if text or name in form.schema["required"]:
-            found[name] = text if _is_text(schema) else _json(text)
-    return found
-
-
-def _is_text(schema: Mapping[str, Any]) -> bool:
-    return schema.get("type") == "string"
-
-
-def _json(text: str) -> Any:
-    """What can't be read as JSON is text: the signature says whether it fits."""
-    try:
-        return json.loads(text, parse_constant=str)
-    except (ValueError, RecursionError):
-        return text
 
 
 _DONE = {

@@ -15,7 +15,7 @@ from anyio import sleep
 from fastapi import Request
 from starlette.concurrency import run_in_threadpool
 
-from harness.console.recent import EVERY
+from harness.admin.cache import EVERY
 from harness.db.errors import DatabaseUnavailable
 
 #: Seconds after which something is sent in any case: a page that hears nothing for ten seconds is not live.

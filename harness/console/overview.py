@@ -11,7 +11,7 @@ from typing import Any
 from markupsafe import Markup
 
 from harness.console.answers import URGENT, Standing, answers_of_cause, standing_of_cause
-from harness.console.format import cut, many, number, span
+from harness.console.format import cut, many, span
 from harness.console.letters import first_line, title_of
 from harness.console.view import Shown, View
 from harness.store.causes import Cause, State
@@ -55,7 +55,7 @@ def overview(view: View) -> Shown:
     doubtful = [cause for cause in kept if cause.state is not State.quiet][:MOST]
     later = [_of_cause(view, cause, bars.get(cause.id, [])) for cause in doubtful]
     later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars)
-    verdict, lead = _verdict(now, later)
+    verdict, lead = _verdict(view, now, later)
     model: dict[str, Any] = {"verdict": verdict, "lead": lead, "now": now, "later": later, "heard": heard}
     recent = [act for act in view.reader.acts(limit=10) if view.clock.age(act.created_at) < DAY]
     model["replays"] = replays = [act for act in recent if act.action == "replay"]
@@ -69,17 +69,23 @@ def _is_now(cause: Cause) -> bool:
     return cause.state in URGENT and cause.state is not State.blocked
 
 
-def _verdict(now: Sequence[Item], later: Sequence[Item]) -> tuple[str, str]:
+def _verdict(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[str, str]:
+    kept = "Dead letters are kept until they are replayed or discarded."
     if now:
-        verdict = f"{many(len(now), 'thing')} {'needs' if len(now) == 1 else 'need'} you now"
-        worse = "It gets worse while it waits." if len(now) == 1 else "They get worse while they wait."
-        if later:
-            keep = "1 more keeps" if len(later) == 1 else f"{number(len(later))} more keep"
-            worse += f" {keep} until the morning: their jobs are safe, and do not run by themselves."
-        return verdict, worse
+        return f"{many(len(now), 'problem')} {'needs' if len(now) == 1 else 'need'} attention", kept
+    if view.reader.tenants.names == frozenset():
+        return "No access to any tenant", "This page cannot show whether jobs are failing."
     if later:
-        return "Nothing needs you now", "What is below keeps until the morning: the jobs are safe."
-    return "Nothing needs you", "No dead letter is open, no key stands still, and every process has been heard of."
+        return "Nothing urgent", kept
+    if count := view.causes.names()[2]:
+        return "Nothing urgent", f"Muted causes have {many(count, 'open dead letter')}."
+    if view.reader.dead_letters(Filter(unresolved=True), limit=1, look=False).rows:
+        return "New dead letters", "They will appear here in a few seconds."
+    if not view.reader.sees_everything:
+        return "No problems in the jobs you can see", "Other jobs may be failing."
+    if not view.reader.heartbeats():
+        return "No worker has been seen", "There are no open dead letters, but nothing has sent a heartbeat."
+    return "All clear", "No open dead letters, blocked ordering keys or missing processes."
 
 
 def _of_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
@@ -125,7 +131,7 @@ def _blocked(view: View) -> list[Item]:
         return []
     longest, behind = keys[0], sum(key["waiting"] for key in keys)
     name = longest["ordering_key"] or "One of them"
-    rows = view.reader.dead_letters(Filter(ids=(longest["letter_id"],))).rows
+    rows = view.reader.dead_letters(Filter(ids=(longest["letter_id"],)), look=False).rows
     stand = "1 key stands still behind a dead letter"
     if len(keys) > 1:
         stand = f"{many(len(keys), 'key')} stand still behind dead letters"

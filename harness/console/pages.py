@@ -19,13 +19,14 @@ from sqlalchemy.exc import IntegrityError
 from starlette.datastructures import FormData
 from starlette.routing import compile_path
 
+from harness.admin.cache import Recent
+from harness.admin.errors import NotFound
+from harness.admin.service import Admin
 from harness.console import acts, jobs, letters, live, overview, system
 from harness.console.access import Read
 from harness.console.format import Clock, zone_of
-from harness.console.reading import NotFound, Reader
-from harness.console.recent import Recent
 from harness.console.view import Shown, Told, View
-from harness.core.errors import InvalidPayload, Refused
+from harness.core.errors import InvalidPayload, Refused, UsageError
 from harness.core.text import clean
 
 router = APIRouter(include_in_schema=False)
@@ -82,7 +83,7 @@ def page_at(path: str) -> Callable[[View], Shown]:
     raise NotFound("No such page.")
 
 
-def view_of(request: Request, reader: Reader, **more: Any) -> View:
+def view_of(request: Request, reader: Admin, **more: Any) -> View:
     """This look at this page."""
     root = str(request.scope.get("root_path", "")).rstrip("/")
     cookies = request.cookies
@@ -129,6 +130,7 @@ TOLD = {
     "postponed": Told("Postponed. No attempt is spent."),
     "cancelled": Told("Cancelled. The job is a dead letter now, and can be replayed."),
     "paused": Told("Paused. Jobs that come wait in the inbox."),
+    "unknown-queue": Told("The app has no queue of this name. Check the spelling.", "Paused.", "amber"),
     "run": Told("It is sent now, once. The schedule goes on as before."),
     "resumed": Told("Resumed. What has waited is sent now."),
 }
@@ -145,6 +147,8 @@ def act(request: Request, reader: Read, form: Sent) -> Response:
     """Do what a form asks for, then show the page again. After a refusal it says why, and keeps what was typed."""
     view = view_of(request, reader, told=None)
     given = {name: clean(value) for name, value in form.items() if isinstance(value, str)}
+    if len(request.query_params.multi_items()) > len(view.query):
+        raise UsageError("A query parameter is repeated. Nothing was done.")
     once = given.get("once", "")[:100]
     if (kept := _done_before(reader, once)) is not None:
         return RedirectResponse(view.link(**kept), status_code=303)
@@ -152,7 +156,7 @@ def act(request: Request, reader: Read, form: Sent) -> Response:
         done = acts.act(view, given, [value for value in form.getlist("id") if isinstance(value, str)])
     except (Refused, InvalidPayload) as error:
         view.told, view.given = acts.refusal(view, error), given
-        view.query = {**view.query, "do": given.get("act", "")}  # the question stays open
+        view.query = {**view.query, "do": given.get("act", "").replace("review", "change")}  # keep the form open
         return HTMLResponse(view.draw(page_at(view.path)(view)), 409)
     if isinstance(done, Shown):
         return HTMLResponse(view.draw(done))
@@ -164,7 +168,7 @@ def act(request: Request, reader: Read, form: Sent) -> Response:
     return RedirectResponse(view.link(**told), status_code=303)
 
 
-def _done_before(reader: Reader, once: str) -> dict[str, str] | None:
+def _done_before(reader: Admin, once: str) -> dict[str, str] | None:
     """Where the same form has led to, if the browser has sent it twice."""
     if not once:
         return None
@@ -193,7 +197,7 @@ async def stream(request: Request, reader: Read, page: str) -> Response:
         view.draw(draw(view))
         return view.pieces
 
-    key = ("page", page, who.permissions, who.tenants, who.clearance, zone)
+    key = ("page", page, who, zone)
     recent: Recent = request.app.state.access.recent
     return StreamingResponse(
         live.events(request, lambda: recent.get(key, look)),

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, cast
+from typing import Annotated
 
 from fastapi import APIRouter, Response
 from fastapi.encoders import jsonable_encoder
 from pydantic import BaseModel, Field
 
 from harness.admin import steer
+from harness.admin.identity import Permission
 from harness.console.access import Read
-from harness.console.api import ERRORS, BadRequest, Body, DoOnce, Keep, Text, When
-from harness.console.identity import Permission
-from harness.console.reading import NotFound, Reader
-from harness.jobs.enqueue import Enqueues
+from harness.console.api import ERRORS, BadRequest, Body, DoOnce, Text, When
 from harness.store.pauses import RATE, Pause, What
 
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
@@ -24,6 +22,7 @@ class Waiting(Body):
     """A job that waits in the inbox."""
 
     job_id: Text
+    task: Text | None = None
     note: Text | None = None
 
 
@@ -77,12 +76,7 @@ def _job_ids(job_ids: list[str]) -> dict[str, list[str]]:
 def run_job_now(read: Read, do: DoOnce, given: Waiting) -> Response:
     """Its next attempt is sent now. One that is at work, or with the broker, stays as it is."""
     read.need(Permission.view, Permission.steer)
-
-    def act(keep: Keep) -> list[str]:
-        read.require_waiting(job_id=given.job_id)
-        who = read.identity.name
-        return steer.run_now(read.harness, who, job_ids=[given.job_id], reason=given.note, then=keep)
-
+    act = partial(read.run_now, [given.job_id], given.note, task=given.task)
     return do(act, _job_ids, 200)
 
 
@@ -93,12 +87,7 @@ def postpone_job(read: Read, do: DoOnce, given: Postpone) -> Response:
     until = given.until if given.seconds is None else given.seconds
     if until is None or (given.until and given.seconds):
         raise BadRequest("Until when? Give until or seconds.")
-
-    def act(keep: Keep) -> list[str]:
-        read.require_waiting(job_id=given.job_id)
-        who = read.identity.name
-        return steer.postpone(read.harness, [given.job_id], who, until=until, reason=given.note, then=keep)
-
+    act = partial(read.postpone, [given.job_id], until, given.note, task=given.task)
     return do(act, _job_ids, 200)
 
 
@@ -106,14 +95,8 @@ def postpone_job(read: Read, do: DoOnce, given: Postpone) -> Response:
 def cancel_job(read: Read, do: DoOnce, given: Waiting) -> Response:
     """It becomes a dead letter, `revoked`, which can be replayed. Needs a note."""
     read.need(Permission.view, Permission.steer)
-
-    def act(keep: Keep) -> list[str]:
-        read.require_waiting(job_id=given.job_id)
-        done, why = [given.job_id], given.note or ""
-        steer.cancel(read.harness, given.job_id, read.identity.name, why, then=lambda session: keep(session, done))
-        return done
-
-    return do(act, _job_ids, 200)
+    act = partial(read.cancel, given.job_id, given.note or "", task=given.task)
+    return do(act, lambda _: _job_ids([given.job_id]), 200)
 
 
 @router.get("/pauses", summary="List what is paused")
@@ -122,38 +105,22 @@ def list_pauses(read: Read) -> list[Pause]:
     return read.pauses()
 
 
-def _need_for(read: Reader, what: What, name: str) -> None:
-    """Who may pause this? What stops other tenants, too, needs platform."""
-    read.need(Permission.view, Permission.steer)
-    if what in (What.job, What.queue):
-        read.need(Permission.platform)
-    elif what is What.tenant and read.tenants.names is not None and name not in read.tenants.names:
-        raise NotFound("No such tenant.")
-    elif what is What.key:
-        read.require_waiting(ordering_key=name)
-
-
 @router.post("/pauses", summary="Pause a job, a queue, a tenant or an ordering key", response_model=Pause)
 def pause_this(read: Read, do: DoOnce, given: PauseThis) -> Response:
     """In force everywhere within 5 s. What comes meanwhile waits in the inbox and spends no attempt."""
-    _need_for(read, given.what, given.name)
-
-    pause = partial(steer.pause, read.harness, given.what, given.name, reason=given.note, until=given.until)
-    return do(lambda keep: pause(actor=read.identity.name, rate=given.rate, then=keep), jsonable_encoder, 200)
+    act = partial(read.pause, given.what, given.name, given.note, until=given.until, rate=given.rate)
+    warning = steer.get_pause_warning(read.harness, given.what, given.name)
+    return do(act, lambda pause: jsonable_encoder(pause) | ({"warning": warning} if warning else {}), 200)
 
 
 @router.post("/pauses/resume", summary="End a pause", response_model=Pause)
 def resume_this(read: Read, do: DoOnce, given: ResumeThis) -> Response:
     """What has waited goes on, `rate` jobs a second, so that nothing is overrun."""
-    _need_for(read, given.what, given.name)
-
-    resume = partial(steer.resume, read.harness, given.what, given.name, actor=read.identity.name, reason=given.note)
-    return do(lambda keep: resume(rate=given.rate, then=keep), jsonable_encoder, 200)
+    return do(partial(read.resume, given.what, given.name, given.note, rate=given.rate), jsonable_encoder, 200)
 
 
 @router.post("/schedule/run", summary="Run an entry of beat's schedule now", response_model=Changed)
 def run_entry(read: Read, do: DoOnce, given: RunEntry) -> Response:
     """Once, beside its schedule. Needs platform."""
     read.need(Permission.view, Permission.steer, Permission.platform)
-    run = partial(steer.run_scheduled, cast(Enqueues, read.harness), given.name, read.identity.name, given.note)
-    return do(lambda keep: run(then=keep), lambda job_id: {"job_ids": [job_id]}, 200)
+    return do(partial(read.run_scheduled, given.name, given.note), lambda job_id: _job_ids([job_id]), 200)

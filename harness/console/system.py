@@ -4,20 +4,28 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from functools import partial
 from itertools import groupby
 from typing import Any
 
+from harness.admin.identity import Permission
+from harness.admin.reader import MOST
+from harness.admin.service import Admin
 from harness.checks.finding import Finding, Verdict
+from harness.checks.run import diagnose
 from harness.console.format import many, span
 from harness.console.letters import pick
 from harness.console.overview import MEANS, processes
-from harness.console.reading import MOST
 from harness.console.view import ROWS, Shown, View
 from harness.store.audit import Action
-from harness.watch.audit_seals import Findings
+from harness.store.pauses import What
+from harness.store.tables import EVERY_ROW
+from harness.watch.audit_seals import verify
 
 #: So many seconds after its time a job of the schedule was missed.
 LATE = 120.0
+#: Seconds for which stale check and seal results are shown while they are recomputed.
+CHECKS_GRACE = 60.0
 DAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
 #: What each act is called behind the name of who did it; `{}` is what it was done to.
 ACTS = {
@@ -28,6 +36,8 @@ ACTS = {
     Action.surfaced: "left {} to a person",
     Action.discarded: "discarded {}",
     Action.viewed: "looked at {}",
+    Action.revealed: "revealed the masked values of {}",
+    Action.bulk_stopped: "stopped a bulk operation",
     Action.edited: "changed {}, and sent it as a new job",
     Action.bulk: "began an act on many dead letters",
     Action.muted: "muted {}",
@@ -43,11 +53,17 @@ ACTS = {
 OF_PEOPLE = tuple(act for act in Action if act not in (Action.dead_lettered, Action.viewed, Action.resolved))
 
 
+def run_checks(reader: Admin) -> list[Finding]:
+    """Run `harness check`, worst result first. It queries PostgreSQL and the broker, which may take seconds."""
+    reader.need(Permission.view, Permission.platform)
+    return reader.shared(partial(diagnose, reader.harness), "checks", grace=CHECKS_GRACE)
+
+
 def system(view: View) -> Shown:
     """Processes, checks and the schedule."""
     heard = processes(view)
     silent = [process for process in heard if process.silent]
-    found = view.reader.checks() if view.may("platform") else []
+    found = run_checks(view.reader) if view.reader.tenants == EVERY_ROW else []
     bad = [each for each in found if each.verdict in (Verdict.broken, Verdict.warning, Verdict.unknown)]
     heading, lead = "All parts are there", "Every process has been heard of."
     if silent:
@@ -115,7 +131,7 @@ def audit(view: View) -> Shown:
         action=action if action in list(Action) else OF_PEOPLE,
         job_id=view.query.get("q") or None,
     )
-    heading, lead = _sealed(view.reader.seals())
+    heading, lead = _describe_integrity(view.reader)
     shown = rows[:ROWS]
     filtered = any(view.query.get(name) for name in ("who", "what", "q"))
     model = {
@@ -138,20 +154,29 @@ def audit(view: View) -> Shown:
     return Shown("audit.html", model, "audit")
 
 
-def _sealed(found: Findings) -> tuple[str, str]:
-    """Is the log whole? As far as its newest rows tell."""
-    if found.differences:
-        more = "To look at all of it: celery -A yourapp harness audit verify"
-        return "The log was changed", f"{found.named[0].capitalize()}. {more}"
+def _describe_integrity(reader: Admin) -> tuple[str, str]:
+    """Verify the newest seals, and return a heading that claims no more than was checked."""
+    if reader.identity.tenants_for(Permission.audit).names is not None:
+        return "Audit log", "Actions on your tenants’ jobs. Checking the log’s seals requires access to all tenants."
+    found = reader.shared(partial(verify, reader.database, reader.store, newest=MOST), "seals", grace=CHECKS_GRACE)
+    command = "To verify the whole log: celery -A yourapp harness audit verify"
+    if found.differences or "audit" in reader.alerts()[0]:
+        what = found.named[0].capitalize() if found.named else "An older entry does not match its seal"
+        return "The audit log was modified", f"{what}. {command}"
     if not found.sealed:
-        return "Who did what", "Whatever somebody does is written here, and sealed within a minute."
-    fit = "entry fits its seal" if found.sealed == 1 else f"{found.sealed:,} entries fit their seals"
-    lead = f"The newest {fit}."
-    if found.waiting:
-        count = f"More than {MOST:,}" if found.waiting >= MOST else f"{found.waiting}"
-        new = "1 new one gets its seal" if found.waiting == 1 else f"{count} new ones get their seals"
-        lead += f" {new} in a minute."
-    return "Unchanged since it was written", lead
+        return "Audit log", "No entries are sealed yet. The watch process seals them every minute."
+    checked = f"{many(found.sealed, 'sealed entry', 'sealed entries')} verified."
+    if found.sealed >= MOST:
+        checked = f"The newest {checked} Older entries were not checked."
+    unsealed = f" {found.waiting:,}{'+' * (found.waiting >= MOST)} not sealed yet." if found.waiting else ""
+    return "Audit log", f"{checked}{unsealed} {command}"
+
+
+def _describe_subject(details: dict[str, Any]) -> str:
+    for key, noun in (("dead_letter_ids", "dead letter"), ("job_ids", "job"), ("audit_ids", "retained message")):
+        if key in details:
+            return many(len(details[key]), noun)
+    return next((f"{what} {details[what]}" for what in What if what in details), "an item")
 
 
 _CHOICES = (
@@ -177,7 +202,9 @@ def _together(row: dict[str, Any]) -> tuple[Any, ...]:
 def _entry(rows: list[dict[str, Any]]) -> dict[str, Any]:
     row, count = rows[0], len(rows)
     letter, details = row["letter_id"], row["details"] or {}
-    what = f"dead letter {letter}" if letter else str(details.get("task") or row["job_id"] or "something")
+    what = (
+        f"dead letter {letter}" if letter else str(details.get("task") or row["job_id"] or _describe_subject(details))
+    )
     href, about = f"/dead-letters/{letter}" if letter else "", row["job_id"] or f"{letter}"
     if cause := details.get("cause_id"):
         href, about = f"/causes/{cause}", f"cause {cause}"

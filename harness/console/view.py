@@ -13,19 +13,19 @@ from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
 from jinja2.runtime import Context
 from markupsafe import Markup
 
+from harness.admin.causes import CauseReader
+from harness.admin.identity import Permission
+from harness.admin.service import Admin
 from harness.console import format as formats
 from harness.console.answers import bulk_told
-from harness.console.causes import CauseReader
 from harness.console.format import Clock, address
-from harness.console.identity import Permission
-from harness.console.reading import Reader
 from harness.core.text import with_app
 
 #: What belongs to one look, and not to the page that it looks at.
 PASSING = ("do", "told")
 #: A field of a form, in HTML.
-_FIELD = ' value="'
-_FIELDS = re.compile(f'({_FIELD}[^"]*")')
+_FIELD = (' value="', "<textarea")
+_FIELDS = re.compile('( value="[^"]*"|<textarea[^<]*)')
 #: So many rows has a page of a list.
 ROWS = 50
 
@@ -84,7 +84,7 @@ class View:
     the stream of a page that is open already. `leaves`: there is a session to end.
     """
 
-    reader: Reader
+    reader: Admin
     clock: Clock
     path: str
     query: Mapping[str, str] = field(default_factory=dict)
@@ -103,6 +103,24 @@ class View:
 
     def may(self, permission: str) -> bool:
         return self.reader.identity.may(Permission(permission))
+
+    @property
+    def scope_warning(self) -> str:
+        """Explain which rows are hidden, so that an empty page is not mistaken for an all-clear."""
+        tenants = self.reader.tenants
+        if tenants.names is None:
+            warning = (
+                "" if tenants.unowned else "Jobs without a tenant are hidden: they require the permission platform."
+            )
+        elif tenants.names:
+            warning = f"Showing only these tenants: {', '.join(sorted(tenants.names))}."
+        else:
+            return "You have access to no tenants, so all jobs are hidden. Ask for a tenant or the permission platform."
+        if not self.reader.sees_all_levels:
+            warning += " Jobs above your clearance are hidden."
+        if self.causes.is_partial:
+            warning += " Causes count only the newest dead letters; the list has them all."
+        return warning.strip()
 
     @property
     def here(self) -> Here:
@@ -135,6 +153,7 @@ class View:
             "open_count": self.causes.names()[2],
             "who": self.reader.identity.name,
             "may": self.may,
+            "scope_warning": self.scope_warning,
             "clock": self.clock,
             "root": self.root,
             "here": self.here,

@@ -14,7 +14,7 @@ from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
 from harness.store.fence import FenceState
-from harness.store.tables import Tables
+from harness.store.tables import EVERY_ROW, Tables, Tenants
 
 #: Seconds for which one process works on an act, unless it says otherwise.
 LEASE = 60
@@ -136,22 +136,34 @@ class Bulk:
         return int(act_id)
 
     def find(
-        self, session: Session, service: str, *, act_id: int | None = None, actor: str | None = None, limit: int = 50
+        self,
+        session: Session,
+        service: str,
+        *,
+        act_id: int | None = None,
+        actor: str | None = None,
+        limit: int = 50,
+        tenants: Tenants = EVERY_ROW,
     ) -> list[BulkAct]:
         """Acts of a service, the newest first. `actor`: only those of this one."""
         counts = ", ".join(f"count(*) FILTER (WHERE result = '{name}') AS {name}" for name in _RESULTS)
         plain = "id, actor, action, reason, state, total, rate, stop_after, cause_id, created_at, ended_at, settled_at"
+        foreign = f"""
+            AND NOT EXISTS (
+                SELECT FROM {self.rows} b JOIN {self.letters} d ON d.id = b.letter_id
+                WHERE b.act_id = a.id AND (true {tenants.sql("d.tenant")}) IS NOT TRUE
+            )"""
         query = f"""
             SELECT {plain}, counted.* FROM (
-                SELECT {plain} FROM {self.acts}
+                SELECT {plain} FROM {self.acts} a
                 WHERE service = :service AND (CAST(:id AS bigint) IS NULL OR id = :id)
-                  AND (CAST(:actor AS text) IS NULL OR actor = :actor)
+                  AND (CAST(:actor AS text) IS NULL OR actor = :actor) {"" if tenants == EVERY_ROW else foreign}
                 ORDER BY id DESC LIMIT :limit
             ) act CROSS JOIN LATERAL (
                 SELECT count(*) FILTER (WHERE result IS NULL) AS waiting, {counts}
                 FROM {self.rows} WHERE act_id = act.id
             ) counted ORDER BY id DESC"""
-        values = {"service": service, "id": act_id, "actor": actor, "limit": limit}
+        values = {"service": service, "id": act_id, "actor": actor, "limit": limit, **tenants.parameters}
         rows = session.execute(text(query), values).mappings()
         return [BulkAct(**{**row, "state": ActState(row["state"])}) for row in rows]
 

@@ -6,6 +6,7 @@ the transaction of the change, and `Causes.count` adds these rows up. An insert 
 does not make workers wait for one another. The tables came with revision 0010.
 """
 
+import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -244,10 +245,13 @@ class Causes:
         """`pending`, `surfaced` and `replaying` dead letters by `consumer` and `reason`, as of now."""
         return session.execute(text(self._totals), {"service": service}).all()
 
-    def add_note(self, session: Session, service: str, cause_id: int, by: str, note: str) -> bool:
-        """Add a note of a person. False if the service has no such cause."""
-        new = "notes = notes || jsonb_build_object('at', now(), 'by', CAST(:by AS text), 'text', CAST(:text AS text))"
-        return self._change(session, new, service=service, id=cause_id, by=by, text=note)
+    def add_note(
+        self, session: Session, service: str, cause_id: int, by: str, note: str, tenants: Iterable[str] | None = None
+    ) -> bool:
+        """Add a note by an operator of `tenants` (None: all). Returns False if the service has no such cause."""
+        entry = {"by": by, "text": note, **({} if tenants is None else {"tenants": sorted(tenants)})}
+        new = "notes = notes || (jsonb_build_object('at', now()) || CAST(:entry AS jsonb))"
+        return self._change(session, new, service=service, id=cause_id, entry=json.dumps(entry))
 
     def mute(self, session: Session, service: str, cause_id: int, by: str, reason: str, seconds: float) -> bool:
         """Send no alerts of this cause for so long. False if the service has no such cause."""

@@ -1,5 +1,7 @@
 """Dead letters: each is the evidence of a job that did not succeed, until a person or a replay has settled it."""
 
+import json
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -169,6 +171,9 @@ class Filter:
     until: datetime | None = None
     newest: int | None = None
     tenants: Tenants = EVERY_ROW
+    id_prefix: str | None = None
+    #: Keyword names, and a value that one of these or a positional argument must have.
+    any_argument: tuple[tuple[str, ...], str] | None = None
 
     def terms(self, table: Table, service: str) -> tuple[ColumnElement[bool], ...]:
         """The WHERE of this filter, for the dead letters of `service`."""
@@ -191,7 +196,11 @@ class Filter:
         if self.unresolved or self.status == "pending_review":  # the planner does not know that these have no such time
             terms.append(t.resolved_at.is_(None))
         if self.error:
-            terms.append(or_(*(c.icontains(self.error, autoescape=True) for c in (t.error_message, t.error_type))))
+            terms.append(or_(*(_contains(column, self.error) for column in (t.error_message, t.error_type))))
+        if self.id_prefix:
+            terms.append(t.job_id.like(_escape_like(self.id_prefix) + "%"))
+        if self.any_argument:
+            terms.append(_has_value(table, service, *self.any_argument))
         terms += [argument.term(table, service) for argument in self.arguments]
         if self.since is not None:
             terms.append(t.created_at >= self.since)
@@ -200,6 +209,30 @@ class Filter:
         if self.newest is not None:
             terms.append(t.id <= self.newest)
         return tuple(terms)
+
+
+def _escape_like(words: str) -> str:
+    return re.sub(r"[\\%_]", r"\\\g<0>", words)
+
+
+def _contains(column: ColumnElement[str], words: str) -> ColumnElement[bool]:
+    """Match a substring in any case. ASCII needs no locale, whose case folding would dominate a scan."""
+    if words.isascii():
+        return func.lower(column.collate("C")).like(f"%{_escape_like(words.lower())}%")
+    return column.icontains(words, autoescape=True)
+
+
+def _has_value(table: Table, service: str, names: Sequence[str], words: str) -> ColumnElement[bool]:
+    """Match an argument that equals `words` as a string or a number, through the payload index."""
+    values: list[Any] = [words]
+    if re.fullmatch(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]{1,17})?", words):
+        values.append(json.loads(words))
+    shapes: list[Any] = [{"args": [value]} for value in values]
+    shapes += [{"kwargs": {name: value}} for name in names for value in values]
+    t: Any = table.alias().c
+    matches = t.payload.op("@>")(any_(cast(literal([*map(json.dumps, shapes)], ARRAY(Text)), ARRAY(JSONB))))
+    found = select(t.id).where(t.service == service, matches).scalar_subquery()
+    return table.c.id == any_(func.array(found, type_=ARRAY(BigInteger)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -484,6 +517,17 @@ class DeadLetters:
         t = self.table
         query = select(t.c.id, t.c.replays).where(*which.terms(t, service)).order_by(t.c.id).limit(limit)
         return [(row.id, row.replays) for row in session.execute(query)]
+
+    def error_groups(
+        self, session: Session, service: str, ids: Sequence[int], tenants: Tenants, limit: int
+    ) -> dict[int, int]:
+        """Group dead letters by error, ignoring words with digits. Maps an example's ID to the size of its group."""
+        t = self.table.c
+        first_line = func.left(func.split_part(t.error_message, "\n", 1), 200)
+        pattern = func.regexp_replace(first_line, r"[\w-]*\d[\w-]*", "#", "g")
+        query = select(func.max(t.id), func.count()).where(t.service == service, self._one_of(ids))
+        query = query.where(*tenants.terms(t.tenant)).group_by(t.task, t.error_type, t.fingerprint, pattern)
+        return {row[0]: row[1] for row in session.execute(query.order_by(func.count().desc()).limit(limit))}
 
     def conflicts_of(self, session: Session, service: str, job_id: str) -> list[tuple[int, str]]:
         """The dead letters of messages that came under the id of this job with other content: number and status."""

@@ -388,6 +388,7 @@ class Inbox:
         ordering_key: str | None = None,
         tenants: Tenants = EVERY_ROW,
         correlation_id: str | None = None,
+        id_prefix: str | None = None,
         after: PageCursor | None = None,
         messages: bool = False,
     ) -> list[dict[str, Any]]:
@@ -430,6 +431,7 @@ class Inbox:
             .where(
                 t.c.service == service,
                 *([] if job_id is None else [t.c.job_id == job_id]),
+                *([] if id_prefix is None else [t.c.job_id.startswith(id_prefix, autoescape=True)]),
                 *([] if ordering_key is None else [t.c.ordering_key == ordering_key]),
                 *([] if correlation_id is None else [t.c.correlation_id == correlation_id]),
                 *([] if after is None else [tuple_(self._due, t.c.id) > tuple_(*after)]),
@@ -455,6 +457,7 @@ class Inbox:
         *,
         job_ids: Sequence[str] | None = None,
         task: str | None = None,
+        tenants: Tenants = EVERY_ROW,
     ) -> list[Any]:
         """Let jobs that wait be due at a time, or in so many seconds. Returns `job_id`, `consumer`, `tenant` and
         `available_at` of each.
@@ -466,6 +469,7 @@ class Inbox:
             t.c.service == service,
             *([] if job_ids is None else [t.c.job_id.in_(job_ids)]),
             *([] if task is None else [t.c.task == task]),
+            *tenants.terms(t.c.tenant),
             or_(t.c.leased_until.is_(None), t.c.leased_until <= func.clock_timestamp(), t.c.relay_error.is_not(None)),
             ~self._is_claimed,
         )

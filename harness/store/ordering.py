@@ -161,11 +161,11 @@ class Order:
         if not self.has_places(session):
             return []
         query = f"""
-            SELECT p.ordering_key, p.letter_id, d.task, d.job_id, d.reason, d.status, d.updated_at AS since,
+            SELECT p.ordering_key, p.letter_id, d.task, d.job_id, d.reason, d.status, d.tenant, d.updated_at AS since,
                 (SELECT count(*) FROM (
                     SELECT 1 FROM {self.inbox.fullname} i
                     WHERE i.service = p.service AND i.ordering_key = p.ordering_key AND i.sequence IS NOT NULL
-                      AND i.sequence > p.sequence LIMIT :most
+                      AND i.sequence > p.sequence {tenants.sql("i.tenant")} LIMIT :most
                 ) behind) AS waiting
             FROM {self.places.fullname} p JOIN {self.letters.fullname} d ON d.id = p.letter_id
             WHERE p.service = :service AND p.blocks AND d.resolved_at IS NULL {tenants.sql("d.tenant")}

@@ -27,7 +27,6 @@ from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
 from harness.core.reasons import ADVICE
 from harness.core.text import bounded, with_app
-from harness.db.database import Database
 from harness.runtime import Runtime
 from harness.settings import AlertChannel, Settings
 from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Delivery
@@ -92,15 +91,6 @@ def watch_alerts(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]
 
 #: When each app's service is looked at again.
 _next_look: "WeakKeyDictionary[Runtime, float]" = WeakKeyDictionary()
-
-
-def count_causes(database: Database, store: Store, service: str) -> int:
-    """Only count, for who reads causes where nobody watches; returns how many changes. Alerts follow at the next look.
-
-    Raises DatabaseUnavailable.
-    """
-    with database.begin("count_causes") as session:
-        return store.causes.count(session, service) if store.causes.exists(session) else 0
 
 
 def look(harness: Runtime, *, thorough: bool = True) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
-from harness.console import reading
+from harness.admin import scope
 from harness.dev.process import ProcessTree
 from tests.console.conftest import Console
 from tests.console.fuzz import fuzz
@@ -113,7 +113,7 @@ def _in_database(servers: Servers, run: Callable[[Callable[..., Console], Place]
 
 
 def _rights(start: Callable[..., Console], place: Place) -> tuple[dict[str, str], bool]:
-    reading.NOT_FOUND_AFTER = 0.0
+    scope.NOT_FOUND_AFTER = 0.0
     made, everybody = matrix(start, place), people()
     for number, who in enumerate(everybody, 1):
         made.check(who)

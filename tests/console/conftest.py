@@ -12,10 +12,10 @@ from celery import Celery
 from sqlalchemy.orm import Session
 from starlette.testclient import TestClient
 
+from harness.admin.identity import HIGHEST, Identity, Permission
+from harness.admin.reader import Reader
 from harness.app import Harness
 from harness.console.app import create_app
-from harness.console.identity import HIGHEST, Identity, Permission
-from harness.console.reading import Reader
 from tests.letters import SERVICE, Place
 
 EVERYTHING = frozenset(Permission)

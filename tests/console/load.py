@@ -15,9 +15,9 @@ from pathlib import Path
 
 import httpx2
 
-from harness.console.identity import Permission
+from harness.admin.causes import count_causes
+from harness.admin.identity import Permission
 from harness.dev.process import ProcessTree
-from harness.watch.alerts import count_causes
 from tests.letters import SERVICE, Place
 
 PEOPLE, GROUPS = 20, 10_000

@@ -14,7 +14,7 @@ from typing import Any
 
 from fastapi import Request
 
-from harness.console.identity import Identity, Permission
+from harness.admin.identity import Identity, Permission
 from tests.console.conftest import Console
 from tests.letters import Place, message
 
@@ -32,6 +32,7 @@ ONE: dict[tuple[str, str], tuple[set[Permission], Any]] = {
     ("GET", "/dead-letters/{dead_letter_id}/attached/{sha256}"): ({VIEW, PAYLOAD}, None),
     ("GET", "/dead-letters/{dead_letter_id}/form"): ({VIEW, PAYLOAD, EDIT}, None),
     ("POST", "/dead-letters/{dead_letter_id}/replay"): ({VIEW, REPLAY}, {"seen": 9}),
+    ("POST", "/dead-letters/{dead_letter_id}/retry"): ({VIEW, REPLAY}, {"seen": 9}),
     ("POST", "/dead-letters/{dead_letter_id}/discard"): ({VIEW, DISCARD}, {"note": "x", "seen": 9}),
     ("POST", "/dead-letters/{dead_letter_id}/edit-and-replay"): (
         {VIEW, PAYLOAD, EDIT},
@@ -120,7 +121,7 @@ class Matrix:
             is_right = got.status_code == self._expected(who, needed)
             if is_right and who is not None and got.status_code == 200:
                 seen = {letter for letter in self.letters if self.sees(who, letter)}
-                found = set(ids(got.json()))
+                found = set(ids(got.json())) - {None}  # the entry for a list names no single dead letter
                 is_right = found <= seen if path == "/audit" else found == seen
             self.expect(is_right, who, path, got.text)
         for (method, _), (needed, path, body) in OTHERS.items():

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from starlette.testclient import TestClient
 
+from harness.admin.identity import Identity, Permission
 from harness.console import access
-from harness.console.identity import Identity, Permission
 from harness.core.errors import ConfigError
 from tests.console.conftest import Console
 
@@ -114,7 +114,9 @@ def test_guessing_is_slow_and_does_not_lock_out_who_is_signed_in(console: Consol
     elsewhere = console.browser(client=("10.0.0.9", 1))
     codes = [guesser.post("/sign-in", data={"token": f"guess {n}"}).status_code for n in range(access.MOST_WRONG + 2)]
     assert codes == [401] * access.MOST_WRONG + [429] * 2
-    assert guesser.post("/sign-in", data={"token": secret}).headers["retry-after"] == "60"
+    assert guesser.post("/sign-in", data={"token": "stale"}).headers["retry-after"] == "60"
+    assert isinstance(who(console, guesser, Authorization=f"Bearer {secret}"), Identity)
+    assert guesser.post("/sign-in", data={"token": secret}).status_code == 303
     assert elsewhere.post("/sign-in", data={"token": secret}).status_code == 303
     assert isinstance(who(console, browser), Identity)
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from pydantic import TypeAdapter
 
-from harness.console.identity import Permission
+from harness.admin.identity import Permission
 from harness.core.attached import Attached
 from harness.store.fence import FenceState
 from tests.console.conftest import EVERYTHING, Console
@@ -188,7 +188,7 @@ def test_who_may_not_write_the_audit_log_sees_nothing(console: Console, place: P
     place.run("ALTER TABLE core.audit_log ADD CONSTRAINT full_disk CHECK (action <> 'viewed') NOT VALID")
     refused = client.get(f"{API}/dead-letters/{letter}")
     assert (refused.status_code, refused.headers["retry-after"]) == (503, "5")
-    assert refused.json()["title"] == "The database does not answer"
+    assert refused.json()["title"] == "Audit log unavailable"
 
 
 def test_a_request_of_ten_megabytes_is_not_read(console: Console, place: Place) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from harness.console.identity import Permission
+from harness.admin.causes import count_causes
+from harness.admin.identity import Permission
 from harness.store.bulk import Wanted
-from harness.watch.alerts import count_causes
 from tests.console.conftest import Console
 from tests.console.matrix import REPORT
 from tests.letters import SERVICE, Place, message

@@ -10,7 +10,7 @@ import pytest
 
 from harness.admin import bulk
 from harness.admin.bulk import drive
-from harness.console.identity import Permission
+from harness.admin.identity import Permission
 from harness.core import failpoints as hooks
 from harness.core.failure import Reason
 from tests.console.conftest import Console

@@ -9,13 +9,12 @@ from typing import Any
 
 import pytest
 
+from harness.admin.causes import CauseReader, count_causes
+from harness.admin.errors import NotFound
+from harness.admin.identity import Permission
 from harness.admin.replay import replay
-from harness.console.causes import CauseReader
-from harness.console.identity import Permission
-from harness.console.reading import NotFound
 from harness.core.failure import Reason
 from harness.store.causes import Cause, State
-from harness.watch.alerts import count_causes
 from tests.console.conftest import Console
 from tests.letters import SERVICE, Place
 

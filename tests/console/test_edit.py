@@ -11,8 +11,9 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.console.identity import Permission
+from harness.admin.identity import Permission
 from harness.core.failure import Reason
+from harness.core.redaction import MASK
 from harness.store.audit import Action
 from harness.store.fence import FenceState
 from tests.console.conftest import EVERYTHING, Console
@@ -48,8 +49,9 @@ def test_changed_arguments_are_a_new_job_that_names_its_origin(console: Console,
     assert (row.message.headers["id"], row.correlation_id, row.ordering_key) == (row.job_id, None, "k")
     assert (place.letter(letter).status, place.state("order-1")) == ("discarded", FenceState.DEAD)
     [edited] = [row for row in place.run("SELECT * FROM core.audit_log") if row.action == "edited"]
-    assert edited.details["before"]["kwargs"] == {"points": "many"}
-    assert edited.details["after"]["kwargs"] == {"account": 7, "points": 5}
+    assert edited.details["before"]["kwargs"] == {"points": MASK}
+    assert edited.details["after"]["kwargs"] == {"account": MASK, "points": MASK}
+    assert edited.details["changed"] == ["points"]
     assert client.post(url, json={"arguments": {"account": 7}, "note": "again"}).status_code == 409
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from harness.console import reading
+from harness.admin import scope
 from tests.console.conftest import Console
 from tests.console.matrix import API, LISTS, ONE, OTHERS, matrix, people
 from tests.letters import Place
@@ -15,7 +15,7 @@ from tests.letters import Place
 def test_everybody_gets_what_the_rules_say(
     start: Callable[..., Console], place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reading, "NOT_FOUND_AFTER", 0.0)
+    monkeypatch.setattr(scope, "NOT_FOUND_AFTER", 0.0)
     made = matrix(start, place)
     described = made.client.get(f"{API}/openapi.json").json()["paths"]
     routes = {(method.upper(), path.removeprefix(API)) for path, methods in described.items() for method in methods}

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from harness.console import reading
-from harness.console.causes import CauseReader
-from harness.console.identity import Permission
-from harness.console.reading import Forbidden, NotFound
+from harness.admin import reader as reading
+from harness.admin import scope
+from harness.admin.causes import CauseReader, count_causes
+from harness.admin.errors import Forbidden, NotFound
+from harness.admin.identity import Permission
 from harness.store.dead_letters import Filter
-from harness.watch.alerts import count_causes
 from tests.console.conftest import EVERYTHING, Console
 from tests.letters import SERVICE, Place
 
@@ -60,7 +60,7 @@ def test_jobs_inbox_keys_and_audit_keep_to_the_tenants(console: Console, place: 
     assert [life.job_id for life in mine.job("a")] == ["a"]
     assert [row["letter_id"] for row in mine.blocked_keys()] == [letter]
     mine.dead_letter(letter)
-    assert [row["action"] for row in mine.audit()] == ["viewed"]
+    assert [row["action"] for row in mine.audit()] == ["viewed", "viewed"]  # the job, then the dead letter
     assert mine.inbox() == []
 
     assert [row["job_id"] for row in theirs.inbox()] == ["free"]
@@ -120,16 +120,16 @@ LEVELS = st.sampled_from([0, 1, 2, 3, 4, -1, None, "1", True, 1.0, "missing", "r
 @pytest.fixture
 def leveled(start: Callable[..., Console], monkeypatch: pytest.MonkeyPatch) -> Console:
     """A console whose project knows the level of each account; the message may say another one."""
-    monkeypatch.setattr(reading, "NOT_FOUND_AFTER", 0.0)
+    monkeypatch.setattr(scope, "NOT_FOUND_AFTER", 0.0)
     known: dict[int, Any] = {}
 
     def levels(session: Any, jobs: Any) -> dict[int, Any]:
-        session.execute(reading.text("SET LOCAL statement_timeout = '1s'; CREATE TEMP TABLE was_here ()"))
+        session.execute(scope.text("SET LOCAL statement_timeout = '1s'; CREATE TEMP TABLE was_here ()"))
         found = {}
         for job in jobs:
             level = known[job.arguments["account"]]
             if level == "raises":
-                session.execute(reading.text("SELECT 1 FROM no_such_table"))
+                session.execute(scope.text("SELECT 1 FROM no_such_table"))
             if level != "missing":
                 found[job.id] = level
         return found
@@ -177,7 +177,7 @@ def test_a_list_shows_exactly_what_each_single_look_shows(
 
 def test_the_cap_is_told_exactly(leveled: Console, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reading, "MOST", 5)
-    monkeypatch.setattr(reading, "BATCH", 2)
+    monkeypatch.setattr(scope, "BATCH", 2)
     leveled.known.update({7: 0})  # type: ignore[attr-defined]
     place_letters = [place.dead(f"j{n}", tenant="A") for n in range(5)]
     place.run("""UPDATE core.dead_letters SET payload = '{"args": [], "kwargs": {"account": 7, "level": 0}}'""")

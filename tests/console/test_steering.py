@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from harness.console.identity import Permission
+from harness.admin.identity import Permission
 from tests.console.conftest import EVERYTHING, Console
 from tests.letters import Place
 

@@ -172,9 +172,9 @@ def test_keys_lead_and_never_act(console: Console, browser: Browser) -> None:
     page.keyboard.press("?")
     expect(page.locator("h1")).to_have_text("Shortcuts")
     page.get_by_role("button", name="Turn shortcuts off").click()
-    expect(page.locator("h1")).to_contain_text("need you now")
+    expect(page.locator("h1")).to_contain_text("need attention")
     page.keyboard.press("?")
-    expect(page.locator("h1")).to_contain_text("need you now")
+    expect(page.locator("h1")).to_contain_text("need attention")
     assert console.night.place.one("SELECT count(*) FROM core.audit_log WHERE action <> 'viewed'") == before
     browser.assert_quiet()
 

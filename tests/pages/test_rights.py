@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from starlette.testclient import TestClient
 
+from harness.admin.identity import Permission
 from harness.console.app import create_app
-from harness.console.identity import Permission
 from harness.core.failure import Reason
 from tests.pages.night import SCRIPT, SERVICE, Night, make_app
 

@@ -27,7 +27,7 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     heading, lead, told = page.locator("h1"), page.locator(".lead").first, page.locator("#told")
 
     # At night: what is it, and must I do something?
-    expect(heading).to_have_text("3 things need you now")
+    expect(heading).to_have_text("3 problems need attention")
     expect(page.locator("#fresh")).to_contain_text("Live")
     browser.shot(page, "console-overview")
     page.get_by_role("link", name="billing.credit_points: no answer from ledger-api in 10 s").click()
@@ -75,11 +75,12 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     expect(page.get_by_label("month")).to_have_value("2026-11")
     page.get_by_label("copies").fill("many")
     page.get_by_label("Why").fill("The month was wrong (Kim, finance)")
-    act(page, "Replay as a new job")
-    expect(told).to_contain_text("The job would not take these arguments. copies")
+    act(page, "Review changes")
+    expect(told).to_contain_text("Invalid arguments. copies")
     expect(page.get_by_label("Why")).to_have_value("The month was wrong (Kim, finance)")
     page.get_by_label("copies").fill("2")
     page.get_by_label("month").fill("2026-12")
+    act(page, "Review changes")
     act(page, "Replay as a new job")
     expect(told).to_contain_text("A new job with these arguments is in the inbox")
     assert [trouble[:3] for trouble in browser.troubles] == ["409"]
@@ -121,7 +122,7 @@ def test_what_waits_is_postponed_hurried_cancelled_and_paused(console: Console, 
     page.get_by_label("Why").fill("The mail provider is slow")
     act(page, "Postpone")
     expect(heading).to_contain_text("in 8 h")
-    act(page, "Run it now")
+    act(page, "Run now")
     expect(heading).to_contain_text("due now")
     ask(page, "Cancel…")
     page.get_by_label("Why, and who says so").fill("Ordered twice (Kim, support)")

@@ -12,7 +12,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from harness.admin.cache import EVERY, Recent
 from harness.admin.history import JobState
+from harness.admin.records import Details, JobLife, Row
 from harness.console.answers import answers_of_cause, answers_of_letter, standing_of_cause, standing_of_letter, where_is
 from harness.console.format import (
     Clock,
@@ -30,8 +32,6 @@ from harness.console.format import (
 )
 from harness.console.letters import first_line
 from harness.console.live import changed
-from harness.console.reading import Details, JobLife, Row
-from harness.console.recent import EVERY, Recent
 from harness.console.system import when_text
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE

@@ -137,7 +137,7 @@ document.addEventListener("htmx:beforeRequest", (event) => {
     button.textContent = `${button.textContent.trim()}…`;
   }
   const open = $(".confirm.open");
-  asked = open && from.matches("[data-close]") ? open.dataset.asked : null;
+  asked = open && from.matches("[data-close]") ? open.dataset.asked.replace("review", "change") : null;
 });
 
 // Nothing has reached the server: it can be pressed again.

@@ -12,7 +12,7 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from harness.console.identity import HIGHEST
+from harness.admin.identity import HIGHEST
 from harness.db.session import WorkSession
 from harness.runtime import Runtime
 

@@ -12,13 +12,16 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from harness.console.identity import Permission
-from harness.console.reading import MOST, NotFound, Reader, Row
+from harness.admin.errors import NotFound
+from harness.admin.identity import Permission
+from harness.admin.reader import MOST, Reader
+from harness.admin.records import Row
 from harness.core.failure import Reason
 from harness.core.reasons import LOOK_FIRST
-from harness.store.causes import SLOT, STILL_FAILING, Cause, State
+from harness.db.database import Database
+from harness.store.causes import LONGEST_MESSAGE, SLOT, STILL_FAILING, Cause, State
 from harness.store.dead_letters import Filter
-from harness.watch.alerts import count_causes
+from harness.store.store import Store
 
 #: Seconds after which the console counts by itself, because no watch process does.
 LATE = 10.0
@@ -26,11 +29,19 @@ LATE = 10.0
 BARS = 36
 
 
+def count_causes(database: Database, store: Store, service: str) -> int:
+    """Fold pending dead letter changes into the cause counters, and return how many there were."""
+    with database.begin("count_causes") as session:
+        return store.causes.count(session, service) if store.causes.exists(session) else 0
+
+
 class CauseReader:
     """The causes that the identity of `reader` sees. Each method raises Forbidden, NotFound or DatabaseUnavailable."""
 
     def __init__(self, reader: Reader) -> None:
         self.reader, self.store, self.service = reader, reader.store.causes, reader.service
+        #: Set when limited clearance made the counts cover only the newest dead letters.
+        self.is_partial = False
         self._visible: list[Row] | None = None
         self._known: tuple[list[str], list[str], int] | None = None
 
@@ -38,7 +49,10 @@ class CauseReader:
         self, *, tenant: str | None = None, closed: bool = False, limit: int = 50, offset: int = 0, **which: Any
     ) -> list[Cause]:
         """The causes that match, the most urgent first; `which`: as `Causes.find` has it. `closed`: only those."""
-        self.reader.need(Permission.view, *([Permission.view_payload] if which.get("words") else []))
+        self.reader.need(Permission.view)
+        if which.get("words") and Permission.view_payload not in self.reader.permissions:
+            readable = CauseReader(self.reader.narrowed(Permission.view_payload))
+            return readable.find(tenant=tenant, closed=closed, limit=limit, offset=offset, **which)
         if not self.reader.sees_all_levels:
             found = [] if closed else [cause for cause in self._made(tenant) if _matches(cause, **which)]
             return found[offset : offset + limit]
@@ -49,13 +63,14 @@ class CauseReader:
         return self.reader.shared(lambda: self._find(tenant, options), "causes", tenant, *question)
 
     def _find(self, tenant: str | None, options: dict[str, Any]) -> list[Cause]:
-        whose = self._tenants(tenant)
         with self.reader.begin() as session:
-            if self.store.lag(session, self.service) <= LATE:
-                return self._shown(self.store.find(session, self.service, whose, **options))
-        count_causes(self.reader.database, self.reader.store, self.service)
+            is_late = self.store.lag(session, self.service) > LATE
+        if is_late:
+            count_causes(self.reader.database, self.reader.store, self.service)
+        tenants = self._tenants(tenant)
         with self.reader.begin() as session:
-            return self._shown(self.store.find(session, self.service, whose, **options))
+            found = self.store.find(session, self.service, tenants, **options)
+        return self._redact(found)
 
     def get(self, cause_id: int) -> Cause:
         """One cause. Raises NotFound where this identity sees none of its dead letters."""
@@ -126,18 +141,39 @@ class CauseReader:
 
         return self.reader.shared(find, "tenants")
 
-    def _shown(self, causes: list[Cause]) -> list[Cause]:
-        """Notes and errors are written by people and code: they may tell of the arguments."""
-        if self.reader.identity.may(Permission.view_payload):
-            return causes
-        return [replace(cause, error_message="", notes=[]) for cause in causes]
+    def _redact(self, causes: list[Cause]) -> list[Cause]:
+        """Mask each error through its dead letter, and hide what operators of other tenants have written."""
+        ids = tuple(cause.newest for cause in causes if cause.newest)
+        rows = self.reader.dead_letters(Filter(ids=ids), limit=len(ids), look=False).rows if ids else []
+        errors = {(row.id, row.fingerprint): (row.error_message or "")[:LONGEST_MESSAGE] for row in rows}
+        readable = self.reader.identity.tenants_for(Permission.view_payload).names
+
+        def redact(cause: Cause) -> Cause:
+            if self.reader.tenants.names is not None:
+                cause = replace(cause, muted_by=None, muted_reason=None)
+            notes = [
+                note
+                for note in cause.notes
+                if readable is None or (note.get("tenants") and readable.issuperset(note["tenants"]))
+            ]
+            error = errors.get((cause.newest or 0, cause.fingerprint))
+            return replace(cause, notes=notes, error_message=self._any_error(cause) if error is None else error)
+
+        return [redact(cause) for cause in causes]
+
+    def _any_error(self, cause: Cause) -> str:
+        """Return an error of a cause whose newest dead letter was pruned, or failed differently on replay."""
+        which = Filter(consumer=cause.consumer, reason=cause.reason, fingerprint=cause.fingerprint)
+        rows = self.reader.dead_letters(which, limit=1, look=False).rows
+        return (rows[0].error_message or "")[:LONGEST_MESSAGE] if rows else ""
 
     # -- for who does not see every level ------------------------------------------------------------------------------
 
     def _rows(self) -> list[Row]:
         """The open dead letters that may be seen."""
         if self._visible is None:
-            self._visible = self.reader.dead_letters(Filter(unresolved=True), limit=MOST).rows
+            page = self.reader.dead_letters(Filter(unresolved=True), limit=MOST, look=False)
+            self._visible, self.is_partial = page.rows, page.truncated
         return self._visible
 
     def _numbers(self) -> dict[tuple[str, str, str], int]:

@@ -1,0 +1,138 @@
+"""Mask a job's secrets in everything that operators see of it: arguments, message, errors and tracebacks."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from harness.brokers.messages import unpacked_body
+from harness.core.message import Message, view_of
+from harness.core.redaction import MASK, build_scrubber, mask_by_repr, mask_by_signature, mask_headers, masked_values
+from harness.runtime import Runtime
+from harness.store.dead_letters import DeadLetter
+from harness.store.inbox import InboxRow
+
+_ERROR_FIELDS = ("message", "error_message", "traceback")
+
+
+class Masker:
+    """Mask the secrets of one job.
+
+    Args:
+        harness: Provides the task's type hints.
+        task: The task name.
+        view: The decoded arguments, as returned by `view_of`.
+        headers: The message headers.
+    """
+
+    def __init__(self, harness: Runtime, task: str, view: Any, headers: Mapping[str, Any]) -> None:
+        self.harness, self.task = harness, task
+        self.arguments = self._mask_view(task, view, headers)
+        secrets = set(masked_values(view, self.arguments))
+        self.has_secrets = bool(secrets)
+        self.scrub = build_scrubber(secrets | set(masked_values(dict(headers), mask_headers(headers))))
+
+    @classmethod
+    def for_message(cls, harness: Runtime, task: str, message: Message) -> Masker:
+        return cls(harness, task, view_of(message), message.headers)
+
+    def failure(self, failure: dict[str, Any]) -> dict[str, Any]:
+        """Mask the error fields of a failure or an inbox listing."""
+        return failure | {name: self.scrub(failure[name]) for name in _ERROR_FIELDS if name in failure}
+
+    def message(self, message: Message) -> Message:
+        """Return the message for display. Its body is unchanged unless it contains secrets."""
+        headers, body = mask_headers(message.headers), message.body
+        try:
+            args, kwargs, embed = json.loads(unpacked_body(message))
+            view = self._mask_view(self.task, {"args": args, "kwargs": kwargs}, message.headers)
+            masked = [view["args"], view["kwargs"], self._mask_callbacks(embed)]
+            if any(masked_values([args, kwargs, embed], masked)):
+                body = json.dumps(self.scrub(masked)).encode()
+        except (ValueError, TypeError, KeyError, RecursionError):  # another serializer or protocol
+            if self.has_secrets:
+                body = json.dumps(self.arguments).encode()
+        if self.has_secrets:
+            headers |= {name: MASK for name in ("argsrepr", "kwargsrepr") if name in headers}
+        return replace(message, body=body, headers=self.scrub(headers), properties=mask_headers(message.properties))
+
+    def _mask_view(self, task: str, view: Any, headers: Mapping[str, Any]) -> Any:
+        signature = get_signature(self.harness, task)
+        if not _is_call(view):  # undecoded, so the secrets cannot be located
+            reprs = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if name in headers]
+            is_hidden = any("***" in each or not each.startswith(("(", "[", "{")) for each in reprs)
+            return {"body": MASK} if view and (is_hidden or "Secret" in str(signature)) else view
+        amqp = self.harness.app.amqp
+        masked = {
+            "args": mask_by_repr(view["args"], headers.get("argsrepr"), amqp.argsrepr_maxsize),
+            "kwargs": mask_by_repr(view["kwargs"], headers.get("kwargsrepr"), amqp.kwargsrepr_maxsize),
+        }
+        return view | mask_by_signature(masked, signature)
+
+    def _mask_callbacks(self, value: Any) -> Any:
+        """Mask the arguments of the signatures that a message embeds: its chain, chord, links and errbacks."""
+        if isinstance(value, list):
+            return [self._mask_callbacks(item) for item in value]
+        if not isinstance(value, dict):
+            return value
+        if _is_call(value) and isinstance(task := value.get("task"), str):
+            options = value.get("options")
+            value = self._mask_view(task, value, options if isinstance(options, dict) else {})
+            if not value.get("immutable"):
+                value |= mask_by_signature(value, get_signature(self.harness, task), skip=1)
+        return {name: self._mask_callbacks(item) for name, item in value.items()}
+
+
+def _is_call(view: Any) -> bool:
+    return isinstance(view, dict) and isinstance(view.get("args"), list) and isinstance(view.get("kwargs"), dict)
+
+
+def get_signature(harness: Runtime, name: str) -> inspect.Signature:
+    """Return the parameters that a job's or plain task's messages carry. Empty for an unknown task."""
+    task = harness.app.tasks.get(name)
+    if task is None:
+        return inspect.Signature()
+    if getattr(task, "is_job", False) and task.refusal is None:
+        signature: inspect.Signature = task.spec.signature.sent
+        return signature
+    try:
+        return inspect.signature(task.run, eval_str=True)
+    except Exception:  # evaluating an annotation can raise anything
+        return inspect.signature(task.run)
+
+
+def mask_dead_letter(harness: Runtime, letter: DeadLetter) -> DeadLetter:
+    """Return a copy for display. It must never be replayed or stored."""
+    masker = Masker(harness, letter.task, letter.payload, letter.message.headers)
+    return replace(
+        letter,
+        payload=masker.arguments,
+        message=masker.message(letter.message),
+        error_message=masker.scrub(letter.error_message),
+        traceback=masker.scrub(letter.traceback),
+        failures=[masker.failure(each) for each in letter.failures],
+    )
+
+
+def mask_inbox_row(harness: Runtime, row: InboxRow) -> InboxRow:
+    """Return a copy for display. It must never be sent or stored."""
+    masker = Masker.for_message(harness, row.task, row.message)
+    return replace(row, message=masker.message(row.message), failures=[masker.failure(each) for each in row.failures])
+
+
+def without_values(view: Any) -> Any:
+    """Return the shape of a call: its argument names, with every value masked."""
+    if not _is_call(view):
+        return {"body": MASK}
+    return {"args": [MASK] * len(view["args"]), "kwargs": dict.fromkeys(view["kwargs"], MASK)}
+
+
+def mask_audit_entry(entry: dict[str, Any]) -> dict[str, Any]:
+    """Mask the arguments that earlier releases stored in `edited` entries."""
+    details = entry["details"]
+    if entry["action"] != "edited":
+        return entry
+    return entry | {"details": details | {name: without_values(details.get(name)) for name in ("before", "after")}}

@@ -1,0 +1,214 @@
+"""The access rules behind every read and action: permissions, tenants, clearance and the auditing of reads."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager
+from copy import copy
+from dataclasses import replace
+from typing import Any, Self, TypeVar
+
+from sqlalchemy import insert, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.admin.cache import GRACE, Recent
+from harness.admin.clearance import Clearance, JobData
+from harness.admin.errors import Forbidden, NotFound, QueryTimeout, requiring_audit
+from harness.admin.identity import HIGHEST, Identity, Permission
+from harness.core.message import view_of
+from harness.db.database import Database
+from harness.db.errors import sqlstate
+from harness.runtime import Runtime
+from harness.store.audit import Action
+from harness.store.dead_letters import DeadLetter, Filter, Summary
+from harness.store.tables import EVERY_ROW
+
+#: Default time limit in seconds for a statement, and for a scan past hidden rows.
+TIMEOUT = 10
+#: Minimum seconds before `NotFound` is raised to an identity with limited clearance, so that timing reveals nothing.
+NOT_FOUND_AFTER = 0.1
+#: Rows whose levels are resolved in one call.
+BATCH = 200
+QUERY_CANCELED = "57014"
+
+T = TypeVar("T")
+
+
+class Scope:
+    """The part of a service that one identity may access.
+
+    Args:
+        harness: The service.
+        identity: The caller.
+        database: A connection pool to use instead of the harness's.
+        recent: A cache shared between callers with the same rights.
+        timeout: Time limit for queries in seconds. 0 disables it.
+    """
+
+    def __init__(
+        self,
+        harness: Runtime,
+        identity: Identity,
+        database: Database | None = None,
+        recent: Recent | None = None,
+        *,
+        timeout: int = TIMEOUT,
+    ) -> None:
+        self.harness, self.identity, self.recent, self.timeout = harness, identity, recent, timeout
+        self.database = database or harness.database
+        self.service, self.store = harness.settings.service, harness.store
+        self.clearance = Clearance(harness)
+        self._limit_to(Permission.view)
+
+    def _limit_to(self, *permissions: Permission) -> None:
+        self.permissions, self.tenants = permissions, self.identity.tenants_for(*permissions)
+        cleared = self.identity.tenants_for(*permissions, clearance=HIGHEST)
+        self.sees_all_levels = not self.clearance.is_on or cleared == self.tenants
+        self.sees_everything = self.sees_all_levels and self.tenants == EVERY_ROW
+
+    def narrowed(self, *permissions: Permission) -> Self:
+        """Return a copy that sees only the rows to which `permissions` also apply. Raises Forbidden."""
+        self.need(*permissions)
+        scope = copy(self)
+        scope._limit_to(*self.permissions, *permissions)
+        return scope
+
+    def need(self, *permissions: Permission) -> None:
+        """Raise Forbidden unless the identity has these permissions; with `platform`, for every tenant."""
+        for permission in permissions:
+            if not self.identity.may(permission):
+                raise Forbidden(permission)
+        if Permission.platform in permissions and self.identity.tenants_for(*permissions) != EVERY_ROW:
+            raise Forbidden(Permission.platform)
+
+    def may(self, permission: Permission, tenant: str | None) -> bool:
+        """Return whether a permission applies to all of a tenant's rows in this scope."""
+        needed = self.identity.clearance_for(tenant, *self.permissions) if self.clearance.is_on else 0
+        return self.identity.clearance_for(tenant, permission) >= max(needed, 0)
+
+    def shared(self, query: Callable[[], T], *key: Hashable, grace: float = GRACE) -> T:
+        """Run `query` through the cache. Results that depend on data levels are never cached."""
+        if self.recent is None or not self.sees_all_levels:
+            return query()
+        return self.recent.get((*key, self.permissions, replace(self.identity, name="")), query, grace)
+
+    @contextmanager
+    def begin(self) -> Iterator[Session]:
+        """Open a transaction with the statement timeout. Raises QueryTimeout or AuditUnavailable."""
+        until = time.monotonic() + (0.0 if self.sees_all_levels else NOT_FOUND_AFTER)
+        try:
+            with requiring_audit(), self.database.begin("console") as session:
+                # These queries are too short for JIT compilation to pay off.
+                session.execute(text(f"SET LOCAL statement_timeout = '{self.timeout:d}s'; SET LOCAL jit = off"))
+                yield session
+        except NotFound:
+            time.sleep(max(0.0, until - time.monotonic()))
+            raise
+        except DBAPIError as error:
+            if sqlstate(error) != QUERY_CANCELED:
+                raise
+            raise self._timed_out() from error
+
+    def _timed_out(self) -> QueryTimeout:
+        return QueryTimeout(f"The query did not finish within {self.timeout} s. Narrow the filter.")
+
+    def _for_filter(self, which: Filter) -> Self:
+        """Return the scope of a search. Matching on content would disclose it, so that requires `view_payload`."""
+        self.need(Permission.view)
+        by_content = which.error or which.arguments or which.id_prefix or which.any_argument
+        return self.narrowed(Permission.view_payload) if by_content else self
+
+    def _summaries(self, session: Session, which: Filter, **options: Any) -> list[Summary]:
+        """Return matches in this scope's tenants, whatever their level."""
+        return self.store.dead_letters.summaries(session, self.service, replace(which, tenants=self.tenants), **options)
+
+    def _by_id(self, session: Session, ids: Iterable[int | None]) -> dict[int, Summary]:
+        """Return the visible dead letters among `ids`."""
+        wanted = tuple({each for each in ids if each is not None})
+        found = self._summaries(session, Filter(ids=wanted), limit=None) if wanted else []
+        return {each.id: each for each in self._visible(session, found)}
+
+    def _find(self, session: Session, letter_id: int, *permissions: Permission) -> tuple[Summary, DeadLetter]:
+        """Load a dead letter. Raises NotFound if it is hidden, and Forbidden if `permissions` do not apply to it."""
+        self.need(Permission.view, *permissions)
+        summary = self._by_id(session, [letter_id]).get(letter_id)
+        letter = self.store.dead_letters.get(session, self.service, letter_id) if summary else None
+        if summary is None or letter is None:
+            raise NotFound("No such dead letter.")
+        for permission in permissions:
+            if not self.may(permission, letter.tenant) and not self.narrowed(permission)._by_id(session, [letter_id]):
+                raise Forbidden(permission, "for this dead letter")
+        return summary, letter
+
+    def _visible(self, session: Session, letters: list[Summary]) -> list[Summary]:
+        data = (
+            self.clearance.data(each.id, each.task, each.job_id, each.tenant, each.arguments, each.headers)
+            for each in letters
+        )
+        return self._cleared(session, letters, data)
+
+    def _visible_jobs(self, session: Session, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        data = (
+            self.clearance.data(
+                index, row["task"], row["job_id"], row["tenant"], view_of(row["message"]), row["message"].headers
+            )
+            for index, row in enumerate(rows)
+        )
+        return self._cleared(session, rows, data)
+
+    def _with_visible_letter(self, session: Session, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        visible = self._by_id(session, (row["letter_id"] for row in rows))
+        return [row for row in rows if row["letter_id"] in visible]
+
+    def _cleared(self, session: Session, rows: list[T], data: Iterable[JobData]) -> list[T]:
+        if self.sees_all_levels or not rows:
+            return rows
+        jobs = list(data)
+        levels = self.clearance.levels(session, jobs)
+        return [
+            row
+            for row, job in zip(rows, jobs, strict=True)
+            if levels[job.id] <= self.identity.clearance_for(job.tenant, *self.permissions)
+        ]
+
+    def _scan(
+        self,
+        session: Session,
+        fetch: Callable[[T | None, int], list[T]],
+        visible: Callable[[Session, list[T]], list[T]],
+        limit: int,
+    ) -> list[T]:
+        """Collect `limit` visible rows, skipping any number of hidden ones. `fetch(last, size)` reads a batch."""
+        if self.sees_all_levels:
+            return fetch(None, limit)
+        deadline = time.monotonic() + self.timeout
+        batch = fetch(None, BATCH)
+        found = list(visible(session, batch))
+        while len(batch) == BATCH and len(found) < limit:
+            if self.timeout and time.monotonic() > deadline:
+                raise self._timed_out()
+            batch = fetch(batch[-1], BATCH)
+            found += visible(session, batch)
+        return found[:limit]
+
+    def _audit_read(self, session: Session, letter: DeadLetter, *, reveal: bool = False) -> None:
+        details = {"status": letter.status, "reason": str(letter.reason)}
+        action = Action.revealed if reveal else Action.viewed
+        self.store.dead_letters.acted(session, letter, self.identity.name, action, **details)
+
+    def _audit_list(
+        self, session: Session, key: str, rows: Iterable[tuple[str | None, Any]], *, reveal: bool = False
+    ) -> None:
+        """Record that the payloads of these (tenant, ID) pairs were read. Each tenant gets its own entry."""
+        by_tenant = defaultdict(list)
+        for tenant, row_id in rows:
+            if self.may(Permission.view_payload, tenant):
+                by_tenant[tenant].append(row_id)
+        if by_tenant and self.store.audit.has_messages(session):
+            action = Action.revealed if reveal else Action.viewed
+            common = {"service": self.service, "actor": self.identity.name, "action": str(action)}
+            entries = [common | {"tenant": tenant, "details": {key: ids}} for tenant, ids in by_tenant.items()]
+            session.execute(insert(self.store.audit.table), entries)

@@ -1,0 +1,178 @@
+"""Find the secrets in a job's arguments and replace them with a mask.
+
+A value is secret if its type hint is one of pydantic's secret types, or if the producer left it out of `argsrepr` or
+`kwargsrepr`. These functions work on decoded JSON and never modify their input.
+"""
+
+import dataclasses
+import inspect
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from types import UnionType
+from typing import Annotated, Any, NotRequired, Required, Union, Unpack, get_args, get_origin, get_type_hints
+
+from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
+
+MASK = "**********"
+#: Headers that carry credentials, such as `X-Gitlab-Token` or `X-Api-Key`.
+CREDENTIAL_HEADER = re.compile(
+    r"token|secret|passw|credential|authorization|cookie|(?:api|access|auth)[-_]?key|(?:^|[-_])(?:auth|jwt)\b", re.I
+)
+#: Celery abbreviates containers from this depth on.
+_REPR_DEPTH = 3
+
+
+def mask_by_hint(value: Any, hint: Any) -> Any:
+    """Mask the parts of `value` that `hint` declares secret, including fields of models and items of containers."""
+    if value is None or hint is Any or hint is inspect.Parameter.empty:
+        return value
+    if isinstance(hint, str):  # an annotation that could not be resolved
+        return MASK if "Secret" in hint else value
+    origin, parameters = get_origin(hint) or hint, get_args(hint)
+    if origin in (Annotated, Required, NotRequired, Unpack):
+        return mask_by_hint(value, parameters[0])
+    if origin in (Union, UnionType):
+        for member in parameters:
+            value = mask_by_hint(value, member)
+        return value
+    if not isinstance(origin, type):  # `type X = ...` or NewType
+        return mask_by_hint(value, getattr(origin, "__value__", getattr(origin, "__supertype__", Any)))
+    if issubclass(origin, (Secret, SecretStr, SecretBytes)):
+        return MASK
+    if issubclass(origin, RootModel):
+        return mask_by_hint(value, origin.model_fields["root"].annotation)
+    fields = _field_hints(origin)
+    if isinstance(value, dict):
+        default = parameters[-1] if parameters else Any
+        return {name: mask_by_hint(item, fields.get(name, default)) for name, item in value.items()}
+    if isinstance(value, list):
+        hints = [each for each in parameters if each is not ...] or [*fields.values()] or [Any]
+        return [mask_by_hint(item, hints[min(index, len(hints) - 1)]) for index, item in enumerate(value)]
+    # A scalar in place of a container of secrets is an invalid payload, and probably still a secret.
+    return mask_by_hint(value, parameters[-1]) if parameters else value
+
+
+def _field_hints(cls: type) -> dict[str, Any]:
+    """Return the hints of a model, dataclass, TypedDict or NamedTuple, by field name and alias."""
+    if issubclass(cls, BaseModel):
+        hints = {}
+        for name, field in cls.model_fields.items():
+            choices = getattr(field.validation_alias, "choices", [field.validation_alias])
+            aliases = (name, field.alias, field.serialization_alias, *choices)
+            hints |= {alias: field.annotation for alias in aliases if isinstance(alias, str)}
+        return hints
+    if not (dataclasses.is_dataclass(cls) or issubclass(cls, (dict, tuple))):
+        return {}
+    try:
+        return get_type_hints(cls)
+    except (NameError, TypeError):
+        return {name: str(hint) for name, hint in inspect.get_annotations(cls).items()}
+
+
+def mask_by_signature(view: Mapping[str, Any], signature: inspect.Signature, skip: int = 0) -> dict[str, Any]:
+    """Mask `args` and `kwargs` by a handler's type hints. `skip` positional arguments will be prepended later."""
+    parameters = signature.parameters.values()
+    positional = [each.annotation for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][skip:]
+    rest = next((each.annotation for each in parameters if each.kind is each.VAR_POSITIONAL), Any)
+    extra = next((each.annotation for each in parameters if each.kind is each.VAR_KEYWORD), Any)
+    hints = {each.name: each.annotation for each in parameters}
+    kwargs = view["kwargs"]
+    if get_origin(extra) is Unpack:
+        kwargs, extra = mask_by_hint(kwargs, extra), Any
+    positional += [rest] * len(view["args"])
+    return {
+        "args": [mask_by_hint(value, hint) for value, hint in zip(view["args"], positional, strict=False)],
+        "kwargs": {name: mask_by_hint(value, hints.get(name, extra)) for name, value in kwargs.items()},
+    }
+
+
+def mask_by_repr(arguments: Any, shown: object, max_length: int) -> Any:
+    """Mask the values that do not occur in `shown`, the message's `argsrepr` or `kwargsrepr`.
+
+    Celery sets these headers on every message, so values that it merely abbreviated (past `max_length` characters, or
+    nested too deeply) are not secrets.
+    """
+    if not isinstance(shown, str):
+        return arguments
+    is_truncated = len(shown) >= max_length * 0.9 and "..." in shown
+    is_abbreviated = any(mark in shown for mark in ("{...}", "[...]", "(...)"))
+
+    def is_shown(value: Any, key: str | None) -> bool:
+        text = str(value)
+        if any(_occurs(form, shown) for form in _spellings(text)):
+            return True
+        if not is_truncated:
+            return False
+        _, found, after = shown.rpartition(f"'{key}': ")
+        start = after.lstrip("'").partition("...")[0][:8]
+        return not found or any(form.startswith(start) for form in _spellings(text)) or shown.count(found) > 1
+
+    def visit(value: Any, key: str | None, depth: int) -> Any:
+        if depth and isinstance(value, dict) and value.keys() == {"__type__", "__value__"}:  # kombu's datetime, UUID...
+            is_named = f"{value['__type__']}(" in shown.lower()
+            return value if is_named or is_shown(value["__value__"], key) else MASK
+        if isinstance(value, (dict, list)) and depth >= _REPR_DEPTH and is_abbreviated:
+            return value
+        if isinstance(value, dict):
+            return {name: visit(item, name, depth + 1) for name, item in value.items()}
+        if isinstance(value, list):
+            return [visit(item, None, depth + 1) for item in value]
+        return value if value in (None, "") or isinstance(value, bool) or is_shown(value, key) else MASK
+
+    return visit(arguments, None, 0)
+
+
+def _occurs(text: str, shown: str) -> bool:
+    """Return whether `text` occurs in a repr as a whole value, not as a key or as part of a word."""
+    start = shown.find(text)
+    while start >= 0:
+        before, after = shown[start - 1 : start], shown[start + len(text) :][:2]
+        if not (before.isalnum() or after[:1].isalnum() or after in ("':", '":')):
+            return True
+        start = shown.find(text, start + 1)
+    return False
+
+
+def _spellings(text: str) -> set[str]:
+    return {text, repr(text)[1:-1], json.dumps(text)[1:-1], text.replace("'", "\\'"), text.replace("'", "''")}
+
+
+def mask_headers(headers: Any) -> Any:
+    """Mask credential headers, also in nested mappings."""
+    if not isinstance(headers, Mapping):
+        return headers
+    return {
+        name: MASK if CREDENTIAL_HEADER.search(str(name)) else mask_headers(value) for name, value in headers.items()
+    }
+
+
+def masked_values(original: Any, masked: Any) -> Iterator[str]:
+    """Yield, as strings, the scalars of `original` that `masked` hides."""
+    if isinstance(original, dict):
+        for name, item in original.items():
+            yield from masked_values(item, masked.get(name) if isinstance(masked, dict) else masked)
+    elif isinstance(original, list):
+        for index, item in enumerate(original):
+            yield from masked_values(item, masked[index] if isinstance(masked, list) else masked)
+    elif masked == MASK and original != MASK and original is not None:
+        yield str(original)
+
+
+def build_scrubber(secrets: Iterable[str]) -> Callable[[Any], Any]:
+    """Return a function that masks these secrets wherever a string, or a structure of strings, quotes them."""
+    forms = sorted({form for secret in secrets if len(secret) > 2 for form in _spellings(secret)}, key=len)
+
+    def scrub(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: scrub(item) for name, item in value.items()}
+        if isinstance(value, list):
+            return [scrub(item) for item in value]
+        for form in reversed(forms) if isinstance(value, str) else ():
+            if len(form) >= 8:
+                value = value.replace(form, MASK)
+            elif form in value:
+                value = re.sub(rf"(?<!\w){re.escape(form)}(?!\w)", MASK, value)
+        return value
+
+    return scrub if forms else lambda value: value
