@@ -7,16 +7,19 @@ write its arguments has that digest. So no stored digest depends on the handler'
 import inspect
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from itertools import combinations
+from itertools import combinations, islice
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from harness.core.message import Message, digest, job_key
 from harness.core.serialization import Adapter, rewrite, rewrite_briefly, typed
+from harness.core.text import safe_repr
 from harness.core.validation import Signature
+from harness.deprecated.digests import former_spellings
 
 #: A header. The job stands for a time at which it was due, and comes again if several beats have noticed that.
 FIRING = "harness_firing"
@@ -25,6 +28,8 @@ _PARAMETER = inspect.Parameter
 _STABLE = (str, bytes, int, float, type(None), date, time, timedelta, Decimal, UUID)
 #: So many ways to write the arguments are tried; a handler with many defaults has more.
 _MOST_FORMS = 512
+#: The search for a digest stored by an earlier release hashes about this many characters at most.
+_FORMER_BUDGET = 1_000_000
 _ID_DIGITS = 16
 
 
@@ -79,7 +84,22 @@ def same_content(known: bytes, signature: Signature, args: Sequence[Any], kwargs
                 return True
         except (TypeError, ValueError):  # they do not fit the handler: there is one way to write them
             return digest(args, kwargs) == known
-    return False
+    forms = (form for given in _former_arguments(signature, args, kwargs) for form in _forms(signature.sent, *given))
+    return any(digest(*form) == known for form in islice(forms, _search_limit(args, kwargs)))
+
+
+def _former_arguments(
+    signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Iterator[tuple[tuple[Any, ...], dict[str, Any]]]:
+    """Yield the arguments in the spellings in which release d6581f3 may have sent them."""
+    spellings = former_spellings((tuple(args), dict(kwargs)), signature.each(args, kwargs, typed))
+    with suppress(Exception):  # a model's own __eq__ or computed field may raise anything
+        for positional, named in islice(spellings, _search_limit(args, kwargs)):
+            yield tuple(positional), named
+
+
+def _search_limit(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
+    return max(16, min(4 * _MOST_FORMS, _FORMER_BUDGET // len(safe_repr([args, kwargs]))))
 
 
 def _as_marked(adapter: Adapter, value: Any) -> Any:
