@@ -40,6 +40,32 @@ BEGIN
 END $$
 """
 
+# The position was (xid, sequence). Where sequence alone gives another order, the whole key gets new numbers.
+RENUMBER = """
+WITH positions AS MATERIALIZED (
+    SELECT service, ordering_key, xid, sequence FROM "{schema}".inbox WHERE sequence IS NOT NULL
+    UNION SELECT service, ordering_key, xid, sequence FROM "{schema}".order_places
+), keys AS (
+    SELECT DISTINCT service, ordering_key FROM (
+        SELECT *, lag(sequence) OVER (PARTITION BY service, ordering_key ORDER BY xid, sequence) AS previous
+        FROM positions
+    ) p WHERE previous >= sequence
+), numbered AS MATERIALIZED (
+    SELECT *, nextval('"{schema}".inbox_generation') AS number
+    FROM (SELECT * FROM positions JOIN keys USING (service, ordering_key) ORDER BY xid, sequence) p
+), jobs AS (
+    UPDATE "{schema}".inbox t SET sequence = n.number FROM numbered n
+    WHERE (t.service, t.ordering_key, t.xid, t.sequence) = (n.service, n.ordering_key, n.xid, n.sequence)
+)
+UPDATE "{schema}".order_places t SET sequence = n.number FROM numbered n
+WHERE (t.service, t.ordering_key, t.xid, t.sequence) = (n.service, n.ordering_key, n.xid, n.sequence)
+"""
+# Later code running on the old tables gives a replay a new xid and its old sequence. It keeps its dead letter's place.
+ALIGN_REPLAYS = """
+UPDATE "{schema}".inbox i SET xid = p.xid FROM "{schema}".order_places p
+WHERE p.letter_id = i.letter_id AND p.sequence = i.sequence AND p.xid <> i.xid
+"""
+
 INSERT = """        INSERT INTO "{schema}".inbox ("""
 LOCK_FIRST = """        IF enqueue.ordering_key IS NOT NULL THEN
             PERFORM "{schema}".lock_key(enqueue.service, enqueue.ordering_key);
@@ -67,6 +93,8 @@ def upgrade() -> None:
         schema=schema,
         postgresql_where=sa.text("sequence IS NOT NULL"),
     )
+    _run(ALIGN_REPLAYS)
+    _run(RENUMBER)
     op.drop_index("inbox_turn_idx", table_name="inbox", schema=schema)
     _run(LOCK)
     made = _enqueue_before()

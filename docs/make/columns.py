@@ -13,6 +13,7 @@ TABLES = {
     "audit_messages": "What each dead letter was when its job died: message and failures. A trigger writes it beside "
     "the row of the audit log; see [audit](../howto/audit.md).",
     "audit_seals": "The hash chain over the audit log, one seal for each of its rows: see [audit](../howto/audit.md).",
+    "audit_tenants": "The tenants of audit rows written before revision 0011. Only a migration writes to it.",
     "order_places": "Where dead jobs stand in the order of their keys: a replay takes its old position, and a dead "
     "letter may block its key.",
     "causes": "What dead letters have died of: one row for the same error at the same place of the same job.",
@@ -136,6 +137,7 @@ _OF_TABLE = {
         "tenant": "Whose job it was.",
         "message_sha256": "The hash over what `audit_messages` has for this row.",
     },
+    "audit_tenants": {"letter_id": "The dead letter that the audit rows refer to.", "tenant": "Its tenant."},
     "audit_messages": {
         "audit_id": "The row of the audit log.",
         "body": _MESSAGE["body"],

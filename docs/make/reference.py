@@ -26,6 +26,7 @@ from harness.console.api import router
 from harness.core import outcome as events
 from harness.core.failure import Reason
 from harness.settings import Settings
+from harness.store.revisions import scripts
 from harness.store.tables import tables_of
 from harness.watch import metrics_port
 from harness.watch.counters import OTHERS
@@ -185,7 +186,20 @@ def tables() -> str:
 In the PostgreSQL schema `harness_schema`, by default `core`. `celery -A yourapp harness migrate` makes them. Read them
 as you like; write them through the commands only, which lock in the right order and keep the audit log.
 
-{_lines(parts)}"""
+{_lines(parts)}
+## Migrations
+
+| revision | change | locks that workers wait for |
+|---|---|---|
+{_lines([_migration(file) for file in sorted(scripts().glob("versions/[0-9]*.py"))])}
+"""
+
+
+def _migration(file: Path) -> str:
+    docstring = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
+    paragraphs = [" ".join(paragraph.split()) for paragraph in docstring.split("\n\n")]
+    [locks] = [paragraph.removeprefix("Locks: ") for paragraph in paragraphs if paragraph.startswith("Locks: ")]
+    return f"| {file.name[:4]} | {paragraphs[0]} | {locks} |"
 
 
 def _table(table: Table, text: str) -> str:

@@ -7,7 +7,7 @@ the row `dead_lettered` is written: see the trigger `keep_dead_letter`.
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from sqlalchemy import ColumnElement, Table, and_, delete, func, or_, select, text
+from sqlalchemy import ColumnElement, Table, delete, func, or_, select, text
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
@@ -110,26 +110,20 @@ class AuditLog:
         tenants: Tenants = EVERY_ROW,
         **equal: Any,
     ) -> list[dict[str, Any]]:
-        """Rows of a service, the newest first. `equal`: values that columns must have; a tuple: one of these.
-
-        A row from before revision 0011 has no tenant: with `tenants` its dead letter must still be there, and be one of
-        theirs.
-        """
-        t = self.table
-        query = select(*self._columns(session)).where(t.c.service == service).order_by(t.c.id.desc()).limit(limit)
+        """Return a service's rows, newest first. `equal` maps a column to a value, or to a tuple of allowed values."""
+        t, tenant = self.table, self._tenant(session)
+        columns = {column.name: column for column in self._columns(session)} | {"tenant": tenant.label("tenant")}
+        query = select(*columns.values()).where(t.c.service == service).order_by(t.c.id.desc()).limit(limit)
         if tenants != EVERY_ROW:
+            # Once its dead letter is pruned, a row without a tenant could belong to anyone.
             letters = tables_of(str(t.schema)).dead_letters.c
-            theirs = select(letters.id).where(letters.id == t.c.letter_id, letters.service == service)
-            seen: ColumnElement[bool] = theirs.where(*tenants.terms(letters.tenant)).exists()
-            if self.has_messages(session):
-                known = or_(t.c.tenant.is_not(None), t.c.letter_id.is_(None))
-                seen = or_(and_(known, *tenants.terms(t.c.tenant)), seen)
-            query = query.where(seen)
+            has_letter = select(letters.id).where(letters.id == t.c.letter_id, letters.service == service).exists()
+            query = query.where(*tenants.terms(tenant), or_(tenant.is_not(None), t.c.letter_id.is_(None), has_letter))
         if before is not None:
             query = query.where(t.c.id < before)
         for name, value in equal.items():
             if value is not None:
-                query = query.where(t.c[name].in_(value) if isinstance(value, tuple) else t.c[name] == value)
+                query = query.where(columns[name].in_(value) if isinstance(value, tuple) else columns[name] == value)
         return [dict(row) for row in session.execute(query).mappings()]
 
     def of_letter(self, session: Session, letter_id: int) -> list[dict[str, Any]]:
@@ -176,6 +170,16 @@ class AuditLog:
             query = text("SELECT to_regclass(:name) IS NOT NULL")
             info["audit_messages"] = bool(session.scalar(query, {"name": self.messages.fullname}))
         return bool(info["audit_messages"])
+
+    def _tenant(self, session: Session) -> ColumnElement[Any]:
+        """Return the expression for a row's tenant, which rows written before revision 0011 do not hold themselves."""
+        t, tables = self.table, tables_of(str(self.table.schema))
+        readable = text("SELECT has_table_privilege(to_regclass(:name), 'SELECT')")
+        keys = [tables.dead_letters.c.id]
+        if session.scalar(readable, {"name": tables.audit_tenants.fullname}):  # else not migrated or not granted yet
+            keys.append(tables.audit_tenants.c.letter_id)
+        lookups = [select(key.table.c.tenant).where(key == t.c.letter_id).scalar_subquery() for key in keys]
+        return func.coalesce(t.c.tenant if self.has_messages(session) else None, *lookups)
 
     def _columns(self, session: Session) -> list[Any]:
         new = () if self.has_messages(session) else ("tenant", "message_sha256")

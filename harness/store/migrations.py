@@ -113,7 +113,12 @@ def migration_sql(
 
 _ALL = "SELECT, INSERT, UPDATE, DELETE"
 #: Tables in which rows are never changed. A trigger writes the messages, with the rights of the tables' owner.
-_APPEND_ONLY = {"audit_log": "SELECT, INSERT", "audit_seals": "SELECT, INSERT", "audit_messages": "SELECT"}
+_APPEND_ONLY = {
+    "audit_log": "SELECT, INSERT",
+    "audit_seals": "SELECT, INSERT",
+    "audit_messages": "SELECT",
+    "audit_tenants": "SELECT",
+}
 
 
 def grants(schema: str, role: str) -> list[str]:

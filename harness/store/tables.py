@@ -105,6 +105,7 @@ class Tables:
     audit_log: Table
     audit_messages: Table
     audit_seals: Table
+    audit_tenants: Table
     presence: Table
     order_places: Table
     pauses: Table
@@ -135,6 +136,7 @@ def tables_of(schema: str) -> Tables:
         audit_log(metadata),
         audit_messages(metadata),
         audit_seals(metadata),
+        audit_tenants(metadata),
         presence(metadata),
         order_places(metadata),
         pauses(metadata),
@@ -322,6 +324,17 @@ def audit_log(metadata: MetaData) -> Table:
     Index("audit_log_job_idx", table.c.service, table.c.job_id)
     Index("audit_log_acts_idx", table.c.service, table.c.id, postgresql_where=text(ACT_OF_PEOPLE))
     return table
+
+
+def audit_tenants(metadata: MetaData) -> Table:
+    """The tenants of audit rows written before revision 0011. Those rows are sealed and cannot be updated."""
+    return Table(
+        "audit_tenants",
+        metadata,
+        Column("letter_id", BigInteger, autoincrement=False),
+        Column("tenant", Text, nullable=False),
+        PrimaryKeyConstraint("letter_id"),
+    )
 
 
 def audit_messages(metadata: MetaData) -> Table:

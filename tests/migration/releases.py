@@ -1,4 +1,4 @@
-"""Releases of this package as trees of files: the last one, from the history; this one; and the next one.
+"""Releases of this package as trees of files: earlier ones, from the history; this one; and the next one.
 
 A release is installed nowhere: its tree comes first on the path of its processes. The next one has this one's code, and
 one more migration.
@@ -11,6 +11,7 @@ import shutil
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -19,12 +20,22 @@ from tests.worker.running import ROOT
 
 APP = Path(__file__).with_name("app")
 NEWEST = revisions.newest_revision()
-#: Version, newest revision and commit of the last release.
-VERSION, REVISION, COMMIT = Path(__file__).with_name("RELEASED").read_text().split()
+
+
+class Released(NamedTuple):
+    """A line of the file RELEASED."""
+
+    name: str
+    revision: str
+    commit: str
+
+
+_LINES = [line.split() for line in Path(__file__).with_name("RELEASED").read_text().splitlines()]
+RELEASED = {line[0]: Released(*line) for line in _LINES}
 
 
 class NoRelease(Exception):
-    """The last release's code can't be had."""
+    """A release's code is not available."""
 
 
 @dataclass(frozen=True)
@@ -62,21 +73,18 @@ def this() -> Release:
     return Release("this release", ROOT, ROOT / "alembic")
 
 
-def released(folder: Path, repository: Path = ROOT) -> Release:
-    """The last release's code from the history of `repository`. Raises NoRelease."""
-    git = ["git", "-C", str(repository)]
-    there = subprocess.run([*git, "cat-file", "-e", f"{COMMIT}^{{commit}}"], capture_output=True, text=True)
-    if there.returncode != 0:
+def released(name: str, folder: Path, repository: Path = ROOT) -> Release:
+    """Extract a release from the history of `repository` into `folder`. Raises NoRelease."""
+    tree, archive = folder / name, folder / f"{name}.zip"
+    command = ["git", "-C", str(repository), "archive", "--output", str(archive), RELEASED[name].commit]
+    try:
+        subprocess.run(command, check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError) as error:
         raise NoRelease(
-            f"The code of release {VERSION}, commit {COMMIT}, is not in the history of {repository}: "
-            f"{there.stderr.strip()}. The tests run it on this release's tables. In a shallow clone: "
-            "git fetch --unshallow; in a copy without history: clone the repository instead."
-        )
-    tree, archive = folder / VERSION, folder / f"{VERSION}.zip"
-    tree.mkdir()
-    subprocess.run([*git, "archive", "--output", str(archive), COMMIT, "harness", "alembic"], check=True)
+            f"Release {name} is not in the Git history. Clone the repository or run git fetch --unshallow."
+        ) from error
     shutil.unpack_archive(archive, tree)
-    return Release(f"release {VERSION}", tree, tree / "alembic")
+    return Release(f"release {name}", tree, tree / "alembic")
 
 
 def with_migration(folder: Path, statements: str, *, locks: str = "none on a table that was there.") -> Release:

@@ -1,4 +1,4 @@
-"""Which locks a migration takes: stated in its docstring and in the docs, and no others; workers go on meanwhile."""
+"""Which locks a migration takes: stated in its docstring, and no others; workers go on meanwhile."""
 
 from __future__ import annotations
 
@@ -22,13 +22,12 @@ from harness.store.migrations import Patience
 from tests.letters import SERVICE, Place, arrival
 from tests.migration.releases import with_migration
 from tests.services import Servers
-from tests.worker.running import ROOT, until
+from tests.worker.running import until
 
 #: Locks behind which a worker's INSERT, UPDATE or DELETE waits.
 STRONG = ("SHARE", "SHARE ROW EXCLUSIVE", "EXCLUSIVE", "ACCESS EXCLUSIVE")
 _STATED = re.compile(r"(\w+) ((?:ACCESS EXCLUSIVE|SHARE ROW EXCLUSIVE|EXCLUSIVE|SHARE)(?! UPDATE))")
 KNOWN = revisions.revisions()
-UPGRADES = (ROOT / "docs" / "howto" / "upgrades.md").read_text()
 #: Seconds that no statement of a worker may wait for a migration: as long as a migration waits for a lock.
 LONGEST = Patience().lock_timeout
 
@@ -174,11 +173,6 @@ def test_a_migration_takes_the_locks_that_it_states(growing: Place, revision: st
         if not growing.one("SELECT EXISTS (SELECT FROM core.processed_jobs)"):
             fill(growing)
     assert taken(growing, revision) == stated(revision, revisions.scripts())
-    said = re.search(r"^Locks: (.+?)(?:\n\n|\Z)", docstring(revision, revisions.scripts()), re.DOTALL | re.MULTILINE)
-    assert said is not None
-    row = re.search(rf"^\| `{revision}` .*$", UPGRADES, re.MULTILINE)
-    assert row, f"docs/howto/upgrades.md has no row for {revision}"
-    assert " ".join(said[1].split()).rstrip(".") in row[0]
 
 
 def test_workers_go_on_while_migrations_run(empty_database: str, next_release: Callable[..., Path]) -> None:

@@ -6,8 +6,6 @@ What a release must not do to the tables (rename, drop, demand) is tried as well
 from __future__ import annotations
 
 import os
-import shutil
-import subprocess
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,15 +15,14 @@ import pytest
 
 from harness.store import migrations, revisions
 from tests.migration import releases, scenario
-from tests.migration.releases import NoRelease, Release, released, this, with_migration
+from tests.migration.releases import NoRelease, released, this, with_migration
 from tests.migration.scenario import Broken, Scene, play
-from tests.worker.running import ROOT, until
+from tests.worker.running import until
 
 KNOWN = revisions.revisions()
 SUPPORTED = KNOWN[KNOWN.index(revisions.OLDEST) :]
-#: What the last release meets in a roll-out: every revision after its own. Its code does not change, nor do the older
-#: ones of these. So only the newest are tried, and all with `make rollout`.
-NEWER = KNOWN[KNOWN.index(releases.REVISION) + 1 :][0 if os.environ.get("EVERY_REVISION") else -3 :]
+#: Set by `make rollout`. Otherwise released code runs only on the newest revision, and only with Git history.
+EVERY_REVISION = bool(os.environ.get("EVERY_REVISION"))
 
 ADDITIVE = """
     CREATE TABLE {schema}.novelties (id bigint PRIMARY KEY);
@@ -35,11 +32,6 @@ ADDITIVE = """
 RENAMED = "ALTER TABLE {schema}.inbox RENAME COLUMN deliveries TO copies"
 DROPPED = "ALTER TABLE {schema}.dead_letters DROP COLUMN lineage"
 DEMANDED = "ALTER TABLE {schema}.processed_jobs ADD COLUMN novelty integer NOT NULL CHECK (novelty > 0)"
-
-
-@pytest.fixture(scope="module")
-def last(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    return released(tmp_path_factory.mktemp("released"))
 
 
 def upgrades(database: str, known: Sequence[str]) -> list[Callable[[], object]]:
@@ -62,13 +54,19 @@ def test_this_release_on_its_own_tables(database: str, redis_url: str, tmp_path:
     assert "behind this release" not in scene.text()
 
 
-def test_the_last_release_on_newer_revisions(
-    last: Release, empty_database: str, redis_url: str, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("name", releases.RELEASED)
+def test_released_code_runs_on_newer_revisions(name: str, empty_database: str, redis_url: str, tmp_path: Path) -> None:
     """Its worker starts on tables that are ahead of it. The last step is the release after this one."""
-    assert last.newest() == releases.REVISION
+    try:
+        last = released(name, tmp_path)
+    except NoRelease as error:
+        if EVERY_REVISION:
+            raise
+        pytest.skip(str(error))
+    assert last.newest() == releases.RELEASED[name].revision
+    newer = KNOWN[KNOWN.index(last.newest()) + 1 :] if EVERY_REVISION else KNOWN[-1:]
     next_one = with_migration(tmp_path, ADDITIVE)
-    first, *others = [*upgrades(empty_database, NEWER), partial(next_one.migrate, empty_database)]
+    first, *others = [*upgrades(empty_database, newer), partial(next_one.migrate, empty_database)]
     first()
     play(Scene(last, empty_database, redis_url, tmp_path), then=others)
 
@@ -122,11 +120,5 @@ def test_a_schema_that_is_too_old_is_refused(database: str, redis_url: str, tmp_
 
 @pytest.mark.process
 def test_a_clone_without_the_release_says_how_to_get_it(tmp_path: Path) -> None:
-    clone = tmp_path / "clone"
-    subprocess.run(["git", "init", "--quiet", str(clone)], check=True)
     with pytest.raises(NoRelease, match="git fetch --unshallow"):
-        released(tmp_path, clone)
-    copy = tmp_path / "copy"
-    shutil.copytree(ROOT / "docs", copy)
-    with pytest.raises(NoRelease, match="clone the repository"):
-        released(tmp_path, copy)
+        released("c800b81", tmp_path, repository=tmp_path)

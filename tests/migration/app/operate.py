@@ -34,7 +34,7 @@ def main(step: str) -> Any:
         return command("prune")
     found = command("dead-letters", "list")
     found = found["dead_letters"] if isinstance(found, dict) else found
-    # Release 0.1.0 has other words for these two.
+    # Release d6581f3 has other words for these two.
     key, why = ("id", "--reason") if "id" in found[0] else ("dead_letter_id", "--note")
     letters = {letter["job_id"]: letter[key] for letter in found}
     for letter in letters.values():

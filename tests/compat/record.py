@@ -1,0 +1,35 @@
+"""Record a release's surface and data in `releases/`: `python -m tests.compat.record NAME`.
+
+Add the release to `tests/migration/RELEASED` first. Recording needs the Git history; the tests do not.
+"""
+
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from harness.dev.postgres import Postgres
+from harness.dev.valkey import Valkey
+from tests.migration.releases import released
+
+HERE = Path(__file__).parent
+
+
+def record(name, scratch):
+    target = HERE / "releases" / name
+    target.mkdir(exist_ok=True)
+    tree = released(name, scratch).tree
+    with Postgres(scratch / "postgres", fsync=False) as postgres, Valkey(scratch / "valkey", fsync=False) as valkey:
+        env = os.environ | {
+            "PYTHONPATH": f"{tree}{os.pathsep}{HERE / 'app'}",
+            "HARNESS_DATABASE_URL": postgres.url,
+            "CELERY_BROKER_URL": valkey.url,
+        }
+        for script, output in (("surface.py", target / "surface.json"), ("app/write_data.py", target)):
+            subprocess.run([sys.executable, HERE / script, output], env=env, cwd=scratch, check=True)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder:
+        record(sys.argv[1], Path(folder))

@@ -1,0 +1,149 @@
+"""Upgrade from the tables and queued messages that each release's own worker left behind."""
+
+import json
+import os
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import psycopg2
+import pytest
+import redis
+
+from harness.store import migrations
+from tests.compat.app import commands, shop
+from tests.migration.releases import RELEASED
+from tests.order.lane import Lane
+from tests.services import run_sql
+from tests.worker.forked import Forked
+from tests.worker.running import until
+
+HERE = Path(__file__).parent
+#: A release, and the revision at which its rows are found. The last is a database that c800b81 has already migrated.
+STARTS = [*((name, release.revision) for name, release in RELEASED.items()), ("d6581f3", "0022")]
+#: Lists in d6581f3, objects since. docs/howto/upgrades.md gives the upgrade step.
+RESHAPED = {("d6581f3", "dead-letters list"), ("d6581f3", "inbox")}
+
+
+@pytest.fixture
+def restore(empty_database, redis_url):
+    harness = shop.build(empty_database, redis_url)
+
+    def load(release, revision):
+        migrations.upgrade(empty_database, revision=revision)
+        records = map(json.loads, (HERE / "releases" / release / "data.jsonl").read_text().splitlines())
+        with closing(psycopg2.connect(empty_database)) as connection, redis.Redis.from_url(redis_url) as broker:
+            cursor = connection.cursor()
+            cursor.execute(f"{shop.TABLES}; SET session_replication_role = replica")
+            for record in records:
+                match record:
+                    case {"table": table, "row": row}:
+                        columns = ", ".join(f'"{name}"' for name in row)
+                        cursor.execute(
+                            f"INSERT INTO core.{table} ({columns}) OVERRIDING SYSTEM VALUE "
+                            f"SELECT {columns} FROM json_populate_record(NULL::core.{table}, %s)",
+                            [json.dumps(row)],
+                        )
+                    case {"sequence": name, "value": value}:
+                        cursor.execute("SELECT setval(%s, %s)", [f"core.{name}", value])
+                    case {"message": message}:
+                        broker.rpush("shop", json.dumps(message))
+            cursor.execute("UPDATE core.inbox SET available_at = now(), leased_until = NULL")
+            connection.commit()
+        return harness
+
+    yield load
+    harness.close()
+    harness.app.close()
+
+
+@contextmanager
+def running_worker(database, broker, folder):
+    log = folder / "worker.log"
+    log.touch()
+    words = ["--workdir", str(HERE / "app"), "-A", "shop:app", "worker", "-lINFO", "-c1"]
+    env = os.environ | {"HARNESS_DATABASE_URL": database, "CELERY_BROKER_URL": broker}
+    worker = Forked([*words, "--without-gossip", "--without-mingle"], folder, env, log)
+    try:
+        yield log
+    finally:
+        worker.kill()
+        worker.wait(30)
+        print(log.read_text())
+
+
+@pytest.mark.parametrize(("release", "revision"), STARTS)
+def test_jobs_take_effect_once_and_in_order(restore, release, revision, empty_database, redis_url, tmp_path):
+    harness = restore(release, revision)
+    harness.migrate()
+    run_sql(empty_database, "INSERT INTO fixed VALUES (1)")
+
+    def column(sql):
+        return [value for (value,) in run_sql(empty_database, sql)]
+
+    def effects():
+        return column("SELECT job_id FROM effects ORDER BY id")
+
+    letters = "SELECT job_id FROM core.dead_letters ORDER BY id"
+    before = column(letters)
+    shop.send_orders(harness)
+    shop.send_conflict(harness, "2.51")
+    with running_worker(empty_database, redis_url, tmp_path) as log:
+        pending = {"queued", "linked", "retry", "delayed"}
+        until(lambda: pending <= set(effects()) and len(column(letters)) > len(before), 180, "the pending jobs")
+        assert sorted(effects()) == sorted(pending)
+        commands.run(harness, "dead-letters replay {head} {dead}")
+        until(lambda: {"third", "dead"} <= set(effects()), 180, "the replays")
+        assert all(f"duplicate job_id={job_id} " in log.read_text() for job_id in (*shop.ORDERS, "keywords"))
+    assert [job_id for job_id in effects() if job_id not in (*pending, "dead")] == ["head", "second", "third"]
+    assert [job_id.partition("#")[0] for job_id in column(letters)[len(before) :]] == ["brief"]
+
+
+@pytest.mark.parametrize(("release", "revision"), STARTS)
+def test_audit_rows_keep_their_tenant_and_seals(restore, release, revision, empty_database):
+    harness = restore(release, revision)
+
+    def listed():
+        return [(row["job_id"], row["tenant"]) for row in commands.run(harness, "audit list --tenant acme")["audit"]]
+
+    harness.app.tasks["harness.seal"]()
+    sealed = commands.run(harness, "audit verify")
+    assert (sealed["sealed"], sealed["differences"]) == (3, 0)
+    assert listed() == [("head", "acme")]
+    harness.migrate()
+    run_sql(empty_database, "DELETE FROM core.dead_letters")
+    assert listed() == [("head", "acme")]
+    assert commands.run(harness, "audit verify") == sealed
+
+
+@pytest.mark.parametrize("release", RELEASED)
+def test_commands_keep_their_json_keys(restore, release):
+    harness = restore(release, RELEASED[release].revision)
+    harness.migrate()
+    lost = {}
+    for line, keys in json.loads((HERE / "releases" / release / "json_keys.json").read_text()).items():
+        missing = set(keys.split()) - set(commands.list_keys(commands.run(harness, line)))
+        if missing and (release, line) not in RESHAPED:
+            lost[line] = missing
+    assert not lost
+
+
+def test_renumbering_keeps_waiting_retried_and_replayed_jobs_in_order(empty_database):
+    migrations.upgrade(empty_database, revision="0005")
+    with closing(Lane(empty_database)) as lane:
+        lane.put("replayed")
+        lane.put("retried")
+        with lane.transaction() as older:
+            older.exec_driver_sql("SELECT pg_current_xact_id()")
+            lane.put("newer")
+            lane.put_on(older, "older")
+            older.commit()
+        lane.relay()
+        dead = lane.run("replayed", fail=KeyError())
+        lane.relay()
+        lane.run("retried", fail=TimeoutError())
+        lane.replay(dead.dead_letter_id)
+        migrations.upgrade(empty_database)
+        lane.ran.clear()
+        while due := lane.relay():
+            lane.run(*due)
+        assert lane.ran == ["replayed", "retried", "older", "newer"]
