@@ -27,6 +27,9 @@ TABLES = {
     "alert_mutes": "What nobody is told of for a time. Causes have their own columns for that.",
     "console_tokens": "Who may use the console: tokens of people and programs, and the sessions of those who have "
     "signed in. Only hashes of their secrets are kept.",
+    "tracked_runs": "Running tracked tasks whose messages are acknowledged. A row is deleted when its task ends.",
+    "task_profiles": "The observed behaviour of each tracked task, for `harness adopt`.",
+    "maintenance": "Elects one watch process to run a maintenance task that beat has not run.",
     "pauses": "What is paused or slowed down, by whom and why; see [pause](../howto/pause.md).",
     "received": "What sources have taken in, kept after the jobs are done, where `harness_keep_received` is set: see "
     "[receive](../howto/receive.md#what-was-received).",
@@ -144,6 +147,25 @@ _OF_TABLE = {
         "headers": _MESSAGE["headers"],
         "properties": _MESSAGE["properties"],
         "about": "The rest as JSON: task, queue, ordering key, correlation id, every failure with its traceback.",
+    },
+    "tracked_runs": {
+        "id": "Identifies this execution of the task.",
+        "worker": "The name of the worker that runs it.",
+        **{name: _JOB[name] for name in ("service", "task", "job_id")},
+        **{name: _MESSAGE[name] for name in ("queue", "body", "headers", "properties")},
+        **{name: _MESSAGE[name] for name in ("content_type", "content_encoding")},
+        "attempt": "Celery's `retries` plus one.",
+        "letter_id": "The dead letter that this run replays, if any.",
+        "leased_until": "Renewed by the worker. A run whose lease stays expired becomes a dead letter.",
+    },
+    "task_profiles": {
+        **{name: _JOB[name] for name in ("service", "task")},
+        "profile": "Totals of runs, commits, failures and sends, with the names of tasks and databases.",
+        "updated_at": "When a worker last added to it.",
+    },
+    "maintenance": {
+        **{name: _JOB[name] for name in ("service", "task")},
+        "claimed_at": "The task is next due one interval after this time.",
     },
     "pauses": {
         "service": _JOB["service"],

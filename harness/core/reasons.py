@@ -1,6 +1,6 @@
 """What each reason of a dead letter means to a person: the command line, the runbook and the page say the same."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from harness.core.failure import Reason
 
@@ -130,6 +130,29 @@ SELDOM_REPLAYED = (
 )
 #: These can't be sent again with other arguments: the job that they may double is another one, or at another side.
 NOT_TO_EDIT = (Reason.conflict, Reason.outcome_unknown)
+
+#: With the prefix `outside:`, relays publish a replay once and do not wait for a job's outcome.
+_TRACKED = "outside:tracked:"
+REPLAY_WARNING = "Tracked tasks are not rolled back: a replay may repeat their earlier writes and other effects."
+
+
+def tracked_consumer(service: str, task: str) -> str:
+    """Return the consumer name under which a tracked task's dead letters are stored."""
+    return f"{service}/{_TRACKED}{task}"
+
+
+def is_tracked(consumer: str) -> bool:
+    """Return whether a consumer name belongs to a tracked task."""
+    return consumer.partition("/")[2].startswith(_TRACKED)
+
+
+def advice_for(reason: Reason, consumer: str) -> Advice:
+    """Return the advice for a dead letter. Unlike a job, a tracked task may have committed part of its work."""
+    if not is_tracked(consumer):
+        return ADVICE[reason]
+    said = "Its process or worker died" if reason is Reason.crashed else ADVICE[reason].said
+    do = "Fix the cause and check what the task has already done, then replay or discard."
+    return replace(ADVICE[reason], said=said, safe="Only if the task is idempotent", do=do, more=REPLAY_WARNING)
 
 
 def happened(reason: Reason, count: int) -> str:

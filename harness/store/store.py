@@ -16,10 +16,12 @@ from harness.store.fence import Fence
 from harness.store.heartbeats import Heartbeats
 from harness.store.inbox import Inbox
 from harness.store.key_locks import KeyLocks
+from harness.store.maintenance import Maintenance
 from harness.store.ordering import Order, Wake
 from harness.store.pauses import Pauses
 from harness.store.received import ReceivedMessages
 from harness.store.tables import tables_of
+from harness.store.tracked import TrackedTasks
 
 
 class Store:
@@ -41,6 +43,8 @@ class Store:
         self.causes = Causes(tables)
         self.alerts = Alerts(tables)
         self.heartbeats = Heartbeats(tables.presence)
+        self.maintenance = Maintenance(tables.maintenance)
+        self.tracked = TrackedTasks(tables)
         self.tokens = Tokens(tables.console_tokens)
         self.bulk = Bulk(tables)
         self.received = ReceivedMessages(tables.received, tables.inbox, tables.processed_jobs)

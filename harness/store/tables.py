@@ -121,6 +121,9 @@ class Tables:
     received: Table
     bulk_acts: Table
     bulk_dead_letters: Table
+    tracked_runs: Table
+    task_profiles: Table
+    maintenance: Table
 
 
 @lru_cache
@@ -152,6 +155,9 @@ def tables_of(schema: str) -> Tables:
         received(metadata),
         bulk_acts(metadata),
         bulk_dead_letters(metadata),
+        tracked_runs(metadata),
+        task_profiles(metadata),
+        maintenance(metadata),
     )
 
 
@@ -377,6 +383,48 @@ def presence(metadata: MetaData) -> Table:
         Column("name", Text),
         time_column("seen_at"),
         PrimaryKeyConstraint("service", "role", "name"),
+    )
+
+
+def tracked_runs(metadata: MetaData) -> Table:
+    """Running tracked tasks whose messages the broker no longer holds."""
+    return Table(
+        "tracked_runs",
+        metadata,
+        Column("id", Text),
+        *(Column(name, Text, nullable=False) for name in ("service", "worker", "task", "job_id", "queue")),
+        Column("attempt", Integer, nullable=False),
+        Column("letter_id", BigInteger),
+        *(Column(name, LargeBinary, nullable=False) for name in ("body", "headers", "properties")),
+        Column("content_type", Text),
+        Column("content_encoding", Text),
+        Column("leased_until", DateTime(timezone=True), nullable=False),
+        PrimaryKeyConstraint("id"),
+    )
+
+
+def task_profiles(metadata: MetaData) -> Table:
+    """The observed behaviour of each tracked task."""
+    return Table(
+        "task_profiles",
+        metadata,
+        Column("service", Text),
+        Column("task", Text),
+        Column("profile", JSONB, nullable=False),
+        time_column("updated_at"),
+        PrimaryKeyConstraint("service", "task"),
+    )
+
+
+def maintenance(metadata: MetaData) -> Table:
+    """The times at which watch processes last ran maintenance tasks in place of beat."""
+    return Table(
+        "maintenance",
+        metadata,
+        Column("service", Text),
+        Column("task", Text),
+        time_column("claimed_at"),
+        PrimaryKeyConstraint("service", "task"),
     )
 
 

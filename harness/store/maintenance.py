@@ -1,0 +1,30 @@
+"""SQL that elects one watch process to run a maintenance task that beat has not run."""
+
+from sqlalchemy import Table, func, text, update
+from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy.orm import Session
+
+from harness.store.inbox import seconds
+
+
+class Maintenance:
+    """Statements on `maintenance`."""
+
+    def __init__(self, table: Table) -> None:
+        self.table = table
+
+    def is_available(self, session: Session) -> bool:
+        """Return whether the table exists and the current role may write to it."""
+        query = text("SELECT has_table_privilege(to_regclass(:name), 'INSERT')")
+        return bool(session.scalar(query, {"name": self.table.fullname}))
+
+    def claim(self, session: Session, service: str, task: str, interval: float) -> bool:
+        """Claim a run of `task`. At most one caller succeeds every `interval` seconds.
+
+        The first call for a task only starts the clock, so that beat gets the chance to run it first.
+        """
+        t = self.table
+        first = insert(t).values(service=service, task=task, claimed_at=func.now() + seconds(interval))
+        session.execute(first.on_conflict_do_nothing())
+        due = (t.c.service == service, t.c.task == task, t.c.claimed_at <= func.now() - seconds(interval))
+        return session.scalar(update(t).where(*due).values(claimed_at=func.now()).returning(t.c.task)) is not None

@@ -1,0 +1,1 @@
+"""Tracked tasks: plain Celery tasks whose final failures become dead letters."""
