@@ -42,7 +42,8 @@ class AlertChannel(BaseModel):
 
     `type` and what goes with it: `webhook` with `url` and `secrets` (each signs, so that one can take another's place);
     `betterstack` with `token` and `email`, the address that reports the incident; `apprise` with `url`. `name`: what
-    commands and tables call it, the type where there is none.
+    commands and tables call it, the type where there is none. Better Stack also takes `team_name`, which a global
+    token requires, and the `policy_id` of an escalation policy.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
@@ -53,6 +54,8 @@ class AlertChannel(BaseModel):
     secrets: tuple[str, ...] = ()
     token: str = ""
     email: str = ""
+    team_name: str = ""
+    policy_id: str | int = ""
 
     @model_validator(mode="after")
     def _is_complete(self) -> Self:
@@ -158,6 +161,9 @@ class Settings(BaseModel):
         None, description="Days for which it is kept what sources have taken in, also when its job is done; None: not."
     )
     keep_received_messages: bool = Field(False, description="With the exact messages?")
+    max_decoded_bytes: PositiveInt = Field(
+        32 * 1024 * 1024, description="Bytes that a compressed message may expand to. Larger ones become dead letters."
+    )
     attach_store: str | None = Field(
         None, description="Where contents of `Attached` arguments are kept, as a URL of fsspec: `s3://bucket/attached`."
     )

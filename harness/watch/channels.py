@@ -17,6 +17,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Any
+from urllib.parse import parse_qsl, quote, urlencode
 
 from harness.core.errors import HarnessError
 from harness.core.text import bounded, masked
@@ -32,6 +33,14 @@ LONGEST_PAUSE = 3600.0
 BETTER_STACK = "https://uptime.betterstack.com"
 #: Seconds for which open incidents are looked through for one of ours.
 LONGEST_SEARCH = 15.0
+#: The attribute that identifies an incident, by Apprise plugin. The other incident plugins call it `dedup`.
+_INCIDENT_KEYS = {
+    "NotifyJira": "alias",
+    "NotifyOpsgenie": "alias",
+    "NotifyPagerTree": "thirdparty",
+    "NotifySIGNL4": "external_id",
+    "NotifySplunk": "entity_id",
+}
 
 
 class NotSent(HarnessError):
@@ -60,7 +69,7 @@ def send(channel: AlertChannel, delivery: Delivery) -> str | None:
                 keys = [_read(secret, secrets) for secret in channel.secrets]
                 _webhook(values["url"], keys, delivery)
             case "betterstack":
-                return _better_stack(values["url"] or BETTER_STACK, values["token"], channel.email, delivery)
+                return _better_stack(values["url"] or BETTER_STACK, values["token"], channel, delivery)
             case "apprise":
                 _apprise(values["url"], delivery)
     except NotSent as error:
@@ -119,13 +128,14 @@ def _signature(secret: str, signed: bytes) -> str:
 # -- Better Stack ------------------------------------------------------------------------------------------------------
 
 
-def _better_stack(url: str, token: str, email: str, delivery: Delivery) -> str | None:
+def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Delivery) -> str | None:
     """An incident for each alert. There is no key that would make a repeated POST harmless, so we look first."""
     incidents = f"{url.rstrip('/')}/api/v3/incidents"
     headers = {"authorization": f"Bearer {token}"}
+    team = {"team_name": channel.team_name} if channel.team_name else {}
     incident = delivery.reference
     if incident is None and (delivery.attempts > 1 or delivery.event == CLOSED):
-        incident = _find_incident(incidents, headers, delivery.alert_key)
+        incident = _find_incident(incidents, headers, team, delivery.alert_key)
     if delivery.event == CLOSED:
         if incident is not None:
             # 409: it is resolved already. 404: somebody has deleted it.
@@ -140,7 +150,9 @@ def _better_stack(url: str, token: str, email: str, delivery: Delivery) -> str |
         incidents,
         headers=headers,
         json={
-            "requester_email": email,
+            "requester_email": channel.email,
+            **team,
+            **({"policy_id": str(channel.policy_id)} if channel.policy_id else {}),
             "name": content["title"],
             "summary": content["title"],
             "description": content["text"],
@@ -157,12 +169,12 @@ def _better_stack(url: str, token: str, email: str, delivery: Delivery) -> str |
         raise NotSent("Better Stack's answer has no id of an incident") from None
 
 
-def _find_incident(incidents: str, headers: dict[str, str], key: str) -> str | None:
+def _find_incident(incidents: str, headers: dict[str, str], team: dict[str, str], key: str) -> str | None:
     """The open incident that has this key in its metadata."""
-    url: Any = f"{incidents}?resolved=false&per_page=50"
+    query = {"resolved": "false", "per_page": "50", **team}
     end = time.monotonic() + LONGEST_SEARCH
     while time.monotonic() < end:
-        page = _request("GET", url, headers=headers)
+        page = _request("GET", f"{incidents}?{urlencode(query)}", headers=headers)
         try:
             for incident in page["data"]:
                 if key in json.dumps(incident["attributes"].get("metadata")):
@@ -172,8 +184,11 @@ def _find_incident(incidents: str, headers: dict[str, str], key: str) -> str | N
             raise NotSent("Better Stack's answer is no list of incidents") from None
         if not url:
             return None
-        if not str(url).startswith(incidents):  # the token goes nowhere else
-            raise NotSent("Better Stack's next page is at another address")
+        # The link may name another host. Use only its query, so that the token stays with the configured one.
+        following = query | dict(parse_qsl(str(url).partition("?")[2]))
+        if following == query:
+            raise NotSent("Better Stack's link to the next page does not select another page")
+        query = following
     raise NotSent("Better Stack has too many open incidents to find ours among them")
 
 
@@ -181,12 +196,22 @@ def _find_incident(incidents: str, headers: dict[str, str], key: str) -> str | N
 
 
 def _apprise(url: str, delivery: Delivery) -> None:
-    """Apprise knows no key: the last line of the text has one, by which people recognise a message that came twice."""
+    """Notify through Apprise. The last line is the delivery key, so that readers can recognise a repeat."""
     import apprise
 
     to = apprise.Apprise()
     if not to.add(url):
         raise NotSent("Apprise can't read this URL: see https://appriseit.com/services/")
+    plugins = [*to]
+    to.clear()
+    for plugin in plugins:
+        key = _key_incident(plugin, delivery.alert_key)
+        if key == "alias" and delivery.event == CLOSED:
+            _close_by_alias(plugin, delivery)
+        else:
+            to.add(plugin)
+    if not to:
+        return
     content = delivery.content
     kind = apprise.NotifyType.SUCCESS if delivery.event == CLOSED else apprise.NotifyType.FAILURE
     capture: Any = apprise.LogCapture
@@ -194,6 +219,26 @@ def _apprise(url: str, delivery: Delivery) -> None:
         arrived = to.notify(title=content["title"], body=f"{content['text']}\n\n{delivery.key}", notify_type=kind)
         if not arrived:
             raise NotSent(said.getvalue() or "Apprise could not deliver it, and does not say why")
+
+
+def _key_incident(plugin: Any, alert_key: str) -> str | None:
+    """Make an incident plugin open and resolve one incident per alert. Return the attribute that holds the key."""
+    attribute = _INCIDENT_KEYS.get(type(plugin).__name__, "dedup")
+    if not (hasattr(plugin, attribute) and hasattr(plugin, "action")):
+        return None
+    setattr(plugin, attribute, alert_key)
+    plugin.action = "map"  # a failure triggers, a success resolves
+    return attribute
+
+
+def _close_by_alias(plugin: Any, delivery: Delivery) -> None:
+    """Close an Opsgenie or Jira alert. Apprise can only close alerts that it remembers opening."""
+    from apprise.plugins import jira, opsgenie
+
+    regions = jira.JIRA_API_LOOKUP if type(plugin).__name__ == "NotifyJira" else opsgenie.OPSGENIE_API_LOOKUP
+    url = f"{regions[plugin.region_name]}/{quote(plugin.alias, safe='')}/close?identifierType=alias"
+    headers = {"authorization": f"GenieKey {plugin.apikey}"}
+    _request("POST", url, headers=headers, json={"note": delivery.content["title"]}, fine=(404,))
 
 
 # -- HTTP --------------------------------------------------------------------------------------------------------------
