@@ -32,6 +32,8 @@ _MAY_NAME = (
     f"(position(convert_to('{ATTACHED}', 'UTF8') IN body) > 0"
     " OR position(convert_to('\"compression\"', 'UTF8') IN headers) > 0)"
 )
+#: These have no directories, and their `makedirs` creates the bucket.
+_OBJECT_STORES = frozenset(("s3", "s3a", "gs", "gcs", "abfs", "abfss", "az", "oss", "oci"))
 _NAME = re.compile(rb"[0-9a-f]{32}\.attached")
 
 
@@ -53,7 +55,8 @@ class Attachments:
         url = f"{self.own}/{'kept' if keep else datetime.now(UTC).date()}/{uuid4().hex}.attached"
         files, path = _files(url)
         try:
-            files.makedirs(path.rpartition("/")[0], exist_ok=True)
+            if _OBJECT_STORES.isdisjoint(url.partition("://")[0].split("::")):
+                files.makedirs(path.rpartition("/")[0], exist_ok=True)
             with files.open(path, "wb") as file:
                 file.write(content)
                 if "file" in files.protocol:  # a folder: the message must not outlive it when the machine stops
@@ -147,4 +150,5 @@ def _files(url: str) -> tuple[Any, str]:
         ) from error
     found: Iterable[Any] = url_to_fs(url)
     files, path = found
+    files.invalidate_cache()  # fsspec caches listings indefinitely, but other processes write here too
     return files, str(path)

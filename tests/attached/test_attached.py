@@ -15,8 +15,9 @@ from pydantic import BaseModel
 from sqlalchemy.orm import Session
 
 from harness import Attached, ConflictingJob, Harness, Permanent
+from harness.attachments import Attachments
 from harness.brokers.messages import unpacked_body
-from harness.core.errors import ConfigError, InvalidPayload
+from harness.core.errors import ConfigError, ContentNotStored, InvalidPayload
 from harness.core.message import digest
 from harness.store.inbox import message_of
 from tests.worker.running import State
@@ -155,7 +156,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     import s3fs
 
     s3fs.S3FileSystem.clear_instance_cache()
-    s3fs.S3FileSystem().mkdir("bucket")
+    s3fs.S3FileSystem().makedirs("bucket", exist_ok=True)  # moto keeps its state per process
     yield "s3://bucket/attached"
     server.stop()
     s3fs.S3FileSystem.clear_instance_cache()
@@ -183,3 +184,31 @@ def test_on_s3_and_while_that_is_away(s3: str, database: str) -> None:
     with pytest.raises(Exception), Session(shop.harness.database.engine) as session:  # noqa: B017, PT011
         shop.harness.enqueue(session, shop.book, pdf=LARGE)
     shop.harness.close()
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_s3_needs_only_object_calls_and_sees_other_writers(
+    s3: str, database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import s3fs
+    from aiobotocore.client import AioBaseClient
+
+    calls, call = set(), AioBaseClient._make_api_call
+
+    def record(client: Any, name: str, arguments: Any) -> Any:
+        calls.add(name)
+        return call(client, name, arguments)
+
+    monkeypatch.setattr(AioBaseClient, "_make_api_call", record)
+    with pytest.raises(ContentNotStored):
+        Attachments("s", "s3://misspelt/attached", 0).put(b"x")
+    store = Attachments("s", s3, 0)
+    with store.open(store.put(b"x")) as file:
+        assert file.read() == b"x"
+    assert calls <= {"PutObject", "HeadObject", "GetObject"}
+
+    harness = Shop(database, s3).harness
+    assert store.sweep(harness.database, harness.store, "s", 86_400, unpacked_body) == 0
+    s3fs.S3FileSystem(skip_instance_cache=True).pipe(f"{s3}/s/2020-01-01/{'0' * 32}.attached", b"old")
+    assert store.sweep(harness.database, harness.store, "s", 86_400, unpacked_body) == 1
+    harness.close()
