@@ -180,6 +180,8 @@ class PubSubFacts:
     ack_deadline: int = 0
     retention: float = 0.0
     no_rights: tuple[str, ...] = ()
+    unverified_rights: tuple[str, ...] = ()
+    """Roles that may be granted in an IAM policy that could not be read."""
     problem: str = ""
 
 

@@ -1,6 +1,10 @@
 """Subscriptions of Google Pub/Sub that sources read: what becomes of a message that is given back, or given up?"""
 
+import os
 from collections.abc import Iterator
+from functools import partial
+from importlib import import_module
+from typing import Any
 
 from harness.checks.facts import Facts, PubSubFacts
 from harness.checks.finding import Answer, Found, Start, Verdict, check
@@ -11,6 +15,9 @@ from harness.sources.pubsub import PubSub
 AGENT = "@gcp-sa-pubsub.iam.gserviceaccount.com"
 #: Seconds for each answer.
 PATIENCE = 5.0
+RESOURCE_MANAGER = "https://cloudresourcemanager.googleapis.com"
+#: Predefined roles that include both publishing and subscribing.
+_BROAD_ROLES = ("roles/pubsub.editor", "roles/pubsub.admin", "roles/editor", "roles/owner")
 _ABOUT = "`harness.source(…, PubSub(…))`"
 _DAY = 86_400
 
@@ -29,26 +36,61 @@ def _read(source: str, origin: PubSub) -> PubSubFacts:
         with pubsub_v1.SubscriberClient() as client:
             found = client.get_subscription(subscription=name, retry=None, timeout=PATIENCE)
             topic = str(found.dead_letter_policy.dead_letter_topic)
-            missing = []
+            granted: dict[str, bool | None] = {}
             if topic:
                 publisher = pubsub_v1.PublisherClient()
                 for role, where, reads in (("publisher", topic, publisher), ("subscriber", name, client)):
-                    policy = reads.get_iam_policy(request={"resource": where}, retry=None, timeout=PATIENCE)
-                    if not any(
-                        one.role == f"roles/pubsub.{role}" and any(member.endswith(AGENT) for member in one.members)
-                        for one in policy.bindings
-                    ):
-                        missing.append(f"roles/pubsub.{role} on {where}")
+                    granted[f"roles/pubsub.{role} on {where}"] = _is_granted(reads, where, f"roles/pubsub.{role}")
         return PubSubFacts(
             source,
             name,
             has_retry_policy="retry_policy" in found,
             ack_deadline=int(found.ack_deadline_seconds),
             retention=float(found.message_retention_duration.total_seconds()),
-            no_rights=tuple(missing),
+            no_rights=tuple(right for right, answer in granted.items() if answer is False),
+            unverified_rights=tuple(right for right, answer in granted.items() if answer is None),
         )
     except Exception as error:  # Google's libraries have many
         return PubSubFacts(source, name, problem=(str(error).splitlines() or [type(error).__name__])[0][:200])
+
+
+def _is_granted(client: Any, resource: str, role: str) -> bool | None:
+    """Return whether Pub/Sub's service agent has `role` on the resource or its project, or None if that is unknown."""
+    answer: bool | None = False
+    for read_bindings in (partial(_resource_bindings, client), _project_bindings):
+        try:
+            roles = {name for name, members in read_bindings(resource) if any(m.endswith(AGENT) for m in members)}
+        except Exception:  # usually the caller lacks getIamPolicy
+            answer = None
+            continue
+        if roles & {role, *_BROAD_ROLES}:
+            return True
+        if any(not name.startswith("roles/") for name in roles):  # a custom role may include it
+            answer = None
+    return answer
+
+
+def _resource_bindings(client: Any, resource: str) -> list[tuple[str, list[str]]]:
+    policy = client.get_iam_policy(request={"resource": resource}, retry=None, timeout=PATIENCE)
+    return [(binding.role, binding.members) for binding in policy.bindings]
+
+
+def _project_bindings(resource: str) -> list[tuple[str, list[str]]]:
+    if (session := _google_session()) is None:
+        return []
+    with session:
+        url = f"{RESOURCE_MANAGER}/v1/projects/{resource.split('/')[1]}:getIamPolicy"
+        response = session.post(url, json={}, timeout=PATIENCE)
+    response.raise_for_status()
+    return [(binding["role"], binding.get("members", [])) for binding in response.json().get("bindings", [])]
+
+
+def _google_session() -> Any:
+    """Return an HTTP session with the default credentials, or None under the emulator, which has no projects."""
+    if os.environ.get("PUBSUB_EMULATOR_HOST"):
+        return None
+    credentials, _ = import_module("google.auth").default(scopes=["https://www.googleapis.com/auth/cloud-platform"])
+    return import_module("google.auth.transport.requests").AuthorizedSession(credentials)
 
 
 @check(
@@ -77,6 +119,11 @@ def pubsub_retry_policy(facts: Facts) -> Iterator[Found]:
         means="Google can't move a message that it gives up: it is delivered for ever, or lost when its time is over.",
         do=f"Give the account service-PROJECT_NUMBER{AGENT} these roles.",
     ),
+    Answer(
+        Verdict.unknown,
+        means="The roles may come from a custom role, or from a policy that these credentials cannot read.",
+        do="Check the project's IAM policy, or run the check with resourcemanager.projects.getIamPolicy.",
+    ),
     start=Start.no,
     part="pubsub",
 )
@@ -85,6 +132,8 @@ def pubsub_dead_letter_rights(facts: Facts) -> Iterator[Found]:
         if one.no_rights:
             lacks = " and ".join(one.no_rights)
             yield f"{one.subscription} has a dead-letter topic, but Google's account lacks {lacks}."
+        elif one.unverified_rights:
+            yield pubsub_dead_letter_rights.answers[1], f"Could not verify {' and '.join(one.unverified_rights)}."
 
 
 @check(

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import json
 from datetime import timedelta
 from typing import Any
 
+import httpx2
 import pytest
 from sqlalchemy.orm import Session
 
 from harness import PubSub
 from harness.checks.pubsub import AGENT
 from tests.checks.doctor import patient
+from tests.watch.receivers import Receiver
 
 SUBSCRIPTION = "projects/test/subscriptions/suite"
 NAMES = ("pubsub-retry-policy", "pubsub-dead-letter-rights", "pubsub-times")
@@ -45,6 +48,14 @@ def test_a_subscription(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
         assert verdicts() == ["warning", "broken", "warning"]
         agent = [f"serviceAccount:service-7{AGENT}"]
+        with Receiver(lambda request: 403) as project, monkeypatch.context() as patch:
+            patch.setattr("harness.checks.pubsub.RESOURCE_MANAGER", project.url)
+            patch.setattr("harness.checks.pubsub._google_session", httpx2.Client)
+            assert verdicts()[1] == "unknown"
+            policy = {"bindings": [{"role": "roles/pubsub.editor", "members": agent}]}
+            project.answer = lambda request: (200, {}, json.dumps(policy).encode())
+            assert verdicts()[1] == "ok"
+            assert project.requests[0].path == "/v1/projects/test:getIamPolicy"
         server.rights = {TOPIC: {"roles/pubsub.publisher": agent}, SUBSCRIPTION: {"roles/pubsub.subscriber": agent}}
         server.subscription = types.Subscription(
             name=SUBSCRIPTION,
