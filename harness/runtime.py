@@ -16,6 +16,7 @@ from kombu.utils.imports import symbol_by_name
 
 from harness import observe
 from harness.attachments import Attachments
+from harness.brokers import compression
 from harness.brokers.messages import arguments_of
 from harness.core.digest import Forms
 from harness.core.errors import ConfigError, UsageError
@@ -23,7 +24,7 @@ from harness.core.outcome import Events, JobEvent
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import JobSpec
-from harness.settings import Settings, read_settings
+from harness.settings import DAY, Settings, read_settings
 from harness.store.dead_letters import Argument, Destination
 from harness.store.store import Store
 
@@ -65,6 +66,7 @@ class Runtime:
     def settings(self) -> Settings:
         """The app's settings. Raises ConfigError for any that can't be."""
         settings = read_settings(self.app, self.overrides)
+        compression.max_decoded_bytes = settings.max_decoded_bytes
         observe.subscribe_all(self.events, sentry=settings.sentry)
         return settings
 
@@ -88,6 +90,12 @@ class Runtime:
         """The signature of the job `task`; None where it is no job of the app."""
         found = self.app.tasks.get(task)
         return found.spec.signature if getattr(found, "is_job", False) else None
+
+    def fence_retention(self, task: str, remember: float | None) -> float:
+        """Return a job's `remember`, raised to cover its sources' resend windows. 0 means `harness_processed_ttl`."""
+        origins = [source.origin for source in self.sources.values() if source.origin and source.job.name == task]
+        needed: float = max((origin.resend_window for origin in origins), default=0.0) + DAY
+        return needed if needed > (remember or self.settings.processed_ttl) else remember or 0.0
 
     def _remember(self, task: str) -> float:
         found = self.app.tasks.get(task)

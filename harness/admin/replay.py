@@ -415,7 +415,13 @@ GATE_OPEN = "the gate says that it can succeed now"
 
 
 def sweep(
-    database: Database, store: Store, jobs: Mapping[str, JobSpec], actor: str, events: Events, decode: Decode
+    database: Database,
+    store: Store,
+    jobs: Mapping[str, JobSpec],
+    actor: str,
+    events: Events,
+    decode: Decode,
+    reason: Reason | None = None,
 ) -> dict[str, int]:
     """Replay the pending dead letters whose gate says yes; returns counts:
 
@@ -426,14 +432,14 @@ def sweep(
     - `skipped`: another sweep or a person has it, or its arguments don't fit the handler
     - `failed`: the gate or the database raised; it is logged, and nothing is changed
 
-    Any number of sweeps may run at once. Raises DatabaseUnavailable.
+    `reason` limits the sweep to that reason. Any number of sweeps may run at once. Raises DatabaseUnavailable.
     """
     counts = dict.fromkeys(("replayed", "resolved", "not_yet", "surfaced", "skipped", "failed"), 0)
     for job in jobs.values():
         if job.can_replay is None:
             continue
         with database.begin("replay_sweep") as session:
-            ids = store.dead_letters.pending_ids(session, job.service, job.task, job.consumer)
+            ids = store.dead_letters.pending_ids(session, job.service, job.task, job.consumer, reason)
         for letter_id in ids:
             try:
                 counts[_sweep_one(database, store, job, letter_id, actor, events, decode)] += 1

@@ -5,10 +5,7 @@ have kombu keep what that takes: the bytes that were sent and the queue.
 """
 
 import base64
-import bz2
-import lzma
 import sys
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -16,9 +13,10 @@ from typing import Any
 
 from celery import Celery
 from celery.utils.time import maybe_iso8601
-from kombu import compression as kombu_compression
 from kombu.serialization import loads, prepare_accept_content
 
+from harness.brokers import compression as limits
+from harness.brokers.compression import unpack
 from harness.core.message import Message, job_key
 from harness.core.text import bounded, uuid7_time
 from harness.delivery.types import Delivery
@@ -283,7 +281,7 @@ def payload_of(message: Message, accept: Any) -> Any:
 def unpacked_body(message: Message) -> bytes:
     """The body without its compression; as it is where that can't be undone."""
     try:
-        return unpack(message.body, message.headers["compression"])
+        return unpack(message.body, message.headers["compression"], max(LARGEST, limits.max_decoded_bytes))
     except Exception:
         return message.body
 
@@ -296,90 +294,6 @@ def _decoded(body: bytes, encoding: Any) -> str | bytes:
         return body.decode(encoding)
     except (LookupError, ValueError):
         return body
-
-
-class TooLarge(ValueError):
-    """A compressed body is larger than `LARGEST` when it is unpacked."""
-
-
-def unpack(body: bytes, compression: str) -> bytes:
-    """The unpacked body, by the name that the header `compression` gives to its format.
-
-    Raises TooLarge, and whatever is wrong with the body: a megabyte may unpack to a gigabyte, which would end the
-    worker. A decoder that the project itself has registered with kombu has to keep a bound of its own; what comes out
-    of it is checked as well.
-    """
-    decoder = kombu_compression.get_decoder(compression)
-    make_stream = _streams().get(decoder)
-    if make_stream is None:
-        unpacked: bytes = decoder(body)
-        if len(unpacked) > LARGEST:
-            raise _too_large(len(body), compression)
-        return unpacked
-    parts: list[bytes] = []
-    room = LARGEST
-    while body:
-        stream = make_stream()
-        part = stream.decompress(body, room + 1)
-        room -= len(part)
-        if room < 0:
-            raise _too_large(len(body), compression)
-        if not stream.eof:
-            raise ValueError(f"the compressed body is cut off ({compression})")
-        parts.append(part)
-        # Several streams may follow one another; kombu's zlib takes only the first.
-        body = b"" if decoder is zlib.decompress else stream.unused_data
-    return b"".join(parts)
-
-
-def _too_large(size: int, compression: str) -> TooLarge:
-    return TooLarge(f"{size} bytes are more than {LARGEST} when they are unpacked ({compression})")
-
-
-def _streams() -> dict[Any, Callable[[], Any]]:
-    """The incremental form of each of kombu's decoders that has one."""
-    streams: dict[Any, Callable[[], Any]] = {
-        zlib.decompress: zlib.decompressobj,
-        bz2.decompress: bz2.BZ2Decompressor,
-        lzma.decompress: lambda: lzma.LZMADecompressor(memlimit=LARGEST),
-    }
-    if (zstd := getattr(kombu_compression, "zstd", None)) is not None:
-        streams[zstd.decompress] = zstd.ZstdDecompressor
-    if (brotli := getattr(kombu_compression, "brotli", None)) is not None:
-        streams[brotli.decompress] = lambda: _Brotli(brotli)
-    return streams
-
-
-class _Brotli:
-    """brotli's decompressor with the interface of the others."""
-
-    unused_data = b""
-
-    def __init__(self, brotli: Any) -> None:
-        self._stream, self._error = brotli.Decompressor(), brotli.error
-
-    def decompress(self, body: bytes, most: int) -> bytes:
-        try:
-            try:
-                return bytes(self._stream.process(body, output_buffer_limit=most))
-            except TypeError:
-                return self._in_small_pieces(body, most)
-        except self._error as error:
-            raise ValueError(f"no brotli: {error}") from error
-
-    def _in_small_pieces(self, body: bytes, most: int) -> bytes:
-        """Before brotli 1.2 there is no limit: a few bytes at a time, as each may stand for megabytes."""
-        parts: list[bytes] = []
-        for start in range(0, len(body), 8):
-            parts.append(self._stream.process(body[start : start + 8]))
-            most -= len(parts[-1])
-            if most <= 0:
-                break
-        return b"".join(parts)
-
-    @property
-    def eof(self) -> bool:
-        return bool(self._stream.is_finished())
 
 
 # -- for subclasses of kombu's -----------------------------------------------------------------------------------------

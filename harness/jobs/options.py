@@ -164,7 +164,7 @@ def build_spec(task: Task) -> JobSpec:
         max_age=options.max_age,
         on_dead=options.on_dead,
         max_in_flight=options.max_in_flight,
-        remember=options.remember or 0.0,
+        remember=task.harness.fence_retention(task.name, options.remember),
         external=external,
         together=options.together or (TOGETHER if task.signature_of_handler.several else 0),
         on_begin=settings.on_begin,

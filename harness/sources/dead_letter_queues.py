@@ -35,16 +35,26 @@ _BY_PUBSUB = "CloudPubSubDeadLetterSource"
 
 @dataclass(frozen=True)
 class DeadLetterQueue(Origin):
-    """Where a broker puts what it gives up: `harness.source("given-up", DeadLetterQueue("jobs.dead"), job=…)`.
+    """A broker's dead-letter queue: `harness.source("given-up", DeadLetterQueue("jobs.dead"), job=…)`.
 
-    `holder`: the queue behind a dead-letter exchange of RabbitMQ, which has to be there; a `PubSub` subscription to a
-    dead-letter topic; or a `RedisStream`, the `dead_letter_stream` of others. `url`: that of the queue's broker, where
-    it is not the app's. `job` and `read` of the source are for messages that are of none of the app's jobs and sources,
-    when they are replayed.
+    The source's `job` and `read` apply to messages that belong to none of the app's other jobs and sources.
+
+    Args:
+        holder: An existing queue behind a RabbitMQ dead-letter exchange, a `PubSub` subscription to a dead-letter
+            topic, or a `RedisStream`.
+        url: The queue's broker, if it is not the app's.
+        groups: For a shared stream, the consumer groups whose entries to ingest. Entries that name another group are
+            skipped and stay in the stream. None ingests all.
+        group_field: The stream field that names the consumer group.
+
+    Raises:
+        UsageError: The arguments do not fit together.
     """
 
     holder: str | PubSub | RedisStream
     url: str | None = field(default=None)
+    groups: Sequence[str] | None = field(default=None, kw_only=True, hash=False)
+    group_field: str = field(default="harness_group", kw_only=True)
 
     def __post_init__(self) -> None:
         if not isinstance(self.holder, str | PubSub | RedisStream) or not self.holder:
@@ -55,6 +65,17 @@ class DeadLetterQueue(Origin):
             raise UsageError(f"DeadLetterQueue: {self.holder} says itself where it is; leave out url=.")
         if isinstance(self.holder, RedisStream) and self.holder.dead_letter_stream is not None:
             raise UsageError("DeadLetterQueue: its stream has dead letters already; leave out its dead_letter_stream=.")
+        if self.groups is not None and not isinstance(self.holder, RedisStream):
+            raise UsageError("DeadLetterQueue: groups= applies only to a RedisStream.")
+        if self.groups is not None and (isinstance(self.groups, str) or not self.groups):
+            raise UsageError(f"DeadLetterQueue: groups must be a non-empty list of names, got {self.groups!r}.")
+
+    def skips(self, held: HeldMessage) -> bool:
+        """Return whether the entry belongs to a consumer group outside `groups`."""
+        if self.groups is None:
+            return False
+        group = dict(held.handle.fields or ()).get(self.group_field.encode())
+        return bool(group) and group not in [name.encode() for name in self.groups]
 
     def __str__(self) -> str:
         where = f", {masked(self.url)}" if self.url is not None else ""
@@ -125,7 +146,10 @@ class DeadLetterSubscription(Subscription):
         self.inner.open()
 
     def read(self, held: Sequence[HeldMessage], wait: float) -> Sequence[HeldMessage]:
-        return [self._dead(one) for one in self.inner.read(held, wait)]
+        messages = self.inner.read(held, wait)
+        if skipped := [one for one in messages if self.origin.skips(one)]:
+            self.inner.acknowledge(skipped)
+        return [self._dead(one) for one in messages if one not in skipped]
 
     def acknowledge(self, messages: Sequence[HeldMessage]) -> None:
         self.inner.acknowledge(messages)
@@ -222,4 +246,6 @@ def of_stream(held: HeldMessage, holder: RedisStream, sources: Iterable[Source])
     message = origin.message(StreamEntry(about.get("harness_id") or entry.id, own or None), "")
     said = "; ".join(f"{name.removeprefix('harness_')}: {value}" for name, value in about.items())
     told = f"a consumer gave it up ({said or 'it does not say why'})"
-    return Death(replace(held.received, message=message), told, read, stream, again=entry.deliveries > 0)
+    # An event that was added twice has two entry IDs, so it is read for its own ID unless it keeps crashing receivers.
+    crashes = entry.deliveries >= holder.max_deliveries
+    return Death(replace(held.received, message=message), told, read, stream, again=crashes, has_own_id=False)

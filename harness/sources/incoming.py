@@ -5,15 +5,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from enum import StrEnum
 from typing import Any
 
+from kombu.exceptions import DecodeError
 from sqlalchemy import Row
 from sqlalchemy.orm import Session
 
+from harness.brokers.literals import escape_markers
 from harness.brokers.messages import CORRELATION, SENT_AT, SOURCE, arguments_of
 from harness.core.digest import conflict_id
 from harness.core.errors import UsageError
@@ -33,11 +36,20 @@ _TRIES = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Incoming:
-    """A message to take in: what `harness.receive` takes, and what a source's `read` returns.
+    """A message to ingest: the argument of `harness.receive` and the result of a source's `read`.
 
-    `id` is the sender's: two messages with the same id are the same message. `arguments` are the job's, by name; they
-    are compared with its signature when it runs. `sent_at`: when it was sent, if the sender says so; a message that is
-    older than the fences that are kept is not run (`too_old`). `headers` become headers of the job's message.
+    Args:
+        id: The sender's ID. Messages with the same ID are duplicates.
+        arguments: The job's keyword arguments. They are validated when the job runs.
+        ordering_key: Jobs with the same key run in order.
+        tenant: The tenant that owns the job.
+        correlation_id: Links the job to a request or workflow.
+        priority: The broker priority, 0 to 255.
+        sent_at: When the message was sent. If that is before the oldest retained fence, the job becomes a `too_old`
+            dead letter.
+        headers: Extra headers for the job's message.
+        former: The same message as an earlier version of the reader returned it. If that was ingested, this one is a
+            duplicate. Use it when you change how IDs or arguments are derived.
     """
 
     id: str
@@ -48,6 +60,16 @@ class Incoming:
     priority: int | None = None
     sent_at: datetime | None = None
     headers: Mapping[str, Any] = field(default_factory=dict)
+    former: Incoming | None = field(default=None, repr=False, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class IncomingEntry(Entry):
+    """An inbox entry, with the other forms in which its message may already have been ingested."""
+
+    former: Entry | None = None
+    is_resend: Callable[[bytes], bool] | None = None
+    """Takes a stored digest and returns whether only delivery metadata differs from it."""
 
 
 class ReceiveState(StrEnum):
@@ -80,10 +102,34 @@ class Received:
         return self.state is ReceiveState.received
 
 
-def incoming_entry(task: JobTask, message: Incoming, source: str | None = None) -> Entry:
-    """The message as a job for the inbox. Raises UsageError, and what the serialiser raises for its arguments."""
+def incoming_entry(
+    task: JobTask, message: Incoming, source: str | None = None, *, kombu_types: bool = False
+) -> IncomingEntry:
+    """Build the inbox entry for a message. With `kombu_types`, valid kombu type markers are decoded.
+
+    Raises:
+        UsageError: The ID or an option is invalid.
+        EncodeError: An argument cannot be serialized.
+    """
+    former = message.former
+    if task.serializer == "json" and "__type__" in repr(message.arguments):
+        # Attached arguments are stored first: they do not pass through kombu.
+        _, written = task.spec.signature.write((), dict(message.arguments))
+        former = former or replace(message, arguments=written)
+        message = replace(message, arguments=escape_markers(written, keep_valid=kombu_types))
+    entry = _build_entry(task, message, source)
+    earlier: Entry | None = None
+    if former is not None and former.arguments is message.arguments:
+        earlier = Entry(replace(entry.arrival, job_id=job_key(former.id, b"")))
+    elif former is not None:
+        with suppress(DecodeError, UsageError):  # then it was never ingested in that form
+            earlier = _build_entry(task, former, source)
+    return IncomingEntry(entry.arrival, entry.delay, entry.eta, entry.expires, former=earlier)
+
+
+def _build_entry(task: JobTask, message: Incoming, source: str | None) -> Entry:
     if not isinstance(message.id, str) or not message.id:
-        raise UsageError(f"Incoming(id={message.id!r}): it must be a text, which is the same each time that it comes.")
+        raise UsageError(f"Incoming(id={message.id!r}): id must be a non-empty string that is stable across retries.")
     headers = dict(message.headers)
     if message.correlation_id is not None:
         headers[CORRELATION] = message.correlation_id
@@ -109,6 +155,7 @@ def receive_steps(
     One statement where every message is new. A conflict becomes a dead letter, with one more statement for each.
     `messages`: those of the sender, if they are to be kept (`harness_keep_received`); else the jobs' are.
     """
+    entries = yield from _prefer_former(harness, entries)
     firsts: dict[Key, Entry] = {}
     for entry in entries:
         firsts.setdefault(entry.key, entry)
@@ -128,18 +175,38 @@ def receive_steps(
     return answers
 
 
+def _prefer_former(harness: Runtime, entries: Sequence[Entry]) -> Generator[Statement, Sequence[Row[Any]], list[Entry]]:
+    """Replace each entry with its former form if that has been ingested, so that it counts as a duplicate."""
+    formers = [entry.former if isinstance(entry, IncomingEntry) else None for entry in entries]
+    digests: dict[Key, bytes | None] = {}
+    if keys := {former.key for former in formers if former}:
+        for row in (yield harness.store.enqueueing.look(keys)):
+            state, known = _known(harness, row)
+            if state is not None:
+                digests[Key(row.job_id, row.consumer)] = known
+    return [
+        former if former and former.key in digests and _is_alike(harness, former, digests[former.key]) else entry
+        for entry, former in zip(entries, formers, strict=True)
+    ]
+
+
 def known_state(harness: Runtime, session: Session, entry: Entry) -> ReceiveState | None:
-    """The state of the job that a message would become, if it was taken in before with the same content."""
+    """Return the state of the entry's job if it was already ingested with the same arguments."""
     statement = harness.store.enqueueing.look([entry.key])
     for row in session.execute(statement.sql, statement.values):
         state, known = _known(harness, row)
-        return state if state is not None and _is_alike(harness, entry, known) else None
-    return None
+        if state is not None and _is_alike(harness, entry, known):
+            return state
+    return known_state(harness, session, entry.former) if isinstance(entry, IncomingEntry) and entry.former else None
 
 
 def _is_alike(harness: Runtime, entry: Entry, known: bytes | None) -> bool:
-    forms = harness.store.forms
-    return alike(entry, known, lambda one, digest: forms.is_same(one.arrival.task, one.arrival.message, digest))
+    def same(entry: Entry, known: bytes) -> bool:
+        if harness.store.forms.is_same(entry.arrival.task, entry.arrival.message, known):
+            return True
+        return isinstance(entry, IncomingEntry) and entry.is_resend is not None and entry.is_resend(known)
+
+    return alike(entry, known, same)
 
 
 def _keep(

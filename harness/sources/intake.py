@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
 
 from harness.brokers.messages import SENT_AT, BrokerMessage, delivery_of, moment
 from harness.core.errors import HarnessError, TablesUnusable, Unrecorded
@@ -30,8 +31,9 @@ from harness.jobs.enqueue import run_steps
 from harness.observe import event_of
 from harness.runtime import Runtime
 from harness.sources.incoming import Received, ReceiveState, known_state, receive_steps
-from harness.sources.subscription import STORE_PAUSE, HeldMessage, NotReadYet, Source, Subscription
+from harness.sources.subscription import STORE_PAUSE, HeldMessage, NotReadYet, Source, Subscription, read_message
 from harness.store.enqueue import Entry
+from harness.store.fence import Key
 from harness.store.inbox import Arrival
 
 log = logging.getLogger("harness")
@@ -173,6 +175,8 @@ class Intake:
         return False
 
     def _store_one(self, held: HeldMessage) -> None:
+        if held.failures:
+            self._require_database()  # only a failure on a working database counts against the message
         try:
             if held.is_replay:
                 self._replay(held)
@@ -212,11 +216,24 @@ class Intake:
             return False
         with self.harness.database.begin("receive_known", held.meant.arrival.job_id) as session:
             state = known_state(self.harness, session, held.meant)
+            if state is None and self._has_dead_letter(session, held, held.meant):
+                state = ReceiveState.dead
         if state is None:
             return False
         answer = Received(held.meant.arrival.job_id, state)
         held.event = _event_of_received(held.source, held.meant.arrival, answer)
         return True
+
+    def _has_dead_letter(self, session: Session, held: HeldMessage, entry: Entry) -> bool:
+        """Return whether the source has a dead letter for this event, under its event ID or the broker's ID."""
+        store, by_broker_id = self.harness.store, replace(held, letter_id="").source_arrival()
+        fence = store.fence.look(session, Key(by_broker_id.job_id, by_broker_id.consumer))
+        if fence is not None and fence.digest == by_broker_id.digest:
+            return True
+        letter = store.dead_letters.open_of(session, Key(held.letter_id, by_broker_id.consumer))
+        # Compare arguments, not bytes: each copy may carry its own failure time or error.
+        first = letter and read_message(held.source, BrokerMessage(letter.message, redelivered=False))
+        return isinstance(first, Entry) and first.arrival.digest == entry.arrival.digest
 
     def _replay(self, held: HeldMessage) -> None:
         """Take in a message that was a dead letter: behind the fence of its source, as any replay behind its job's."""
@@ -266,13 +283,31 @@ class Intake:
         failpoint("after_take_dead_letter", delivery.arrival.job_id)
 
     def _count_failure(self, held: HeldMessage, error: Exception) -> None:
-        """Raise CannotStore, unless the database has failed often over this message and serves others."""
+        """Raise CannotStore, unless this message has repeatedly broken a connection that was working."""
+        if not _may_be_caused_by_message(error):
+            raise CannotStore(str(error)) from error
         held.failures += 1
-        if held.failures >= MOST_FAILURES:
-            with contextlib.suppress(DatabaseUnavailable, DBAPIError):
-                self._ping()
-                return
-        raise CannotStore(str(error)) from error
+        if held.failures < MOST_FAILURES:
+            raise CannotStore(str(error)) from error
+        self._require_database()
+
+    def _require_database(self) -> None:
+        try:
+            self._ping()
+        except (DatabaseUnavailable, DBAPIError) as error:
+            raise CannotStore(str(error)) from error
+
+
+def _may_be_caused_by_message(error: BaseException | None) -> bool:
+    """Return whether the backend died or ran out of memory during a statement.
+
+    A failed connect, a full disk or a read-only server affects every message alike.
+    """
+    while error is not None and not isinstance(error, DBAPIError):
+        error = error.__cause__
+    if error is None or error.statement is None:
+        return False
+    return not sqlstate(error) or sqlstate(error).startswith(("08", "53200", "57P01"))
 
 
 def is_logged(failures: int) -> bool:

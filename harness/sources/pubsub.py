@@ -44,6 +44,9 @@ class PubSub(Origin):
     Credentials are those of Google's libraries.
     """
 
+    protocol = "pubsub"
+    assigns_ids = True
+
     subscription: str
 
     def __post_init__(self) -> None:

@@ -4,17 +4,27 @@ A reader takes a `Delivered` message and returns an `Incoming` one. `Fields` and
 """
 
 import base64
+import codecs
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import reduce
 from typing import Any, Literal
+from urllib.parse import parse_qs, unquote
 
 from harness.core.errors import HarnessError, UsageError
 from harness.core.message import job_key
 from harness.sources.incoming import Incoming
+
+FORM = "application/x-www-form-urlencoded"
+_CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([\w.:-]{1,40})""", re.I | re.A)
+#: HTTP libraries add these labels by default, also to UTF-8. Real text in them is almost never valid UTF-8.
+_DEFAULT_LABELS = ("ascii", "iso8859-1", "cp1252")
+_NOT_CHARSETS = ("idna", "punycode", "unicode-escape", "raw-unicode-escape")
+_MAX_FORM_FIELDS = 1000
 
 
 class Unreadable(HarnessError):
@@ -30,7 +40,8 @@ class Delivered:
     """A message as a broker delivers it. `body`: its bytes, unpacked where they were compressed.
 
     `headers` are the application's, `properties` those of AMQP that are set (`message_id`, `correlation_id`,
-    `timestamp`, …). `routing_key` is what it was published with.
+    `timestamp`, …). `routing_key` is the key it was published with. `protocol` is "http" for webhooks, "pubsub" for
+    Pub/Sub and otherwise empty.
     """
 
     body: bytes
@@ -40,21 +51,55 @@ class Delivered:
     content_encoding: str | None = None
     routing_key: str = ""
     queue: str = ""
+    protocol: str = ""
 
     def text(self) -> str:
-        """The body as text, by its content encoding; UTF-8 where that is none. Raises Unreadable."""
-        encoding = self.content_encoding
-        try:
-            return self.body.decode("utf-8" if not encoding or encoding == "binary" else encoding)
-        except (LookupError, ValueError) as error:
-            raise Unreadable(f"the body is no text in {encoding or 'utf-8'}: {type(error).__name__}") from error
+        """Decode the body by its charset, else its content encoding, else as UTF-8, dropping a byte order mark.
+
+        Raises:
+            Unreadable: The body is not valid in that encoding.
+        """
+        return self._decode(self.body).removeprefix("\ufeff")
 
     def json(self) -> Any:
-        """The body as JSON. Raises Unreadable."""
+        """Parse the body as JSON.
+
+        A URL-encoded form becomes an object of its fields, unless its only field is `payload`, which is parsed as JSON.
+
+        Raises:
+            Unreadable: The body is not valid JSON.
+        """
         try:
-            return json.loads(self.text())
+            text = self.text()
+            if media_type(self.content_type) == FORM and not text.lstrip().startswith(("{", "[")):
+                form = self._form()
+                if form.keys() != {"payload"} or not isinstance(form["payload"], str):
+                    return form
+                text = form["payload"]
+            return json.loads(text)
         except (ValueError, RecursionError) as error:
             raise Unreadable(f"the body is no JSON: {error}") from error
+
+    def _form(self) -> dict[str, str | list[str]]:
+        # Latin-1 preserves the bytes, which are then decoded like any other body.
+        query = self.body.decode("latin-1")
+        fields = parse_qs(query, keep_blank_values=True, encoding="latin-1", max_num_fields=_MAX_FORM_FIELDS)
+        form: dict[str, str | list[str]] = {}
+        for raw_name, raw_values in fields.items():
+            name, *values = (self._decode(part.encode("latin-1")) for part in (raw_name, *raw_values))
+            form[name] = values if len(values) > 1 else values[0]
+        return form
+
+    def _decode(self, data: bytes) -> str:
+        charset = _charset(self.content_type)
+        if charset in _DEFAULT_LABELS:
+            with suppress(UnicodeDecodeError):
+                return data.decode("utf-8")
+        encoding = charset or self.content_encoding
+        try:
+            return data.decode("utf-8" if not encoding or encoding == "binary" else encoding)
+        except (LookupError, ValueError) as error:
+            raise Unreadable(f"the body is no text in {encoding or 'utf-8'}: {type(error).__name__}") from error
 
     def header(self, name: str) -> Any:
         """A header's value, whatever the case of its name; None if it is not there."""
@@ -63,6 +108,18 @@ class Delivered:
             lower = name.lower()
             found = next((v for k, v in self.headers.items() if isinstance(k, str) and k.lower() == lower), None)
         return found
+
+
+def media_type(content_type: str | None) -> str:
+    """Return a content type in lower case, without its parameters."""
+    return (content_type or "").partition(";")[0].strip().lower()
+
+
+def _charset(content_type: str | None) -> str | None:
+    with suppress(LookupError):
+        if (match := _CHARSET.search(content_type or "")) and (name := codecs.lookup(match[1]).name):
+            return None if name in _NOT_CHARSETS else name
+    return None
 
 
 #: Where a value stands in a message: a path such as `headers.X-GitHub-Delivery`, or a function.
@@ -137,7 +194,17 @@ class CloudEvents:
 
     def __call__(self, message: Delivered) -> Incoming:
         """Read one event. Raises Unreadable, Unfit."""
-        kind = (message.content_type or "").partition(";")[0].strip().lower()
+        # Pub/Sub's binding shares HTTP's prefix but not its percent-encoding.
+        headers = message.headers if message.protocol == "pubsub" else _decode_http_attributes(message.headers)
+        if headers == message.headers:
+            return self._read(message)
+        incoming = self._read(replace(message, headers=headers))
+        with suppress(Unreadable):
+            return replace(incoming, former=self._read(message))  # earlier releases did not decode headers
+        return incoming
+
+    def _read(self, message: Delivered) -> Incoming:
+        kind = media_type(message.content_type)
         if kind.startswith("application/cloudevents-batch"):
             raise Unfit("a batch of CloudEvents, which is several messages in one: have each event sent alone")
         attributes = _binary_attributes(message)
@@ -208,6 +275,8 @@ class _Parts:
             found = {name: self.find(where) for name, where in wanted.items()}
             return {name: value for name, value in found.items() if value is not None}
         whole = self.find(wanted)
+        if whole is None and wanted == "data":  # optional in a CloudEvent
+            return {}
         if not isinstance(whole, Mapping):
             raise Unfit(f"its arguments are no object but {type(whole).__name__}")
         return {str(name): value for name, value in whole.items()}
@@ -281,6 +350,17 @@ def _check_path(where: object, name: str, roots: Sequence[str]) -> None:
 #: What the header of an attribute begins with, whatever its case: AMQP's two forms, HTTP's and Kafka's.
 _PREFIXES = ("cloudevents:", "cloudevents_", "ce-", "ce_")
 _JSON = re.compile(r"\s*(application|text)/([^;+]*\+)?json\s*(;|$)", re.I)
+
+
+def _decode_http_attributes(headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Unquote and percent-decode `ce-` headers, as the HTTP binding requires."""
+    decoded = dict(headers)
+    for name, value in headers.items():
+        if str(name).lower().startswith("ce-") and isinstance(value, str):
+            quoted = len(value) > 1 and value[0] == value[-1] == '"'
+            with suppress(UnicodeDecodeError):  # this sender does not percent-encode
+                decoded[name] = unquote(re.sub(r"\\(.)", r"\1", value[1:-1]) if quoted else value, errors="strict")
+    return decoded
 
 
 def _binary_attributes(message: Delivered) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import platform
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -110,7 +110,8 @@ class StreamEntry:
     """One entry of a stream, as a consumer group delivers it.
 
     `fields`: names and values in their order; None if the stream has the entry no more. `deliveries`: how often it was
-    delivered before, `consumer` to whom the last time, and `idle` seconds ago.
+    delivered before, `consumer` to whom the last time, and `idle` seconds ago. `error`: the exception from its last
+    allowed delivery, set by `reclaim_stale`.
     """
 
     id: str
@@ -118,6 +119,7 @@ class StreamEntry:
     deliveries: int = 0
     consumer: str = ""
     idle: float = 0.0
+    error: Exception | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,6 +138,7 @@ class RedisStream(Origin):
     """
 
     reclaims = True
+    assigns_ids = True
 
     url: str = field(repr=False)
     stream: str
@@ -205,8 +208,6 @@ class StreamGroup:
 
     def __init__(self, client: Any, stream: str, group: str, consumer: str) -> None:
         self.client, self.stream, self.group, self.consumer = client, stream, group, consumer
-        # redis-py makes a dict of an entry, which loses a field that is there twice.
-        client.set_response_callback("XREADGROUP", lambda answer, **options: answer)
         self._read_more = client.register_script(_READ_MORE)
         self._claim = client.register_script(_CLAIM)
         self._set_idle = client.register_script(_SET_IDLE)
@@ -438,32 +439,54 @@ def reclaim_stale(
     min_idle: float = 60.0,
     max_deliveries: int = 5,
 ) -> Sweep:
-    """Take over what dead consumers of a group have left, once: for programs of your own, without the harness's tables.
+    """Process the entries that dead consumers of a group left pending. This needs none of the harness's tables.
 
         reclaim_stale(redis, "orders", "billing", "billing-7", on_reclaim=process, on_dead_letter=keep)
 
-    `on_reclaim` gets each `StreamEntry` that was pending for `min_idle` seconds. `on_dead_letter` gets those that were
-    delivered `max_deliveries` times, and those that the stream has no more (`fields` is None). An entry is acknowledged
-    when its callback has returned. After an exception, which is logged, it stays pending, and the next one follows.
+    An entry is acknowledged when a callback returns. Exceptions from callbacks are logged and leave it pending.
 
-    Returns the counts. Raises what redis-py raises.
+    Args:
+        client: A redis-py client. It is not modified.
+        stream: The stream's key.
+        group: The consumer group.
+        consumer: The consumer that claims the entries.
+        on_reclaim: Processes a `StreamEntry`.
+        on_dead_letter: Receives an entry that has used all its deliveries, with `error` set if the last one raised, or
+            that was trimmed from the stream (`fields` is None).
+        min_idle: Seconds an entry must have been pending.
+        max_deliveries: The number of deliveries allowed, including the first.
+
+    Returns:
+        The number of entries for each outcome.
+
+    Raises:
+        RedisError: A command failed.
     """
-    found, reader = Sweep(), StreamGroup(client, stream, group, consumer)
-    for entry in reader.stale(min_idle):
-        gives_up = entry.fields is None or entry.deliveries >= max_deliveries
-        found.reclaimed += 1
+    counts, reader = Sweep(), StreamGroup(client, stream, group, consumer)
+
+    def call(callback: Callable[[StreamEntry], Any], entry: StreamEntry) -> Exception | None:
         try:
-            (on_dead_letter if gives_up else on_reclaim)(entry)
+            callback(entry)
         except Exception as error:
-            log.warning("stream %s: entry %s stays pending: %r", stream, entry.id, error)
-            found.reprocessed_fail += 1
-            continue
+            log.warning("stream %s: entry %s failed: %r", stream, entry.id, error)
+            return error
         reader.acknowledge([entry.id])
-        if gives_up:
-            found.dead_lettered += 1
+        return None
+
+    for claimed in reader.stale(min_idle):
+        counts.reclaimed += 1
+        entry = claimed
+        if entry.fields is not None and entry.deliveries < max_deliveries:
+            if (error := call(on_reclaim, entry)) is None:
+                counts.reprocessed_ok += 1
+                continue
+            entry = replace(entry, deliveries=entry.deliveries + 1, error=error)
+        exhausted = entry.fields is None or entry.deliveries >= max_deliveries
+        if exhausted and call(on_dead_letter, entry) is None:
+            counts.dead_lettered += 1
         else:
-            found.reprocessed_ok += 1
-    return found
+            counts.reprocessed_fail += 1
+    return counts
 
 
 def trim(client: Any, stream: str, kept: timedelta) -> int:
@@ -504,9 +527,12 @@ def backlog_of(client: Any, stream: str, group: str, start: str) -> Backlog | No
 
 
 def connect(url: str) -> Redis:
-    """A client whose answers are bytes."""
+    """Create a client that returns bytes and the raw replies that `StreamGroup.read` needs."""
     url = url.replace("valkey", "redis", 1) if url.startswith("valkey") else url
-    return Redis.from_url(url, protocol=2, decode_responses=False, socket_timeout=10, socket_connect_timeout=5)
+    client = Redis.from_url(url, protocol=2, decode_responses=False, socket_timeout=10, socket_connect_timeout=5)
+    # redis-py would turn each entry into a dict, losing repeated fields.
+    client.set_response_callback("XREADGROUP", lambda answer, **options: answer)
+    return client
 
 
 def _text(value: Any) -> str:

@@ -14,6 +14,7 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any, Literal
 
 from harness.core.errors import HarnessError, UsageError
@@ -30,17 +31,28 @@ class BadSignature(HarnessError):
 
 @dataclass(frozen=True, kw_only=True)
 class Hmac:
-    """How requests are signed: `Hmac(secrets=[new, old], header="X-Signature")`.
+    """A sender's signature scheme and retry behaviour: `Hmac(secrets=[new, old], header="X-Signature")`.
 
-    - `secrets`: one, or several while they are changed: each is accepted.
-    - `header`: has the signature, in `encoding`, behind `prefix`. With a `separator` it has several, of which one must
-      fit.
-    - `timestamp`: the header with the time of signing, in seconds since 1970; or, with an `=` at its end, the part of
-      the signature's header. None for none. It may differ from this machine's clock by `tolerance` seconds.
-    - `before`: what is signed before the body, such as `"{timestamp}."`. Other names in braces are headers.
-    - `id`: where the id of a message stands, as in `Fields`.
+    Args:
+        secrets: One secret, or several during a rotation.
+        header: The header that carries the signature.
+        prefix: Text before the signature, such as `"sha256="`.
+        separator: Separates several signatures in the header, of which one must match.
+        encoding: The signature's encoding.
+        algorithm: A `hashlib` algorithm.
+        timestamp: The header with the signing time in Unix seconds. If it ends in `=`, a part of the signature header.
+        tolerance: The allowed clock difference in seconds.
+        before: A template that is signed before the body, such as `"{timestamp}."`. Other names in braces are headers.
+        id: The path of the message ID, as in `Fields`.
+        greeting: Answers the sender's setup request, which is not ingested.
+        resend_window: How long the sender may repeat a message. The job's fences are retained at least a day longer.
+        retry_headers: Headers that change between retries, in addition to the signature and timestamp.
+        retry_counter: The JSON key of a small counter in the body that changes between retries.
+        aliases: Maps alternative header names to the ones used above, in lower case.
+        form: The sender may post its JSON as a URL-encoded form.
 
-    Raises UsageError where it can't work.
+    Raises:
+        UsageError: An argument is invalid.
     """
 
     secrets: Secret | Sequence[Secret] = field(repr=False)
@@ -54,6 +66,11 @@ class Hmac:
     before: str = ""
     id: Where | None = None
     greeting: Greeting | None = field(default=None, repr=False)
+    resend_window: timedelta = timedelta(0)
+    retry_headers: Sequence[str] = ()
+    retry_counter: str | None = None
+    aliases: Mapping[str, str] = field(default_factory=dict, hash=False)
+    form: bool = False
 
     def __post_init__(self) -> None:
         given = [self.secrets] if isinstance(self.secrets, str | bytes) else list(self.secrets)
@@ -63,6 +80,10 @@ class Hmac:
             raise UsageError(f"Hmac: algorithm={self.algorithm!r} is not known to hashlib.")
         if "{timestamp}" in self.before and self.timestamp is None:
             raise UsageError("Hmac: before= has {timestamp}, but timestamp= does not say where that stands.")
+        if not isinstance(self.resend_window, timedelta) or self.resend_window < timedelta(0):
+            raise UsageError(f"Hmac: resend_window must be a non-negative timedelta, got {self.resend_window!r}.")
+        if isinstance(self.retry_headers, str):
+            raise UsageError(f"Hmac: retry_headers must be a list, such as [{self.retry_headers!r}].")
         keys = tuple(one.encode() if isinstance(one, str) else one for one in given)
         object.__setattr__(self, "secrets", keys)
 
@@ -75,6 +96,8 @@ class Hmac:
             prefix="sha256=",
             id="headers.X-GitHub-Delivery",
             greeting=_github_ping,
+            resend_window=timedelta(days=7),  # Enterprise Server; 3 days on github.com
+            form=True,
         )
 
     @classmethod
@@ -88,6 +111,8 @@ class Hmac:
             timestamp="t=",
             before="{timestamp}.",
             id="body.id",
+            resend_window=timedelta(days=30),
+            retry_counter="pending_webhooks",
         )
 
     @classmethod
@@ -101,13 +126,19 @@ class Hmac:
             before="v0:{timestamp}:",
             id="body.event_id",
             greeting=_slack_challenge,
+            resend_window=timedelta(days=1),
+            retry_headers=("X-Slack-Retry-Num", "X-Slack-Retry-Reason"),
         )
 
     @classmethod
     def shopify(cls, *secrets: Secret) -> Hmac:
         """Shopify."""
         return cls(
-            secrets=secrets, header="X-Shopify-Hmac-SHA256", encoding="base64", id="headers.X-Shopify-Webhook-Id"
+            secrets=secrets,
+            header="X-Shopify-Hmac-SHA256",
+            encoding="base64",
+            id="headers.X-Shopify-Webhook-Id",
+            resend_window=timedelta(days=2),
         )
 
     @classmethod
@@ -122,10 +153,23 @@ class Hmac:
             timestamp="webhook-timestamp",
             before="{webhook-id}.{timestamp}.",
             id="headers.webhook-id",
+            resend_window=timedelta(days=90),  # Svix can resend for as long as it retains the payload
+            aliases={f"svix-{name}": f"webhook-{name}" for name in ("id", "timestamp", "signature")},
         )
+
+    def resolve_aliases(self, headers: Mapping[str, str]) -> dict[str, str]:
+        """Return `headers` with each aliased header also under its standard name."""
+        return {name: headers[alias] for alias, name in self.aliases.items() if alias in headers} | dict(headers)
+
+    @property
+    def volatile_headers(self) -> set[str]:
+        """The lower-case names of all headers that change between retries."""
+        names = {name.lower() for name in (*self.retry_headers, self.header, self.timestamp) if name}
+        return names | {alias for alias, name in self.aliases.items() if name in names}
 
     def check(self, headers: Mapping[str, str], body: bytes) -> None:
         """Raises BadSignature. `headers`: with names in lower case."""
+        headers = self.resolve_aliases(headers)
         value = headers.get(self.header.lower())
         if not value:
             raise BadSignature(f"There is no signature in the header {self.header}. Set a secret at the sender.")

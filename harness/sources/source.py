@@ -111,6 +111,8 @@ class Receives(Runtime):
         made = Source(name, task, reader, queue, declare or origin is not None, origin)
         check_alone(made, self.sources.values())
         self.sources[name] = made
+        if origin is not None and origin.resend_window:
+            vars(task).pop("spec", None)  # cached, and its fence retention depends on the job's sources
         return made
 
 

@@ -12,17 +12,18 @@ import os
 import platform
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple, TypeVar
 
 from kombu import Queue
 
-from harness.brokers.messages import CONSUMER, GENERATION, LARGEST, ORDERING_KEY, BrokerMessage, id_of, unpack
+from harness.brokers.compression import unpack
+from harness.brokers.messages import CONSUMER, GENERATION, LARGEST, ORDERING_KEY, BrokerMessage, id_of
 from harness.core.errors import ContentNotStored, UsageError
 from harness.core.failure import Failure, Kind
-from harness.core.message import job_key
+from harness.core.message import Message, job_key
 from harness.core.outcome import JobEvent
 from harness.core.validation import Signature
 from harness.delivery.types import Delivery, JobSpec
@@ -77,8 +78,13 @@ class Source:
 
     def origin_of(self, kind: type[OriginKind]) -> OriginKind | None:
         """Its origin, if that is of this kind, also where that holds dead letters of a broker."""
+        return self.carrier if isinstance(self.carrier, kind) else None
+
+    @property
+    def carrier(self) -> Origin | None:
+        """The origin that delivers its messages, looking through a `DeadLetterQueue`."""
         found = getattr(self.origin, "holder", self.origin)
-        return found if isinstance(found, kind) else None
+        return found if isinstance(found, Origin) else None
 
     @property
     def spec(self) -> JobSpec:
@@ -86,6 +92,10 @@ class Source:
         job = self.job.spec
         no_parameters = Signature.of(lambda: None, {})
         return JobSpec(job.service, job.task, f"{job.service}/receive:{self.name}", no_parameters)
+
+    def arguments(self, message: Message) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return the `(args, kwargs)` that replaying one of this source's dead letters would give its job."""
+        return (), _read_incoming(self, message, self.queue.name).arguments
 
 
 class Backlog(NamedTuple):
@@ -107,6 +117,19 @@ class Origin(ABC):
 
     #: Do its receivers take over what others have left, and count that?
     reclaims = False
+    #: Passed to readers as `Delivered.protocol`.
+    protocol = ""
+    #: The server assigns `message_id`, which is then unique only within one topic or stream.
+    assigns_ids = False
+
+    @property
+    def resend_window(self) -> float:
+        """Seconds during which the sender may repeat a message, or 0 if unknown."""
+        return 0.0
+
+    def is_resend(self, source: Source, message: Message, known: bytes) -> bool:
+        """Return whether `message` differs only in delivery metadata from the one with the digest `known`."""
+        return False
 
     @property
     def reads(self) -> object:
@@ -178,6 +201,7 @@ class HeldMessage:
             job_id=job_id,
             message=message,
             digest=hashlib.sha256(message.body).digest(),
+            tenant=self.meant.arrival.tenant if self.meant else None,
             correlation_id=job_key(correlation, b"") if isinstance(correlation, str) and correlation else job_id,
         )
 
@@ -267,7 +291,17 @@ def unreadable(source: Source, why: str) -> Failure:
 
 
 def _read(source: Source, received: BrokerMessage, routing_key: str) -> Entry:
-    exact = received.message
+    message, origin = received.message, source.carrier
+    incoming = _read_incoming(source, message, routing_key)
+    if origin is None:
+        return incoming_entry(source.job, incoming, source.name, kombu_types=True)
+    if origin.assigns_ids and job_key(incoming.id, b"") == job_key(message.properties.get("message_id"), b""):
+        incoming = replace(incoming, id=f"{incoming.id}@{source.name}", former=incoming)
+    entry = incoming_entry(source.job, incoming, source.name, kombu_types=origin.protocol != "http")
+    return replace(entry, is_resend=partial(origin.is_resend, source, message))
+
+
+def _read_incoming(source: Source, exact: Message, routing_key: str) -> Incoming:
     body = exact.body
     if len(body) > LARGEST:
         raise Unreadable(f"its body has {len(body):,} bytes; up to {LARGEST:,} are read")
@@ -282,10 +316,11 @@ def _read(source: Source, received: BrokerMessage, routing_key: str) -> Entry:
             content_encoding=exact.content_encoding,
             routing_key=routing_key,
             queue=exact.queue,
+            protocol=source.carrier.protocol if source.carrier else "",
         )
     )
     if not isinstance(incoming, Incoming) or not isinstance(incoming.id, str) or not incoming.id:
         raise Unfit(f"the read= of source {source.name!r} returned no Incoming with an id")
     if incoming.ordering_key is None and (key := exact.headers.get(ORDERING_KEY)):  # Pub/Sub's
         incoming = replace(incoming, ordering_key=str(key))
-    return incoming_entry(source.job, incoming, source.name)
+    return incoming

@@ -9,19 +9,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import queue
+import re
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
+from harness.brokers.compression import TooLarge, unpack
 from harness.brokers.messages import BrokerMessage
 from harness.core.errors import UsageError
 from harness.core.message import Message
 from harness.core.text import bounded
 from harness.runtime import Runtime
 from harness.sources.intake import is_logged
-from harness.sources.readers import Delivered, Unreadable, Where, value_at
+from harness.sources.readers import FORM, CloudEvents, Delivered, Unreadable, Where, media_type, value_at
 from harness.sources.receiver import Receiver
 from harness.sources.signatures import BadSignature, Hmac
 from harness.sources.source import chosen_sources
@@ -35,6 +37,7 @@ from harness.sources.subscription import (
     room_beside,
     worker_name,
 )
+from harness.store.enqueue import Entry
 
 log = logging.getLogger("harness")
 
@@ -44,6 +47,9 @@ MOST_REQUESTS, MOST_BYTES = 1000, 64 * 1024 * 1024
 ARRIVES_WITHIN, STORED_WITHIN = 30.0, 10.0
 #: A body with more bytes is read in a thread, so that other requests don't wait.
 LARGE = 100_000
+#: The highest value of a `retry_counter` that is recognised.
+MAX_RETRY_COUNTER = 32
+_JSON_ONLY = ("application/json",)
 #: Headers that say who sent a request. They are not kept.
 _PRIVATE = frozenset(("authorization", "proxy-authorization", "cookie"))
 
@@ -60,10 +66,12 @@ class Http(Origin):
     Raises UsageError for what can't be.
     """
 
+    protocol = "http"
+
     path: str
     verify: Hmac | None
     id: Where | None = None
-    content_types: Sequence[str] = ("application/json",)
+    content_types: Sequence[str] = _JSON_ONLY
     max_bytes: int = 25 * 1024 * 1024
 
     def __post_init__(self) -> None:
@@ -75,6 +83,8 @@ class Http(Origin):
             raise UsageError(f"Http: content_types={self.content_types!r}. It is a list: [{self.content_types!r}].")
         if not 0 < self.max_bytes <= MOST_BYTES:
             raise UsageError(f"Http: max_bytes={self.max_bytes}. It is at most {MOST_BYTES}.")
+        if self.content_types is _JSON_ONLY and self.verify is not None and self.verify.form:
+            object.__setattr__(self, "content_types", (*_JSON_ONLY, FORM))
 
     def __str__(self) -> str:
         return f"POST {self.path}"
@@ -82,6 +92,29 @@ class Http(Origin):
     @property
     def reads(self) -> object:
         return "POST", self.path
+
+    @property
+    def resend_window(self) -> float:
+        return self.verify.resend_window.total_seconds() if self.verify else 0.0
+
+    def is_resend(self, source: Source, message: Message, known: bytes) -> bool:
+        """Compare by reading variants of the message, because a fence stores only the digest of the arguments."""
+        if self.verify is None:
+            return False
+
+        def digest(**changes: Any) -> bytes | None:
+            entry = read_message(source, BrokerMessage(replace(message, **changes), False), self.path)
+            return entry.arrival.digest if isinstance(entry, Entry) else None
+
+        # The first delivery's headers cannot be reconstructed. If the job receives them, the ID alone decides.
+        other = digest(headers=message.headers | dict.fromkeys(self.verify.volatile_headers, "99"))
+        if other is not None and other != digest():
+            return True
+        if self.verify.retry_counter is None:
+            return False
+        counter = re.compile(rb'("%b"\s*:\s*)\d+' % re.escape(self.verify.retry_counter.encode()))
+        bodies = (counter.sub(rb"\g<1>%d" % value, message.body) for value in range(MAX_RETRY_COUNTER + 1))
+        return any(body != message.body and digest(body=body) == known for body in bodies)
 
     def subscribe(self, harness: Runtime, source: Source) -> None:
         """Nothing: requests come to `Webhooks`, which is not started beside a worker."""
@@ -164,11 +197,11 @@ class Webhooks:
         if scope["type"] != "http":
             return
         try:
-            status, body, headers = 200, await self._take(scope, receive), {}
+            status, (body, headers) = 200, await self._respond(scope, receive)
         except Refused as refused:
             status, body, headers = refused.status, f"{refused.text}\n".encode(), refused.headers
         told = {"content-type": "text/plain; charset=utf-8", "content-length": str(len(body)), **headers}
-        fields = [(name.replace("_", "-").encode(), value.encode()) for name, value in told.items()]
+        fields = [(name.replace("_", "-").encode(), value.encode("latin-1")) for name, value in told.items()]
         await send({"type": "http.response.start", "status": status, "headers": fields})
         await send({"type": "http.response.body", "body": body})
 
@@ -198,11 +231,19 @@ class Webhooks:
         if self._receiver is not None:
             self._receiver.join(STORED_WITHIN)
 
-    async def _take(self, scope: Any, receive: Any) -> bytes:
-        """Take one request in; returns the answer. Raises Refused."""
+    async def _respond(self, scope: Any, receive: Any) -> tuple[bytes, dict[str, str]]:
+        """Return the body and headers of a successful response, or raise Refused."""
         self.start()
         headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in scope["headers"]}
         source = self._source(scope)
+        if scope["method"] == "POST":
+            return await self._ingest(source, headers, receive), {}
+        sender = headers.get("webhook-request-origin", "")
+        if scope["method"] == "OPTIONS" and isinstance(source.read, CloudEvents) and sender and sender.isprintable():
+            return b"", {"allow": "POST", "webhook-allowed-origin": sender, "webhook-allowed-rate": "*"}
+        raise Refused(405, "Send it with POST.", allow="POST")
+
+    async def _ingest(self, source: Source, headers: Mapping[str, str], receive: Any) -> bytes:
         origin = source.origin
         assert isinstance(origin, Http)
         _check_type(origin, headers)
@@ -214,7 +255,7 @@ class Webhooks:
         try:
             async with asyncio.timeout(ARRIVES_WITHIN):
                 if int(headers.get("content-length") or 0) > origin.max_bytes:
-                    raise _too_large(origin)
+                    raise _too_large(origin.max_bytes)
                 more = True
                 while more:
                     event = await receive()
@@ -224,7 +265,7 @@ class Webhooks:
                     taken += len(chunk)
                     self.bytes += len(chunk)
                     if taken > origin.max_bytes:
-                        raise _too_large(origin)
+                        raise _too_large(origin.max_bytes)
                     if self.bytes > MOST_BYTES + origin.max_bytes:
                         raise Refused(429, "Too many requests wait to be stored. Send it again.", retry_after="2")
                     body += chunk
@@ -242,12 +283,11 @@ class Webhooks:
         source = self._by_path.get(path.removeprefix(root) if root else path)
         if source is None:
             raise Refused(404, "Nothing is taken in at this path. Compare the address with the configuration.")
-        if scope["method"] != "POST":
-            raise Refused(405, "Send it with POST.", allow="POST")
         return source
 
     async def _store(self, source: Source, origin: Http, headers: Mapping[str, str], body: bytes) -> bytes:
         if origin.verify is not None:
+            headers = origin.verify.resolve_aliases(headers)
             try:
                 origin.verify.check(headers, body)
             except BadSignature as error:
@@ -257,6 +297,19 @@ class Webhooks:
                 raise Refused(401, str(error)) from error
             if origin.verify.greeting is not None and (answer := origin.verify.greeting(headers, body)) is not None:
                 return answer
+        if "compression" not in headers:
+            return await self._commit(source, origin, headers, body)
+        if self.bytes >= MOST_BYTES:
+            raise Refused(429, "Too many requests wait to be stored. Send it again.", retry_after="2")
+        limit = min(origin.max_bytes, self.harness.settings.max_decoded_bytes)
+        body = _decompress(body, headers["compression"], limit)
+        self.bytes += len(body)
+        try:
+            return await self._commit(source, origin, {k: v for k, v in headers.items() if k != "compression"}, body)
+        finally:
+            self.bytes -= len(body)
+
+    async def _commit(self, source: Source, origin: Http, headers: Mapping[str, str], body: bytes) -> bytes:
         loop = asyncio.get_running_loop()
         stored: asyncio.Future[bool] = loop.create_future()
         received = _message(source, origin, headers, body)
@@ -281,13 +334,25 @@ def _not_now() -> Refused:
     return Refused(503, "It could not be stored now. Send it again.", retry_after="10")
 
 
-def _too_large(origin: Http) -> Refused:
-    return Refused(413, f"The body has more than {origin.max_bytes} bytes. Send less, or a link.", connection="close")
+def _too_large(limit: int) -> Refused:
+    return Refused(413, f"The body has more than {limit} bytes. Send less, or a link.", connection="close")
+
+
+def _decompress(body: bytes, compression: str, limit: int) -> bytes:
+    """Undo kombu's `compression` header. A body that is not in that format is read as it is."""
+    try:
+        return unpack(body, compression, limit)
+    except TooLarge:
+        raise _too_large(limit) from None
+    except Exception:  # each format has its own errors
+        return body
 
 
 def _check_type(origin: Http, headers: Mapping[str, str]) -> None:
-    kind = headers.get("content-type", "").partition(";")[0].strip().lower()
-    if kind not in origin.content_types and not (kind.endswith("+json") and "application/json" in origin.content_types):
+    kind = media_type(headers.get("content-type"))
+    is_json = kind.endswith("+json") and "application/json" in origin.content_types
+    is_event_without_data = not kind and "ce-specversion" in headers
+    if not (kind in origin.content_types or is_json or is_event_without_data):
         raise Refused(415, f"Send it as {' or '.join(origin.content_types)}.")
     if headers.get("content-encoding", "identity").lower() != "identity":
         raise Refused(415, "Send it without a Content-Encoding.")
@@ -300,6 +365,6 @@ def _message(source: Source, origin: Http, headers: Mapping[str, str], body: byt
     properties: dict[str, Any] = {}
     if where is not None:
         with suppress(Unreadable):  # then the body's digest is its id
-            if found := value_at(Delivered(body=body, headers=kept), where):
+            if found := value_at(Delivered(body=body, headers=kept, content_type=kind), where):
                 properties["message_id"] = str(found)
     return BrokerMessage(Message(body, kind, "utf-8", kept, properties, source.queue.name), False, worker_name())

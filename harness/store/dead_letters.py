@@ -542,7 +542,9 @@ class DeadLetters:
         few = select(self.table.c.id).where(*which.terms(self.table, service)).limit(most).subquery()
         return session.execute(select(func.count()).select_from(few)).scalar_one()
 
-    def pending_ids(self, session: Session, service: str, task: str, consumer: str) -> list[int]:
+    def pending_ids(
+        self, session: Session, service: str, task: str, consumer: str, reason: Reason | None = None
+    ) -> list[int]:
         """The dead letters of a task that the replay sweep has to decide on, oldest first."""
         t = self.table
         query = select(t.c.id).where(
@@ -552,6 +554,8 @@ class DeadLetters:
             t.c.status == "pending_review",
             t.c.surfaced.is_(None),
         )
+        if reason is not None:
+            query = query.where(t.c.reason == str(reason))
         return [*session.execute(query.order_by(t.c.id)).scalars()]
 
     def claim(self, session: Session, service: str, letter_id: int) -> DeadLetter | None:

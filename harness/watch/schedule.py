@@ -5,6 +5,7 @@ Begin with `install_tasks`.
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -15,6 +16,7 @@ from celery import Task
 from harness.admin.prune import prune, prune_received
 from harness.admin.replay import discard_many, replay_many, sweep
 from harness.brokers.messages import arguments_of, unpacked_body
+from harness.core.failure import Reason
 from harness.db.errors import DatabaseUnavailable
 from harness.deprecated.names import PRUNE_COUNTS, with_old_keys
 from harness.observe import report_forgotten
@@ -115,7 +117,12 @@ def run_prune(
 def run_sweep(harness: Runtime, actor: str) -> dict[str, int]:
     """Sweep the dead letters of the app's jobs; see `harness.replay`."""
     decode = partial(arguments_of, harness.app)
-    return sweep(harness.database, harness.store, harness.jobs(), actor, harness.events, decode)
+    counts = sweep(harness.database, harness.store, harness.jobs(), actor, harness.events, decode)
+    for source in harness.sources.values():  # messages drained from a broker's dead-letter queue belong to a source
+        jobs = {source.name: replace(source.job.spec, consumer=source.spec.consumer)}
+        drained = sweep(harness.database, harness.store, jobs, actor, harness.events, source.arguments, Reason.broker)
+        counts = {name: count + drained[name] for name, count in counts.items()}
+    return counts
 
 
 def run_alert(harness: Runtime) -> dict[str, int]:

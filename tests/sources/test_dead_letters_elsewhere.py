@@ -112,14 +112,14 @@ def test_a_dead_letter_stream(database: str, redis_url: str) -> None:
         assert (backlog.messages, backlog.age) == (0, 0.0)
         first, a, b = sorted(state.letters(), key=lambda letter: letter.id)
         assert first.id == own.id
-        assert (a.job_id, a.consumer, a.reason) == ("orders/2-0", "s/receive:source0", "broker")
+        assert (a.job_id, a.consumer, a.reason) == ("a", "s/receive:source0", "broker")
         assert bytes(a.body) == b'{"id": "a", "points": 2}'
         assert json.loads(bytes(a.headers)) == {"by": "other"}
         assert "deliveries: 7; error: away" in a.error_message
         assert (b.consumer, b.reason) == ("s/receive:source1", "broker")
         done = replay_many(harness.database, Store.of("core"), "s", [a.id], "op", harness.events)
         assert done["replayed"] == 1
-        [row] = state.sql("SELECT queue FROM core.inbox WHERE job_id = 'orders/2-0'")
+        [row] = state.sql("SELECT queue FROM core.inbox WHERE job_id = 'a'")
         assert row.queue == "s.receive.source0", "nothing is sent to the stream"
     client.close()
 

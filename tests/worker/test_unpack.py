@@ -10,8 +10,8 @@ import brotli
 import pytest
 from kombu import compression
 
-from harness.brokers import messages as module
-from harness.brokers.messages import LARGEST, TooLarge, unpack
+from harness.brokers import compression as module
+from harness.brokers.compression import TooLarge, unpack
 from tests.worker.forked import celery
 
 FORMATS = {
@@ -34,10 +34,10 @@ def test_what_kombu_packs_is_unpacked(name: str) -> None:
 @pytest.mark.parametrize("name", FORMATS)
 def test_the_bound_is_exact(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     packed = FORMATS[name](BODY)
-    monkeypatch.setattr(module, "LARGEST", len(BODY) if "xz" not in name else 1 << 27)
+    monkeypatch.setattr(module, "max_decoded_bytes", len(BODY) if "xz" not in name else 1 << 27)
     assert unpack(packed, name) == BODY
     if "xz" not in name:
-        monkeypatch.setattr(module, "LARGEST", len(BODY) - 1)
+        monkeypatch.setattr(module, "max_decoded_bytes", len(BODY) - 1)
         with pytest.raises(TooLarge, match=f"more than {len(BODY) - 1}"):
             unpack(packed, name)
 
@@ -67,7 +67,7 @@ def test_a_brotli_without_limits_of_its_own(monkeypatch: pytest.MonkeyPatch) -> 
     assert unpack(packed, "brotli") == BODY
     with pytest.raises(ValueError, match="cut off"):
         unpack(packed[:-2], "brotli")
-    monkeypatch.setattr(module, "LARGEST", len(BODY) - 1)
+    monkeypatch.setattr(module, "max_decoded_bytes", len(BODY) - 1)
     with pytest.raises(TooLarge):
         unpack(packed, "brotli")
 
@@ -75,7 +75,7 @@ def test_a_brotli_without_limits_of_its_own(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_decoder_of_the_projects_own(monkeypatch: pytest.MonkeyPatch) -> None:
     compression.register(lambda body: body, lambda body: body * 2, "application/x-twice", aliases=["twice"])
     assert unpack(b"ab", "twice") == b"abab"
-    monkeypatch.setattr(module, "LARGEST", 3)
+    monkeypatch.setattr(module, "max_decoded_bytes", 3)
     with pytest.raises(TooLarge):
         unpack(b"ab", "twice")
 
@@ -92,14 +92,12 @@ def test_a_format_that_nobody_knows() -> None:
 @pytest.mark.process
 @pytest.mark.parametrize("name", FORMATS)
 def test_a_bomb_takes_no_more_memory_than_the_bound(name: str, tmp_path: Path) -> None:
-    """In a process of its own, whose memory is measured. A quarter of the usual bound: to make a bomb takes long."""
-    bound = LARGEST // 4
+    """In a process of its own, whose memory is measured."""
+    bound = module.max_decoded_bytes
     code = f"""
 import bz2, lzma, resource, zlib
 import brotli
-from harness.brokers import messages
-from harness.brokers.messages import TooLarge, unpack
-messages.LARGEST = {bound}
+from harness.brokers.compression import TooLarge, unpack
 zeros = bytes(1 << 20)
 packer = {{"application/x-gzip": zlib.compressobj, "zlib": zlib.compressobj,
            "application/x-bz2": bz2.BZ2Compressor, "xz": lambda: lzma.LZMACompressor(preset=0),

@@ -1,0 +1,102 @@
+"""Decompress message bodies up to a size limit."""
+
+import bz2
+import lzma
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+from kombu import compression as kombu_compression
+
+#: The default limit in bytes. `Runtime` sets it from `harness_max_decoded_bytes`. It is process-wide because kombu
+#: builds messages without a reference to the app.
+max_decoded_bytes = 32 * 1024 * 1024
+_LZMA_MEMORY = 128 * 1024 * 1024
+
+
+class TooLarge(ValueError):
+    """A compressed body expands beyond the limit."""
+
+
+def unpack(body: bytes, compression: str, limit: int | None = None) -> bytes:
+    """Decompress `body`, whose format is named by kombu's `compression` header.
+
+    Built-in formats stop at `limit` bytes. The output of a decoder that the application registered with kombu can only
+    be checked afterwards.
+
+    Raises:
+        TooLarge: The result exceeds the limit.
+        Exception: The decoder's own error for a corrupt body.
+    """
+    limit = limit or max_decoded_bytes
+    decoder = kombu_compression.get_decoder(compression)
+    make_stream = _streams().get(decoder)
+    if make_stream is None:
+        unpacked: bytes = decoder(body)
+        if len(unpacked) > limit:
+            raise _too_large(len(body), compression, limit)
+        return unpacked
+    parts: list[bytes] = []
+    room = limit
+    while body:
+        stream = make_stream()
+        part = stream.decompress(body, room + 1)
+        room -= len(part)
+        if room < 0:
+            raise _too_large(len(body), compression, limit)
+        if not stream.eof:
+            raise ValueError(f"the compressed body is cut off ({compression})")
+        parts.append(part)
+        # Several streams may follow one another; kombu's zlib takes only the first.
+        body = b"" if decoder is zlib.decompress else stream.unused_data
+    return b"".join(parts)
+
+
+def _too_large(size: int, compression: str, limit: int) -> TooLarge:
+    return TooLarge(f"{size} bytes of {compression} expand to more than {limit} (harness_max_decoded_bytes)")
+
+
+def _streams() -> dict[Any, Callable[[], Any]]:
+    """The incremental form of each of kombu's decoders that has one."""
+    streams: dict[Any, Callable[[], Any]] = {
+        zlib.decompress: zlib.decompressobj,
+        bz2.decompress: bz2.BZ2Decompressor,
+        lzma.decompress: lambda: lzma.LZMADecompressor(memlimit=_LZMA_MEMORY),
+    }
+    if (zstd := getattr(kombu_compression, "zstd", None)) is not None:
+        streams[zstd.decompress] = zstd.ZstdDecompressor
+    if (brotli := getattr(kombu_compression, "brotli", None)) is not None:
+        streams[brotli.decompress] = lambda: _Brotli(brotli)
+    return streams
+
+
+class _Brotli:
+    """brotli's decompressor with the interface of the others."""
+
+    unused_data = b""
+
+    def __init__(self, brotli: Any) -> None:
+        self._stream, self._error = brotli.Decompressor(), brotli.error
+
+    def decompress(self, body: bytes, most: int) -> bytes:
+        try:
+            try:
+                return bytes(self._stream.process(body, output_buffer_limit=most))
+            except TypeError:
+                return self._in_small_pieces(body, most)
+        except self._error as error:
+            raise ValueError(f"no brotli: {error}") from error
+
+    def _in_small_pieces(self, body: bytes, most: int) -> bytes:
+        """Before brotli 1.2 there is no limit: a few bytes at a time, as each may stand for megabytes."""
+        parts: list[bytes] = []
+        for start in range(0, len(body), 8):
+            parts.append(self._stream.process(body[start : start + 8]))
+            most -= len(parts[-1])
+            if most <= 0:
+                break
+        return b"".join(parts)
+
+    @property
+    def eof(self) -> bool:
+        return bool(self._stream.is_finished())

@@ -1,0 +1,44 @@
+"""Carry JSON objects that look like kombu's type markers through a message unchanged.
+
+kombu decodes every `{"__type__": …, "__value__": …}` as a Python value and fails on unknown types. It has no escape
+syntax, so importing this module registers one more marker, which decodes to such an object.
+"""
+
+from typing import Any
+
+from kombu.utils import json
+
+_MARKER = "harness.literal"
+_KEYS = ("__type__", "__value__")
+
+
+class _Literal:
+    """Placeholder: kombu registers a decoder only together with a type."""
+
+
+json.register_type(_Literal, _MARKER, vars, lambda pair: dict(zip(_KEYS, pair, strict=True)))
+
+
+def escape_markers(value: Any, *, keep_valid: bool = False) -> Any:
+    """Return a copy of `value` that kombu's JSON serializer round-trips.
+
+    Args:
+        value: Decoded JSON.
+        keep_valid: Leave markers that kombu can decode, because the sender may have used kombu.
+    """
+    if type(value) in (list, tuple):
+        return [escape_markers(item, keep_valid=keep_valid) for item in value]
+    if not isinstance(value, dict):
+        return value
+    escaped = {key: escape_markers(item, keep_valid=keep_valid) for key, item in value.items()}
+    if escaped.keys() != set(_KEYS) or (keep_valid and _is_valid(escaped)):
+        return escaped
+    return {"__type__": _MARKER, "__value__": [escaped[key] for key in _KEYS]}
+
+
+def _is_valid(marker: dict[str, Any]) -> bool:
+    try:
+        json.loads(json.dumps(marker))
+    except Exception:  # applications register their own decoders
+        return False
+    return True
