@@ -1,88 +1,154 @@
-"""The ids of the jobs that beat sends: one run each time that a job is due, however many beats notice it.
+"""Give scheduled jobs deterministic IDs, so that each firing runs once however many beat processes send it.
 
-Celery gives each message an id of its own. So a job runs twice where two beats run side by side: by mistake, during a
-deployment, or on purpose. Here the id is the name of the entry and a time on which all beats agree, whatever each knows
-of former runs. A crontab and the sun are due at the same times for all: it is the last of these times that is not after
-the firing. An interval is due at other times for each beat, which counts from its own last run, but none fires twice
-within one: time is cut into pieces of that length, and it is the beginning of the piece. So a firing takes effect if a
-beat that knew of all runs would have fired, too: a late one after a crash does, that of a second beat does not.
-
-Begin with `install_ids`.
+An ID is the entry's name plus a time that all beats agree on. For a crontab or solar schedule, that is the most recent
+due time. Each beat counts an interval from its own last run, so time is divided into windows of that length and the
+start of the window is used. If a scheduler sends several variants of an entry, such as one per tenant, each ID gets a
+suffix derived from the variant.
 """
 
 import logging
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Any
 
-from celery.beat import BeatLazyFunc
+from celery.beat import BeatLazyFunc, Scheduler
 from celery.schedules import crontab, schedule, solar
 from celery.utils.time import maybe_make_aware
 
 from harness.core.digest import FIRING
+from harness.core.message import digest
 
 log = logging.getLogger("harness")
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DAY, _HOUR, _MINUTE, _SECOND = timedelta(days=1), timedelta(hours=1), timedelta(minutes=1), timedelta(seconds=1)
+#: Prefixes of the headers that schedulers and tracers add. They do not distinguish one job from another.
+_BOOKKEEPING = (
+    *(FIRING, "celery_beat_task", "periodic_task_name", "redbeat"),
+    *("sentry", "baggage", "traceparent", "tracestate", "x-datadog", "x-b3", "newrelic", "elastic-apm"),
+)
+
+
+@dataclass
+class _Firing:
+    """One time that an entry was due. `id` is None until it is first sent."""
+
+    at: datetime
+    id: str | None = None
+    sent: Counter[str] = field(default_factory=Counter)
 
 
 def install_ids(app: Any, scheduler: Any) -> None:
-    """Let `scheduler`, of any class, send the app's jobs under the ids of their entries."""
-    reserve, apply_async = scheduler.reserve, scheduler.apply_async
-    fired_at: dict[str, datetime] = {}
+    """Make `scheduler`, of any class, send the app's jobs with deterministic IDs."""
+    firings: dict[str, _Firing] = {}
+    is_custom = type(scheduler).__module__ != Scheduler.__module__
+    # Captured now, because schedulers modify these dictionaries in place.
+    declared = {
+        name: _describe(entry.get("args"), entry.get("kwargs"), entry.get("options") or {})
+        for name, entry in app.conf.beat_schedule.items()
+    }
 
-    def reserve_and_note(entry: Any) -> Any:
+    class VariantSender(Scheduler):  # type: ignore[misc]
+        """Comes after the scheduler's own classes in the MRO, to see each message that they send."""
+
+        def apply_async(self, entry: Any, *args: Any, **options: Any) -> Any:
+            firing, task_id = firings.get(entry.name), entry.options.get("task_id") or ""
+            if firing is None or firing.id is None or not task_id.startswith(firing.id):
+                return super().apply_async(entry, *args, **options)
+            variant = firing.id + _build_suffix(entry, declared.get(entry.name))
+            # A custom scheduler's identical sends are numbered: a task class or signal may add the tenant later.
+            task_id = f"{variant}/{firing.sent[variant] + 1}" if is_custom and firing.sent[variant] else variant
+            result = super().apply_async(_with_id(entry, task_id), *args, **options)
+            firing.sent[variant] += 1
+            return result
+
+    if isinstance(scheduler, Scheduler):
+        cls = type(scheduler)
+        bases = (VariantSender,) if cls is Scheduler else (cls, VariantSender)
+        scheduler.__class__ = type(cls.__name__, bases, {"__module__": cls.__module__})
+    reserve, apply_async = scheduler.reserve, scheduler.apply_async
+
+    def reserve_firing(entry: Any) -> Any:
         following = reserve(entry)
-        fired_at[entry.name] = following.last_run_at
+        firings[entry.name] = _Firing(following.last_run_at)
         return following
 
     def apply_with_id(entry: Any, producer: Any = None, advance: bool = True, **options: Any) -> Any:
         if advance:
-            reserve_and_note(entry)
-        named = _with_id(app, entry, fired_at.get(entry.name))
-        return apply_async(named, producer=producer, advance=False, **options)
+            reserve_firing(entry)
+        firing = firings.get(entry.name)
+        if firing and getattr(app.tasks.get(entry.task), "is_job", False) and not entry.options.get("task_id"):
+            firing.id = firing.id or _build_id(entry, firing.at)
+            if firing.id is not None:
+                entry = _with_id(entry, firing.id + _build_suffix(entry, declared.get(entry.name)))
+        return apply_async(entry, producer=producer, advance=False, **options)
 
-    scheduler.reserve, scheduler.apply_async = reserve_and_note, apply_with_id
+    scheduler.reserve, scheduler.apply_async = reserve_firing, apply_with_id
 
 
-def _with_id(app: Any, entry: Any, now: datetime | None) -> Any:
-    """A copy of the entry that has the id of this firing among its options, unless the project gives it one."""
-    if now is None or not getattr(app.tasks.get(entry.task), "is_job", False) or entry.options.get("task_id"):
-        return entry
+def _build_id(entry: Any, now: datetime) -> str | None:
     try:
-        due = due_time(entry.schedule, entry.last_run_at, now)
+        return f"{entry.name}@{due_time(entry.schedule, entry.last_run_at, now).astimezone(UTC).isoformat()}"
     except Exception as error:
-        log.warning("when %s was due can't be told (%r): a second beat sends it again", entry.name, error)
-        return entry
+        log.warning("Cannot determine when %s was due (%r), so a second beat would run it again.", entry.name, error)
+        return None
+
+
+def _describe(args: Any, kwargs: Any, options: Mapping[str, Any]) -> dict[str, str]:
+    """Return a digest of each part of an entry that a scheduler may vary."""
+    headers = {**(options.get("headers") or {}), "tenant option": options.get("tenant")}
+    parts = {f"header {name}": value for name, value in headers.items() if not str(name).startswith(_BOOKKEEPING)}
+    parts |= {f"argument {name}": value for name, value in (*enumerate(args or ()), *(kwargs or {}).items())}
+    parts["queue"] = getattr(options.get("queue"), "name", options.get("queue"))
+    return {
+        name: "lazy" if isinstance(value, BeatLazyFunc) else digest([value], {}).hex()
+        for name, value in parts.items()
+        if value is not None
+    }
+
+
+def _build_suffix(entry: Any, declared: Mapping[str, str] | None) -> str:
+    """Identify how `entry` differs from its declaration in `beat_schedule`, or by its headers if it has none."""
+    parts = _describe(entry.args, entry.kwargs, entry.options)
+    if declared is None:
+        varied = {name: value for name, value in parts.items() if name.startswith("header ")}
+    else:
+        varied = {name: value for name, value in parts.items() if declared.get(name) not in (value, "lazy")}
+    return f"/{digest((), varied).hex()[:16]}" if varied else ""
+
+
+def _with_id(entry: Any, task_id: str) -> Any:
     named = _copy(entry)
     headers = dict(entry.options.get("headers") or {})
     if any(isinstance(value, BeatLazyFunc) for value in (*(entry.args or ()), *(entry.kwargs or {}).values())):
-        headers[FIRING] = True  # each beat works them out for itself: other arguments are the same firing
-    named.options = entry.options | {"task_id": f"{entry.name}@{due.astimezone(UTC).isoformat()}", "headers": headers}
+        headers[FIRING] = True  # each beat computes its own arguments, so a difference is not a conflict
+    named.options = entry.options | {"task_id": task_id, "headers": headers}
     return named
 
 
 def due_time(when: Any, last_run: datetime, now: datetime) -> datetime:
-    """The time that names the firing of `now`, the same for each beat. `last_run`: the firing before, as beat knows."""
+    """Return the time that identifies the firing at `now`. `last_run` is this beat's previous firing."""
     last_run, now = maybe_make_aware(last_run).astimezone(UTC), maybe_make_aware(now).astimezone(UTC)
     if isinstance(when, schedule) and when.run_every > timedelta(0):
-        due = _piece(when, now)
+        due = _window_start(when, now)
     else:
         due = _last_due(when, last_run, now)
     if isinstance(when, solar):
         # Each computation of the same sunrise differs by a tenth of a second.
         return _EPOCH + (due - _EPOCH + _HOUR / 2) // _HOUR * _HOUR
-    # A schedule that fires although nothing was due since the last run has its reasons, and the last run is the name.
-    # A crontab has none: in the hour that comes twice in autumn, Celery may send an entry without a pause.
+    # A custom schedule may fire although nothing became due. The last run then identifies the firing.
+    # For a crontab this is spurious: Celery may fire continuously in the hour repeated when daylight saving ends.
     return due if isinstance(when, crontab) else max(due, last_run)
 
 
-def _piece(when: schedule, now: datetime) -> datetime:
-    """The beginning of the piece of time, as long as the interval, that `now` is in."""
+def _window_start(when: schedule, now: datetime) -> datetime:
+    """Return the start of the interval-sized window that contains `now`."""
     length: timedelta = when.run_every
     offset = timedelta(0)
     if when.relative:
-        # Celery rounds due times down to a whole day, hour, minute or second of local time: 90 s are every minute.
+        # Celery rounds due times down to a whole day, hour, minute or second of local time: 90 s means every minute.
         local = now.astimezone(when.tz)
         if length >= _DAY:
             day = local.toordinal()
@@ -95,7 +161,7 @@ def _piece(when: schedule, now: datetime) -> datetime:
 
 
 def _last_due(when: Any, last_run: datetime, now: datetime) -> datetime:
-    """The last time that is not after `now` at which the schedule was due."""
+    """Return the schedule's most recent due time, up to and including `now`."""
     frozen = _copy(when)
     frozen.nowfun = lambda: now
 
@@ -103,7 +169,7 @@ def _last_due(when: Any, last_run: datetime, now: datetime) -> datetime:
         due: datetime = now + frozen.remaining_estimate(after)
         return due
 
-    # Most often it was a moment ago. Only beat's own last run is sure to be before it.
+    # Search backwards: the due time is usually recent, and never earlier than the last run.
     back = _MINUTE
     while last_run < now - back and next_due(now - back) > now:
         back *= 2
@@ -113,8 +179,8 @@ def _last_due(when: Any, last_run: datetime, now: datetime) -> datetime:
     return due
 
 
-def _copy(thing: Any) -> Any:
-    """A shallow copy. `copy.copy` would ask the schedules and entries, which leave out what is not in their files."""
-    made = object.__new__(type(thing))
-    vars(made).update(vars(thing))
-    return made
+def _copy(original: Any) -> Any:
+    """Make a shallow copy. `copy.copy` uses `__reduce__`, which drops attributes that are not persisted."""
+    clone = object.__new__(type(original))
+    vars(clone).update(vars(original))
+    return clone
