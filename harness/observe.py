@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import re
-import shlex
 import sys
 from contextlib import suppress
 from dataclasses import fields
@@ -21,6 +20,7 @@ from sqlalchemy.exc import DBAPIError
 from harness.core import outcome
 from harness.core.failpoints import failpoint
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Event, Events, JobDead, Outcome, Stale
+from harness.core.quoting import quote_positional
 from harness.core.text import with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
@@ -195,7 +195,7 @@ def _command(event: Event) -> str:
     if isinstance(event, JobDead):
         see = f"celery -A yourapp harness dead-letters show {event.dead_letter_id}"
     elif isinstance(event, outcome.JobDeferred):
-        see = f"celery -A yourapp harness job {shlex.quote(event.job_id)}"
+        see = f"celery -A yourapp harness job {quote_positional(event.job_id)}"
     else:
         return ""
     return f" see={with_app(see)!r}"
@@ -204,7 +204,7 @@ def _command(event: Event) -> str:
 @lru_cache(1024, typed=True)  # the same few names and numbers stand in most lines
 def _quoted(value: object) -> str:
     text = f"{value:.3f}" if isinstance(value, float) else str(value)
-    return repr(text) if _NEEDS_QUOTES.search(text) else text
+    return repr(text) if _NEEDS_QUOTES.search(text) or not text.isprintable() else text
 
 
 def _fields_of(kind: type[Event]) -> tuple[str, ...]:
@@ -247,7 +247,7 @@ def send_to_sentry(event: Event) -> None:
         scope.set_context(
             "dead letter",
             with_old_keys(
-                {"dead_letter_id": event.dead_letter_id, "attempts": event.attempt, "traceback": event.traceback}
+                {"dead_letter_id": event.dead_letter_id, "attempts": event.attempt, "traceback": _strip_messages(event)}
             ),
         )
         scope.capture_event(
@@ -257,3 +257,11 @@ def send_to_sentry(event: Event) -> None:
                 "message": f"{event.task}: dead letter {event.dead_letter_id} ({event.reason}): {event.error_type}",
             }
         )
+
+
+def _strip_messages(event: JobDead) -> str:
+    """Return the traceback's frames and exception class. Messages quote SQL parameters, row values and arguments."""
+    frames = re.findall(
+        r'^[ |]+File "[^"\n]+", line \d+, in \S+$(?:\n[ |]{4,}(?!File ")[^ |].*)?', event.traceback, re.M
+    )
+    return "\n".join([*frames, event.error_type])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable
 
 from sqlalchemy.exc import DBAPIError
@@ -13,6 +12,7 @@ from harness.core.errors import JobBusy, NotWaiting
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, Events
 from harness.core.policy import Policy
+from harness.core.quoting import quote_positional
 from harness.db.database import Database
 from harness.db.errors import is_lock_timeout
 from harness.delivery.types import Delivery, Limits
@@ -42,7 +42,7 @@ def cancel(
     work, and DatabaseUnavailable. After an error nothing is changed.
     """
 
-    look = f"celery -A yourapp harness job {shlex.quote(row.job_id)}"
+    look = f"celery -A yourapp harness job {quote_positional(row.job_id)}"
 
     def take(session: Session, store: Store, delivery: Delivery, limits: Limits) -> InboxRow:
         store.fence.bound_waits(session, WAIT_MS)

@@ -55,6 +55,8 @@ class Masker:
         except (ValueError, TypeError, KeyError, RecursionError):  # another serializer or protocol
             if self.has_secrets:
                 body = json.dumps(self.arguments).encode()
+        if body != message.body:
+            headers.pop("compression", None)
         if self.has_secrets:
             headers |= {name: MASK for name in ("argsrepr", "kwargsrepr") if name in headers}
         return replace(message, body=body, headers=self.scrub(headers), properties=mask_headers(message.properties))

@@ -26,7 +26,7 @@ from harness.admin.records import Details, ErrorGroup, JobLife, Page, Row
 from harness.admin.scope import Scope
 from harness.admin.steer import Scheduled, schedule
 from harness.core.attached import Attached
-from harness.core.message import ATTACHED, Message, attached_in
+from harness.core.message import ATTACHED, Message, attached_in, jsonable
 from harness.core.reasons import ADVICE
 from harness.store import counts
 from harness.store.audit import Action
@@ -100,7 +100,8 @@ class Reader(Scope):
         """Find dead letters by job ID prefix, argument value or `name=value`, and waiting jobs by ID prefix."""
         name, equals, value = (part.strip() for part in words.partition("="))
         if equals and name.isidentifier():
-            by_argument = Filter(arguments=(self.harness.argument(name, value),))
+            argument = self.harness.argument(name, value)
+            by_argument = Filter(arguments=(replace(argument, value=jsonable(argument.value)),))
         else:
             tasks = [task for task in self.harness.app.tasks if not task.startswith(("celery.", "harness."))]
             names = {each for task in tasks for each in get_signature(self.harness, task).parameters}
@@ -239,10 +240,12 @@ class Reader(Scope):
             for life in map(self._mask_history, found)
         ]
 
-    def job_records(self, job_id: str, *, reveal: bool = False) -> list[JobHistory]:
+    def job_records(self, job_id: str, *, look: bool = True, reveal: bool = False) -> list[JobHistory]:
         """Like `job`, with the stored rows. Returns an empty list for an unknown ID."""
         with self.begin() as session:
-            found, _, _ = self.narrowed(Permission.view_payload)._load_job(session, job_id, look=True, reveal=reveal)
+            found, _, _ = self.narrowed(Permission.view_payload)._load_job(
+                session, job_id, look=look or reveal, reveal=reveal
+            )
         return found if reveal else [self._mask_history(life) for life in found]
 
     def _load_job(
@@ -366,11 +369,11 @@ class Reader(Scope):
             rows = scope._scan(session, fetch, scope._with_visible_letter, limit)
         return [_audit_entry(row, scope.may(Permission.view_payload, row.get("tenant"))) for row in rows]
 
-    def audit_export(self, ids: Sequence[int] | None, *, reveal: bool) -> None:
-        """Record that the messages retained by these audit entries are about to be read. None means all entries."""
+    def audit_download(self, key: str, ids: Sequence[int | str], *, reveal: bool = False) -> None:
+        """Authorise and record a read of content that is stored elsewhere: retained messages or attachments."""
         self.need(Permission.audit, Permission.view_payload, Permission.platform)
         with self.begin() as session:
-            self._audit_list(session, "audit_ids", ((None, each) for each in ids or ["all"]), reveal=reveal)
+            self._audit_list(session, key, ((None, each) for each in ids), reveal=reveal)
 
     def alerts(self) -> tuple[dict[str, datetime], list[tuple[str, int, str]]]:
         """The open alerts by subject, with their time; and by channel, how many could not be sent, with the last error.

@@ -7,7 +7,6 @@ and the caller is told.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,6 +22,7 @@ from harness.admin.queues import get_queue_names
 from harness.brokers.messages import payload_of
 from harness.core.errors import NotWaiting, ReasonMissing, Refused, TablesUnusable
 from harness.core.outcome import Dead
+from harness.core.quoting import escape, quote_positional
 from harness.core.text import uuid7
 from harness.jobs.beat import due_time
 from harness.jobs.enqueue import Enqueues
@@ -252,14 +252,14 @@ def cancel(
         find = partial(harness.store.inbox.rows_of, session, harness.settings.service, job_id)
         rows = [row for row in find(tenants) if task in (None, row.task)]
         is_shared = len(find()) > len(rows)
-    name = shlex.quote(job_id)
+    name = quote_positional(job_id)
     if not rows:
         raise NotInInbox(
-            f"Job {job_id} does not wait in the inbox. What became of it: celery -A yourapp harness job {name}"
+            f"Job {escape(job_id)} does not wait in the inbox. What became of it: celery -A yourapp harness job {name}"
         )
     if any(_tells_others(harness, row) for row in rows):
         raise Refused(
-            f"Job {job_id} has next steps or errbacks, or is a part of a chord: only a worker can tell them. Run "
+            f"Job {escape(job_id)} has callbacks or is part of a chord, which only a worker can notify. Run "
             f"`celery -A yourapp control revoke {name}`, then celery -A yourapp harness inbox now {name}"
         )
     where, why = (harness.database, harness.store), reason.strip()

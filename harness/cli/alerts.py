@@ -17,9 +17,9 @@ from harness.cli.terminal import (
     many,
     moment,
     refuse,
-    say,
     write_entries,
     write_json,
+    write_line,
 )
 from harness.store.alerts import ALL, OPENED, Delivery
 from harness.watch import alerts as alerting
@@ -59,7 +59,7 @@ def list_(closed: bool, limit: int, as_json: bool) -> None:
             ],
         )
     else:
-        say("no alert")
+        write_line("no alert")
 
 
 def _delivery(delivery: dict[str, Any]) -> str:
@@ -80,7 +80,7 @@ def retry(ids: tuple[int, ...]) -> None:
         count = harness.store.alerts.retry(session, harness.settings.service, ids)
     if not count:
         refuse("Nothing waits to be sent.", NOTHING)
-    say(f"{many(count, 'message')} due: a worker sends them now, or whoever runs the `watch` command")
+    write_line(f"{many(count, 'message')} due: a worker sends them now, or whoever runs the `watch` command")
 
 
 @alerts.command("mute", epilog=EXIT_CODES)
@@ -94,7 +94,7 @@ def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
     Whatever is still wrong when the time is over is told then.
     """
     _mute(ids, seconds, reason, actor)
-    say(f"{many(len(ids), 'alert') if ids else 'all alerts'} muted")
+    write_line(f"{many(len(ids), 'alert') if ids else 'all alerts'} muted")
 
 
 @alerts.command("unmute", epilog=EXIT_CODES)
@@ -103,7 +103,7 @@ def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
 def unmute(ids: tuple[int, ...], actor: str) -> None:
     """Tell people again of the alerts ID...; without ID, end the mute of all alerts."""
     _mute(ids, 0.0, "ended", actor)
-    say(f"{many(len(ids), 'alert') if ids else 'the service'} no longer muted")
+    write_line(f"{many(len(ids), 'alert') if ids else 'the service'} no longer muted")
 
 
 def _mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
@@ -145,7 +145,7 @@ def test(channel: str) -> None:
         reference = send(channels[channel], Delivery(0, 0, key, channel, OPENED, key, content, 1, None))
     except NotSent as error:
         refuse(f"{channel} has not taken the message: {error}")
-    say(f"sent to {channel}" + (f": incident {reference}. Resolve it there" if reference else ""))
+    write_line(f"sent to {channel}" + (f": incident {reference}. Resolve it there" if reference else ""))
 
 
 def _migrated() -> Harness:

@@ -3,24 +3,30 @@
 import json
 import sys
 from base64 import b64encode
+from textwrap import indent
 from typing import Any
 
 import click
 from sqlalchemy.exc import DBAPIError
 
+from harness.admin.masking import Masker, mask_audit_entry
 from harness.cli.terminal import (
     EXIT_CODES,
     REFUSED,
     actor_option,
     again,
+    choice,
+    current_admin,
     current_harness,
     json_option,
     many,
     moment,
     refuse,
+    reveal_option,
     say,
     write_entries,
     write_json,
+    write_line,
 )
 from harness.core.errors import NothingToErase
 from harness.core.message import Message, view_of
@@ -51,7 +57,7 @@ def audit() -> None:
 @click.option("--dead-letter", "letter_id", type=int, metavar="ID", help="Only what was done to this dead letter.")
 @click.option("--job-id", help="Only what concerns this job.")
 @click.option("--actor", help="Only what this person, worker or task did.")
-@click.option("--action", type=click.Choice([*Action]), metavar="WHAT", help=f"Only this: {', '.join(Action)}.")
+@click.option("--action", type=choice([*Action]), metavar="WHAT", help=f"Only this: {', '.join(Action)}.")
 @click.option("--tenant", help="Only what concerns this tenant.")
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @click.option("--before", type=int, metavar="ID", help="The next page: only rows that are older than ID.")
@@ -61,9 +67,7 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
 
     --json prints one object; `next` is what --before takes for the next page, null on the last one.
     """
-    harness = current_harness()
-    with harness.database.begin("cli") as session:
-        rows = harness.store.audit.find(session, harness.settings.service, limit=limit + 1, before=before, **given)
+    rows = current_admin().audit(limit=limit + 1, before=before, **given)
     more, rows = len(rows) > limit, rows[:limit]
     if as_json:
         names = {"audit_id": "id", "at": "at", "action": "action", "actor": "actor", "dead_letter_id": "letter_id"}
@@ -73,7 +77,7 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
         write_json({"next": rows[-1]["id"] if more else None, "audit": listed})
         return
     if not rows:
-        say("no row of the audit log matches")
+        write_line("no row of the audit log matches")
         return
     write_entries(
         (">id", "at", "action", ">dead letter", "actor"),
@@ -86,7 +90,7 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
         ),
     )
     if more:
-        say(f"older ones: {again('--before', rows[-1]['id'])}")
+        write_line(f"older ones: {again('--before', rows[-1]['id'])}")
 
 
 def _subject(row: dict[str, Any]) -> str:
@@ -100,7 +104,9 @@ def _subject(row: dict[str, Any]) -> str:
 @audit.command("show", epilog=EXIT_CODES)
 @click.argument("audit_id", type=int, metavar="ID")
 @json_option
-def show(audit_id: int, as_json: bool) -> None:
+@reveal_option
+@actor_option
+def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
     """Show one row of the audit log; for a dead letter with its message and every failure.
 
     They are here as they were when the job died, also after the dead letter was replayed, discarded or deleted.
@@ -111,7 +117,10 @@ def show(audit_id: int, as_json: bool) -> None:
         kept = harness.store.audit.message(session, audit_id) if rows else None
     if not rows:
         refuse(f"The audit log of service {harness.settings.service!r} has no row {audit_id}.")
-    row = {name: value for name, value in rows[0].items() if value is not None}
+    if kept is not None or reveal:
+        current_admin(actor).audit_download("audit_ids", [audit_id], reveal=reveal)
+    entry = rows[0] if reveal else mask_audit_entry(rows[0])
+    row = {name: value for name, value in entry.items() if value is not None}
     if kept is not None:
         about = json.loads(kept.about)
         message = Message(
@@ -122,17 +131,20 @@ def show(audit_id: int, as_json: bool) -> None:
             loads(kept.properties),
             about["queue"],
         )
-        row |= about | {"message": view_of(message), "body": kept.body}
+        if not reveal:
+            masker = Masker.for_message(harness, about["task"], message)
+            message, about["failures"] = masker.message(message), [masker.failure(each) for each in about["failures"]]
+        row |= about | {"message": view_of(message), "body": message.body}
     if as_json:
         write_json(row)
         return
     failures = row.pop("failures", [])
     for name, value in row.items():
         text = value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else value
-        say(f"{name:<16}  {moment(value) if name == 'at' else text}")
+        write_line(f"{name:<16}  {moment(value) if name == 'at' else text}")
     for failure in failures:
         say(f"\n{failure['at']}  attempt {failure.get('attempt', '?')}  {failure.get('worker', '')}")
-        say(f"{failure['error_type']}: {failure['message']}\n{failure['traceback']}".rstrip())
+        say(indent(f"{failure['error_type']}: {failure['message']}\n{failure['traceback']}".rstrip(), "    "))
 
 
 @audit.command("erase", epilog=EXIT_CODES)
@@ -159,7 +171,7 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
         if code_of(error) != NO_RIGHT:
             raise
         refuse("Nothing was erased: only the role that owns the tables may. Give its URL in HARNESS_DATABASE_URL.")
-    say(f"erased {many(len(set(audit_ids)), 'message')}")
+    write_line(f"erased {many(len(set(audit_ids)), 'message')}")
 
 
 @audit.command(
@@ -186,13 +198,13 @@ def verify(ctx: click.Context, heads: tuple[str, ...], as_json: bool) -> None:
         write_json(vars(found))
     else:
         for difference in found.named:
-            say(difference)
+            write_line(difference)
         if found.differences > len(found.named):
-            say(f"… and {found.differences - len(found.named)} more")
+            write_line(f"… and {found.differences - len(found.named)} more")
         result = f"{many(found.differences, 'difference')} found" if found.differences else "nothing differs"
         erased = f", {many(found.erased, 'message')} erased" if found.erased else ""
-        say(f"{result}: {many(found.sealed, 'sealed row')}, {found.waiting} not sealed yet{erased}")
-        say(f"head {found.head or 'none: nothing is sealed'}")
+        write_line(f"{result}: {many(found.sealed, 'sealed row')}, {found.waiting} not sealed yet{erased}")
+        write_line(f"head {found.head or 'none: nothing is sealed'}")
     ctx.exit(REFUSED if found.differences else 0)
 
 
@@ -205,7 +217,8 @@ def _progress(rows: int) -> None:
 @audit.command("export", epilog=EXIT_CODES)
 @click.option("--after", type=int, default=audit_seals.BEGIN, metavar="ID", help="Only rows behind this one.")
 @click.option("--messages", is_flag=True, help="With the messages and failures of dead letters.")
-def export(after: int, messages: bool) -> None:
+@actor_option
+def export(after: int, messages: bool, actor: str) -> None:
     """Write the audit log with its seals, one JSON object a line, the oldest row first.
 
     `row` is the row, `hash` its seal (null: not sealed yet), `previous` the seal before. Rows of other services in this
@@ -214,6 +227,8 @@ def export(after: int, messages: bool) -> None:
     """
     harness = current_harness()
     service = harness.settings.service
+    if messages:
+        current_admin(actor).audit_download("exported_after", [max(after, 0)], reveal=True)
     with audit_seals.reading(harness.database) as session:
         for entry in audit_seals.chain(session, harness.store, after):
             line: dict[str, Any] = {"id": entry.id, "row": entry.row}
@@ -235,4 +250,4 @@ def seal(as_json: bool) -> None:
     if as_json:
         write_json({"sealed": count})
     else:
-        say(f"sealed {many(count, 'row')}")
+        write_line(f"sealed {many(count, 'row')}")

@@ -11,15 +11,16 @@ from harness.cli.terminal import (
     EXIT_CODES,
     NOTHING,
     Duration,
+    choice,
     current_harness,
     json_option,
     many,
     moment,
     os_user,
     refuse,
-    say,
     write_entries,
     write_json,
+    write_line,
 )
 
 PORT = 8100
@@ -67,7 +68,7 @@ def token() -> None:
 @click.option(
     "--permission",
     "permissions",
-    type=click.Choice([*Permission, "all"]),
+    type=choice([*Permission, "all"]),
     multiple=True,
     default=["view"],
     show_default=True,
@@ -93,6 +94,13 @@ def create(
     """
     if all_tenants and tenants:
         raise click.UsageError("--tenant and --all-tenants: which of them?")
+    if tenants and "platform" in permissions:
+        raise click.UsageError("--permission platform gives access to every tenant. Remove it, or remove --tenant.")
+    if "all" in permissions:
+        permissions = tuple(each for each in Permission if not (tenants and each is Permission.platform))
+    if not (tenants or all_tenants or "platform" in permissions):
+        hint = "Use --tenant, --all-tenants or --permission platform."
+        click.echo(f"Warning: this token has no tenants, so it will see no jobs. {hint}", err=True)
     if not name.strip():
         raise click.UsageError("NAME is empty. Say whose token it is.")
     harness = current_harness()
@@ -102,15 +110,15 @@ def create(
             session,
             harness.settings.service,
             name.strip(),
-            permissions=set(Permission) if "all" in permissions else permissions,
-            tenants=None if all_tenants or "platform" in permissions or "all" in permissions else tenants,
+            permissions=permissions,
+            tenants=None if all_tenants or "platform" in permissions else tenants,
             clearance=clearance,
             lasts=expires,
         )
     if as_json:
         write_json({"name": name, "token": secret})
     else:
-        say(secret)
+        write_line(secret)
 
 
 @token.command("list", epilog=EXIT_CODES)
@@ -138,7 +146,7 @@ def list_(as_json: bool) -> None:
             ),
         )
     else:
-        say("there is no token")
+        write_line("there is no token")
 
 
 @token.command("revoke", epilog=EXIT_CODES)
@@ -152,7 +160,7 @@ def revoke(token_ids: tuple[int, ...]) -> None:
     if len(gone) < len(token_ids):
         missing = ", ".join(str(each) for each in token_ids if each not in gone)
         refuse(f"There is no token {missing}. {many(len(gone), 'token')} revoked.", NOTHING)
-    say(f"{many(len(gone), 'token')} revoked")
+    write_line(f"{many(len(gone), 'token')} revoked")
 
 
 def _needs_tokens(harness: Harness) -> None:

@@ -1,9 +1,9 @@
 """`dead-letters list | show | replay | discard`, and what beat does by itself: `replay-sweep`, `prune`."""
 
 import difflib
-import shlex
 import sys
 from collections.abc import Callable, Sequence
+from copy import copy
 from dataclasses import asdict, replace
 from datetime import datetime
 from functools import partial
@@ -12,8 +12,12 @@ from typing import Any
 import click
 from sqlalchemy import func, select
 
-from harness.admin.causes import count_causes
-from harness.admin.replay import Result, discard_many, no_such_dead_letter, replay_many
+from harness.admin.causes import CauseReader, count_causes
+from harness.admin.errors import NotFound
+from harness.admin.masking import mask_audit_entry, mask_dead_letter
+from harness.admin.records import ErrorGroup
+from harness.admin.replay import Result, no_such_dead_letter
+from harness.admin.service import Admin
 from harness.app import Harness
 from harness.cli.show import audit_json, command, dead_letter_json, spent_attempts, write_dead_letter
 from harness.cli.terminal import (
@@ -26,21 +30,25 @@ from harness.cli.terminal import (
     Duration,
     actor_option,
     again,
+    choice,
+    current_admin,
     current_harness,
     json_option,
     line,
     many,
     options,
     refuse,
-    say,
+    reveal_option,
     short,
     span,
     width,
     write_entries,
     write_json,
+    write_line,
 )
 from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
+from harness.core.quoting import escape, quote, quote_positional
 from harness.core.reasons import ONE_BY_ONE, SELDOM_REPLAYED
 from harness.store.causes import Cause
 from harness.store.dead_letters import Argument, DeadLetter, Filter
@@ -62,14 +70,14 @@ class DeadLetterId(click.ParamType):  # type: ignore[type-arg]  # not generic in
         except (TypeError, ValueError):
             number = -1
         if not 0 <= number < 2**63:
-            job = f"celery -A yourapp harness job {shlex.quote(str(value))}"
+            job = f"celery -A yourapp harness job {quote_positional(str(value))}"
             self.fail(f"{value!r} is not the id of a dead letter. If it is the id of a job: {job}", param, ctx)
         return number
 
 
 reason_option = click.option(
     "--reason",
-    type=click.Choice(list(Reason)),
+    type=choice(list(Reason)),
     metavar="REASON",
     help="Only those that are dead for this reason: exhausted, permanent, …",
 )
@@ -93,7 +101,7 @@ class SearchedArgument(click.ParamType):  # type: ignore[type-arg]  # not generi
 filter_options = options(
     click.option(
         "--status",
-        type=click.Choice([*DEAD_LETTER_STATUSES, "all"]),
+        type=choice([*DEAD_LETTER_STATUSES, "all"]),
         help="Only with this status.  [default: pending_review; with IDs: all]",
     ),
     click.option("--task", help="Only of this task."),
@@ -145,13 +153,13 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
     --json prints one object: `total` is how many match on all pages, `next` what --before takes for the next page, null
     on the last one.
     """
-    harness = current_harness()
+    harness = current_admin().harness
     service, which = harness.settings.service, _filter(given)
     with harness.database.begin("cli") as session:
         letters = harness.store.dead_letters.find(session, service, which, limit=limit + 1, before=before)
         total = harness.store.dead_letters.count(session, service, which)
         now = session.execute(select(func.now())).scalar_one()
-    has_more, letters = len(letters) > limit, letters[:limit]
+    has_more, letters = len(letters) > limit, [mask_dead_letter(harness, each) for each in letters[:limit]]
     if as_json:
         found = [dead_letter_json(dead_letter, brief=True) for dead_letter in letters]
         write_json({"total": total, "next": letters[-1].id if has_more else None, "dead_letters": found})
@@ -159,11 +167,11 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
         write_entries(
             (">id", "age", "reason", ">attempts", "task"), [_entry(dead_letter, now) for dead_letter in letters]
         )
-        say(("" if total == len(letters) else f"{len(letters)} of ") + many(total, "dead letter"))
+        write_line(("" if total == len(letters) else f"{len(letters)} of ") + many(total, "dead letter"))
         if has_more:
-            say(f"older ones: {again('--before', letters[-1].id)}")
+            write_line(f"older ones: {again('--before', letters[-1].id)}")
     else:
-        say(_nothing_matches(harness, given["task"]))
+        write_line(_nothing_matches(harness, given["task"]))
 
 
 @dead_letters.command("causes", epilog=LIST_EXIT_CODES)
@@ -189,15 +197,14 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
     count_causes(harness.database, harness.store, service)
     with harness.database.begin("cli") as session:
         which = {"reason": None if reason is None else Reason(reason), "limit": limit, **given}
-        tenants = None if tenant is None else [tenant]
-        found = [cause for cause in store.find(session, service, tenants, **which) if cause.pending]
         now = session.execute(select(func.now())).scalar_one()
+    found = [cause for cause in CauseReader(current_admin()).find(tenant=tenant, **which) if cause.pending]
     if as_json:
         write_json([_cause_json(cause) for cause in found])
     elif found:
         write_entries((">count", "since", "reason", "task"), [_cause(cause, tenant, now) for cause in found])
     else:
-        say(_nothing_matches(harness, given["task"]))
+        write_line(_nothing_matches(harness, given["task"]))
 
 
 def _cause_json(cause: Cause) -> dict[str, Any]:
@@ -211,9 +218,9 @@ def _cause(cause: Cause, tenant: str | None, now: datetime) -> tuple[Sequence[st
     if cause.reason in SELDOM_REPLAYED:  # each is a case of its own: look first
         act = command(f"show {cause.newest}").strip()
     else:
-        which = f"--task {shlex.quote(cause.task)} --reason {cause.reason}"
-        which += f" --fingerprint {shlex.quote(cause.fingerprint)}"
-        which += "" if tenant is None else f" --tenant {shlex.quote(tenant)}"
+        which = f"--task {quote(cause.task)} --reason {cause.reason}"
+        which += f" --fingerprint {quote(cause.fingerprint)}"
+        which += "" if tenant is None else f" --tenant {quote(tenant)}"
         act = command(f"replay {which} --expect {cause.pending}").strip()
     error = f"{short(cause.error_type)}: {cause.error_message}"
     return (str(cause.pending), since, cause.reason, cause.task), (line(error, width() - len(INDENT)), act)
@@ -263,19 +270,23 @@ def _nothing_matches(harness: Harness, task: str | None) -> str:
 @dead_letters.command("show", epilog=EXIT_CODES)
 @click.argument("dead_letter_id", type=DeadLetterId(), metavar="ID")
 @click.option("--full", is_flag=True, help="Show all that is known: tracebacks, the message, its history.")
+@reveal_option
+@actor_option
 @json_option
-def show(dead_letter_id: int, full: bool, as_json: bool) -> None:
+def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: bool) -> None:
     """Show one dead letter: the error, its place in your code, the arguments, the attempts, and what to do.
 
     The job's arguments are shown in clear text.
     """
     harness = current_harness()
     service, store = harness.settings.service, harness.store
+    try:
+        dead_letter = current_admin(actor).record(dead_letter_id, reveal=reveal)
+    except NotFound:
+        refuse(str(no_such_dead_letter(service, dead_letter_id)), NOTHING)
     with harness.database.begin("cli") as session:
-        dead_letter = store.dead_letters.get(session, service, dead_letter_id)
-        if dead_letter is None:
-            refuse(str(no_such_dead_letter(service, dead_letter_id)), NOTHING)
-        trail = store.audit.of_letter(session, dead_letter_id)
+        entries = store.audit.of_letter(session, dead_letter_id)
+        trail = [mask_audit_entry(each) for each in entries if each["action"] != "viewed"]
         fence = store.fence.look(session, dead_letter.key)
         waits = store.inbox.find(session, dead_letter.key) is not None
         blocks = store.order.blocks(session, dead_letter_id)
@@ -305,7 +316,12 @@ def replay(to_task: str | None, to_queue: str | None, **given: Any) -> None:
     run beside the one that had its id first. Name these by id, or with --reason. A conflict is confirmed even then.
     """
     to = current_harness().destination(to_task, to_queue)
-    _bulk("replay", partial(replay_many, to=to), spare=ONE_BY_ONE, **given)
+    _bulk("replay", partial(Admin.replay_many, to=to), spare=ONE_BY_ONE, **given)
+
+
+retry = copy(replay)
+retry.name, retry.help = "retry", "Alias of `replay`."
+dead_letters.add_command(retry)
 
 
 @dead_letters.command("discard", epilog=EXIT_CODES)
@@ -317,7 +333,7 @@ def discard(**given: Any) -> None:
     Where a job has succeeded meanwhile, its dead letter is resolved instead. With filters the command says how many
     match, and you confirm the number: on the terminal, with --expect or with --yes.
     """
-    _bulk("discard", discard_many, **given)
+    _bulk("discard", Admin.discard_many, **given)
 
 
 def _bulk(
@@ -337,15 +353,19 @@ def _bulk(
 ) -> None:
     harness, ctx = current_harness(), click.get_current_context()
     found, named = _choose(harness, ids, given, spare)
-    found = found[:limit]
+    found, admin = found[:limit], current_admin(actor)
+    if len(found) > 1 and not (named or as_json):
+        _write_errors(admin.distinct_errors(found), len(found))
     if dry_run or not found:
         if as_json:
             matched = [{"dead_letter_id": dead_letter_id} for dead_letter_id in found]
             write_json({"matched": len(found), "dry_run": dry_run, "results": matched})
         elif found:
-            say(f"would {verb} {many(len(found), 'dead letter')}: {', '.join(map(str, found))}; nothing was done")
+            write_line(
+                f"would {verb} {many(len(found), 'dead letter')}: {', '.join(map(str, found))}; nothing was done"
+            )
         else:
-            say(_nothing_matches(harness, given["task"]))
+            write_line(_nothing_matches(harness, given["task"]))
         ctx.exit(OK if found else NOTHING)
     beside = _conflicts(harness, found) if spare and named and not yes else 0
     if beside:
@@ -354,12 +374,8 @@ def _bulk(
     _confirm(verb, len(found), expect, sure=(named and not beside) or yes)
     done: list[tuple[int, Result | Exception]] = []
     counts = act(
-        harness.database,
-        harness.store,
-        harness.settings.service,
+        admin,
         found,
-        actor,
-        harness.events,
         reason=note,
         progress=lambda dead_letter_id, what: done.append((dead_letter_id, what)),
     )
@@ -369,6 +385,15 @@ def _bulk(
     else:
         _say_results(done, counts)
     ctx.exit(_exit_code([what for _, what in done]))
+
+
+def _write_errors(groups: list[ErrorGroup], total: int) -> None:
+    """List the distinct errors that a filter matches on stderr, before anything is confirmed."""
+    for group in groups:
+        error = line(f"{group.task}: {short(group.error_type)}: {group.message}", width() - 9)
+        click.echo(f"{group.count:>7}  {error}", err=True)
+    if others := total - sum(group.count for group in groups):
+        click.echo(f"{others:>7}  other errors", err=True)
 
 
 def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
@@ -439,12 +464,12 @@ def _say_results(done: list[tuple[int, Result | Exception]], counts: dict[str, i
     for dead_letter_id, trouble in troubles[:MOST_SAID]:
         # What was refused says itself which one it is.
         which = "" if trouble["result"] == "refused" else f"dead letter {dead_letter_id}: "
-        click.echo(f"{trouble['result']}: {which}{trouble['error']}", err=True)
+        click.echo(escape(f"{trouble['result']}: {which}{trouble['error']}"), err=True)
     if len(troubles) > MOST_SAID:
         click.echo(f"… and {len(troubles) - MOST_SAID} more; --json has them all", err=True)
     for kind, count in counts.items():
         if count:
-            say(f"{many(count, 'dead letter')} {_DONE[kind].format(jobs=many(count, 'job'))}")
+            write_line(f"{many(count, 'dead letter')} {_DONE[kind].format(jobs=many(count, 'job'))}")
 
 
 def _result(what: Result | Exception) -> dict[str, str]:
@@ -480,7 +505,9 @@ def prune(ctx: click.Context, actor: str, as_json: bool) -> None:
         write_json(counts)
     else:
         failed = f"; {many(counts['failed'], 'part')} failed, see the log" if counts["failed"] else ""
-        say(f"deleted {many(counts['fences'], 'fence')} and {many(counts['dead_letters'], 'dead letter')}{failed}")
+        write_line(
+            f"deleted {many(counts['fences'], 'fence')} and {many(counts['dead_letters'], 'dead letter')}{failed}"
+        )
     ctx.exit(PARTLY if counts["failed"] else OK)
 
 
@@ -501,5 +528,5 @@ def replay_sweep(ctx: click.Context, actor: str, as_json: bool) -> None:
     if as_json:
         write_json(counts)
     else:
-        say(", ".join(f"{name.replace('_', ' ')} {count}" for name, count in counts.items()))
+        write_line(", ".join(f"{name.replace('_', ' ')} {count}" for name, count in counts.items()))
     ctx.exit(PARTLY if counts["failed"] else OK)

@@ -1,16 +1,22 @@
 """Translate command lines of earlier releases before Click parses them, which keeps them out of `--help`."""
 
 import hashlib
-import shlex
 from typing import Any
 
 import click
 
-from harness.admin.history import waiting
+from harness.cli.inbox import list_waiting
 from harness.cli.job import job
 from harness.cli.show import waiting_json
-from harness.cli.terminal import NOTHING, current_harness, json_option, refuse, write_json
+from harness.cli.terminal import (
+    NOTHING,
+    current_admin,
+    json_option,
+    refuse,
+    write_json,
+)
 from harness.core.failure import Reason
+from harness.core.quoting import quote_positional
 from harness.deprecated.names import CHECKS
 from harness.store.inbox import InboxRow
 
@@ -79,7 +85,7 @@ def _translate_discard(line: _Line) -> list[str]:
     if "--note" in line.values:
         return line.rename({"--dead-reason": "--reason"})
     is_specific = line.positional or line.values.keys() & {"--dead-reason", "--job-id"}
-    if line.values.get("--reason") in set(Reason) and not is_specific:
+    if line.values.get("--reason", "").lower() in set(Reason) and not is_specific:
         # Probably a filter, and reading it as the note would discard too much. Click asks for --note.
         return line.args
     return line.rename({"--reason": "--note", "--dead-reason": "--reason"})
@@ -92,13 +98,11 @@ def _translate_discard(line: _Line) -> list[str]:
 @click.pass_context
 def inbox_job(ctx: click.Context, job_id: str, as_json: bool) -> None:
     """Show a job that is in the inbox. Deprecated: use `harness job JOB_ID --full`."""
-    harness = current_harness()
-    service, store = harness.settings.service, harness.store
-    with harness.database.begin("cli") as session:
-        listed = {row["consumer"]: row for row in waiting(session, store, service, job_id=job_id)}
-        rows = [row for row in store.inbox.rows_of(session, service, job_id) if row.consumer in listed]
+    listed = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
+    found = current_admin().job_records(job_id, look=as_json)
+    rows = [each.row for each in found if each.row and each.consumer in listed]
     if not rows:
-        hint = f"celery -A yourapp harness job {shlex.quote(job_id)}"
+        hint = f"celery -A yourapp harness job {quote_positional(job_id)}"
         refuse(f"{job_id!r} is neither a subcommand nor a job in the inbox. To look up any job: {hint}", NOTHING)
     if as_json:
         write_json([_describe(row, listed[row.consumer]) for row in rows])

@@ -1,13 +1,22 @@
 """`enqueue`: a job from the command line, by way of the inbox."""
 
 import json
-from datetime import datetime
 from typing import Any
 
 import click
 
 from harness.canvas import map as canvas
-from harness.cli.terminal import EXIT_CODES, Duration, current_harness, json_option, line, refuse, say, write_json
+from harness.cli.terminal import (
+    EXIT_CODES,
+    Duration,
+    current_harness,
+    json_option,
+    line,
+    refuse,
+    write_json,
+    write_line,
+)
+from harness.core.durations import parse_time
 
 
 class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
@@ -55,7 +64,7 @@ def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None,
         known = ", ".join(sorted(harness.jobs().keys() - canvas.OWN_JOBS)) or "none"
         refuse(f"The app has no job {task!r}. Its jobs: {known}.")
     try:
-        options["eta"] = None if eta is None else datetime.fromisoformat(eta)
+        options["eta"] = None if eta is None else parse_time(eta)
     except ValueError:
         raise click.BadParameter(
             f"{eta!r} is not a time in ISO 8601, like 2030-01-31T09:00:00+01:00.", param_hint="--eta"
@@ -65,4 +74,4 @@ def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None,
     if as_json:
         write_json({"job_id": answer.job_id, "state": answer.state})
     else:
-        say(f"{answer.job_id} {answer.state}")
+        write_line(f"{answer.job_id} {answer.state}")

@@ -5,13 +5,13 @@ import textwrap
 import click
 
 from harness.cli.show import command
-from harness.cli.terminal import say
+from harness.cli.terminal import choice, say
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
 
 
 @click.command(epilog="Exit codes: 0 done; 2 wrong usage.")
-@click.argument("reason", type=click.Choice(list(Reason)), required=False, metavar="[REASON]")
+@click.argument("reason", type=choice(list(Reason)), required=False, metavar="[REASON]")
 def explain(reason: str | None) -> None:
     """Say what a dead letter's reason means, whether a replay is safe, and what to do. Without REASON: all of them."""
     if reason is None:

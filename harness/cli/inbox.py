@@ -1,6 +1,5 @@
 """`inbox`: what waits, run it now, cancel it; `reorder`: after a restore."""
 
-import shlex
 from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
@@ -9,8 +8,7 @@ from typing import Any
 import click
 from sqlalchemy import func, select
 
-from harness.admin.history import waiting
-from harness.admin.steer import NotInInbox, cancel, postpone, run_now
+from harness.admin.steer import NotInInbox
 from harness.app import Harness
 from harness.cli.terminal import (
     EXIT_CODES,
@@ -18,24 +16,27 @@ from harness.cli.terminal import (
     OK,
     Duration,
     actor_option,
+    current_admin,
     current_harness,
     json_option,
     many,
     moment,
     refuse,
-    say,
     short,
     span,
     until_options,
     write_entries,
     write_json,
+    write_line,
 )
+from harness.core.quoting import quote_positional
 from harness.store.key_locks import HeldKey
 from harness.store.ordering import MOST_COUNTED
 
 #: More ids than this are not named on the terminal.
 MOST_NAMED = 20
 _CODES = "Exit codes: 0 done, also where nothing waits; 1 error; 2 wrong usage."
+task_option = click.option("--task", help="Only this task's job. Required if several tenants use the ID.")
 
 
 class _Inbox(click.Group):
@@ -45,7 +46,7 @@ class _Inbox(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and self.get_command(ctx, args[0]) is None:
-            job = f"celery -A yourapp harness job {shlex.quote(args[0])}"
+            job = f"celery -A yourapp harness job {quote_positional(args[0])}"
             ctx.fail(f"No such command {args[0]!r}. To see what became of a job: {job}")
         return super().resolve_command(ctx, args)
 
@@ -98,15 +99,15 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
     """
     if not job_ids and task is None:
         raise click.UsageError("Which jobs? Give their ids, or --task.")
-    due = run_now(current_harness(), actor, job_ids=job_ids or None, task=task)
+    due = current_admin(actor).run_now(job_ids or None, task=task)
     if as_json:
         write_json({"due": due})
     elif due:
-        say(f"{many(len(due), 'job')} due now: {', '.join(due[:MOST_NAMED])}{' …' * (len(due) > MOST_NAMED)}")
+        write_line(f"{many(len(due), 'job')} due now: {', '.join(due[:MOST_NAMED])}{' …' * (len(due) > MOST_NAMED)}")
     else:
-        say(
+        write_line(
             "none of them waits in the inbox"
-            + (f"; what became of it: celery -A yourapp harness job {shlex.quote(job_ids[0])}" if job_ids else "")
+            + (f"; what became of it: celery -A yourapp harness job {quote_positional(job_ids[0])}" if job_ids else "")
         )
     ctx.exit(OK if due else NOTHING)
 
@@ -116,7 +117,8 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
 @click.option("--note", required=True, help="Why it must not run, for its dead letter and the audit log.")
 @actor_option
 @json_option
-def cancel_(job_id: str, note: str, actor: str, as_json: bool) -> None:
+@task_option
+def cancel_(job_id: str, task: str | None, note: str, actor: str, as_json: bool) -> None:
     """Cancel a job that waits. It becomes a dead letter, `revoked`, which can be replayed.
 
     Jobs of its ordering key go on without it. A job that is at work can't be cancelled. One that no worker has taken
@@ -125,25 +127,32 @@ def cancel_(job_id: str, note: str, actor: str, as_json: bool) -> None:
     if not note.strip():
         raise click.UsageError("--note is empty. Say why the job must not run.")
     try:
-        dead = cancel(current_harness(), job_id, actor, note)
+        dead = current_admin(actor).cancel(job_id, note, task=task)
     except NotInInbox as error:
         refuse(str(error), NOTHING)
     if as_json:
         write_json([{"job_id": job_id, "dead_letter_id": each.dead_letter_id} for each in dead])
         return
     for each in dead:
-        say(f"job {job_id} is cancelled: dead letter {each.dead_letter_id}")
+        write_line(f"job {job_id} is cancelled: dead letter {each.dead_letter_id}")
 
 
 @inbox.command("postpone", epilog=EXIT_CODES)
 @click.argument("job_ids", metavar="JOB_ID...", nargs=-1, required=True)
+@task_option
 @until_options
 @click.option("--note", help="Why, for the audit log.")
 @actor_option
 @json_option
 @click.pass_context
 def postpone_(
-    ctx: click.Context, job_ids: tuple[str, ...], until: datetime | float, note: str | None, actor: str, as_json: bool
+    ctx: click.Context,
+    job_ids: tuple[str, ...],
+    task: str | None,
+    until: datetime | float,
+    note: str | None,
+    actor: str,
+    as_json: bool,
 ) -> None:
     """Let waiting jobs wait longer: --until a time, or --for a while from now. No attempt is spent.
 
@@ -151,11 +160,11 @@ def postpone_(
     """
     if until is None:
         raise click.UsageError("Until when? Give --until or --for.")
-    moved = postpone(current_harness(), job_ids, actor, until=until, reason=note)
+    moved = current_admin(actor).postpone(job_ids, until, note, task=task)
     if as_json:
         write_json({"postponed": moved})
     else:
-        say(f"{many(len(moved), 'job')} postponed" if moved else "none of them waits in the inbox")
+        write_line(f"{many(len(moved), 'job')} postponed" if moved else "none of them waits in the inbox")
     ctx.exit(OK if moved else NOTHING)
 
 
@@ -181,28 +190,35 @@ def received(ctx: click.Context, source: str | None, since: float, limit: int, a
     elif found:
         rows = [((moment(one.received_at), one.state or "?", one.source, one.task), one.job_id) for one in found]
         write_entries(("received", "state", "source", "task"), rows)
-        say(many(len(found), "message"))
+        write_line(many(len(found), "message"))
     elif harness.settings.keep_received is None:
-        say("nothing is kept: set harness_keep_received, in days")
+        write_line("nothing is kept: set harness_keep_received, in days")
     else:
-        say("nothing was received")
+        write_line("nothing was received")
     ctx.exit(OK if found else NOTHING)
+
+
+def list_waiting(**which: Any) -> list[dict[str, Any]]:
+    """Return inbox rows with masked errors and without arguments."""
+    omitted = ("cursor", "arguments", "correlation_id")
+    rows = current_admin().inbox(look=False, **which)
+    return [{name: value for name, value in row.items() if name not in omitted} for row in rows]
 
 
 def _list(harness: Harness, limit: int, as_json: bool) -> None:
     service = harness.settings.service
+    rows = list_waiting(limit=limit)
     with harness.database.begin("cli") as session:
-        rows = waiting(session, harness.store, service, limit=limit)
         total = harness.store.inbox.waiting(session, service)
     if as_json:
         write_json({"total": total, "jobs": rows})
     elif rows:
         write_entries(("due", ">attempts", "queue", "task"), [_entry(row) for row in rows])
         for reason in sorted({row["paused"] for row in rows if row["paused"]}):
-            say(reason)
-        say(("" if total == len(rows) else f"{len(rows)} of ") + many(total, "job"))
+            write_line(reason)
+        write_line(("" if total == len(rows) else f"{len(rows)} of ") + many(total, "job"))
     else:
-        say("the inbox is empty")
+        write_line("the inbox is empty")
 
 
 def due(row: dict[str, Any]) -> str:
@@ -242,7 +258,7 @@ def _blocked(harness: Harness, limit: int, as_json: bool) -> None:
     elif rows:
         write_entries((">dead letter", "since", ">waiting", "key"), [_blocked_entry(row, now) for row in rows])
     else:
-        say("no key is blocked")
+        write_line("no key is blocked")
 
 
 def _blocked_entry(row: dict[str, Any], now: datetime) -> tuple[Sequence[str], str]:
@@ -282,9 +298,9 @@ def reorder(ctx: click.Context, yes: bool, as_json: bool) -> None:
     if as_json:
         write_json({"matched": ahead, "dry_run": not yes, "changed": changed})
     elif not ahead:
-        say("all positions are of this server; nothing to do")
+        write_line("all positions are of this server; nothing to do")
     elif yes:
-        say(f"{many(changed, 'position')} numbered anew, in the old order")
+        write_line(f"{many(changed, 'position')} numbered anew, in the old order")
     else:
-        say(f"{many(ahead, 'position')} of another server found; nothing was done without --yes")
+        write_line(f"{many(ahead, 'position')} of another server found; nothing was done without --yes")
     ctx.exit(OK if ahead else NOTHING)

@@ -4,7 +4,6 @@
 """
 
 import hashlib
-import shlex
 from datetime import UTC, datetime
 from typing import IO, Any
 
@@ -12,29 +11,35 @@ import click
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from harness.admin.history import JobHistory, JobState, histories, waiting
+from harness.admin.history import JobHistory, JobState
 from harness.app import Harness
 from harness.brokers.connection import waiting_in
-from harness.cli.inbox import due
+from harness.cli.inbox import due, list_waiting
 from harness.cli.show import command, dead_letter_json, to_do, waiting_json, write_waiting
 from harness.cli.terminal import (
     EXIT_CODES,
     INDENT,
     NOTHING,
     OK,
+    actor_option,
+    current_admin,
     current_harness,
     json_option,
     line,
     many,
     moment,
     refuse,
+    reveal_option,
     say,
     short,
     span,
     width,
     write_json,
+    write_line,
 )
 from harness.core.failure import Kind
+from harness.core.quoting import escape, quote_positional
+from harness.core.text import masked
 
 _CODES = "Exit codes: 0 done; 1 error; 2 wrong usage; 3 the service does not know this job."
 #: Seconds for the workers to answer, and for the broker to be reached.
@@ -47,16 +52,18 @@ ANSWERED_WITHIN, CONNECTED_WITHIN = 0.3, 1.0
     "--full", is_flag=True, help="Also all that the inbox has of it: arguments, every traceback, its message."
 )
 @json_option
-def job(job_id: str, full: bool, as_json: bool) -> None:
+@reveal_option
+@actor_option
+def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> None:
     """Say what became of a job: done, waiting, at work, dead or not known; then its life in order of time.
 
     JOB_ID is the id of the task, as Flower and the log have it. An id that two tasks have had is shown for both.
     """
     harness = current_harness()
     service = harness.settings.service
+    found = current_admin(actor).job_records(job_id, look=full or as_json, reveal=reveal)
+    seen = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
     with harness.database.begin("cli") as session:
-        found = histories(session, harness.store, service, job_id)
-        seen = {row["consumer"]: row for row in waiting(session, harness.store, service, job_id=job_id)}
         conflicts = harness.store.dead_letters.conflicts_of(session, service, job_id)
     held = {}
     if not found or any(each.state is JobState.sent for each in found):
@@ -71,27 +78,27 @@ def job(job_id: str, full: bool, as_json: bool) -> None:
         for letter_id, status in conflicts:
             then = "" if status == "pending_review" else f", {status}"
             say(f"\nAnother message with this id and other content is dead letter {letter_id}{then}:")
-            say(command(f"show {letter_id}"))
+            write_line(command(f"show {letter_id}"))
     else:
         _say_unknown(harness, job_id, held)
 
 
 def _write(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str], full: bool) -> None:
     since = span((datetime.now(UTC) - job.since).total_seconds())
-    say(f"{job.task} {job.job_id}: {_answer(job, seen, held)}")
-    say(f"  since {moment(job.since)}, {since} ago")
+    write_line(f"{job.task} {job.job_id}: {_answer(job, seen, held)}")
+    write_line(f"  since {moment(job.since)}, {since} ago")
     letter = job.dead_letter
     if job.state is JobState.dead and letter is not None:
-        say("  Its arguments, and where in the code it failed:")
+        write_line("  Its arguments, and where in the code it failed:")
         for told in [command(f"show {letter.id}"), *to_do(letter, None, False)]:
-            say(f"  {told}")
+            write_line(f"  {told}")
     elif job.state is JobState.waiting and seen is not None and due(seen).startswith("in "):
-        say(f"  To try it now:\n  {INDENT}celery -A yourapp harness inbox now {shlex.quote(job.job_id)}")
-    say()
+        say(f"  To try it now:\n  {INDENT}celery -A yourapp harness inbox now {quote_positional(job.job_id)}")
+    write_line()
     for step in job.steps:
-        say(f"{INDENT}{moment(step.at)}  {line(str(step), max(width() - 32, 40))}")
+        write_line(f"{INDENT}{moment(step.at)}  {line(str(step), max(width() - 32, 40))}")
     if full and job.row is not None and seen is not None:
-        say()
+        write_line()
         write_waiting(job.row, seen, due(seen))
     elif full and letter is not None:
         say("\nall that is known of it:\n" + command(f"show {letter.id} --full"))
@@ -162,11 +169,13 @@ def _unknown_json(held: dict[str, str]) -> list[dict[str, Any]]:
 def _say_unknown(harness: Harness, job_id: str, held: dict[str, str]) -> None:
     if held:
         for node, what in held.items():
-            say(f"{job_id}: {what} on {node}, for the first time")
+            write_line(f"{job_id}: {what} on {node}, for the first time")
         return
     own = [job.remember for job in harness.jobs().values() if job.remember]
     why = why_unknown(*_lengths(harness.app), span(min([harness.settings.processed_ttl, *own])))
-    refuse(f"Service {harness.settings.service!r} does not know job {job_id}, and no worker has it. {why}", NOTHING)
+    refuse(
+        f"Service {harness.settings.service!r} does not know job {escape(job_id)}, and no worker has it. {why}", NOTHING
+    )
 
 
 def why_unknown(count: int | None, told: str, remembered: str) -> str:
@@ -196,12 +205,14 @@ def _lengths(app: Celery) -> tuple[int | None, str]:
 @click.command(epilog=EXIT_CODES)
 @click.argument("url")
 @click.option("--output", type=click.File("wb"), default="-", help="A file to write to.  [default: standard output]")
-def attachment(url: str, output: IO[bytes]) -> None:
+@actor_option
+def attachment(url: str, actor: str, output: IO[bytes]) -> None:
     """Write the content of an argument that is kept outside of its message.
 
     URL stands among the job's arguments, in `harness_attached`, as the commands `job` and `show` print them. The last
     line on standard error has the sha256 of what was written, to be compared with the one there.
     """
+    current_admin(actor).audit_download("attachments", [masked(url)])
     digest, size = hashlib.sha256(), 0
     with current_harness().attachments.open(url) as file:
         while part := file.read(1 << 20):

@@ -13,6 +13,7 @@ import click
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError
 
+from harness.admin.errors import AuditUnavailable
 from harness.app import Harness
 from harness.cli.terminal import COMMAND, EXIT_CODES, line, refuse, where
 from harness.core.errors import HarnessError
@@ -72,6 +73,8 @@ class Guarded(click.Group):
     def _invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
+        except AuditUnavailable as error:
+            refuse(f"{error}. Nothing was shown or changed.")
         except DatabaseUnavailable as error:
             refuse(_away(ctx, str(error)))
         except HarnessError as error:

@@ -10,14 +10,15 @@ from harness.cli.terminal import (
     EXIT_CODES,
     NOTHING,
     actor_option,
+    current_admin,
     current_harness,
     json_option,
     moment,
     refuse,
-    say,
     until_options,
     write_entries,
     write_json,
+    write_line,
 )
 from harness.store.pauses import RATE, Pause, What
 
@@ -31,8 +32,8 @@ class Named(click.ParamType):  # type: ignore[type-arg]  # not generic in older 
         if isinstance(value, tuple):
             return value
         kind, colon, name = value.partition(":")
-        if colon and kind in [*What]:
-            return What(kind), name
+        if colon and kind.lower() in [*What]:
+            return What(kind.lower()), name
         return What.job, value
 
 
@@ -63,11 +64,13 @@ def pause(
         return
     if reason is None:
         raise click.UsageError("Why? Give --reason.")
-    made = steer.pause(harness, *what, reason=reason, actor=actor, until=until, rate=rate)
+    made = current_admin(actor).pause(*what, reason, until=until, rate=rate)
+    if warning := steer.get_pause_warning(harness, *what):
+        click.echo(f"Warning: {warning}", err=True)
     if as_json:
         write_json(_json(made))
     else:
-        say(f"{made}")
+        write_line(f"{made}")
 
 
 @click.command("resume", epilog=EXIT_CODES)
@@ -79,13 +82,13 @@ def pause(
 def resume(what: tuple[What, str], rate: float, note: str | None, actor: str, as_json: bool) -> None:
     """End the pause of WHAT, as `pause` has it. The jobs that have waited go on, --rate a second."""
     try:
-        ended = steer.resume(current_harness(), *what, actor=actor, reason=note, rate=rate)
+        ended = current_admin(actor).resume(*what, note, rate=rate)
     except steer.NothingToResume as error:
         refuse(str(error), NOTHING)
     if as_json:
         write_json(_json(ended))
     else:
-        say(f"{ended.what} {ended.name} goes on")
+        write_line(f"{ended.what} {ended.name} goes on")
 
 
 def _list(found: list[Pause], as_json: bool) -> None:
@@ -95,7 +98,7 @@ def _list(found: list[Pause], as_json: bool) -> None:
         rows = [((moment(each.since), moment(each.until), each.what, each.name), str(each)) for each in found]
         write_entries(("since", "until", "what", "name"), rows)
     else:
-        say("nothing is paused")
+        write_line("nothing is paused")
 
 
 def _json(pause: Pause) -> dict[str, Any]:
@@ -115,8 +118,8 @@ def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> 
     harness = current_harness()
     harness.app.loader.import_default_modules()
     if entry is not None:
-        job_id = steer.run_scheduled(harness, entry, actor, note)
-        write_json({"entry": entry, "job_id": job_id}) if as_json else say(f"{entry} runs now: job {job_id}")
+        job_id = current_admin(actor).run_scheduled(entry, note)
+        write_json({"entry": entry, "job_id": job_id}) if as_json else write_line(f"{entry} runs now: job {job_id}")
         return
     found = steer.schedule(harness)
     if as_json:
@@ -125,4 +128,4 @@ def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> 
         rows = [((moment(each.last), moment(each.next), each.task, each.name), each.schedule) for each in found]
         write_entries(("last run", "next run", "task", "entry"), rows)
     else:
-        say("beat's schedule is empty")
+        write_line("beat's schedule is empty")

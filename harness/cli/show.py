@@ -3,14 +3,22 @@
 import base64
 import hashlib
 import json
-import shlex
 import textwrap
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from harness.cli.terminal import INDENT, line, many, moment, say, span
+from harness.cli.terminal import (
+    INDENT,
+    line,
+    many,
+    moment,
+    say,
+    span,
+    write_line,
+)
 from harness.core.failure import Reason, own_frames
 from harness.core.message import Message, jsonable, view_of
+from harness.core.quoting import quote_positional
 from harness.core.reasons import ADVICE
 from harness.core.text import idempotency_key
 from harness.deprecated.names import AUDIT_COLUMNS
@@ -35,7 +43,7 @@ def to_do(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) -> list[
     if waits:
         return [
             "It is being tried again.",
-            f"{INDENT}celery -A yourapp harness job {shlex.quote(dead_letter.job_id)}",
+            f"{INDENT}celery -A yourapp harness job {quote_positional(dead_letter.job_id)}",
         ]
     if dead_letter.has_no_message:
         return [
@@ -157,7 +165,7 @@ def write_dead_letter(
     if told := to_do(dead_letter, fence, waits):
         say("\nwhat to do")
         for each in told:
-            say(f"  {each}")
+            write_line(f"  {each}")
 
 
 def _write_more(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) -> None:
@@ -185,11 +193,11 @@ def _write_history(lineage: Sequence[dict[str, Any]], trail: Iterable[dict[str, 
         say("\nlineage")
         for event in lineage:
             more = " ".join(f"{key}={value}" for key, value in event.items() if key not in ("at", "event"))
-            say(f"  {event.get('at', '')}  {event.get('event', '')}  {more}")
+            write_line(f"  {event.get('at', '')}  {event.get('event', '')}  {more}")
     say("\naudit trail")
     for row in trail:
         why = f": {row['reason']}" if row["reason"] else ""
-        say(f"  {moment(row['at'])}  {row['action']} by {row['actor']}{why}")
+        write_line(f"  {moment(row['at'])}  {row['action']} by {row['actor']}{why}")
 
 
 def write_waiting(row: InboxRow, seen: dict[str, Any], due: str) -> None:
@@ -220,10 +228,10 @@ def _key(job: DeadLetter | InboxRow) -> str | None:
 
 def _write_facts(title: str, *facts: tuple[str, Any]) -> None:
     if title:
-        say(title)
+        write_line(title)
     for name, value in facts:
         if value:
-            say(f"  {name:<14} {value}")
+            write_line(f"  {name:<14} {value}")
 
 
 def _write_job(arguments: Any, failures: Sequence[dict[str, Any]], *, full: bool) -> None:
@@ -234,7 +242,9 @@ def _write_job(arguments: Any, failures: Sequence[dict[str, Any]], *, full: bool
     for failure in failures:
         who = f"  worker {failure['worker']}" if failure.get("worker") else ""
         often = f"  {failure['times']} times since {failure['first_at']}" if failure.get("times") else ""
-        say(f"  {failure.get('at', '')}  attempt {failure.get('attempt', '?')}  {failure.get('kind', '')}{often}{who}")
+        write_line(
+            f"  {failure.get('at', '')}  attempt {failure.get('attempt', '?')}  {failure.get('kind', '')}{often}{who}"
+        )
         _write_value(line(f"{failure.get('error_type', '')}: {failure.get('message', '')}", 10_000 if full else 200))
         if failure.get("traceback") and full:
             _write_value(failure["traceback"])
@@ -249,11 +259,11 @@ def _filled(arguments: Any) -> Any:
 
 def _write_message(message: Message) -> None:
     say(f"\nmessage ({message.content_type}, {message.content_encoding}) of the queue {message.queue}")
-    say("  headers")
+    write_line("  headers")
     _write_value(message.headers)
-    say("  properties")
+    write_line("  properties")
     _write_value(message.properties)
-    say(f"  body: {many(len(message.body), 'byte')}, sha256 {hashlib.sha256(message.body).hexdigest()}")
+    write_line(f"  body: {many(len(message.body), 'byte')}, sha256 {hashlib.sha256(message.body).hexdigest()}")
     body = _text(message.body)
     shown = repr(message.body[:LONGEST_BODY]) if body is None else body[:LONGEST_BODY]
     _write_value(shown + ("…  (--json has all of it)" if len(body or message.body) > LONGEST_BODY else ""))

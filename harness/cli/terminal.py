@@ -3,8 +3,6 @@
 import json
 import os
 import pwd
-import re
-import shlex
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -15,7 +13,11 @@ from typing import Any, NoReturn
 import click
 from sqlalchemy.engine import make_url
 
+from harness.admin.identity import Identity
+from harness.admin.service import Admin
 from harness.app import Harness
+from harness.core.durations import parse_duration, parse_time
+from harness.core.quoting import escape, quote
 from harness.core.text import masked, with_app
 from harness.deprecated.names import with_old_json_keys
 
@@ -41,6 +43,18 @@ def current_harness() -> Harness:
     return Harness.of(context.obj.app)
 
 
+def current_admin(actor: str | None = None) -> Admin:
+    """Return the admin layer for this command. Holding the database credentials implies every permission."""
+    harness = current_harness()
+    try:
+        harness.app.loader.import_default_modules()  # the tasks' type hints determine what is masked
+    except Exception as error:  # a broken task module must not lock operators out during an incident
+        click.echo(
+            f"Warning: cannot import the app's tasks, so secrets may not be masked: {line(repr(error))}", err=True
+        )
+    return Admin(harness, Identity.superuser(actor or os_user()), timeout=0)
+
+
 def where(harness: Harness) -> str:
     """The tables that a command works on, without the password of their database."""
     settings = harness.settings
@@ -50,14 +64,14 @@ def where(harness: Harness) -> str:
 
 def again(*more: object) -> str:
     """The command that this process runs, with more options, to be pasted."""
-    return shlex.join(["celery", *sys.argv[1:], *map(str, more)])
+    return " ".join(map(quote, ["celery", *sys.argv[1:], *map(str, more)]))
 
 
 class Refusal(click.ClickException):
     """Ends a command with a message on stderr and a code."""
 
     def __init__(self, message: str, code: int) -> None:
-        super().__init__(masked(message))
+        super().__init__(plain(masked(message)))
         self.exit_code = code  # type: ignore[misc]
 
 
@@ -80,6 +94,7 @@ def os_user() -> str:
 actor_option = click.option(
     "--actor", default=os_user, show_default="the OS user", help="Who you are, for the audit log."
 )
+reveal_option = click.option("--reveal", is_flag=True, help="Show masked values. This is recorded in the audit log.")
 json_option = click.option("--json", "as_json", is_flag=True, help="Write JSON instead of text.")
 
 
@@ -102,13 +117,10 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # not generic in old
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, float):
             return value
-        parts = re.findall(r"(\d+(?:\.\d+)?)([smhdw])", value)
-        if not parts or "".join(number + unit for number, unit in parts) != value:
-            self.fail(f"{value!r} is not a duration. Write it like 90s, 15m, 2h, 7d or 1d12h.", param, ctx)
-        seconds = sum(float(number) * _UNITS[unit] for number, unit in parts)
-        if seconds > 1000 * 365 * 86_400:
-            self.fail(f"{value!r} is longer than a thousand years.", param, ctx)
-        return seconds
+        try:
+            return parse_duration(value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 class Moment(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
@@ -118,11 +130,14 @@ class Moment(click.ParamType):  # type: ignore[type-arg]  # not generic in older
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> datetime:
         try:
-            return (value if isinstance(value, datetime) else datetime.fromisoformat(value)).astimezone()
-        except ValueError:
-            self.fail(
-                f"{value!r} is no time. Write it like 2026-12-24T18:00, or with a zone: …T18:00+01:00.", param, ctx
-            )
+            return (value if isinstance(value, datetime) else parse_time(value)).astimezone()
+        except (ValueError, OverflowError) as error:
+            self.fail(str(error), param, ctx)
+
+
+def choice(values: Iterable[str]) -> Any:
+    """Return a parameter type that accepts one of `values` in any case."""
+    return click.Choice([str(value) for value in values], case_sensitive=False)
 
 
 def until_options(function: Any) -> Any:
@@ -147,9 +162,15 @@ def say(text: str = "") -> None:
     click.echo(with_app(plain(text)))
 
 
+def write_line(text: str = "") -> None:
+    """Print exactly one line, so that a line break in an ID, name or note cannot forge output."""
+    say(escape(text))
+
+
 def write_json(value: Any) -> None:
     """Write a value for machines: times in ISO 8601, bytes in hexadecimal."""
-    value = with_old_json_keys(click.get_current_context().command_path.rpartition("harness ")[2], value)
+    command = click.get_current_context().command_path.rpartition("harness ")[2]
+    value = with_old_json_keys(command.replace("dead-letters retry", "dead-letters replay"), value)
     click.echo(
         json.dumps(value, indent=2, default=lambda one: one.hex() if isinstance(one, bytes) else one.isoformat())
     )
@@ -203,7 +224,7 @@ def write_entries(head: Sequence[str], rows: Iterable[tuple[Sequence[str], str |
     A name that begins with `>` stands at the right of its column. The last column may be as long as it likes, so that
     it can be copied whole; the text is cut at the width of the terminal.
     """
-    made = [([" ".join(plain(value).split()) for value in values], detail) for values, detail in rows]
+    made = [([" ".join(escape(value).split()) for value in values], detail) for values, detail in rows]
     names = [name.removeprefix(">") for name in head]
     widths = [max(len(row[i]) for row in [names, *(values for values, _ in made)]) for i in range(len(head))]
 
@@ -215,4 +236,4 @@ def write_entries(head: Sequence[str], rows: Iterable[tuple[Sequence[str], str |
     for values, detail in made:
         say(laid(values))
         for text in [line(detail, width() - len(INDENT))] if isinstance(detail, str) else detail:
-            say(INDENT + text)
+            write_line(INDENT + text)

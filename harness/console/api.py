@@ -7,6 +7,7 @@ Each route reads through `Admin`, or calls the function that the command of the 
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, fields
 from datetime import UTC, datetime
@@ -17,7 +18,7 @@ from typing import IO, Annotated, Any, Literal
 from fastapi import APIRouter, Depends, Header, Path, Query, Request, Response
 from fastapi.dependencies.models import Dependant
 from fastapi.responses import JSONResponse, StreamingResponse
-from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
@@ -30,6 +31,7 @@ from harness.admin.service import Admin
 from harness.admin.steer import Scheduled
 from harness.console.access import Read
 from harness.console.system import run_checks
+from harness.core.durations import parse_time
 from harness.core.errors import HarnessError, Refused
 from harness.core.failure import Reason
 from harness.core.message import Message, jsonable
@@ -53,7 +55,12 @@ def _utc(value: datetime) -> datetime:
         raise ValueError("there is no such time in UTC") from None
 
 
-When = Annotated[AwareDatetime, AfterValidator(_utc)]
+def _parse_time(value: Any) -> Any:
+    return parse_time(value) if isinstance(value, str) and re.match(r"\s*\d{4}-", value) else value
+
+
+When = Annotated[AwareDatetime, BeforeValidator(_parse_time), AfterValidator(_utc)]
+ANY_CASE = BeforeValidator(lambda value: value.lower() if isinstance(value, str) else value)
 Text = Annotated[str, AfterValidator(_storable), Field(max_length=1000)]
 Id = Annotated[int, Field(ge=1, lt=2**63)]
 DeadLetterId = Annotated[int, Path(ge=1, lt=2**63, description="The id of a dead letter.")]
@@ -156,9 +163,9 @@ def _act(row: dict[str, Any]) -> dict[str, Any]:
 def chosen(
     read: Read,
     status: Annotated[
-        Literal["pending_review", "replayed", "discarded", "all"], Query(description="Only with this status.")
+        Literal["pending_review", "replayed", "discarded", "all"], ANY_CASE, Query(description="Only with this status.")
     ] = "pending_review",
-    reason: Annotated[Reason | None, Query(description="Why the job is dead.")] = None,
+    reason: Annotated[Reason | None, ANY_CASE, Query(description="Why the job is dead.")] = None,
     task: Annotated[Text | None, Query(description="Celery's name of the task.")] = None,
     consumer: Annotated[Text | None, Query(description="`service/task`.")] = None,
     queue: Annotated[Text | None, Query(description="The queue that it came from.")] = None,
@@ -279,7 +286,7 @@ def list_causes(
     limit: Limit = 50,
     offset: Annotated[int, Query(ge=0, le=10_000, description="Leave out so many.")] = 0,
     task: Annotated[Text | None, Query(description="Celery's name of the task.")] = None,
-    reason: Annotated[Reason | None, Query(description="Why the jobs are dead.")] = None,
+    reason: Annotated[Reason | None, ANY_CASE, Query(description="Why the jobs are dead.")] = None,
     tenant: Annotated[Text | None, Query(description="Count only its jobs.")] = None,
     error: Annotated[Text | None, Query(description="A part of the newest error. Needs view_payload.")] = None,
     closed: Annotated[bool, Query(description="Only causes without an open dead letter.")] = False,

@@ -17,6 +17,7 @@ from harness.console.view import Shown, View
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, receiver_of
+from harness.watch.alerts import ALERTING
 
 #: A process has a heartbeat every 15 seconds, beat one a minute. Seconds after which it is silent.
 SILENT = {RELAY: 120.0, RECEIVER: 120.0, BEAT: 240.0}
@@ -175,6 +176,10 @@ def _of_alerts(view: View) -> list[Item]:
         title = "The audit log was changed"
         do = "Keep a copy of the database, then look at all of it: celery -A yourapp harness audit verify"
         items.append(Item("audit", Standing("Changed", "red", since), title, "/audit", "A seal does not fit.", do))
+    if ALERTING in opened:
+        standing = Standing("Failing", "red", _since(view.clock.mark(opened[ALERTING])))
+        do = "Check the log of the watch process."
+        items.append(Item(ALERTING, standing, "The alert loop is failing", "/system", "No alerts are sent.", do))
     for channel, count, error in undelivered:
         title = f"{many(count, 'alert')} did not reach {channel}"
         do = "Mend what the error names. They are sent again by themselves."

@@ -7,12 +7,13 @@ from typing import Annotated
 
 from fastapi import APIRouter, Response
 from fastapi.encoders import jsonable_encoder
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, BeforeValidator, Field
 
 from harness.admin import steer
 from harness.admin.identity import Permission
 from harness.console.access import Read
 from harness.console.api import ERRORS, BadRequest, Body, DoOnce, Text, When
+from harness.core.durations import coerce_duration
 from harness.store.pauses import RATE, Pause, What
 
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
@@ -30,7 +31,9 @@ class Postpone(Waiting):
     """`until`: a time, or `seconds` from now."""
 
     until: When | None = None
-    seconds: Annotated[float, Field(gt=0, le=366 * 86_400, allow_inf_nan=False)] | None = None
+    seconds: (
+        Annotated[float, Field(gt=0, le=366 * 86_400, allow_inf_nan=False), BeforeValidator(coerce_duration)] | None
+    ) = None
 
 
 class PauseThis(Body):

@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any
 
 from harness.core.errors import InvalidPayload, NotReady, OutcomeUnknown, Permanent, RetryLater, UsageError
+from harness.core.statements import describe_statement
 from harness.core.text import bounded, safe_str, type_name
 
 NAME_BYTES = 255
@@ -327,12 +328,15 @@ def _is_raised_by_project(exc: BaseException) -> bool:
 
 
 def _fingerprint(exc: BaseException) -> str:
-    """The same for one type from one place: the innermost frame of the user's own code, else the last one."""
+    """Hash the exception's type and the application statements that led to it, or else the last statement."""
     try:
-        frames = list(_frames(exc.__traceback__))
-        users = [frame for frame in frames if is_users(frame[0])]
-        filename, function = (users or frames or [("", "")])[-1]
-        place = f"{Path(filename).name}:{function}"
+        frames, tb = [], exc.__traceback__
+        while tb is not None:
+            frames.append((tb.tb_frame.f_code, tb.tb_lasti))
+            tb = tb.tb_next
+        own = [frame for frame in frames if is_users(frame[0].co_filename)] or frames[-1:]
+        places = {f"{Path(code.co_filename).name}:{code.co_name}:{describe_statement(code, at)}" for code, at in own}
+        place = " ".join(sorted(places)) or ":"
     except BaseException:
         place = ":"
     return hashlib.sha256(f"{type_name(exc)} {place}".encode("utf-8", "replace")).hexdigest()[:16]

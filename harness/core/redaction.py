@@ -110,7 +110,7 @@ def mask_by_repr(arguments: Any, shown: object, max_length: int) -> Any:
 
     def visit(value: Any, key: str | None, depth: int) -> Any:
         if depth and isinstance(value, dict) and value.keys() == {"__type__", "__value__"}:  # kombu's datetime, UUID...
-            is_named = f"{value['__type__']}(" in shown.lower()
+            is_named = f"{value['__type__']}(" in shown.lower() or (value["__type__"] == "base64" and "b'" in shown)
             return value if is_named or is_shown(value["__value__"], key) else MASK
         if isinstance(value, (dict, list)) and depth >= _REPR_DEPTH and is_abbreviated:
             return value

@@ -88,6 +88,11 @@ class Alerts:
         change = f"UPDATE {self.alerts} SET severity = :severity, title = :title, count = :count WHERE id = :id"
         session.execute(text(change), {"id": alert_id, "severity": severity, "title": title, "count": count})
 
+    def keep_peak(self, session: Session, alert_id: int) -> None:
+        """Remember the current count and title if the count is the highest so far."""
+        keep = f"UPDATE {self.alerts} SET peak = count, peak_title = title WHERE id = :id AND count > coalesce(peak, 0)"
+        session.execute(text(keep), {"id": alert_id})
+
     def end(self, session: Session, alert_id: int) -> None:
         """Close an alert. An update that nobody has sent yet is not worth sending any more."""
         session.execute(text(f"UPDATE {self.alerts} SET closed_at = now() WHERE id = :id"), {"id": alert_id})

@@ -10,23 +10,26 @@ An alert has a subject. `cause:17` has open dead letters; `surfaced:17` has some
 """
 
 import logging
-import shlex
 import threading
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from random import uniform
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import func, select, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
+from harness.core.quoting import escape, quote
 from harness.core.reasons import ADVICE
 from harness.core.text import bounded, with_app
+from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.settings import AlertChannel, Settings
 from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Delivery
@@ -44,6 +47,10 @@ log = logging.getLogger("harness.alerts")
 LOOK_EVERY = 15.0
 #: The fewest seconds between two updates of an alert.
 UPDATE_EVERY = 60.0
+#: Minimum seconds between chat messages about an alert that grows slowly.
+CHAT_UPDATE_EVERY = 900.0
+#: The subject of the alert that is open while the alert loop itself fails.
+ALERTING = "alerting"
 #: So many causes of a service have alerts of their own; all others share one.
 MOST_CAUSES = 100
 #: Seconds after which a relay or receiver is missing. They leave a heartbeat every 15 s.
@@ -74,6 +81,29 @@ def watch_alerts(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]
 
     When nothing has changed this is one short query. `patience`: as in `deliver`. Raises DatabaseUnavailable.
     """
+    try:
+        return _run_once(harness, patience)
+    except DatabaseUnavailable:
+        raise
+    except Exception as error:
+        _next_look.pop(harness, None)
+        with suppress(DatabaseUnavailable, DBAPIError):
+            _record_health(harness, error)
+        raise
+
+
+def _record_health(harness: Runtime, error: Exception | None) -> None:
+    """Open or close the `alerting` alert, which `health` and the console read. Channels are not notified of it."""
+    alerts, service = harness.store.alerts, harness.settings.service
+    with harness.database.begin("alerts_health") as session:
+        row = alerts.open(session, service).get(ALERTING)
+        if error is not None and row is None:
+            alerts.begin(session, service, ALERTING, "urgent", f"The alert loop fails with {type(error).__name__}", 1)
+        elif error is None and row is not None:
+            alerts.end(session, row["id"])
+
+
+def _run_once(harness: Runtime, patience: float) -> dict[str, int]:
     settings, store = harness.settings, harness.store
     with harness.database.begin("alerts_peek") as session:
         if not store.alerts.exists(session):
@@ -81,24 +111,25 @@ def watch_alerts(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]
         names = [channel.label for channel in settings.alerts]
         changed, due = store.alerts.has_work(session, settings.service, names)
     looks = time.monotonic() >= _next_look.get(harness, 0.0)
-    if changed or looks:
-        look(harness, thorough=looks)
-        due = True
+    evaluated = (changed or looks) and look(harness, thorough=looks)
     if looks:
         _next_look[harness] = time.monotonic() + LOOK_EVERY
-    return deliver(harness, patience) if due and settings.alerts else {"sent": 0, "failed": 0}
+    counts = deliver(harness, patience) if (due or changed or looks) and settings.alerts else {"sent": 0, "failed": 0}
+    if looks and evaluated:
+        _record_health(harness, None)
+    return counts
 
 
 #: When each app's service is looked at again.
 _next_look: "WeakKeyDictionary[Runtime, float]" = WeakKeyDictionary()
 
 
-def look(harness: Runtime, *, thorough: bool = True) -> None:
+def look(harness: Runtime, *, thorough: bool = True) -> bool:
     """Open, update and close alerts. Without `thorough` only those of dead letters. Raises DatabaseUnavailable."""
     settings, store = harness.settings, harness.store
     with harness.database.begin("alerts") as session:
         if not store.causes.take_turn(session, settings.service):
-            return  # somebody else does it now
+            return False
         store.causes.count(session, settings.service)
         found = list(_of_causes(session, harness))
         kinds = {"cause", "causes", "surfaced", "blocked"}
@@ -106,6 +137,7 @@ def look(harness: Runtime, *, thorough: bool = True) -> None:
             found += [*_of_inbox(session, harness), *_of_heartbeats(session, harness)]
             kinds |= {"inbox", "silent"}
         settle(session, harness, found, kinds)
+    return True
 
 
 def check_audit(harness: Runtime) -> None:
@@ -134,7 +166,8 @@ def settle(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Co
     open_ = alerts.open(session, service)
     # The name of a task that nobody knows may be anything.
     plain = (
-        replace(alert, title=bounded(" ".join(alert.title.split()), 200), text=with_app(alert.text)) for alert in found
+        replace(alert, title=bounded(escape(" ".join(alert.title.split())), 200), text=with_app(alert.text))
+        for alert in found
     )
     now = {alert.subject: alert for alert in plain if alert.severity != "off"}
     current: dict[int, Alert] = {}
@@ -144,6 +177,8 @@ def settle(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Co
         else:
             number = row["id"]
             if (row["severity"], row["title"], row["count"]) != (alert.severity, alert.title, alert.count):
+                if "peak" in row and alert.count < row["count"]:
+                    alerts.keep_peak(session, number)
                 alerts.change(session, number, alert.severity, alert.title, alert.count)
         current[number] = alert
     over = [row for subject, row in open_.items() if subject not in now and subject.partition(":")[0] in kinds]
@@ -169,7 +204,7 @@ def _tell(session: Session, harness: Runtime, current: dict[int, Alert], over: l
                 event = OPENED
             elif UPDATED in events:
                 last = before.get((channel.label, UPDATED)) or before[channel.label, OPENED]
-                event = UPDATED if last["count"] != alert.count and last["age"] >= UPDATE_EVERY else None
+                event = UPDATED if _needs_update(channel, alert.count, last["count"], last["age"]) else None
             silent = alert.is_muted or {ALL, alert.subject} & muted or (is_quiet and alert.severity != "urgent")
             if event is not None and not silent:
                 content = {"service": settings.service, "at": moment.isoformat(), **asdict(alert)}
@@ -180,12 +215,23 @@ def _tell(session: Session, harness: Runtime, current: dict[int, Alert], over: l
             if (channel.label, OPENED) in before and (channel.label, CLOSED) not in before:
                 content = {name: row[name] for name in ("service", "subject", "severity")} | {
                     "at": moment.isoformat(),
-                    "title": f"Over: {row['title']}",
+                    "title": f"Resolved: {_get_peak_title(row)}",
                     "text": _OVER.get(row["subject"].partition(":")[0], "All its dead letters are closed."),
                     "count": 0,
                     "url": None,
                 }
                 alerts.tell(session, settings.service, row["id"], channel.label, CLOSED, content)
+
+
+def _needs_update(channel: AlertChannel, count: int, reported: int, age: float) -> bool:
+    """Webhooks get every change. Chat gets growth only, and promptly only if the count has doubled."""
+    if channel.type == "webhook":
+        return count != reported and age >= UPDATE_EVERY
+    return count > reported and age >= (UPDATE_EVERY if count >= 2 * reported else CHAT_UPDATE_EVERY)
+
+
+def _get_peak_title(row: Any) -> str:
+    return str(row["peak_title"] if (row.get("peak") or 0) > row["count"] else row["title"])
 
 
 def mute(session: Session, store: Store, service: str, subject: str, by: str, reason: str, seconds: float) -> bool:
@@ -330,7 +376,7 @@ def _severity(settings: Settings, cause: Cause) -> str:
 
 
 def _see(settings: Settings, cause: Cause) -> str:
-    which = f"--task {shlex.quote(cause.task)} --reason {cause.reason}"
+    which = f"--task {quote(cause.task)} --reason {cause.reason} --fingerprint {quote(cause.fingerprint)}"
     command = f"celery -A yourapp harness dead-letters causes {which}"
     return f"See {_where(settings, f'/causes/{cause.id}', command)}"
 

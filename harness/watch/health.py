@@ -15,6 +15,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, receiver_of
 from harness.store.revisions import VERSION_TABLE, SchemaStatus, status_of
+from harness.watch.alerts import ALERTING
 
 #: Seconds for a connection to a server, and for each statement.
 PATIENCE = 2
@@ -59,7 +60,20 @@ def _tables(harness: Runtime, session: Session) -> list[Part]:
         for source in harness.sources:
             own = [one for one in seen if one.role == RECEIVER and receiver_of(one.name)[0] == source]
             parts.append(_heartbeat(f"receiver of {source}", own))
-    return parts
+    return [*parts, *_alerting(harness, session)] if fits else parts
+
+
+def _alerting(harness: Runtime, session: Session) -> list[Part]:
+    """Report an alert loop that raises, or that is configured but does not process new dead letters."""
+    store, settings = harness.store, harness.settings
+    if not store.alerts.exists(session):
+        return [Part("alerts", False, "the alert tables are missing or not writable")] if settings.alerts else []
+    if failing := store.alerts.open(session, settings.service).get(ALERTING):
+        return [Part("alerts", False, f"{failing['title']}; see the log of the watch process")]
+    if not settings.alerts:
+        return []
+    lag = store.causes.lag(session, settings.service)
+    return [Part("alerts", lag <= 2 * max(FRESH, settings.alert_every or 0.0), f"{lag:.0f} s behind")]
 
 
 def _heartbeat(name: str, seen: list[Heartbeat]) -> Part:

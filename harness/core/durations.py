@@ -1,0 +1,71 @@
+"""Parse durations and times as people type them and as the harness prints them, for settings, CLI and API alike."""
+
+import re
+import time
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from typing import Any
+from zoneinfo import ZoneInfo
+
+_UNITS = {
+    name: seconds
+    for seconds, names in (
+        (0.001, "ms millisecond milliseconds"),
+        (1, "s sec secs second seconds"),
+        (60, "m min mins minute minutes"),
+        (3600, "h hr hrs hour hours"),
+        (86_400, "d day days"),
+        (604_800, "w week weeks"),
+    )
+    for name in names.split()
+}
+_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([a-z]+)[\s,]*")
+_MAX_SECONDS = 1000 * 365 * 86_400
+
+
+def parse_duration(value: str | timedelta) -> float:
+    """Return the seconds in a duration such as `90s`, `2H`, `1h 30m` or `6 days`. Raises ValueError."""
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    text = value.strip().lower()
+    parts = _PART.findall(text)
+    if not parts or _PART.sub("", text) or any(unit not in _UNITS for _, unit in parts):
+        raise ValueError(f"{value!r} is not a duration. Write it like 90s, 15m, 2h, 7d or 1h 30m.")
+    seconds = sum(float(number) * _UNITS[unit] for number, unit in parts)
+    if seconds > _MAX_SECONDS:
+        raise ValueError(f"{value!r} is longer than a thousand years.")
+    return seconds
+
+
+def coerce_duration(value: Any, unit: float = 1.0) -> Any:
+    """Convert a duration to a number of `unit` seconds, and "off" to None. Numbers pass through unchanged."""
+    if isinstance(value, str):
+        if value.strip().lower() in ("off", "none"):
+            return None
+        try:
+            return float(value)
+        except ValueError:
+            pass
+    return parse_duration(value) / unit if isinstance(value, (str, timedelta)) else value
+
+
+def parse_time(value: str) -> datetime:
+    """Parse ISO 8601, optionally followed by `UTC` or a zone name. Naive if it has no zone. Raises ValueError."""
+    text = re.sub(r"\s+(?:UTC|GMT)?(?=[+-]\d)", "", value.strip(), flags=re.IGNORECASE)
+    named = re.fullmatch(r"(.*\d)\s*([A-Za-z][A-Za-z_/-]*)", text)
+    try:
+        parsed = datetime.fromisoformat(named[1] if named else text)
+        if named and parsed.tzinfo:
+            raise ValueError("two zones")
+        return parsed.replace(tzinfo=_parse_zone(named[2])) if named else parsed
+    except (ValueError, KeyError, OSError):
+        raise ValueError(
+            f"{value!r} is not a time. Write it like 2027-01-02 18:00 UTC, or in ISO 8601: 2027-01-02T18:00+01:00."
+        ) from None
+
+
+def _parse_zone(name: str) -> tzinfo:
+    if name.upper() in ("Z", "UTC", "GMT"):
+        return UTC
+    if name.upper() in time.tzname:
+        return timezone(-timedelta(seconds=time.timezone if name.upper() == time.tzname[0] else time.altzone))
+    return ZoneInfo(name)

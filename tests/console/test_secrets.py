@@ -1,0 +1,152 @@
+"""Secrets are masked on every surface, revealed only on request, and replayed exactly."""
+
+import json
+from dataclasses import dataclass, replace
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from types import SimpleNamespace
+from typing import Annotated
+from uuid import UUID
+
+import pytest
+from celery.utils.saferepr import saferepr
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from kombu.utils.json import dumps
+from pydantic import BaseModel, Field, SecretStr
+
+from harness.admin.causes import count_causes
+from harness.admin.identity import Permission
+from harness.core.failure import Failure, Kind, Reason, classify
+from harness.core.message import view_of
+from harness.core.redaction import MASK, mask_by_hint, mask_by_repr
+from harness.observe import _strip_messages
+from tests.cli.conftest import Shell
+from tests.letters import SERVICE, arrival, message
+
+KEY, CARD, TOKEN = "dummy-api-key", "dummy-card", "dummy-header"
+
+
+def charge(key: SecretStr, card: str, cents: int) -> None: ...
+
+
+@pytest.fixture
+def sent(console, place):
+    """A dead letter and a waiting job whose arguments, headers and errors contain secrets."""
+    console.harness.job(name="charge", shared=False)(charge)
+    sent = message("c-1", "charge", [KEY], card=CARD, cents=500)
+    headers = {"argsrepr": repr((KEY,)), "kwargsrepr": "{'card': '***', 'cents': 500}", "x-gitlab-token": TOKEN}
+    sent = replace(sent, headers=sent.headers | headers)
+    failure = Failure(Kind.transient, "Declined", f"{CARD} declined", f"Declined: {KEY!r}", "f").to_dict()
+    history = {"attempts": 1, "failures": [failure | {"at": "2026-01-01T10:00:00+00:00"}]}
+    with place.database.begin() as session:
+        dead, waiting = (arrival(job_id, "charge", message=sent, tenant="acme") for job_id in ("c-1", "c-2"))
+        place.store.dead_letters.write(session, dead, reason=Reason.exhausted, deliveries=1, payload=None, **history)
+        place.store.audit.write(session, service=SERVICE, actor="w", action="dead_lettered", letter_id=1)
+        place.store.inbox.add(session, waiting, fresh=True, delay=60, **history)
+    count_causes(place.database, place.store, SERVICE)
+    return sent
+
+
+def count(place, action):
+    return place.one("SELECT count(*) FROM core.audit_log WHERE action = :action", action=action)
+
+
+def test_console_masks_secrets_and_audits_payload_reads(console, place, sent):
+    client = console.client(*Permission)
+    audited = ["/dead-letters", "/dead-letters/1?do=change", "/causes/1", "/jobs?id=c-1", "/jobs?id=c-2", "/jobs?id=c-"]
+    audited += [
+        f"/api/v1/{path}" for path in ("dead-letters", "dead-letters/1", "dead-letters/1/form", "inbox", "jobs/c-2")
+    ]
+    for path in [*audited, "/", "/causes", "/causes/1?do=discard", "/inbox?for=attempt", "/api/v1/causes"]:
+        before, text = count(place, "viewed"), client.get(path).text
+        assert (MASK in text, "dummy-" in text) == (True, False), path
+        assert path not in audited or count(place, "viewed") > before, path
+    assert count(place, "revealed") == 0
+    assert KEY in client.get("/api/v1/dead-letters/1?reveal=true").text
+    assert CARD in client.post("/dead-letters/1", data={"act": "reveal"}).text
+    assert client.get("/api/v1/dead-letters/1/message").content == sent.body
+    assert count(place, "revealed") == 3
+    assert console.client(Permission.view).get("/api/v1/dead-letters/1?reveal=true").status_code == 403
+    assert client.post("/api/v1/dead-letters/1/retry").status_code == 202
+    assert place.waiting("c-1", "charge").message == sent
+
+
+def test_cli_masks_secrets_and_audits_payload_reads(place, sent):
+    shell = Shell(place.url)
+    shell.harness.job(name="charge", shared=False)(charge)
+    audited = ["dead-letters show 1 --full", "job c-2 --full", "audit show 1", "inbox c-2"]
+    for command in [*audited, "dead-letters list", "dead-letters causes", "inbox", "job c-1"]:
+        for flags in ([], ["--json"]):
+            before, text = count(place, "viewed"), shell(*command.split(), *flags).stdout
+            assert (MASK in text, "dummy-" in text, KEY.encode().hex() in text) == (True, False, False), command
+            assert command not in audited or count(place, "viewed") == before + 1, command
+    for command in audited[:3]:
+        assert KEY in shell(*command.split(), "--reveal").stdout
+    assert count(place, "revealed") == 3
+    shell.close()
+
+
+def test_edit_keeps_masked_values_and_logs_none(console, place, sent):
+    client = console.client(*Permission)
+    values = client.get("/api/v1/dead-letters/1/form").json()["values"]
+    assert values == {"key": MASK, "card": MASK, "cents": 500}
+    body = {"arguments": values | {"cents": 987654321}, "note": "wrong amount"}
+    job_id = client.post("/api/v1/dead-letters/1/edit-and-replay", json=body).json()["job_id"]
+    assert view_of(place.waiting(job_id, "charge").message)["kwargs"] == {"key": KEY, "card": CARD, "cents": 987654321}
+    assert "dummy-" not in client.get(f"/api/v1/jobs/{job_id}").text
+    log = str(place.run("SELECT details FROM core.audit_log"))
+    assert ("dummy-" in log, "987654321" in log) == (False, False)
+
+
+class Login(BaseModel):
+    user: str
+    password: SecretStr = Field(alias="pw")
+
+
+@dataclass
+class Account:
+    logins: list[Login]
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "masked"),
+    [
+        (Annotated[SecretStr | None, "doc"], "s", MASK),
+        (SecretStr | None, None, None),
+        (dict[str, SecretStr], {"a": "s"}, {"a": MASK}),
+        (tuple[str, SecretStr], ["a", "s"], ["a", MASK]),
+        (Account, {"logins": [{"user": "a", "pw": "s"}]}, {"logins": [{"user": "a", "pw": MASK}]}),
+        (list[int], [1], [1]),
+    ],
+)
+def test_nested_secret_hints(hint, value, masked):
+    assert mask_by_hint(value, hint) == masked
+
+
+@pytest.mark.parametrize("shown", ["", "<redacted>", "{...}", "{'pin': '***', 'secret': '***'}", "{'pin': '12**'}"])
+def test_custom_repr_hides_values(shown):
+    assert mask_by_repr({"pin": 1234, "secret": "secret"}, shown, 1024) == {"pin": MASK, "secret": MASK}
+
+
+SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text()
+VALUES = st.recursive(SCALARS, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=10)
+
+
+@settings(derandomize=True, max_examples=100)
+@given(VALUES)
+@example([datetime(2027, 1, 2, tzinfo=UTC), date(2027, 1, 2), Decimal("1.10"), UUID(int=7), b"abc"])
+@example({"long": "x" * 5000, "after": "cut off"})
+@example([{"id": number} for number in range(500)])
+@example([[[[["deep"]]]]])
+def test_default_repr_hides_nothing(value):
+    decoded = json.loads(dumps({"value": value}))
+    assert mask_by_repr(decoded, saferepr({"value": value}, 1024), 1024) == decoded
+
+
+def test_sentry_traceback_omits_sql_parameters(place):
+    with pytest.raises(Exception, match=CARD) as raised:
+        place.run("SELECT CAST(:card AS integer)", card=CARD)
+    failure = classify(raised.value)
+    text = _strip_messages(SimpleNamespace(traceback=failure.traceback, error_type=failure.error_type))
+    assert (CARD in text, "place.run(" in text, text.endswith("DataError")) == (False, True, True)
