@@ -170,7 +170,7 @@ def write_line(text: str = "") -> None:
 def write_json(value: Any) -> None:
     """Write a value for machines: times in ISO 8601, bytes in hexadecimal."""
     command = click.get_current_context().command_path.rpartition("harness ")[2]
-    value = with_old_json_keys(command.replace("dead-letters retry", "dead-letters replay"), value)
+    value = with_old_json_keys(command.replace(" retry", " replay"), value)
     click.echo(
         json.dumps(value, indent=2, default=lambda one: one.hex() if isinstance(one, bytes) else one.isoformat())
     )
