@@ -1,1 +1,1 @@
-"""The pure part: messages, errors, policy, outcomes. It imports neither Celery nor a database driver."""
+"""Messages, errors, retry policy and outcomes. No I/O, and no imports of Celery or a database driver."""

@@ -1,7 +1,7 @@
-"""`Attached[bytes]`: an argument whose content is kept outside of the message, which carries a reference to it.
+"""`Attached[bytes]`: a large argument that is stored outside the message.
 
-In a message it is `{"harness_attached": <sha256>, "size": …}` with its `url` or, where it is small, its `content` in
-base64. Two references with the same sha256 are the same argument, wherever the content is.
+The message holds `{"harness_attached": <sha256>, "size": …}` plus a `url`, or the base64 `content` if it is small.
+References with the same SHA-256 are equal, regardless of where the content is stored.
 """
 
 from __future__ import annotations
@@ -22,27 +22,27 @@ T = TypeVar("T")
 
 
 class ContentStore(Protocol):
-    """Where contents are kept."""
+    """Storage for attachments."""
 
     above: int
-    """Bytes up to which a content stays in its message; a negative number: all of them do."""
+    """Maximum size in bytes of content that stays in the message. If negative, all content does."""
 
     def put(self, content: bytes, *, keep: bool = False) -> str:
-        """Store the content; returns its URL."""
+        """Store the content and return its URL."""
 
     def get(self, url: str, sha256: str, size: int) -> bytes:
-        """Fetch a content. Raises Permanent if it is gone, or is another one."""
+        """Fetch the content. Raise `Permanent` if it is missing or has changed."""
 
 
-#: The store of the app whose arguments are written or read now.
+#: The store of the app whose arguments are being serialized or validated.
 STORE: ContextVar[Callable[[], ContentStore] | None] = ContextVar("harness_store", default=None)
 
 
 class Attached(Generic[T]):
-    """The content of an argument, fetched when the handler asks for it: `report: Attached[bytes]`, `report.read()`.
+    """An argument that is fetched on demand: declare `report: Attached[bytes]` and call `report.read()`.
 
-    A caller passes the content itself, or what `harness.attach(content)` has returned. With a type other than bytes,
-    such as a pydantic model, the content is its JSON. `size` is in bytes; `url` is None for what is in the message.
+    The caller passes the content itself or the result of `harness.attach(content)`. Types other than bytes, such as
+    pydantic models, are stored as JSON. `size` is in bytes. `url` is None if the content is in the message.
     """
 
     __slots__ = ("_adapter", "_content", "_store", "sha256", "size", "url")
@@ -54,11 +54,16 @@ class Attached(Generic[T]):
 
     @classmethod
     def of(cls, content: bytes) -> Attached[Any]:
-        """A content that is not stored yet."""
+        """Wrap content that has not been stored yet."""
         return cls(hashlib.sha256(content).hexdigest(), len(content), content=content)
 
     def read(self) -> T:
-        """The content. Raises Permanent if it is gone or has changed, and what the store raises if it is away."""
+        """Fetch and return the content. Errors from an unavailable store propagate.
+
+        Raises:
+            Permanent: The content is missing or has changed.
+            UsageError: Stored content is read outside a job.
+        """
         content = self._content
         if content is None:
             if self._store is None or self.url is None:
@@ -85,13 +90,13 @@ class Attached(Generic[T]):
             if isinstance(value, Attached):
                 made = value
             elif isinstance(value, dict) and ATTACHED in value:
-                made = _of_message(value)
+                made = _from_message(value)
             elif adapter is not None:
                 made = Attached.of(adapter.dump_json(adapter.validate_python(value)))
             elif isinstance(value, bytes | bytearray | memoryview):
                 made = Attached.of(bytes(value))
             else:
-                raise ValueError("it is neither bytes nor a reference to an attached content")
+                raise ValueError("expected bytes or an attachment reference")
             made._adapter = adapter
             return made
 
@@ -100,32 +105,29 @@ class Attached(Generic[T]):
 
 
 def content_of(value: Any) -> bytes:
-    """The bytes of a content: its own, or its JSON as pydantic writes it."""
+    """Return bytes unchanged, and serialize anything else to JSON."""
     return (
         bytes(value) if isinstance(value, bytes | bytearray | memoryview) else TypeAdapter(type(value)).dump_json(value)
     )
 
 
-def _of_message(value: dict[Any, Any]) -> Attached[Any]:
+def _from_message(value: dict[Any, Any]) -> Attached[Any]:
     sha256, size, url = value[ATTACHED], value.get("size"), value.get("url")
     if not isinstance(sha256, str) or type(size) is not int:
-        raise ValueError("the reference to an attached content has no sha256, or no size")
+        raise ValueError("an attachment reference must have a sha256 and a size")
     if isinstance(url, str):
         return Attached(sha256, size, url=url)
     content = Attached.of(base64.b64decode(value.get("content") or "", validate=True))
     if (content.sha256, content.size) != (sha256, size):
-        raise ValueError("the attached content is not the one that its sha256 says")
+        raise ValueError("the attachment does not match its sha256")
     return content
 
 
 def stored(adapter: TypeAdapter[Any], value: Any) -> Any:
-    """An argument that is to be sent, with its content in the store if it is too large for the message.
-
-    Raises what the store raises: the message would be of no use.
-    """
+    """Upload an attachment that is too large for the message. Errors from the store propagate."""
     try:
         given = adapter.validate_python(value)
-    except Exception:  # it does not fit: the worker says so
+    except Exception:  # the worker reports invalid arguments
         return value
     if not isinstance(given, Attached):
         return value

@@ -1,30 +1,30 @@
-"""Every error of the harness, in one tree.
+"""The exception hierarchy.
 
     HarnessError
-     ├ JobError              what a handler raises to say how its job goes on
+     ├ JobError              raised by a handler to control retries
      │  ├ Permanent          dead now, no further attempt
      │  ├ RetryLater         try again after this delay; spends an attempt
      │  ├ NotReady           wait without spending an attempt, up to the policy's deadline
      │  └ OutcomeUnknown     the call may have taken effect: a person decides
      ├ InvalidPayload        the arguments do not fit the handler's signature
-     ├ UsageError            a fault in the program; a retry cannot help
+     ├ UsageError            a programming error; a retry cannot help
      │  ├ SignatureError     the handler's signature cannot be used
-     │  ├ ConflictingJob     a job is enqueued under an id that is known with other arguments
+     │  ├ ConflictingJob     the job ID was already used with different arguments
      │  ├ TransactionRefused the handler tried to end the harness's transaction
      │  └ NotInAJob          something that only works inside a job was used outside
      ├ ConfigError           a setting or a policy is wrong
-     │  └ TablesUnusable     the harness's tables are not where the caller's session looks, or not for its role
-     ├ NoRoute               a task was not sent: no queue of the broker takes it
-     ├ ContentNotStored      the store of attached contents is away: nothing was sent
+     │  └ TablesUnusable     the tables are missing, outdated or not accessible
+     ├ NoRoute               a task was not sent: no queue is bound to its route
+     ├ ContentNotStored      the attachment store is unavailable: nothing was sent
      ├ Unrecorded            the outcome could not be committed; the message must not be acknowledged
      └ Refused               a dead letter was not replayed or discarded; nothing was changed
         ├ NoSuchDeadLetter   the service has no dead letter of that number
         ├ DeadLetterClosed   it has been resolved or discarded already
-        ├ DeadLetterChanged  it is not as the caller saw it
+        ├ DeadLetterChanged  it was modified concurrently
         ├ AlreadyReplayed    its job is in the inbox, on its way to a worker
         ├ JobBusy            a transaction has held the job's fence for too long
-        ├ NoMessage          no message could be made of the next step that it stands for
-        ├ NotWaiting         a job that was to be cancelled does not wait any more
+        ├ NoMessage          it records a callback that could not be serialized
+        ├ NotWaiting         the job is running or finished, so it cannot be cancelled
         └ ReasonMissing      a discard without a reason
 
 All of them survive pickling: they may travel from a pool child to its parent.
@@ -38,19 +38,19 @@ from harness.core.text import with_app
 
 
 class HarnessError(Exception):
-    """The root of the tree."""
+    """Base class of all harness errors."""
 
-    #: Is its text the harness's own? Then its commands name the app.
+    #: Whether to substitute the app's name into commands in the message.
     _is_ours = True
 
     def __init__(self, *args: object, **more: object) -> None:
-        # Now, for anybody may show it: a log, a traceback, a page.
+        # Substitute now, because logs, tracebacks and pages all show the message.
         named = [with_app(each) if self._is_ours and isinstance(each, str) else each for each in args]
-        super().__init__(*named, **more)  # a project's error may have another base, which takes names
+        super().__init__(*named, **more)  # a subclass may have another base that takes keywords
 
 
 class JobError(HarnessError):
-    """What a handler raises to say how its job goes on."""
+    """Base class of the exceptions that a handler raises to control retries."""
 
     _is_ours = False
 
@@ -60,10 +60,14 @@ class Permanent(JobError):
 
 
 class RetryLater(JobError):
-    """The job is to be tried again after `delay`, whatever the policy's own wait. It spends an attempt.
+    """Retry the job after `delay` instead of the policy's wait. Uses an attempt.
 
-    `delay` is in seconds, or a timedelta. A negative one counts as 0; one that is not a finite number raises
-    `UsageError`.
+    Args:
+        delay: Seconds or a timedelta. A negative delay counts as 0.
+        message: The error message to record.
+
+    Raises:
+        UsageError: `delay` is not a finite duration.
     """
 
     def __init__(self, delay: float | timedelta, message: str = "") -> None:
@@ -75,7 +79,7 @@ class RetryLater(JobError):
             )
         self.delay = max(0.0, float(seconds))
         self.message = message
-        # Both of them: Celery's result backends make the error again of its `args`.
+        # Result backends rebuild the exception from `args`.
         super().__init__(self.delay, message)
 
     def __str__(self) -> str:
@@ -86,24 +90,21 @@ class RetryLater(JobError):
 
 
 class NotReady(JobError):
-    """Something the job needs is not there yet: it waits up to the policy's deadline and spends no attempt."""
+    """A dependency is not available yet. The job waits, up to the policy's deadline, without using an attempt."""
 
 
 class OutcomeUnknown(JobError):
-    """Whether the call to the other side took effect can't be told: dead-lettered now (`outcome_unknown`).
+    """An external call may or may not have taken effect, for example after a read timeout.
 
-    For jobs with external effects, where a request was sent and no answer came. The job runs again only after a person
-    has looked and replays it.
+    The job becomes an `outcome_unknown` dead letter, and runs again only if an operator replays it.
     """
 
 
 class InvalidPayload(HarnessError, TypeError):
-    """The arguments do not fit the handler's signature: poison, dead-lettered with no attempt at all.
+    """The arguments do not match the handler's signature. The job is dead-lettered without a retry.
 
-    A TypeError, as for every function that is called with arguments that it does not take.
-
-    `errors` has one entry for each wrong argument: `argument`, `type` and `message`. Only the harness raises
-    it; it cannot be subclassed, and one that a handler raises counts as any other error of the handler.
+    `errors` has the `argument`, `type` and `message` of each problem. The class cannot be subclassed. If a handler
+    raises it, it is treated like any other exception.
     """
 
     def __init__(self, message: str, errors: list[dict[str, Any]] | None = None) -> None:
@@ -113,7 +114,7 @@ class InvalidPayload(HarnessError, TypeError):
 
     def __init_subclass__(cls, **kwargs: Any) -> NoReturn:
         raise TypeError(
-            "InvalidPayload cannot be subclassed: it means that the harness refused a message. "
+            "InvalidPayload cannot be subclassed: it means that the harness rejected a message. "
             "To end a job from its handler, raise Permanent or a subclass of it."
         )
 
@@ -122,7 +123,7 @@ class InvalidPayload(HarnessError, TypeError):
 
 
 class UsageError(HarnessError):
-    """A fault in the program that uses the harness. A job that raises it is dead at once."""
+    """The API was used incorrectly. A job that raises this is not retried."""
 
 
 class SignatureError(UsageError):
@@ -130,7 +131,7 @@ class SignatureError(UsageError):
 
 
 class ConflictingJob(UsageError):
-    """A job was to be enqueued under an id that is known with other arguments. Nothing of it was written."""
+    """The job ID was already used with different arguments. Nothing was enqueued."""
 
 
 class TransactionRefused(UsageError):
@@ -142,22 +143,19 @@ class NotInAJob(UsageError):
 
 
 class ConfigError(HarnessError):
-    """A setting or a policy is wrong. Raised when it is made, not when a job first needs it."""
+    """A setting or policy is invalid. Raised at definition time."""
 
 
 class TablesUnusable(ConfigError):
-    """The tables are not in the database of the caller's session, too old, or its role has no right to them."""
+    """The harness's tables are missing, outdated or not accessible to the session's role."""
 
 
 class NoRoute(HarnessError):
-    """A task was not sent, for no queue of the broker takes it. Raised by `delay()`, `apply_async()`, `send_task()`."""
+    """No queue is bound to the task's route. Raised by `delay()`, `apply_async()` and `send_task()`."""
 
 
 class ContentNotStored(HarnessError):
-    """A large argument could not be put into the store of attached contents, so that nothing was sent.
-
-    The cause is the store's own error.
-    """
+    """An attachment could not be stored, so nothing was sent. `__cause__` is the store's error."""
 
 
 class Unrecorded(HarnessError):
@@ -165,11 +163,11 @@ class Unrecorded(HarnessError):
 
 
 class Refused(HarnessError):
-    """A dead letter could not be replayed or discarded, and nothing was changed. The message says what can be done."""
+    """An operator action was rejected and nothing was changed. The message explains the alternatives."""
 
 
 class NoSuchDeadLetter(Refused):
-    """The service has no dead letter of that number."""
+    """The service has no dead letter with this ID."""
 
 
 class DeadLetterClosed(Refused):
@@ -177,7 +175,7 @@ class DeadLetterClosed(Refused):
 
 
 class DeadLetterChanged(Refused):
-    """The dead letter is not as the caller saw it: someone else was faster."""
+    """The dead letter has changed since the caller read it."""
 
 
 class AlreadyReplayed(Refused):
@@ -189,24 +187,24 @@ class JobBusy(Refused):
 
 
 class IdTaken(Refused):
-    """Another task has had a job with this id: a replay to it would be taken for that one."""
+    """The target task has already used this job ID, so the replay would be deduplicated."""
 
 
 class NoMessage(Refused):
-    """The dead letter stands for a next step of which no message could be made: there is nothing to send."""
+    """The dead letter records a callback that could not be serialized, so it cannot be replayed."""
 
 
 class NotWaiting(Refused):
-    """The job does not wait any more: it has ended, or is at work."""
+    """The job is already running or finished."""
 
 
 class ReasonMissing(Refused):
-    """A dead letter is not discarded without a reason."""
+    """Discarding a dead letter requires a reason."""
 
 
 class DualWrite(UserWarning):
-    """A handler has sent a job past its transaction: it is sent even if the transaction is rolled back."""
+    """A handler sent a job outside its transaction, so a rollback does not recall it."""
 
 
 class NothingToErase(Refused):
-    """This row of the audit log has no message, or there is no such row."""
+    """The audit log entry does not exist or has no message."""

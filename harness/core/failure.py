@@ -1,4 +1,4 @@
-"""From an exception to a failure (`classify`), and the reasons why a job is dead (`Reason`)."""
+"""Classify exceptions as failures, and list the reasons for dead letters."""
 
 import hashlib
 import inspect
@@ -24,19 +24,19 @@ MESSAGE_BYTES = 4 * 1024
 TRACEBACK_BYTES = 16 * 1024
 
 Permanents = tuple[type[BaseException] | Callable[[BaseException], bool], ...]
-"""What a job counts as permanent: exception types, and predicates that are asked about each cause in turn."""
+"""Exception types and predicates, matched against an exception and each of its causes."""
 
-# By name: core does not know billiard.
+# Matched by name, because core does not import billiard.
 _TIME_LIMITS = frozenset({"SoftTimeLimitExceeded", "TimeLimitExceeded"})
 _HARNESS = str(Path(__file__).resolve().parents[1]) + "/"
 _STDLIB = sysconfig.get_paths()["stdlib"] + "/"
-_MOST_CAUSES = 1000
-#: So many frames of the project's own code are shown, the innermost ones.
+_MAX_CAUSES = 1000
+#: Maximum number of application frames to show, innermost last.
 MOST_FRAMES = 5
 #: Frames of libraries, of Python itself and of the harness.
 _FOREIGN = re.compile(r"site-packages|dist-packages|/lib/python\d|<frozen |/harness/(?:delivery|jobs|worker|core)/")
-#: How Python says that a call does not fit its function. The second half is for functions that are written in C.
-_MISFIT = re.compile(
+#: Python's messages for a call with wrong arguments, including those of C functions.
+_BAD_CALL = re.compile(
     r"\S+ (missing .*required |takes .*\bargument|too many positional |(got )?multiple values for "
     r"|got an unexpected keyword |got some positional-only |expected .*\d arguments?, got \d)"
     r"|'.+' is an invalid keyword argument for "
@@ -50,7 +50,7 @@ _ASKED = "_harness_asked"
 
 
 class Kind(StrEnum):
-    """What sort of failure it is. `decide` needs only this and the delay that a handler asked for."""
+    """The category of a failure, on which the retry decision is based."""
 
     transient = "transient"
     permanent = "permanent"
@@ -79,7 +79,7 @@ class Reason(StrEnum):
     unknown_task = "unknown_task"
     """No worker that received the message knows its task."""
     permanent = "permanent"
-    """No attempt can succeed: the handler or an option of the job said so, or the code has a fault."""
+    """The handler or a job option marked the error as permanent, or it is a programming error."""
     exhausted = "exhausted"
     """The last attempt failed as well."""
     crashed = "crashed"
@@ -87,29 +87,28 @@ class Reason(StrEnum):
     timed_out = "timed_out"
     """The last attempt ran past its time limit."""
     not_ready = "not_ready"
-    """What the job waits for was not there by the deadline."""
+    """The job was still not ready at its deadline."""
     too_old = "too_old"
-    """Older than the fences that are kept: whether it ran before cannot be told."""
+    """The message is older than the fence retention, so it cannot be deduplicated."""
     conflict = "conflict"
-    """Its id was used before, with other content."""
+    """The job ID was already used with different arguments."""
     expired = "expired"
     """Its `expires` had passed when it arrived."""
     revoked = "revoked"
     """It was revoked."""
     outcome_unknown = "outcome_unknown"
-    """Whether the work took effect could not be found out."""
+    """The external call may or may not have taken effect."""
     broker = "broker"
-    """The broker dead-lettered the message, or does not take this next step of a job."""
+    """The broker dead-lettered the message, or rejected a job's callback."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
     """One failed attempt.
 
-    The texts are cleaned and cut on the way in (UTF-8 bytes: type 255, message 4 KiB, traceback 16 KiB), so
-    that PostgreSQL's `text` and `jsonb` take them. `fingerprint` is the same for failures of one type from
-    one place in the code. `delay`, in seconds, and `attempts`, how many there may be in all, are set where the handler
-    asked for them.
+    Strings are cleaned for PostgreSQL and truncated: the type to 255 bytes, the message to 4 KiB and the traceback to
+    16 KiB. `fingerprint` groups failures by type and location. `delay` (seconds) and `attempts` (the total allowed) are
+    set if the handler requested them.
     """
 
     kind: Kind
@@ -126,7 +125,7 @@ class Failure:
         object.__setattr__(self, "traceback", bounded(self.traceback, TRACEBACK_BYTES, keep_end=True))
 
     def to_dict(self) -> dict[str, Any]:
-        """The failure as a JSON object, for the list of failures of an inbox row or a dead letter."""
+        """Return the JSON object stored in the failure history of an inbox row or dead letter."""
         return {
             "kind": self.kind.value,
             "error_type": self.error_type,
@@ -137,15 +136,15 @@ class Failure:
 
 
 def ask_retry(exc: BaseException, delay: float | None, attempts: float | None = None) -> None:
-    """Note on `exc` what its handler asked for: so many seconds until the next attempt, so many attempts in all.
+    """Attach the handler's requested delay and total number of attempts to `exc`.
 
-    None leaves it to the policy. An `exc` that means the end of its job still does.
+    None defers to the policy. A permanent error remains permanent.
     """
     BaseException.__setattr__(exc, _ASKED, (delay, attempts))
 
 
-#: What an exception means for its job, and the delay that it asks for.
-_Meaning = tuple[Kind, float | None]
+#: An exception's kind and requested delay.
+_Classification = tuple[Kind, float | None]
 
 
 def classify(
@@ -155,16 +154,21 @@ def classify(
     retry: Permanents | None = None,
     retry_bugs: bool = True,
 ) -> Failure:
-    """What `exc` means for the job that raised it. Never raises, whatever the exception's own methods do.
+    """Classify a handler's exception. Never raises.
 
-    The first exception with a meaning decides, from the outermost to its causes (`__cause__`, `__context__` unless
-    suppressed, `.orig`, the members of a group): the handler's last word counts. Without any the failure is transient.
-    `unknown` and `retry` are matched as `permanent` is. `unknown`: whether the job took effect can't be told. `retry`:
-    only these are transient, and what the handler asked to be tried again. `retry_bugs`: so are faults of the code.
+    The outermost recognized exception decides. The search follows `__cause__`, an unsuppressed `__context__`, `.orig`
+    and the members of groups. An unrecognized error is transient.
+
+    Args:
+        exc: The exception.
+        permanent: Errors that are never retried.
+        unknown: Errors that leave the outcome of an external call unknown.
+        retry: If set, only these errors and explicit retries are transient.
+        retry_bugs: Whether programming errors are transient.
     """
     try:
-        kind, delay = _kind_of(exc, permanent, unknown, retry, retry_bugs)
-    except BaseException:  # a retry is the answer that loses nothing
+        kind, delay = _find_kind(exc, permanent, unknown, retry, retry_bugs)
+    except BaseException:  # retrying is the safe default
         kind, delay = Kind.transient, None
     asked, attempts = _asked(exc)
     return Failure(
@@ -178,12 +182,12 @@ def classify(
     )
 
 
-def _kind_of(
+def _find_kind(
     exc: BaseException, permanent: Permanents, unknown: Permanents, retry: Permanents | None, retry_bugs: bool
-) -> _Meaning:
-    if _refused_by_harness(exc):
+) -> _Classification:
+    if _is_validation_failure(exc):
         return Kind.invalid, None
-    meaning = _meaning(exc, permanent, unknown, retry or ())
+    meaning = _classify_chain(exc, permanent, unknown, retry or ())
     if meaning is not None:
         return meaning
     is_final = (retry is not None and not hasattr(exc, _ASKED)) or (not retry_bugs and _is_bug(exc))
@@ -198,19 +202,21 @@ def _asked(exc: BaseException) -> tuple[float | None, float | None]:
         return None, None
 
 
-def _meaning(exc: BaseException, permanent: Permanents, unknown: Permanents, retry: Permanents) -> _Meaning | None:
+def _classify_chain(
+    exc: BaseException, permanent: Permanents, unknown: Permanents, retry: Permanents
+) -> _Classification | None:
     for inner in _causes(exc):
-        found = _meaning_alone(inner, permanent, unknown, retry)
+        found = _classify_one(inner, permanent, unknown, retry)
         if found is None and isinstance(inner, BaseExceptionGroup):
-            found = _meaning_of_group([_meaning(member, permanent, unknown, retry) for member in inner.exceptions])
+            found = _classify_group([_classify_chain(member, permanent, unknown, retry) for member in inner.exceptions])
         if found is not None:
             return found
     return None
 
 
-def _meaning_alone(
+def _classify_one(
     exc: BaseException, permanent: Permanents, unknown: Permanents, retry: Permanents
-) -> _Meaning | None:
+) -> _Classification | None:
     if isinstance(exc, Permanent | UsageError):
         return Kind.permanent, None
     if isinstance(exc, RetryLater):
@@ -233,12 +239,12 @@ def _meaning_alone(
 def _matches(exc: BaseException, entry: type[BaseException] | Callable[[BaseException], bool]) -> bool:
     try:
         return isinstance(exc, entry) if isinstance(entry, type) else bool(entry(exc))
-    except Exception:  # a predicate that fails has not said that the job is hopeless
+    except Exception:  # a broken predicate must not dead-letter the job
         return False
 
 
-def _meaning_of_group(members: list[_Meaning | None]) -> _Meaning | None:
-    """Hopeless if one member is. "Not ready" spends no attempt, so all members must say it."""
+def _classify_group(members: list[_Classification | None]) -> _Classification | None:
+    """Return the most severe classification. `not_ready` uses no attempt, so it requires all members to agree."""
     meanings = [member for member in members if member is not None]
     for kind in (Kind.outcome_unknown, Kind.permanent, Kind.timed_out, Kind.retry_later):
         delays = [delay or 0.0 for found, delay in meanings if found is kind]
@@ -250,30 +256,30 @@ def _meaning_of_group(members: list[_Meaning | None]) -> _Meaning | None:
 
 
 def _causes(exc: BaseException) -> Iterator[BaseException]:
-    """The exception and what led to it, nearest first, each once."""
+    """Yield the exception and its causes, nearest first, each once."""
     todo, seen = [exc], {id(exc)}
     for current in todo:
         yield current
         context = None if current.__suppress_context__ else current.__context__
         for inner in (current.__cause__, _orig(current), context):
-            if isinstance(inner, BaseException) and id(inner) not in seen and len(todo) < _MOST_CAUSES:
+            if isinstance(inner, BaseException) and id(inner) not in seen and len(todo) < _MAX_CAUSES:
                 seen.add(id(inner))
                 todo.append(inner)
 
 
 def _orig(exc: BaseException) -> object:
-    """The driver's exception inside a wrapper of SQLAlchemy."""
+    """Return the driver's exception from a SQLAlchemy wrapper."""
     try:
         return getattr(exc, "orig", None)
     except BaseException:
         return None
 
 
-def _refused_by_harness(exc: BaseException) -> bool:
-    """Did the harness itself refuse the arguments?
+def _is_validation_failure(exc: BaseException) -> bool:
+    """Return whether `exc` comes from validating this job's message.
 
-    A handler may raise the same type, or call another job's signature. Then a frame of the user's code stands below one
-    of the harness.
+    A handler can raise `InvalidPayload` too, for example by enqueuing another job. The traceback then has an
+    application frame below a harness frame.
     """
     if type(exc) is not InvalidPayload:
         return False
@@ -289,25 +295,24 @@ def _refused_by_harness(exc: BaseException) -> bool:
 
 
 def _is_bug(exc: BaseException) -> bool:
-    """Has the project's own code a fault that no attempt can mend: an unknown name, or a call that fits no function?
+    """Return whether application code used an undefined name or called a function with wrong arguments.
 
-    Errors about None, and about a variable that was not set, are none: so looks a row that is not committed yet. Nor is
-    what was handled before this error came (`__context__`).
+    Errors involving `None` or an unbound local do not count: a row may not be committed yet. `__context__` is ignored.
     """
     todo = [exc]
     for error in todo:
-        misfit = type(error) is TypeError and _MISFIT.match(str(error)) is not None
+        misfit = type(error) is TypeError and _BAD_CALL.match(str(error)) is not None
         if (misfit or type(error) is NameError) and _is_raised_by_project(error):
             return True
         inner = error.exceptions if isinstance(error, BaseExceptionGroup) else (error.__cause__,)
-        todo += [one for one in inner if one is not None and len(todo) < _MOST_CAUSES]
+        todo += [one for one in inner if one is not None and len(todo) < _MAX_CAUSES]
     return False
 
 
 def _is_raised_by_project(exc: BaseException) -> bool:
-    """Was it raised in a module of the project: not in a library, nor in code that came as data (`eval`)?
+    """Return whether `exc` arose in an application module, rather than in a library or `eval`.
 
-    Where the arguments of a call came as data (`Order(**found)`), they may fit the next time.
+    Calls that unpack data, such as `Order(**row)`, do not count, because the data may change.
     """
     tracebacks = []
     tb = exc.__traceback__
@@ -319,10 +324,10 @@ def _is_raised_by_project(exc: BaseException) -> bool:
         instruction = code.co_code[tb.tb_lasti]
         unpacks = instruction == _UNPACKING_CALL
         if code.co_filename.startswith(_HARNESS) or (unpacks and code.co_flags & _TAKES_ANY):
-            continue  # as a decorator does, it hands on what its caller gave
+            continue  # a decorator passing its arguments on
         module = sys.modules.get(str(frame.f_globals.get("__name__")))
         is_in_module = getattr(module, "__file__", None) == code.co_filename
-        # What the project raises itself is an error that it has thought of.
+        # An explicit `raise` is deliberate.
         return is_in_module and is_users(code.co_filename) and not unpacks and instruction != _RAISE
     return False
 
@@ -343,7 +348,7 @@ def _fingerprint(exc: BaseException) -> str:
 
 
 def _frames(tb: TracebackType | None) -> Iterator[tuple[str, str]]:
-    """File and function of each frame, outermost first."""
+    """Yield the file and function of each frame, outermost first."""
     while tb is not None:
         code = tb.tb_frame.f_code
         yield code.co_filename, code.co_name
@@ -351,7 +356,7 @@ def _frames(tb: TracebackType | None) -> Iterator[tuple[str, str]]:
 
 
 def is_users(filename: str) -> bool:
-    """Is it a file of the project: neither the harness's, nor Python's, nor that of an installed package?"""
+    """Return whether a file belongs to the application, rather than the harness, Python or an installed package."""
     installed = "/site-packages/" in filename or "/dist-packages/" in filename
     return not (installed or filename.startswith((_HARNESS, _STDLIB, "<")))
 
@@ -364,7 +369,7 @@ def _format(exc: BaseException) -> str:
 
 
 def own_frames(text: str) -> str:
-    """The frames of a traceback that are of the project's own code, without those of libraries; '' if none are."""
+    """Return the application's frames from a formatted traceback, or an empty string."""
     frames = re.findall(r'^  File "[^"\n]+", line \d+.*(?:\n    .*)*', text, re.MULTILINE)
     own = [frame for frame in frames if not _FOREIGN.search(frame.partition("\n")[0])]
     return textwrap.dedent("\n".join(own[-MOST_FRAMES:]))

@@ -1,4 +1,4 @@
-"""A message with its exact bytes: its job's key, the digest of its arguments, and a view of it for people."""
+"""A raw broker message, its job key, the digest of its arguments, and a view for display."""
 
 import base64
 import hashlib
@@ -12,23 +12,23 @@ from typing import Any, cast
 
 from harness.core.text import LONGEST_DECIMAL, clean, int_text, safe_repr, safe_str
 
-#: Bytes of an unpacked body. A larger one is not read for a view, which would be cut anyway.
+#: Maximum decompressed body size, in bytes, that is parsed for display.
 LARGEST = 1_000_000
-#: The key of a reference to an attached content, and the sha256 of that.
+#: The key that marks an attachment reference and holds its SHA-256.
 ATTACHED = "harness_attached"
-_LONGEST_ID = 255
-_DEEPEST = 32
+_MAX_ID_LENGTH = 255
+_MAX_DEPTH = 32
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
-_EXACT_INT = 2**53 - 1  # what a reader whose numbers are doubles still reads exactly
+_EXACT_INT = 2**53 - 1  # the largest integer that JavaScript reads exactly
 _SCALARS = frozenset((str, float, bool, type(None)))
 _USUAL_INT = 2**63
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A message as it is sent again, to the byte: JSON does not survive a round trip through `jsonb`.
+    """A message stored byte for byte, because JSON does not survive a round trip through `jsonb`.
 
-    `queue` is where it came from, and the routing key under which it goes out again.
+    `queue` is the queue it came from, and the routing key used to publish it again.
     """
 
     body: bytes
@@ -40,16 +40,16 @@ class Message:
 
 
 def job_key(raw_id: object, body: bytes) -> str:
-    """The id under which a job is kept, whatever a producer sent as one. Never raises.
+    """Convert any task ID to a storable job ID. Never raises.
 
-    A printable text of at most 255 characters is its own key. Any other id becomes `sha256:` and the digest
-    of its text; a missing one (None or "") the digest of the body.
+    A printable string of up to 255 characters is unchanged. Any other ID becomes `sha256:` plus its hash. If the ID is
+    None or empty, the body is hashed instead.
     """
     if raw_id is None or raw_id == "":
         return _sha256(body)
     if isinstance(raw_id, str):
         text = str.encode(raw_id, "utf-8", "surrogatepass").decode("utf-8", "surrogatepass")
-        if len(text) <= _LONGEST_ID and text.isprintable():
+        if len(text) <= _MAX_ID_LENGTH and text.isprintable():
             return text
         return _sha256(text.encode("utf-8", "surrogatepass"))
     return _sha256(raw_id if isinstance(raw_id, bytes) else safe_str(raw_id).encode())
@@ -63,39 +63,38 @@ def _sha256(data: bytes) -> str:
 
 
 def digest(args: object, kwargs: object) -> bytes:
-    """The sha256 (32 bytes) of the arguments as canonical JSON: keys sorted, tuples as lists. Never raises.
+    """Return the SHA-256 of the arguments as canonical JSON, with sorted keys and tuples as lists. Never raises.
 
-    All deliveries of a job have the same digest; the same id with another digest is no duplicate. A value for which
-    JSON has no form goes in as its `repr`.
+    The digest distinguishes a duplicate from an ID reused with different arguments. Non-JSON values use their `repr`.
     """
     if _is_json(args) and _is_json(kwargs):
         try:
             text = _encode([args, kwargs])
             if ATTACHED in text:
-                text = _encode(json.loads(text, object_hook=_without_place))
+                text = _encode(json.loads(text, object_hook=_without_location))
             return hashlib.sha256(text.encode()).digest()
-        except (ValueError, RecursionError):  # NaN, more digits than Python writes, a cycle, too deep for it
+        except (ValueError, RecursionError):  # NaN, a huge integer, a cycle or deep nesting
             pass
     found = hashlib.sha256()
     try:
         for token in _canonical([args, kwargs]):
             found.update(token.encode())
-    except Exception:  # an object with hostile methods; what was read before it still tells contents apart
+    except Exception:  # an object's method raised; the tokens before it still count
         found.update(b"<unreadable>")
     return found.digest()
 
 
-#: The same text as `_canonical` makes, at the speed of C, for what a JSON message can hold.
+#: A faster equivalent of `_canonical` for plain JSON values.
 _encode = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False).encode
 
 
-def _without_place(value: dict[str, Any]) -> dict[str, Any]:
-    """Of a reference to an attached content only its digest: it is the same argument wherever the content is."""
+def _without_location(value: dict[str, Any]) -> dict[str, Any]:
+    """Reduce an attachment reference to its hash, so that its location does not affect the digest."""
     return {ATTACHED: value[ATTACHED]} if ATTACHED in value else value
 
 
 def _is_json(value: object, levels: int = 20) -> bool:
-    """Is the container made of nothing but JSON's own types, with text as keys, and not very deep?"""
+    """Return whether the container holds only JSON types and string keys, at most `levels` deep."""
     inside: Iterable[object]
     if type(value) is dict:
         for key in value:
@@ -115,7 +114,7 @@ def _is_json(value: object, levels: int = 20) -> bool:
 
 
 def _canonical(value: object) -> Iterator[str]:
-    """Canonical JSON in pieces. It has its own stack: a message may nest deeper than Python recurses."""
+    """Yield canonical JSON tokens. Iterative, because a message may nest beyond the recursion limit."""
     todo: list[object] = [value]
     inside: set[int] = set()
     while todo:
@@ -136,17 +135,17 @@ def _canonical(value: object) -> Iterator[str]:
 
 
 def _pieces(container: Any) -> Iterator[object]:
-    """A container's brackets, commas and keys as tokens, with its values in between."""
+    """Yield a container's punctuation and keys as tokens, interleaved with its values."""
     if isinstance(container, dict):
         yield _Token("{")
-        container = _without_place(container)
+        container = _without_location(container)
         pairs = sorted(((_key(key), inner) for key, inner in container.items()), key=lambda pair: pair[0])
         for position, (key, inner) in enumerate(pairs):
             yield _Token(f"{',' if position else ''}{json.dumps(key)}:")
             yield inner
         yield _Token("}")
         return
-    # A set has no order that two processes share.
+    # Set order differs between processes.
     items = sorted(container, key=_scalar) if isinstance(container, set | frozenset) else container
     yield _Token("[")
     for position, inner in enumerate(items):
@@ -173,13 +172,13 @@ def _scalar(value: object) -> str:
 
 
 class _Token(str):
-    """A piece of finished JSON, among values that are still to be written."""
+    """A fragment that is already serialized."""
 
     __slots__ = ()
 
 
 class _Leave:
-    """Marks where a container ends, so that a container inside itself is noticed."""
+    """Marks the end of a container, for cycle detection."""
 
     def __init__(self, container: object) -> None:
         self.key = id(container)
@@ -189,36 +188,36 @@ class _Leave:
 
 
 def view_of(message: Message) -> Any:
-    """`{"args": …, "kwargs": …}` of a Celery message in JSON, else `{"body": …}`, of JSON's own types. Never raises.
+    """Return `{"args": …, "kwargs": …}` for a JSON Celery message, otherwise `{"body": …}`. Never raises.
 
-    Other serialisers are not run here: one of them may be pickle.
+    No other deserializer is used, because it could be pickle.
     """
     try:
-        value: Any = json.loads(_unpacked(message))
-    except Exception:  # bytes, another format, too large, nested too deep: the text, or the bytes, are what there is
+        value: Any = json.loads(_decode_body(message))
+    except Exception:  # not JSON, too large or too deep: show the raw body
         return jsonable({"body": _body(message.body)})
     return jsonable(_arguments(value) or {"body": value})
 
 
 def attached_in(message: Message) -> list[dict[str, Any]]:
-    """The references to attached contents in a JSON message; see `harness.core.attached`. Never raises."""
+    """Return the attachment references in a JSON message. Never raises."""
     found: list[dict[str, Any]] = []
 
-    def look(value: dict[str, Any]) -> dict[str, Any]:
+    def collect(value: dict[str, Any]) -> dict[str, Any]:
         size = value.get("size")
         if isinstance(value.get(ATTACHED), str) and type(size) is int and size >= 0:
             found.append(value)
         return value
 
     try:
-        json.loads(_unpacked(message), object_hook=look)
+        json.loads(_decode_body(message), object_hook=collect)
     except Exception:  # as in `view_of`
         return []
     return found
 
 
 def _arguments(value: Any) -> dict[str, Any] | None:
-    """The arguments in a body of Celery's protocol 2 or 1."""
+    """Extract the arguments from a Celery protocol 1 or 2 body."""
     if isinstance(value, list) and len(value) == 3 and isinstance(value[0], list) and isinstance(value[1], dict):
         return {"args": value[0], "kwargs": value[1]}
     if isinstance(value, Mapping) and "task" in value and ("args" in value or "kwargs" in value):
@@ -226,7 +225,7 @@ def _arguments(value: Any) -> dict[str, Any] | None:
     return None
 
 
-def _unpacked(message: Message) -> str:
+def _decode_body(message: Message) -> str:
     body = message.body
     if message.headers.get("compression") in ("application/x-gzip", "gzip", "zlib"):
         body = zlib.decompressobj().decompress(body, LARGEST + 1)
@@ -247,27 +246,27 @@ def _body(body: bytes) -> str | bytes:
 
 
 def jsonable(value: object, limit: int = 100_000) -> Any:
-    """A view of `value` that JSON and `jsonb` take: for people to read, not to send again. Never raises.
+    """Return a lossy, `jsonb`-safe copy of `value` for display. Never raises.
 
-    No NaN, NUL or lone surrogate; integers past 2^53 as text; bytes as `base64:…`; at most 32 levels deep and about
-    `limit` characters in all. `…` stands for what is left out.
+    NaN and integers beyond 2^53 become strings, bytes become `base64:…`, and strings are cleaned. Anything deeper than
+    32 levels or beyond about `limit` characters is replaced with `…`.
     """
     return _View(limit).of(value, 0)
 
 
 class _View:
-    """One view, and how many characters of it are left to fill."""
+    """Build a view within a character budget."""
 
     def __init__(self, limit: int) -> None:
         self.left = limit
 
     def of(self, value: object, depth: int) -> Any:
         self.left -= 2
-        if self.left <= 0 or depth > _DEEPEST:
+        if self.left <= 0 or depth > _MAX_DEPTH:
             return "…"
         try:
             return self._container(value, depth)
-        except Exception:  # best effort: a hostile object must not cost the rest of the view
+        except Exception:  # one broken object must not hide the rest
             return self.text(safe_repr(value))
 
     def _container(self, value: object, depth: int) -> Any:

@@ -17,7 +17,7 @@ _log = logging.getLogger(__name__)
 
 
 class Times(NamedTuple):
-    """Seconds that an attempt waited for its fence, worked in the handler, and committed."""
+    """Seconds that an attempt spent waiting for the fence, in the handler, and committing."""
 
     fence: float
     handler: float
@@ -35,7 +35,7 @@ class Completed:
 
 @dataclass(frozen=True, slots=True)
 class Duplicate:
-    """The job was done before, at `ended`; this delivery changed nothing. `result`: the first run's, if it was kept."""
+    """The job already finished at `ended`, so nothing ran. `result` is the original result, if it was stored."""
 
     result: object = None
     ended: datetime | None = field(default=None, compare=False)
@@ -43,9 +43,9 @@ class Duplicate:
 
 @dataclass(frozen=True, slots=True)
 class Stale:
-    """The inbox owns the job by now or, if it is `dead`, a dead letter does. This delivery is dropped.
+    """The delivery was dropped because the job is now in the inbox or, if `dead`, a dead letter.
 
-    `conflict`: it has another content than the job, and that content has its dead letter already.
+    `conflict` means that the delivery has different arguments and already has its own dead letter.
     """
 
     dead: bool = False
@@ -66,9 +66,9 @@ class Deferred:
 @with_old_fields
 @dataclass(frozen=True, slots=True)
 class Dead:
-    """The job is the dead letter `dead_letter_id`, after `attempts`.
+    """The job became dead letter `dead_letter_id` after `attempts` attempts.
 
-    `job_id`: the dead letter's, if that is not the delivery's own (a conflict).
+    `job_id` is set if the dead letter has a different job ID than the delivery, as after a conflict.
     """
 
     reason: Reason
@@ -83,18 +83,22 @@ Outcome = Completed | Duplicate | Stale | Deferred | Dead
 
 
 class Events:
-    """Passes events to the log, to Sentry and to whoever has subscribed, in that order. Always after the commit."""
+    """Dispatch events to the log, Sentry and other subscribers, always after the commit."""
 
     def __init__(self) -> None:
         self._subscribers: tuple[Callable[[Event], None], ...] = ()
 
     def subscribe(self, fn: Callable[[Event], None]) -> None:
-        """Have `fn` called with every event from now on. Subscribing it twice changes nothing."""
+        """Register a subscriber. Registering it again has no effect.
+
+        Args:
+            fn: Called with each later event.
+        """
         if fn not in self._subscribers:
             self._subscribers = (*self._subscribers, fn)
 
     def emit(self, event: Event) -> None:
-        """Call every subscriber. One that raises is logged; neither the others nor the job notice."""
+        """Call every subscriber. An exception is logged and affects neither the other subscribers nor the job."""
         for fn in self._subscribers:
             try:
                 fn(event)
@@ -104,7 +108,7 @@ class Events:
 
 @dataclass(frozen=True)
 class Event:
-    """Anything that happened."""
+    """Base class of all events."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,19 +125,19 @@ class JobEvent(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class JobCompleted(JobEvent):
-    """Work and fence are committed; it took `seconds`."""
+    """The job committed after running for `seconds`."""
 
     seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobDuplicate(JobEvent):
-    """The job was done before."""
+    """The delivery was deduplicated: the job had already finished."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobStale(JobEvent):
-    """The inbox or a dead letter owns the job by now."""
+    """The delivery was dropped: the job is now in the inbox or a dead letter."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -159,7 +163,7 @@ class JobDead(JobEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class MessageReceived(JobEvent):
-    """A source has taken a message in: its job is in the inbox. `age`: seconds since it was sent, if that is known."""
+    """A source ingested a message into the inbox. `age` is the number of seconds since it was sent, if known."""
 
     source: str
     age: float | None = field(default=None, compare=False)
@@ -167,7 +171,7 @@ class MessageReceived(JobEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class MessageDuplicate(JobEvent):
-    """A source met a message that was taken in before; its job is `state`: waiting, done or dead."""
+    """A source received a message again. `state` is that of its job: waiting, done or dead."""
 
     source: str
     state: str
@@ -175,10 +179,10 @@ class MessageDuplicate(JobEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class Reclaimed(Event):
-    """Since the last time, the receiver of a stream took over so many entries that others had left unacknowledged.
+    """A stream receiver claimed `reclaimed` unacknowledged entries from other consumers since its last report.
 
-    `reprocessed_ok` of them were taken in, `reprocessed_fail` became dead letters. `dead_lettered` counts all entries
-    of the source that did.
+    `reprocessed_ok` were ingested and `reprocessed_fail` became dead letters. `dead_lettered` counts all of the
+    source's entries that became dead letters.
     """
 
     service: str
@@ -211,7 +215,7 @@ class Discarded(Event):
 
 @dataclass(frozen=True)
 class Relayed(Event):
-    """The relay dispatched `count` jobs, so many seconds after they were due (by the clocks of both machines)."""
+    """The relay published `count` jobs. `delays` are the seconds since each was due, subject to clock skew."""
 
     count: int
     service: str = ""
@@ -220,7 +224,7 @@ class Relayed(Event):
 
 @dataclass(frozen=True)
 class AlertSent(Event):
-    """A message about an alert was given to `channel`, which has taken it, or has not (`failed`)."""
+    """An alert was sent to `channel`. `failed` is true if the channel did not accept it."""
 
     channel: str
     failed: bool = False
@@ -229,7 +233,7 @@ class AlertSent(Event):
 
 @dataclass(frozen=True)
 class Swept(Event):
-    """Gates were asked: so many dead letters were `replayed`, were told `not_yet`, were `surfaced`, or `failed`."""
+    """Automatic replay checked the dead letters. The fields count each result."""
 
     replayed: int
     not_yet: int
@@ -240,7 +244,7 @@ class Swept(Event):
 
 @dataclass(frozen=True)
 class Pruned(Event):
-    """`count` rows of `table` were deleted: nothing can need them any more. Of dead letters: those of one `tenant`."""
+    """`count` expired rows were deleted from `table`. Dead letters are reported per `tenant`."""
 
     table: str
     count: int

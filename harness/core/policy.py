@@ -1,7 +1,4 @@
-"""What a failure leads to: another attempt after a back-off, or a dead letter. Pure: no clock, no database.
-
-`decide` is the decision, `Policy` what a job may change about it in tenacity's words, `backoff` the usual wait.
-"""
+"""Decide whether a failed job is retried or dead-lettered, without a clock or a database."""
 
 import math
 import random
@@ -23,17 +20,20 @@ from harness.core.errors import ConfigError, JobError
 from harness.core.failure import Failure, Kind, Reason
 
 LONGEST_DELAY = 366 * 86400.0
-"""No single wait is longer than this, in seconds: the database must be able to add it to a date."""
-_MOST_TRIES = 1000
+"""Maximum delay in seconds, so that the database can always add it to a timestamp."""
+_MAX_ATTEMPTS = 1000
 _SAMPLES = 16
 
 
 class backoff(wait_base):
-    """Waits that double, each drawn evenly from the upper half of its window. So a crowd of failed jobs does not come
-    back all at once, and none comes back right away.
+    """Exponential backoff with jitter: each delay is drawn uniformly from the upper half of a doubling window.
 
-    `base` is the shortest first wait, `cap` the longest of all; both in seconds. Raises `ConfigError` where
-    one is not a positive number.
+    Args:
+        base: Minimum first delay, in seconds.
+        cap: Maximum delay, in seconds.
+
+    Raises:
+        ConfigError: An argument is not a positive number.
 
     Examples:
         >>> wait = backoff(base=30, cap=3600)
@@ -51,7 +51,7 @@ class backoff(wait_base):
         self.cap = float(cap)
 
     def window(self, n: int) -> tuple[float, float]:
-        """The shortest and the longest wait, in seconds, after the n-th attempt (from 1)."""
+        """Return the minimum and maximum delay in seconds after attempt `n`, counted from 1."""
         upper = min(self.cap, 2 * self.base * 2.0 ** min(max(n, 1) - 1, 500))
         return upper / 2, upper
 
@@ -65,16 +65,22 @@ class backoff(wait_base):
 _STOP = stop_after_attempt(5)
 _WAIT = backoff(base=30, cap=3600)
 _NOT_READY_WAIT = backoff(base=5, cap=300)
-_UNKNOWN_TASK_WAIT = backoff(base=5, cap=60)  # a deploy that is under way ends soon
+_UNKNOWN_TASK_WAIT = backoff(base=5, cap=60)  # usually a rollout in progress
 
 
 @dataclass(frozen=True)
 class Policy:
-    """How often and how long apart a job is tried.
+    """The number of attempts a job gets and the delay between them.
 
-    `stop` and `wait` are tenacity's (`stop_after_attempt(8)`, `wait_fixed(10)`, a function of a
-    `RetryCallState`); to override one, say why in `reason`, or `ConfigError` is raised. `not_ready_wait` and
-    `not_ready_deadline` (seconds) govern `NotReady`, which spends no attempt.
+    Args:
+        stop: A tenacity stop such as `stop_after_attempt(8)`, or a function of a `RetryCallState`.
+        wait: A tenacity wait such as `wait_fixed(10)`, or a function of a `RetryCallState`.
+        not_ready_wait: The wait after `NotReady`, which does not use an attempt.
+        not_ready_deadline: Seconds after the first `NotReady` until the job is dead-lettered.
+        reason: Why `stop` or `wait` differs from the default. Required if either does.
+
+    Raises:
+        ConfigError: A value is invalid, or `reason` is missing.
     """
 
     stop: StopBaseT = _STOP
@@ -92,22 +98,22 @@ class Policy:
             raise ConfigError(f"Policy: not_ready_deadline={self.not_ready_deadline!r} must not be negative.")
         if not (self.reason.strip() or (_same(self.stop, _STOP) and _same(self.wait, _WAIT))):
             raise ConfigError(
-                "Policy: stop or wait is overridden without a reason. Whoever reads it later must know why "
-                'this job differs from others. Say so: Policy(stop=…, reason="its provider sleeps at night").'
+                "Policy: stop or wait is overridden without a reason. Explain why "
+                'this job differs: Policy(stop=…, reason="its provider sleeps at night").'
             )
 
     @property
     def tries(self) -> int | None:
-        """How many attempts a job has in all, if each wait is as long as it can be; None if they do not end."""
-        return self._longest_course()[0]
+        """The total number of attempts, assuming maximum delays. None if unlimited."""
+        return self._worst_case()[0]
 
     def longest_window(self) -> float | None:
-        """The longest that all the waits can add up to, in seconds; None if unbounded."""
-        return self._longest_course()[1]
+        """Return the maximum sum of all delays in seconds, or None if unbounded."""
+        return self._worst_case()[1]
 
-    def _longest_course(self) -> tuple[int, float] | tuple[None, None]:
+    def _worst_case(self) -> tuple[int, float] | tuple[None, None]:
         elapsed = 0.0
-        for attempt in range(1, _MOST_TRIES + 1):
+        for attempt in range(1, _MAX_ATTEMPTS + 1):
             state = _state(attempt, elapsed)
             state.upcoming_sleep = upper_wait(self.wait, state)
             if self.stop(state):
@@ -118,7 +124,7 @@ class Policy:
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """Another attempt after `delay` seconds. If that `spends_attempt`, it counts."""
+    """Run again after `delay` seconds. `spends_attempt` is whether the failure counts towards the limit."""
 
     delay: float
     spends_attempt: bool
@@ -138,7 +144,7 @@ _EXHAUSTED = {
     Kind.timed_out: Reason.timed_out,
     Kind.unknown_task: Reason.unknown_task,
 }
-_HOPELESS = {
+_NOT_RETRYABLE = {
     Kind.permanent: Reason.permanent,
     Kind.invalid: Reason.invalid_payload,
     Kind.undecodable: Reason.undecodable,
@@ -152,15 +158,14 @@ _HOPELESS = {
 
 
 def decide(failure: Failure, attempt: int, policy: Policy, waited: float = 0.0) -> Retry | GiveUp:
-    """What becomes of a job whose attempt number `attempt` (from 1) ended in `failure`.
+    """Decide what follows the `failure` of attempt number `attempt`, counted from 1.
 
-    `waited`: seconds since the job began to wait, by the database's clock; for `NotReady`, since its first one. The
-    deadline of `NotReady` counts them, and so do tenacity's stops that go by time. A stop or wait that raises is
-    replaced by the default one: a faulty policy must not cost the job its outcome. Where the handler said how many
-    attempts there may be, that counts.
+    `waited` is the number of seconds since the job first waited, or since its first `NotReady`, by the database's
+    clock. An attempt limit requested by the handler overrides the policy. If the policy's stop or wait raises, the
+    default is used, so that the outcome is still recorded.
     """
-    if failure.kind in _HOPELESS:
-        return GiveUp(_HOPELESS[failure.kind])
+    if failure.kind in _NOT_RETRYABLE:
+        return GiveUp(_NOT_RETRYABLE[failure.kind])
     if failure.kind is Kind.not_ready:
         return _decide_not_ready(failure, policy, max(0.0, waited))
     state = _state(attempt, waited, failure)
@@ -177,9 +182,9 @@ def _decide_not_ready(failure: Failure, policy: Policy, waited: float) -> Retry 
     left = policy.not_ready_deadline - waited
     if left <= 0:
         return GiveUp(Reason.not_ready)
-    # Nobody counts these waits. The time that has passed tells about how many there were.
+    # The number of waits is not stored, so estimate it from the elapsed time.
     number, passed = 1, 0.0
-    while number < _MOST_TRIES:
+    while number < _MAX_ATTEMPTS:
         passed += _upper_or_default(policy.not_ready_wait, _state(number, passed), _NOT_READY_WAIT)
         if passed > waited:
             break
@@ -189,7 +194,7 @@ def _decide_not_ready(failure: Failure, policy: Policy, waited: float) -> Retry 
 
 
 def _delay(wait: WaitBaseT, state: RetryCallState, failure: Failure, default: wait_base) -> float:
-    """The delay that the handler asked for, else the policy's; always a number that the database can use."""
+    """Return the handler's requested delay or else the policy's, clamped to a storable range."""
     delay = failure.delay
     if delay is None:
         try:
@@ -200,7 +205,7 @@ def _delay(wait: WaitBaseT, state: RetryCallState, failure: Failure, default: wa
 
 
 def _state(attempt: int, waited: float, failure: Failure | None = None) -> RetryCallState:
-    """What tenacity would show its stops and waits after this attempt."""
+    """Build the state that tenacity passes to stops and waits."""
     state = RetryCallState(retry_object=cast(Any, None), fn=None, args=(), kwargs={})
     state.attempt_number = max(1, attempt)
     state.start_time, state.outcome_timestamp = 0.0, waited
@@ -211,10 +216,10 @@ def _state(attempt: int, waited: float, failure: Failure | None = None) -> Retry
 
 
 def upper_wait(wait: WaitBaseT, state: RetryCallState) -> float:
-    """The longest wait, in seconds, that `wait` can give at `state`.
+    """Return the maximum delay in seconds that `wait` can produce for `state`.
 
-    Exact for a wait that has a `window(n)`, and for tenacity's own random ones and their sums. For any other random one
-    it is the longest of some draws: an estimate, which the margin of a fence's life covers.
+    This is exact for waits with a `window(n)` method and for tenacity's own. Other random waits are sampled; the margin
+    in fence retention covers the error.
     """
     window = getattr(wait, "window", None)
     if callable(window):

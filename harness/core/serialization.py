@@ -1,7 +1,7 @@
-"""An argument as JSON, as pydantic writes the type that the handler declares for it, and back.
+"""Convert arguments to and from JSON according to their annotations.
 
-`write` is for the sender, `readable` for the worker. What is written reads back to an equal value, and equal values are
-written alike by every process: the digest of a job's arguments depends on that.
+Producers use `write` and workers use `readable`. A written value reads back equal, and every process writes equal
+values identically, which the argument digest relies on.
 """
 
 import json
@@ -19,9 +19,9 @@ from pydantic_core import to_jsonable_python
 _BY_NAME: dict[str, Any] = {"by_name": True} if "validate_by_name" in pydantic.ConfigDict.__annotations__ else {}
 Adapter = pydantic.TypeAdapter[Any]
 _MARKED = (bytes, date, time, Decimal, UUID)
-#: Ways to write a value, the usual one first: as JSON, or with objects that Celery's JSON marks; with the aliases of a
-#: model's fields, or with their names.
-_WAYS: tuple[tuple[Literal["json", "python"], bool], ...] = (
+#: Serialization modes in order of preference: plain JSON or kombu's typed JSON,
+#: each with field aliases and then with field names.
+_MODES: tuple[tuple[Literal["json", "python"], bool], ...] = (
     ("json", True),
     ("json", False),
     ("python", True),
@@ -30,7 +30,7 @@ _WAYS: tuple[tuple[Literal["json", "python"], bool], ...] = (
 
 
 def is_json(value: object) -> bool:
-    """Can plain JSON hold it as it is?"""
+    """Return whether `json.dumps` accepts the value."""
     try:
         json.dumps(value)
     except Exception:  # another type, a cycle, too deep, too long a number
@@ -39,16 +39,16 @@ def is_json(value: object) -> bool:
 
 
 def write(adapter: Adapter, value: Any, *, exclude_defaults: bool = False) -> Any:
-    """`value` as a message carries it. Itself if it is JSON, or if what is written would not read back as equal."""
+    """Serialize `value`. Return it unchanged if it is already JSON or would not survive the round trip."""
     if is_json(value):
         return value
     try:
         given = adapter.validate_python(value)
         if isinstance(value, set | frozenset) and isinstance(given, list | tuple):
             given = type(given)(sorted(given, key=_text))
-    except Exception:  # it does not fit: the worker says so, or the serialiser
+    except Exception:  # the worker or the serializer reports invalid values
         return value
-    for mode, by_alias in _WAYS:
+    for mode, by_alias in _MODES:
         try:
             made = adapter.dump_python(
                 given,
@@ -61,15 +61,15 @@ def write(adapter: Adapter, value: Any, *, exclude_defaults: bool = False) -> An
             made = _in_order(given, made) if mode == "json" else _marked(made)
             if _is_same(adapter.validate_python(readable(adapter, made)), given):
                 return made
-        except Exception:  # also what the type's own functions raise
+        except Exception:  # including errors from the type's own serializers
             continue
     return value
 
 
 def readable(adapter: Adapter, value: Any) -> Any:
-    """`value` as pydantic takes it: itself, or what it reads of it as JSON, else itself.
+    """Parse `value` in JSON mode if Python mode rejects it. Otherwise return it unchanged.
 
-    A strict type takes a text for a time or a UUID only there. Fields of a model may have their own names, too.
+    Strict types accept a string for a datetime or UUID only in JSON mode. Field names are accepted as well as aliases.
     """
     try:
         adapter.validate_python(value)
@@ -83,7 +83,7 @@ def readable(adapter: Adapter, value: Any) -> Any:
 
 
 def typed(adapter: Adapter, value: Any) -> Any:
-    """`value` as the handler gets it, if that is no JSON; else `value`."""
+    """Return the validated value if it has a non-JSON type, otherwise `value`."""
     try:
         given = adapter.validate_python(readable(adapter, value))
     except Exception:
@@ -92,27 +92,27 @@ def typed(adapter: Adapter, value: Any) -> Any:
 
 
 def rewrite(adapter: Adapter, value: Any) -> Any:
-    """`value`, which may have come in a message, as `write` writes it."""
+    """Normalize a received value to the form that `write` produces."""
     return write(adapter, typed(adapter, value))
 
 
 def rewrite_briefly(adapter: Adapter, value: Any) -> Any:
-    """The same without the fields of models that have their defaults, as others may write it."""
+    """Like `rewrite`, but omit model fields that have their default, as other producers may."""
     return write(adapter, typed(adapter, value), exclude_defaults=True)
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    """Are they equal? As in JSON, a tuple is a list. NaN is NaN, and an object without `__eq__` is what is in it."""
+    """Compare values, treating tuples as lists, NaN as equal to itself, and plain objects by their attributes."""
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
         return len(one) == len(other) and all(map(_is_same, one, other))
     if type(one) is not type(other):
-        return False  # a Decimal that came back as a float is equal, and another amount soon
+        return False  # a Decimal and a float can be equal now and diverge later
     if isinstance(one, Mapping):
         return one.keys() == other.keys() and all(_is_same(one[key], other[key]) for key in one)
     try:
         if one == other:
             return True
-    except Exception:  # arrays have no single answer
+    except Exception:  # arrays compare element by element
         pass
     if isinstance(one, float):
         return one != one and other != other
@@ -121,7 +121,7 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 def _marked(value: Any) -> Any:
-    """`value` as JSON, with the objects for which Celery's JSON has marks: a worker reads them as what they were."""
+    """Convert `value` to JSON, keeping the types that kombu's encoder preserves."""
     if isinstance(value, _MARKED):
         return value
     if isinstance(value, dict):
@@ -134,13 +134,13 @@ def _marked(value: Any) -> Any:
 
 
 def _key(key: Any) -> str:
-    """As JSON has it, where all keys are texts."""
+    """Convert a dictionary key to a string, as JSON does."""
     plain = to_jsonable_python(key)
     return plain if isinstance(plain, str) else json.dumps(plain)
 
 
 def _in_order(value: Any, written: Any) -> Any:
-    """`written` with what was a set in `value` sorted: two processes go through equal sets in different orders."""
+    """Sort the lists in `written` that came from sets, whose order differs between processes."""
     value = value.root if isinstance(value, pydantic.RootModel) else value
     if isinstance(written, dict):
         inside = _parts(value, written)
@@ -152,7 +152,7 @@ def _in_order(value: Any, written: Any) -> Any:
 
 
 def _parts(value: Any, written: dict[Any, Any]) -> Iterable[Any]:
-    """What of `value` stands under each key of `written`."""
+    """Return the part of `value` that corresponds to each key of `written`."""
     if isinstance(value, Mapping) and len(value) == len(written):
         return value.values()
     fields = getattr(type(value), "__pydantic_fields__", {})

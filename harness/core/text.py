@@ -1,4 +1,4 @@
-"""Text that PostgreSQL takes, text without passwords, commands in texts, and ids."""
+"""Sanitize strings for PostgreSQL and logs, and generate IDs."""
 
 import os
 import re
@@ -11,10 +11,10 @@ from itertools import pairwise
 
 #: In bits. A longer integer is written in hexadecimal.
 LONGEST_DECIMAL = 10_000
-_REFUSED = re.compile("[\x00\ud800-\udfff]")
+_UNSTORABLE = re.compile("[\x00\ud800-\udfff]")
 _CUT = "…"
 _CUT_OUT = "\n… cut …\n"
-#: Greedy: a password that nobody has escaped may hold a `/` or an `@`. The example in our own texts stays readable.
+#: Greedy, because an unescaped password may contain `/` or `@`. The placeholder in our own messages is exempt.
 _BEFORE_HOST = re.compile(r"(?<=://)(?!user:password@host\b)([^/\s:@]*):[^\s]*@")
 _IN_QUERY = re.compile(r"([?&](?:ssl)?password=)[^&\s]*", re.IGNORECASE)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -24,21 +24,21 @@ _IDEMPOTENCY = uuid.UUID("b3b1c1f4-6d0b-5d35-9c5e-2f6f0f6f3c51")
 
 
 def clean(text: str) -> str:
-    """`text` with NUL and lone surrogates (PostgreSQL refuses both) replaced by U+FFFD."""
+    """Replace NUL and lone surrogates, which PostgreSQL rejects, with U+FFFD."""
     if type(text) is str and text.isascii() and "\0" not in text:
         return text
-    # Through bytes, so that a subclass of str with methods of its own comes back as a plain str.
+    # The round trip turns a `str` subclass into a plain `str`.
     plain = str.encode(text, "utf-8", "surrogatepass").decode("utf-8", "surrogatepass")
-    return _REFUSED.sub("\ufffd", plain)
+    return _UNSTORABLE.sub("\ufffd", plain)
 
 
 def bounded(text: str, limit: int, *, keep_end: bool = False) -> str:
-    """`text`, cleaned, in at most `limit` bytes of UTF-8.
+    """Clean `text` and truncate it to `limit` bytes of UTF-8.
 
-    What is too long loses its end, or with `keep_end` its middle: a traceback's last lines tell the most.
+    With `keep_end`, the middle is removed instead of the end, which suits tracebacks.
     """
     plain = clean(text)
-    if len(plain) * 4 <= limit:  # no character takes more bytes than four
+    if len(plain) * 4 <= limit:  # a character takes at most four bytes
         return plain
     data = plain.encode()
     if len(data) <= limit:
@@ -53,15 +53,15 @@ def bounded(text: str, limit: int, *, keep_end: bool = False) -> str:
 
 
 def safe_str(value: object) -> str:
-    """`str(value)`, or a stand-in that names the type when its `__str__` fails. Never raises."""
+    """Return `str(value)`, or a placeholder with the type's name if that raises."""
     try:
         return clean(str(value))
-    except BaseException:  # whatever a foreign __str__ does, the evidence must be written
+    except BaseException:  # a broken __str__ must not prevent recording the failure
         return f"<{type_name(value)}: str() failed>"
 
 
 def safe_repr(value: object) -> str:
-    """`repr(value)`, or a stand-in that names the type when its `__repr__` fails. Never raises."""
+    """Return `repr(value)`, or a placeholder with the type's name if that raises."""
     try:
         return clean(repr(value))
     except BaseException:
@@ -69,7 +69,7 @@ def safe_repr(value: object) -> str:
 
 
 def type_name(value: object) -> str:
-    """The name of the value's type, `module.Class`; built-in types without a module. Never raises."""
+    """Return the value's type as `module.Class`, omitting `builtins`. Never raises."""
     try:
         kind = type(value)
         module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
@@ -79,12 +79,12 @@ def type_name(value: object) -> str:
 
 
 def int_text(value: int) -> str:
-    """`value` in digits. Python refuses to write very many of them, save in hexadecimal."""
+    """Format an integer, in hexadecimal if it is too long for Python's decimal conversion."""
     return int.__repr__(value) if value.bit_length() < LONGEST_DECIMAL else hex(value)
 
 
 def masked(text: str) -> str:
-    """`text`, with `***` for each password in a URL: before the host, or in the query, as libpq takes it."""
+    """Replace each password in a URL's authority or query string with `***`."""
     return _IN_QUERY.sub(r"\1***", _BEFORE_HOST.sub(r"\1:***@", text))
 
 
@@ -94,16 +94,12 @@ _APP = re.compile(r"-A yourapp(?![\w.:])")
 
 
 def with_app(text: str) -> str:
-    """`text` as it is shown: its commands name the app of this process, so that they can be pasted.
-
-    Every text holds whole commands, `celery -A yourapp harness check`. Whatever shows texts passes them through here:
-    errors, the command line, the log, alerts and the console.
-    """
+    """Replace `-A yourapp` with this process's app, so that commands in messages can be pasted into a shell."""
     return _APP.sub(lambda _: f"-A {_app_name()}", text) if "yourapp" in text else text
 
 
 def _app_name() -> str:
-    """What stands behind `celery -A` in the command that has started this process, or a worker that it belongs to."""
+    """Return the `-A` argument of this process or of its worker."""
     for word, after in pairwise([*sys.argv[1:], ""]):
         if word in ("-A", "--app"):
             return after
@@ -116,17 +112,17 @@ def _app_name() -> str:
 
 
 def idempotency_key(consumer: str, job_id: str) -> str:
-    """The same UUID (version 5, 36 characters) for every run of a job; another one for another consumer of its id.
+    """Return a UUIDv5 that is stable across a job's attempts and differs between consumers.
 
-    Plain ASCII whatever the id is, so that it fits into an HTTP header and into what payment providers take.
+    It is always 36 ASCII characters, so HTTP headers and payment providers accept it.
     """
     return str(uuid.uuid5(_IDEMPOTENCY, f"{consumer}\0{job_id}"))
 
 
 def uuid7() -> str:
-    """A new UUIDv7 in its usual form of 36 characters, greater than every earlier one of this process.
+    """Return a new UUIDv7 (RFC 9562), greater than any earlier one from this process.
 
-    The ids are time-ordered (RFC 9562): an index grows at its end, and an id tells its age.
+    Time-ordered IDs append to an index and reveal their age.
     """
     millisecond, counter = _clock.tick()
     tail = int.from_bytes(os.urandom(_TAIL_BITS // 8))
@@ -137,9 +133,9 @@ def uuid7() -> str:
 
 
 def uuid7_time(s: str) -> datetime | None:
-    """When the UUIDv7 `s` was made (UTC, to the millisecond), or None if `s` is no UUIDv7.
+    """Return the UTC timestamp of a UUIDv7, or None if `s` is not one.
 
-    Only the usual form with hyphens counts: 32 bare hexadecimal digits may well be somebody's hash.
+    Hyphens are required, because 32 bare hexadecimal digits may be a hash.
     """
     if not isinstance(s, str) or len(s) != 36:
         return None
@@ -153,7 +149,7 @@ def uuid7_time(s: str) -> datetime | None:
 
 
 class _Clock:
-    """Milliseconds and a counter below them: never twice the same in a process, whatever the clock does."""
+    """A millisecond timestamp and counter that always increase, even if the system clock goes back."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -175,7 +171,7 @@ _clock = _Clock()
 
 
 def _after_fork() -> None:
-    """A child must not go on from its parent's counter, nor wait for a lock that another thread held."""
+    """Reset the counter and the lock, which another thread may have held during the fork."""
     global _clock
     _clock = _Clock()
 

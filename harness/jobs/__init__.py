@@ -1,1 +1,1 @@
-"""What a project's author uses: the task class and its options, `enqueue`, chains and chords, schedules."""
+"""The job author's API: the task class, its options, `enqueue` and schedules."""

@@ -200,7 +200,7 @@ def intercept_decorated(function: Any) -> None:
     if not is_decorated(function):
         return
     handler = inspect.unwrap(function)
-    innermost = inspect.unwrap(function, stop=lambda wrapper: wrapper.__wrapped__ is handler)
+    innermost = inspect.unwrap(function, stop=lambda wrapper: getattr(wrapper, "__wrapped__", None) is handler)
     proxy = _InterceptedHandler(lambda: handler)
     for cell in getattr(innermost, "__closure__", None) or ():
         with contextlib.suppress(ValueError):  # an empty cell

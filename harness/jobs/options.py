@@ -1,7 +1,4 @@
-"""The options of a job, and what may be a job at all. All is checked at import, so that no slip waits for a message.
-
-`check_job` looks at the class that Celery has made of a function; `build_spec` makes the job's spec from its options.
-"""
+"""Check a job's function and options at definition time, and build its `JobSpec`."""
 
 import difflib
 import functools
@@ -39,7 +36,7 @@ from harness.delivery.types import External, JobSpec, OnDead
 
 
 def printable(most: int) -> Callable[[str], str]:
-    """A validator of printable texts of 1 to `most` bytes."""
+    """Return a validator for printable strings of 1 to `most` bytes."""
 
     def check(text: str) -> str:
         if not (text and text.isprintable() and text == bounded(text, most)):
@@ -50,7 +47,7 @@ def printable(most: int) -> Callable[[str], str]:
 
 
 def wrong_option(model: type[BaseModel], given: Mapping[str, Any], error: ValidationError) -> str:
-    """The first wrong option, its value, and what the model's description says that it must be."""
+    """Describe the first invalid option, using the field's description as its constraint."""
     name = str(error.errors()[0]["loc"][0])
     return f"{name}={safe_repr(given[name])}: it must be {model.model_fields[name].description}."
 
@@ -74,7 +71,7 @@ def _as_seconds(value: Any) -> Any:
     return value.total_seconds() if isinstance(value, timedelta) else value
 
 
-def _from_a_day_on(seconds: float | None) -> float | None:
+def _check_retention(seconds: float | None) -> float | None:
     if not (seconds in (None, math.inf) or _DAY <= seconds <= _CENTURY):
         raise ValueError
     return seconds
@@ -82,14 +79,14 @@ def _from_a_day_on(seconds: float | None) -> float | None:
 
 _DAY, _CENTURY = 86_400.0, 100 * 366 * 86_400.0
 _REMEMBER = 'a number of seconds or a timedelta, from a day to a hundred years; or "forever"'
-_NAME = "a printable text of 1 to 255 bytes, or None for the task's name"
+_NAME = "a printable string of 1 to 255 bytes, or None for the task's name"
 _POLICY = "a harness.Policy or None. The setting harness_policies names the policy of a queue"
-_ERRORS = "exception types, and functions that are asked about an exception; one, or a tuple of them"
+_ERRORS = "exception types or predicates, singly or in a tuple"
 _LIMIT = "a number of seconds, or None"
 
-#: So many jobs may share a transaction, and so many do where the handler takes a `Batch` and nobody says how many.
+#: Maximum number of jobs in a shared transaction, and the default for a `Batch` handler.
 MOST_TOGETHER, TOGETHER = 255, 100
-#: Where the class of a job has an option that can't have its own name there: `retry()` is a method.
+#: Options stored under another attribute, because a method has their name.
 _ATTRIBUTES = {"retry": "_retry_only"}
 _ENQUEUE_ONLY = {
     "job_id": "Use task_id= here.",
@@ -101,7 +98,7 @@ Errors = Annotated[Any, AfterValidator(_as_errors)]
 
 
 class JobOptions(BaseModel):
-    """The options that only a job has, and its time limits. An error quotes the description of the field."""
+    """The job-specific options and time limits. Error messages quote the field descriptions."""
 
     model_config = ConfigDict(strict=True)
 
@@ -115,10 +112,10 @@ class JobOptions(BaseModel):
     )
     max_replays: NonNegativeInt = Field(description="a whole number, 0 or more")
     max_age: float = Field(gt=0, allow_inf_nan=False, description="a positive number of seconds")
-    remember: Annotated[float | None, BeforeValidator(_as_seconds), AfterValidator(_from_a_day_on)] = Field(
+    remember: Annotated[float | None, BeforeValidator(_as_seconds), AfterValidator(_check_retention)] = Field(
         description=_REMEMBER
     )
-    time_limit: NonNegativeFloat | None = Field(description=_LIMIT)  # 0 is none, as for Celery
+    time_limit: NonNegativeFloat | None = Field(description=_LIMIT)  # 0 disables it, as in Celery
     soft_time_limit: NonNegativeFloat | None = Field(description=_LIMIT)
     on_dead: OnDead = Field(description=f"one of {', '.join(get_args(OnDead))}")
     max_in_flight: PositiveInt | None = Field(description="a whole number above 0, or None")
@@ -128,14 +125,14 @@ class JobOptions(BaseModel):
 
     @classmethod
     def of(cls, job: Task | type[Task]) -> "JobOptions":
-        """The options of a job or of its class. UsageError for a value that can't be meant."""
+        """Read the options of a job or its class. Raises `UsageError` for an invalid value."""
         # `getattr` would bind a function to the task, as if it were a method.
-        said: dict[str, Any] = {}
+        attributes: dict[str, Any] = {}
         for one in reversed(job.__mro__ if isinstance(job, type) else (job, *type(job).__mro__)):
             is_plain = isinstance(one, type) and issubclass(one, Task) and not hasattr(one, "_retry_only")
             # On a class written for plain tasks, an attribute such as `policy` means something else.
-            said |= {name: value for name, value in vars(one).items() if not is_plain or name in vars(Task)}
-        given = {name: said[_ATTRIBUTES.get(name, name)] for name in cls.model_fields}
+            attributes |= {name: value for name, value in vars(one).items() if not is_plain or name in vars(Task)}
+        given = {name: attributes[_ATTRIBUTES.get(name, name)] for name in cls.model_fields}
         given = {name: value.__func__ if isinstance(value, staticmethod) else value for name, value in given.items()}
         try:
             return cls(**given)
@@ -144,7 +141,7 @@ class JobOptions(BaseModel):
 
 
 def build_spec(task: Task) -> JobSpec:
-    """The spec of a job, from its options and the app's settings."""
+    """Build a job's spec from its options and the app's settings."""
     settings, options = task.harness.settings, JobOptions.of(task)
     external = None
     if task.effects == "external":
@@ -156,7 +153,7 @@ def build_spec(task: Task) -> JobSpec:
         signature=task.signature_of_handler,
         policy=options.policy or Policy(),
         queue_policies=settings.policies,
-        permanent=(*options.permanent, *getattr(task, "dont_autoretry_for", ()), _is_refusal),
+        permanent=(*options.permanent, *getattr(task, "dont_autoretry_for", ()), _is_dropped),
         retry=None if options.retry is None else (*options.retry, _is_collision),
         retry_bugs=settings.retry_bugs,
         can_replay=options.can_replay,
@@ -191,35 +188,35 @@ def apply_job_options(task: str, options: dict[str, Any]) -> dict[str, Any]:
     return options | {"tenant": tenant, "headers": {**(options.get("headers") or {}), TENANT: tenant}}
 
 
-def _is_refusal(error: BaseException) -> bool:
-    """Celery's own words for "do not try again", which would drop the job without a trace."""
+def _is_dropped(error: BaseException) -> bool:
+    """Match `Ignore` and `Reject(requeue=False)`, with which Celery would silently drop the task."""
     return isinstance(error, Ignore) or (isinstance(error, Reject) and not error.requeue)
 
 
 def _is_collision(error: BaseException) -> bool:
-    """A deadlock or the like: the database wants the transaction to be run again, whatever the job says."""
+    """Match deadlocks and serialization failures, which are retried regardless of `retry=`."""
     return sqlstate(error) in RETRYABLE_SQLSTATES
 
 
 def check_job(job: type[Task]) -> None:
-    """Raise UsageError or ConfigError for options that can't be meant."""
+    """Raise `UsageError` or `ConfigError` for invalid options."""
     JobOptions.of(job)
     _check_soft_limit(job)
     _check_effects(job)
 
 
 def _check_soft_limit(job: type[Task]) -> None:
-    """Celery refuses to send a job whose soft limit is above its hard one, wherever the two come from."""
+    """Reject a soft time limit above the hard one, because Celery would not send the job."""
     soft, hard, conf = job.soft_time_limit, job.time_limit, job.app.conf
     if not soft or not hard or soft <= hard:
         return
     if soft == conf.task_soft_time_limit and hard != conf.task_time_limit:
-        # The configuration's, for jobs that take longer: this one has a hard limit of its own, which comes first.
+        # The global soft limit does not apply to a job whose own hard limit is shorter.
         job.soft_time_limit = None
         return
     raise ConfigError(
         f"Job {job.name}: its soft time limit ({soft:g} s: soft_time_limit=, task_soft_time_limit) is above its hard "
-        f"one ({hard:g} s: time_limit=, task_time_limit). The process would be killed before it is told to end, and "
+        f"one ({hard:g} s: time_limit=, task_time_limit). "
         "Celery sends no such job. Lower the first, or raise the second."
     )
 
@@ -237,9 +234,9 @@ def _check_effects(job: type[Task]) -> None:
         )
     if not _is_positive(job.time_limit):
         raise ConfigError(
-            f"Job {job.name} has external effects, but time_limit={job.time_limit!r}: without a hard time limit nobody "
-            "could ever tell that its handler will not come back. Give it one, in seconds: time_limit=30. That of the "
-            "configuration (task_time_limit) counts, too; that of a worker's command line (--time-limit) does not."
+            f"Job {job.name} has external effects, but time_limit={job.time_limit!r}: a hard time limit is required "
+            "to detect a lost worker. Set one in seconds, such as time_limit=30, or set "
+            "task_time_limit. The worker's --time-limit does not count."
         )
     if not _is_positive(job.claim_margin):
         raise ConfigError(f"Job {job.name}: claim_margin={job.claim_margin!r} must be a positive number of seconds.")
@@ -249,21 +246,21 @@ def _is_positive(value: object) -> bool:
     return isinstance(value, (int, float)) and not isinstance(value, bool) and 0 < value < float("inf")
 
 
-# Misspelt options. Celery keeps whatever it is given, so that a slip would be passed over in silence.
+# Misspelt options. Celery accepts any option name, so a typo would go unnoticed.
 
 
-#: So alike a name must be to that of an option to count as a slip; the check of Celery's settings has the same figure.
+#: Minimum similarity to an option for a name to count as a typo.
 CUTOFF = 0.85
-#: Options of the decorator that do not stay in the class, and those of which a Task has no attribute to begin with.
-_OF_DECORATOR = frozenset(
+#: Decorator options that are not attributes of `Task`.
+_DECORATOR_OPTIONS = frozenset(
     {"base", "bind", "name", "shared", "lazy", "validate"}
     | {"pydantic", "pydantic_strict", "pydantic_context", "pydantic_dump_kwargs"}
     | {"autoretry_for", "dont_autoretry_for", "retry_kwargs"}
     | {"retry_backoff", "retry_backoff_max", "retry_jitter"}
     | {"queue", "exchange", "exchange_type", "routing_key", "delivery_mode", "compression", "immediate", "mandatory"}
 )
-#: What belongs to one message and not to the job, and what an enqueue calls it.
-_OF_MESSAGE = {
+#: Per-message options, mapped to their names in `enqueue`.
+_MESSAGE_OPTIONS = {
     "ordering_key": "ordering_key",
     "job_id": "job_id",
     "eta": "eta",
@@ -272,37 +269,37 @@ _OF_MESSAGE = {
 }
 #: Options of a job whose value is a function.
 _FUNCTIONS = ["can_replay", "permanent", "unknown"]
-#: Real words that are like an option: never taken for a slip. The last two are set as Celery binds a job.
+#: Names that resemble an option but are not typos. The last two are set when the task is bound.
 _WORDS = frozenset(("shard", "validated", "validates", "invalidate", "is_job", "store_eager_result"))
 
 
 def check_names(job: type[Task], root: type[Task]) -> None:
-    """Raise UsageError for a name that is almost that of an option, in `job` or between it and `root`: JobTask."""
-    options = _names_of_options(root)  # type: ignore[arg-type]
+    """Raise `UsageError` for a likely misspelt option on `job` or its bases up to `root`, which is `JobTask`."""
+    options = _list_options(root)  # type: ignore[arg-type]
     for name, value in _own_attributes(job, root):
-        if name in _OF_MESSAGE:
+        if name in _MESSAGE_OPTIONS:
             raise UsageError(
                 f"{job.name}: {name}= belongs to one message and not to the job: "
-                f"harness.enqueue(session, job.s(…), {_OF_MESSAGE[name]}=…)."
+                f"harness.enqueue(session, job.s(…), {_MESSAGE_OPTIONS[name]}=…)."
             )
         if name in options:
-            _refuse_hidden_method(job, name, value, root)
-        elif not _is_own_word(name, value, root) and (
+            _reject_hidden_method(job, name, value, root)
+        elif not _is_intentional(name, value, root) and (
             close := difflib.get_close_matches(name, _alternatives(job, value, options), n=1, cutoff=CUTOFF)
         ):
             raise UsageError(
-                f"{job.name}: there is no option {name}= of a job; is {close[0]}= meant? An attribute of your own "
-                "needs a name that is less like it."
+                f"{job.name}: unknown option {name}=; did you mean {close[0]}=? If it is your own "
+                "attribute, give it a less similar name."
             )
 
 
 @functools.cache
-def _names_of_options(root: type[Task]) -> frozenset[str]:
-    return _OF_DECORATOR.union(name for name in dir(root) if not name.startswith("_"))
+def _list_options(root: type[Task]) -> frozenset[str]:
+    return _DECORATOR_OPTIONS.union(name for name in dir(root) if not name.startswith("_"))
 
 
 def _own_attributes(job: type[Task], root: type[Task]) -> Iterator[tuple[str, Any]]:
-    """What the decorator was given, and what classes below `root` say."""
+    """Yield the decorator's options and the public attributes of the bases before `root`."""
     for one in job.__mro__[: job.__mro__.index(root)] if root in job.__mro__ else ():
         if issubclass(one, Task) and not issubclass(one, root):
             continue  # written for plain tasks
@@ -311,43 +308,42 @@ def _own_attributes(job: type[Task], root: type[Task]) -> Iterator[tuple[str, An
                 yield name, value
 
 
-def _is_own_word(name: str, value: Any, root: type[Task]) -> bool:
-    """A word of its own, or several of what Celery has one of (`queues`)."""
+def _is_intentional(name: str, value: Any, root: type[Task]) -> bool:
+    """Return whether `name` is a known word, or the plural of a Celery option such as `queues`."""
     several = name.endswith("s") and isinstance(value, (list, tuple, set, dict))
-    return name in _WORDS or (several and name[:-1] in _OF_DECORATOR | (vars(Task).keys() - vars(root).keys()))
+    return name in _WORDS or (several and name[:-1] in _DECORATOR_OPTIONS | (vars(Task).keys() - vars(root).keys()))
 
 
 def _alternatives(job: type[Task], value: Any, options: frozenset[str]) -> list[str]:
-    """The options that may have been meant with `value`. A method of the project's own class is none of them."""
+    """Return the options that could take `value`."""
     if inspect.isroutine(value) or isinstance(value, (property, staticmethod, classmethod, type)):
         return _FUNCTIONS if value in vars(job).values() else _FUNCTIONS[:1]
-    return [name for name in options if name in _OF_DECORATOR or not inspect.isroutine(_attribute(Task, name))]
+    return [name for name in options if name in _DECORATOR_OPTIONS or not inspect.isroutine(_attribute(Task, name))]
 
 
-@functools.cache  # each job asks for each name: a tenth of a worker's start
+@functools.cache  # called for every name of every job at worker startup
 def _attribute(kind: type[Task], name: str) -> Any:
     return inspect.getattr_static(kind, name, None)
 
 
-def _refuse_hidden_method(job: type[Task], name: str, value: Any, root: type[Task]) -> None:
+def _reject_hidden_method(job: type[Task], name: str, value: Any, root: type[Task]) -> None:
     hidden = _attribute(root, name)  # type: ignore[arg-type]
     if inspect.isfunction(hidden) and not (callable(value) or hasattr(value, "__get__")):
         raise UsageError(
-            f"{job.name}: {name}={value!r} would stand in place of the method {name}() of every task. Give it another "
-            "name."
+            f"{job.name}: {name}={value!r} cannot be set in place of the method {name}(). Use another name."
         )
 
 
-# What may be a job: a plain function. All else is refused where it is decorated, with what to do.
+# Only a function can be a job.
 
 
-#: Celery's own tasks, and nobody else's, have names that begin so.
+#: The name prefix of Celery's built-in tasks.
 RESERVED = "celery."
 
 
 def check_function(function: Any) -> None:
-    """Raise UsageError for what `@harness.job` stands above and can't make a job of."""
-    _refuse_task(function)
+    """Raise `UsageError` if `@harness.job` decorates something other than a named function."""
+    _reject_task(function)
     if isinstance(function, str):
         raise UsageError(f"harness.job({function!r}): a job's name is an option, @harness.job(name={function!r}).")
     if isinstance(function, functools.partial):
@@ -360,9 +356,7 @@ def check_function(function: Any) -> None:
             "the object."
         )
     if not callable(function) or isinstance(function, staticmethod) or not hasattr(function, "__name__"):
-        raise UsageError(
-            f"harness.job of {function!r}, which is no function. Write a function at the level of the module."
-        )
+        raise UsageError(f"harness.job of {function!r}, which is not a function. Use a module-level function.")
     if function.__name__ == "<lambda>":
         raise UsageError(
             f"harness.job of a lambda in {function.__module__}: Celery needs a function with a name. Use def."
@@ -370,22 +364,22 @@ def check_function(function: Any) -> None:
 
 
 def check_handler(job: type[Task], function: Any, bound: bool) -> None:
-    """Raise UsageError for a task or a method, whichever decorator has made the class of it."""
-    _refuse_task(function)
+    """Raise `UsageError` if the handler is already a task or is an unbound method."""
+    _reject_task(function)
     try:
         first = next(iter(read_signature(function).parameters.values()), None)
     except (TypeError, ValueError):
-        return  # `Signature.of` refuses it
+        return  # `Signature.of` reports it
     is_self = first is not None and first.name in ("self", "cls") and first.annotation is first.empty
     if first is not None and is_self and not bound and "run" in job.__dict__:
         raise UsageError(
             f"{job.name}: the first parameter is {first.name!r}, which no message carries. For the task itself write "
-            "bind=True; a method can't be a job: write a function at the level of the module."
+            "bind=True; a method can't be a job: use a module-level function."
         )
 
 
-def _refuse_task(function: Any) -> None:
-    # Of a proxy `isinstance` would ask the task behind it.
+def _reject_task(function: Any) -> None:
+    # `isinstance` would evaluate a proxy.
     function = function.__func__ if isinstance(function, staticmethod) else function
     if not (issubclass(type(function), Proxy) or isinstance(function, Task)):
         return
@@ -399,20 +393,20 @@ def _refuse_task(function: Any) -> None:
 
 
 def is_builtin_task(cls: type[Task]) -> bool:
-    """Is it one of the tasks that Celery itself brings? UsageError for a task of the project with such a name."""
+    """Return whether Celery itself defines the task. Raises `UsageError` for other tasks with a reserved name."""
     if not str(cls.name).startswith(RESERVED):
         return False
-    _refuse_task(vars(cls).get("__wrapped__"))  # whose module is that of Celery's proxy
+    _reject_task(vars(cls).get("__wrapped__"))  # a task proxy also reports a Celery module
     if str(cls.__module__).partition(".")[0] == "celery":
         return True
     raise UsageError(
-        f"{cls.name}: names that begin with {RESERVED!r} are those of Celery's own tasks, which are no jobs. Give the "
+        f"{cls.name}: names that begin with {RESERVED!r} are reserved for Celery's built-in tasks. Give the "
         f'job another one: name="{cls.name.removeprefix(RESERVED)}".'
     )
 
 
 def refuse_taken_name(made: Any, function: Any) -> None:
-    """Raise UsageError where Celery has answered with the plain task that has the name already."""
+    """Raise `UsageError` if Celery returned an existing plain task with the same name."""
     if not getattr(made, "is_job", False):
         raise UsageError(
             f"{getattr(function, '__qualname__', function)!s} can't be the job {made.name!r}: a plain task of "

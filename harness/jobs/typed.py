@@ -1,9 +1,7 @@
-"""What type checkers see of a job: `delay`, `s` and `enqueue` take what the handler takes, less what is injected.
+"""Static types for jobs: `delay`, `s` and `enqueue` take the handler's parameters minus the injected ones.
 
-Python's types can drop parameters from the front of a signature only. So what is injected stands first: the session,
-the job, or both in this order. Where the session stands second or third, arguments are checked at run time only.
-
-The overloads are over `self` and not over the decorator, so that a handler with an `Any` in it keeps its types.
+`Concatenate` only removes leading parameters, so the session, the job, or both in that order must come first. The
+overloads are on `self` rather than on the decorator, so that a handler with an `Any` parameter keeps its other types.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -29,7 +27,7 @@ if TYPE_CHECKING:
     from celery.result import AsyncResult
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 
-    #: Where an enqueue may write.
+    #: The targets that `enqueue` accepts.
     Sync: TypeAlias = Session | scoped_session[Any] | Connection
     Async: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
 
@@ -39,8 +37,8 @@ One = TypeVar("One")
 F = TypeVar("F", bound=Callable[..., Any])
 F_co = TypeVar("F_co", bound=Callable[..., Any], covariant=True)
 
-# The shapes of handlers, by what is injected. `Late` and `Later`: the session stands second or third. `Several`: it
-# takes what many messages carry, each of them one.
+# Handler shapes, by injected parameters. In `Late` and `Later` the session is second or third.
+# `Several` is a batch handler.
 Several: TypeAlias = Callable[[Session, Batch[One]], Any]
 Both: TypeAlias = Callable[Concatenate[Session, Job, P], Any]
 WithSession: TypeAlias = Callable[Concatenate[Session, P], Any]
@@ -51,7 +49,7 @@ Later: TypeAlias = Callable[Concatenate[Any, Any, Session, P], Any]
 
 
 class Call(Protocol):
-    """A signature of one job: what can be enqueued."""
+    """A job signature that can be enqueued."""
 
     @property
     def task(self) -> Any: ...
@@ -64,7 +62,7 @@ class Call(Protocol):
 
 
 class TypedCall:
-    """What `job.s(…)` is to type checkers. At run time it is Celery's Signature."""
+    """The static type of `job.s(…)`, which is a Celery `Signature` at run time."""
 
     task: str
     args: tuple[Any, ...]
@@ -76,22 +74,21 @@ class TypedCall:
         raise NotImplementedError
 
     def __or__(self, other: Any) -> Any:
-        """A chain."""
+        """Build a chain."""
 
     def __getattr__(self, name: str) -> Any:
-        """All else that a signature has."""
+        """Allow any other attribute of a signature."""
         raise NotImplementedError
 
 
 class TypedJob(Generic[F_co]):
-    """A job whose handler is a function of type `F_co` (without the `self` of a bound task).
+    """The static type of a job with handler type `F_co`, which is a `JobTask` at run time.
 
-    For type checkers alone: at run time it is a `JobTask`. It does not inherit from Celery's Task, which has no types:
-    mypy would take the job for anything at all.
+    It does not inherit from Celery's untyped `Task`, because mypy would then accept it in place of any type.
     """
 
     name: str
-    #: A task has neither. So in spite of `__getattr__` a job is no `Call`, and no list of calls.
+    #: Declared so that `__getattr__` does not make a job match `Call` or an iterable of calls.
     options: None
     __iter__: None
 
@@ -115,7 +112,7 @@ class TypedJob(Generic[F_co]):
     @overload
     def delay(self: "TypedJob[Later[...]]", *args: Any, **kwargs: Any) -> "AsyncResult": ...
     def delay(self, *args: Any, **kwargs: Any) -> "AsyncResult":
-        """Send the job now, to the broker."""
+        """Send the job."""
         raise NotImplementedError
 
     @overload
@@ -133,7 +130,7 @@ class TypedJob(Generic[F_co]):
     @overload
     def s(self: "TypedJob[Later[...]]", *args: Any, **kwargs: Any) -> "TypedCall": ...
     def s(self, *args: Any, **kwargs: Any) -> "TypedCall":
-        """The job with all its arguments, to be enqueued. `signature(…)` takes a part of them."""
+        """Build a signature with all arguments. Use `signature(…)` for a partial one."""
         raise NotImplementedError
 
     si = s
@@ -149,7 +146,7 @@ class TypedJob(Generic[F_co]):
         raise NotImplementedError
 
     def __getattr__(self, name: str) -> Any:
-        """All else that a Celery task has."""
+        """Allow any other attribute of a Celery task."""
         raise NotImplementedError
 
 

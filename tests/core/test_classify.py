@@ -1,4 +1,4 @@
-"""What an exception means for its job."""
+"""Classification of exceptions."""
 
 import traceback
 from collections.abc import Callable
@@ -83,12 +83,12 @@ def test_each_type_has_its_kind(error: BaseException, kind: Kind) -> None:
     assert classify(caught(throw, error)).kind is kind
 
 
-def test_the_delay_goes_along() -> None:
+def test_retry_later_keeps_its_delay() -> None:
     assert classify(RetryLater(9)).delay == 9.0
     assert classify(ValueError()).delay is None
 
 
-def test_what_the_handler_asked_for_beside_its_error() -> None:
+def test_requested_delay_and_attempts_are_kept() -> None:
     busy, final = ValueError(), Permanent("x")
     for error in (busy, final):
         ask_retry(error, 7.0, 3)
@@ -96,13 +96,13 @@ def test_what_the_handler_asked_for_beside_its_error() -> None:
     assert classify(final).kind is Kind.permanent
 
 
-def test_causes_are_looked_through() -> None:
+def test_causes_are_classified() -> None:
     assert classify(caught(throw_from, ValueError(), Permanent("x"))).kind is Kind.permanent
     assert classify(caught(throw_while, ValueError(), Permanent("x"))).kind is Kind.permanent
     assert classify(caught(throw_while, ValueError(), SoftTimeLimitExceeded())).kind is Kind.timed_out
 
 
-def test_a_suppressed_context_is_not() -> None:
+def test_suppressed_context_is_ignored() -> None:
     def suppress() -> None:
         try:
             raise Permanent("x")
@@ -112,12 +112,12 @@ def test_a_suppressed_context_is_not() -> None:
     assert classify(caught(suppress)).kind is Kind.transient
 
 
-def test_the_outermost_word_counts() -> None:
+def test_outermost_recognized_exception_wins() -> None:
     assert classify(caught(throw_from, RetryLater(5), Permanent("x"))).kind is Kind.retry_later
     assert classify(caught(throw_while, RetryLater(5), CardError()), (CardError,)).kind is Kind.retry_later
 
 
-def test_the_drivers_error_inside_a_wrapper() -> None:
+def test_wrapped_driver_error_is_classified() -> None:
     wrapper = ValueError("wrapped")
     wrapper.orig = CardError()  # type: ignore[attr-defined]
     assert classify(wrapper, (CardError,)).kind is Kind.permanent
@@ -157,7 +157,7 @@ def fails(error: BaseException) -> bool:
         ((fails, CardError), Kind.permanent),
     ],
 )
-def test_what_a_job_counts_as_permanent(permanent: Permanents, kind: Kind) -> None:
+def test_permanent_option_matches_types_and_predicates(permanent: Permanents, kind: Kind) -> None:
     assert classify(CardError("closed"), permanent).kind is kind
     # A predicate need not look through causes by itself.
     assert classify(caught(throw_from, ValueError("y"), CardError("closed")), permanent).kind is kind
@@ -178,11 +178,11 @@ def test_what_a_job_counts_as_permanent(permanent: Permanents, kind: Kind) -> No
         (IndexError("also named as permanent"), Kind.permanent),
     ],
 )
-def test_only_what_a_job_names_is_tried_again(error: BaseException, kind: Kind) -> None:
+def test_retry_option_limits_retried_errors(error: BaseException, kind: Kind) -> None:
     assert classify(error, (IndexError,), retry=(LookupError,)).kind is kind
 
 
-def test_a_job_may_try_nothing_again_but_what_its_handler_asks_for() -> None:
+def test_empty_retry_option_allows_explicit_retries() -> None:
     error = CardError("closed")
     assert classify(error, retry=()).kind is Kind.permanent
     ask_retry(error, 3)
@@ -255,7 +255,7 @@ NO_BUGS: list[Callable[[], Any]] = [
 
 
 @pytest.mark.parametrize("fails", BUGS)
-def test_no_attempt_can_mend_a_bug(fails: Callable[[], Any]) -> None:
+def test_programming_errors_are_permanent(fails: Callable[[], Any]) -> None:
     error = caught(fails)
     assert classify(error, retry_bugs=False).kind is Kind.permanent, error
     assert classify(error).kind is Kind.transient
@@ -263,12 +263,12 @@ def test_no_attempt_can_mend_a_bug(fails: Callable[[], Any]) -> None:
 
 
 @pytest.mark.parametrize("fails", NO_BUGS)
-def test_what_may_be_mended_by_time_is_no_bug(fails: Callable[[], Any]) -> None:
+def test_data_dependent_errors_are_transient(fails: Callable[[], Any]) -> None:
     error = caught(fails)
     assert classify(error, retry_bugs=False).kind is Kind.transient, error
 
 
-def test_circles_and_long_chains_end() -> None:
+def test_cyclic_and_long_cause_chains_terminate() -> None:
     one, two = ValueError("1"), ValueError("2")
     one.__cause__, two.__cause__ = two, one
     assert classify(one).kind is Kind.transient
@@ -287,7 +287,7 @@ class Model(BaseModel):
     number: int
 
 
-def test_only_the_harness_itself_calls_arguments_invalid() -> None:
+def test_only_message_validation_counts_as_invalid() -> None:
     signature = Signature.of(needs_int, {})
     refused = caught(signature.validate, (), {"number": "x"})
     assert isinstance(refused, InvalidPayload)
@@ -312,7 +312,7 @@ def test_a_handler_that_misuses_another_jobs_signature_fails_itself() -> None:
     assert classify(error).kind is Kind.transient
 
 
-def test_the_text_tells_type_message_and_traceback() -> None:
+def test_failure_records_type_message_and_traceback() -> None:
     failure = classify(caught(throw_from, CardError("closed"), KeyError("inner")))
     assert failure.error_type == f"{__name__}.CardError"
     assert failure.message == "closed"
@@ -364,7 +364,7 @@ def raises(*_: object) -> Any:
     "action",
     [raises, lambda self: 5, lambda self: self.__str__(), lambda self: "\ud800\0"],
 )
-def test_hostile_exceptions_are_described_all_the_same(action: Callable[..., Any]) -> None:
+def test_exceptions_with_broken_methods_are_recorded(action: Callable[..., Any]) -> None:
     failure = classify(caught(throw, hostile(action)), (lambda error: bool(str(error)),))
     assert failure.error_type.endswith("Hostile")
     assert failure.message
@@ -372,7 +372,7 @@ def test_hostile_exceptions_are_described_all_the_same(action: Callable[..., Any
     assert "\0" not in failure.message + failure.traceback
 
 
-def test_a_type_without_a_decent_name() -> None:
+def test_unusable_type_name_is_recorded() -> None:
     class Meta(type):
         def __getattribute__(cls, name: str) -> Any:
             if name in ("__qualname__", "__module__"):

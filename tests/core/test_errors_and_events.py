@@ -62,7 +62,7 @@ def test_a_delay_is_in_seconds(delay: float | timedelta, seconds: float) -> None
 
 
 @pytest.mark.parametrize("delay", [float("nan"), float("inf"), "5", None, True])
-def test_a_delay_that_is_no_time_is_a_fault_of_the_program(delay: float) -> None:
+def test_invalid_delay_raises_usage_error(delay: float) -> None:
     with pytest.raises(errors.UsageError, match="finite number of seconds"):
         errors.RetryLater(delay)
 
@@ -72,7 +72,7 @@ def test_invalid_payload_has_no_subclasses() -> None:
         type("Mine", (errors.InvalidPayload,), {})
 
 
-def test_the_stored_words_stay_as_they_are() -> None:
+def test_stored_enum_values_are_stable() -> None:
     assert set(Reason) == {
         "invalid_payload", "undecodable", "unknown_task", "permanent", "exhausted", "crashed", "timed_out",
         "not_ready", "too_old", "conflict", "expired", "revoked", "outcome_unknown", "broker",
@@ -93,7 +93,7 @@ def test_a_failure_as_json() -> None:
     assert type(failure.to_dict()["kind"]) is str
 
 
-def test_a_failures_texts_are_cut_and_cleaned_on_the_way_in() -> None:
+def test_failure_strings_are_truncated_and_cleaned() -> None:
     failure = Failure(Kind.transient, "e" * 1000, "ü\0\ud800" * 5000, "first\n" + "x" * 50_000 + "\nlast")
     assert failure.error_type == "e" * 252 + "…"  # 255 bytes
     assert len(failure.message.encode()) <= MESSAGE_BYTES
@@ -122,7 +122,7 @@ def test_clean_text_is_plain_text() -> None:
     assert clean("a\0b\udfff€😀") == "a\ufffdb\ufffd€😀"
 
 
-def test_outcomes_are_values_that_travel() -> None:
+def test_outcomes_survive_pickling() -> None:
     failure = Failure(Kind.transient, "OSError", "down")
     outcomes: list[Outcome] = [
         Completed([1]), Duplicate(), Stale(), Deferred(1, 30.0, failure, True),

@@ -19,7 +19,7 @@ def test_an_id_is_a_uuid_of_version_7() -> None:
     assert made.variant == uuid.RFC_4122
 
 
-def test_ids_are_ordered_and_tell_their_time() -> None:
+def test_ids_are_ordered_and_carry_a_timestamp() -> None:
     before = datetime.now(UTC) - timedelta(milliseconds=1)
     made = [uuid7() for _ in range(20_000)]
     assert made == sorted(set(made))
@@ -38,7 +38,7 @@ def test_ids_keep_their_order_when_the_clock_goes_back(monkeypatch: pytest.Monke
     assert uuid7_time(made[2]) == uuid7_time(made[0])
 
 
-def test_a_full_counter_goes_on_in_the_next_millisecond(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counter_overflow_advances_the_millisecond(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = ids._Clock()
     clock.millisecond, clock.counter = 10**15, 2**42 - 2
     monkeypatch.setattr(ids, "_clock", clock)
@@ -57,7 +57,7 @@ def test_threads_never_get_the_same_id() -> None:
     assert len(set(made)) == 16_000
 
 
-def test_a_forked_child_goes_its_own_way() -> None:
+def test_forked_child_resets_the_clock() -> None:
     uuid7()
     reading, writing = os.pipe()
     with ids._clock.lock:  # as if another thread held it at the moment of the fork
@@ -91,7 +91,7 @@ def test_the_example_of_the_rfc() -> None:
         7,
     ],
 )
-def test_anything_else_tells_no_time(text: str) -> None:
+def test_other_ids_have_no_timestamp(text: str) -> None:
     assert uuid7_time(text) is None
 
 

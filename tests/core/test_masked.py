@@ -1,4 +1,4 @@
-"""No password of a URL is shown."""
+"""Passwords in URLs are masked."""
 
 import pytest
 

@@ -70,7 +70,7 @@ def test_a_printable_id_is_its_own_key(key: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["x" * 256, "a\0b", "a\nb", "\ud800", "\x85"])
-def test_any_other_text_is_hashed(key: str) -> None:
+def test_unprintable_or_long_id_is_hashed(key: str) -> None:
     assert job_key(key, b"body") == sha256(key.encode("utf-8", "surrogatepass"))
 
 
@@ -78,7 +78,7 @@ def test_a_missing_id_is_the_hash_of_the_body() -> None:
     assert job_key(None, b"body") == job_key("", b"body") == sha256(b"body")
 
 
-def test_ids_that_are_no_text() -> None:
+def test_non_string_ids_are_hashed() -> None:
     assert job_key(5, b"body") == sha256(b"5")
     assert job_key(b"\xff", b"body") == sha256(b"\xff")
     assert job_key(0, b"body") == sha256(b"0")
@@ -106,7 +106,7 @@ def test_the_digest_is_that_of_canonical_json() -> None:
     assert digest(args, kwargs) == hashlib.sha256(canonical).digest()
 
 
-def test_the_digest_tells_contents_apart() -> None:
+def test_different_arguments_have_different_digests() -> None:
     contents: list[tuple[object, object]] = [
         ((), {}), ((1,), {}), (("1",), {}), ((1.0,), {}), ((True,), {}), ((None,), {}), (([],), {}),
         (({},), {}), ((), {"a": 1}), ((), {"a": 2}), ((1, 2), {}), ((2, 1), {}),
@@ -134,7 +134,7 @@ def deep(levels: int) -> list[Any]:
     return value
 
 
-def test_the_digest_of_the_deep_and_the_circular() -> None:
+def test_digest_handles_deep_and_cyclic_values() -> None:
     assert digest(deep(20_000), {}) != digest(deep(20_001), {})
     circle: list[Any] = [1]
     circle.append(circle)
@@ -154,7 +154,7 @@ def refuse_constant(name: str) -> None:
 
 
 @given(ANYTHING)
-def test_a_view_is_always_json_that_postgresql_takes(value: object) -> None:
+def test_view_is_always_valid_jsonb(value: object) -> None:
     text = json.dumps(jsonable([value, Hostile(), HostileDict(a=1)]), ensure_ascii=False)
     text.encode("utf-8")
     assert "\\u0000" not in text
@@ -209,7 +209,7 @@ JSON_VALUES = st.recursive(
 
 
 @given(JSON_VALUES, st.dictionaries(st.text(), JSON_VALUES))
-def test_the_fast_way_to_a_digest_leads_to_the_same_one(value: object, kwargs: dict[str, object]) -> None:
+def test_fast_digest_equals_canonical_digest(value: object, kwargs: dict[str, object]) -> None:
     slow = hashlib.sha256("".join(message._canonical([[value], kwargs])).encode()).digest()
     assert digest([value], kwargs) == slow
 

@@ -1,4 +1,4 @@
-"""When a job is tried again, and when it is given up."""
+"""The retry decision."""
 
 import doctest
 from itertools import pairwise
@@ -58,7 +58,7 @@ def test_every_kind_is_decided() -> None:
     ("attempt", "low", "high"),
     [(1, 30, 60), (2, 60, 120), (3, 120, 240), (4, 240, 480)],
 )
-def test_by_default_a_delay_lies_in_the_window_of_its_try(attempt: int, low: float, high: float) -> None:
+def test_default_delay_is_within_the_attempts_window(attempt: int, low: float, high: float) -> None:
     policy = Policy()
     assert isinstance(policy.wait, backoff)
     assert policy.wait.window(attempt) == (low, high)
@@ -88,7 +88,7 @@ def test_a_backoff_takes_positive_seconds_only(numbers: tuple[float, float]) -> 
 
 
 @pytest.mark.parametrize(("kind", "reason"), TRIED_AGAIN.items())
-def test_five_tries_in_all_then_the_reason_of_the_last(kind: Kind, reason: Reason) -> None:
+def test_default_policy_stops_after_five_attempts(kind: Kind, reason: Reason) -> None:
     policy = Policy()
     decisions = [decide(failed(kind), attempt, policy) for attempt in range(1, 6)]
     assert all(isinstance(decision, Retry) and decision.spends_attempt for decision in decisions[:4])
@@ -97,28 +97,28 @@ def test_five_tries_in_all_then_the_reason_of_the_last(kind: Kind, reason: Reaso
 
 
 @pytest.mark.parametrize(("kind", "reason"), HOPELESS.items())
-def test_the_hopeless_is_given_up_at_the_first_try(kind: Kind, reason: Reason) -> None:
+def test_non_retryable_failure_is_dead_after_one_attempt(kind: Kind, reason: Reason) -> None:
     assert decide(failed(kind), 1, Policy()) == GiveUp(reason)
 
 
-def test_an_unknown_task_waits_for_the_end_of_a_deploy_only() -> None:
+def test_unknown_task_uses_short_backoff() -> None:
     delays = [delay_of(decide(failed(Kind.unknown_task), n, Policy())) for n in range(1, 5)]
     windows = [(5, 10), (10, 20), (20, 40), (30, 60)]
     assert all(low <= delay <= high for delay, (low, high) in zip(delays, windows, strict=True))
 
 
-def test_the_handlers_own_delay_counts_and_spends_a_try() -> None:
+def test_requested_delay_overrides_policy() -> None:
     assert decide(failed(Kind.retry_later, 7.5), 1, Policy()) == Retry(7.5, spends_attempt=True)
     assert decide(failed(Kind.retry_later, 7.5), 5, Policy()) == GiveUp(Reason.exhausted)
 
 
-def test_the_handlers_own_number_of_attempts_counts() -> None:
+def test_requested_attempt_limit_overrides_policy() -> None:
     failure = Failure(Kind.transient, "OSError", "down", delay=1.0, attempts=7)
     assert decide(failure, 6, Policy()) == Retry(1.0, spends_attempt=True)
     assert decide(failure, 7, Policy()) == GiveUp(Reason.exhausted)
 
 
-def test_not_ready_waits_ever_longer_whatever_the_try_until_its_deadline() -> None:
+def test_not_ready_backs_off_until_its_deadline() -> None:
     policy = Policy()
     early = decide(failed(Kind.not_ready), 99, policy, waited=0.0)
     assert isinstance(early, Retry)
@@ -131,7 +131,7 @@ def test_not_ready_waits_ever_longer_whatever_the_try_until_its_deadline() -> No
     assert decide(failed(Kind.not_ready), 1, policy, waited=86_400.0) == GiveUp(Reason.not_ready)
 
 
-def test_not_ready_with_a_wait_of_nothing_still_decides() -> None:
+def test_not_ready_handles_zero_wait() -> None:
     policy = Policy(not_ready_wait=wait_fixed(0), not_ready_deadline=10)
     assert decide(failed(Kind.not_ready), 1, policy, waited=5.0) == Retry(1.0, spends_attempt=False)
 
@@ -145,7 +145,7 @@ def test_an_override_needs_a_reason() -> None:
         assert Policy(**override, reason="a test").reason == "a test"  # type: ignore[arg-type]
 
 
-def test_the_default_said_aloud_is_no_override() -> None:
+def test_explicit_default_needs_no_reason() -> None:
     assert Policy(stop=stop_after_attempt(5), wait=backoff(base=30, cap=3600)).tries == 5
     assert Policy(not_ready_deadline=60).not_ready_deadline == 60
 
@@ -170,7 +170,7 @@ def test_tries_and_the_longest_window() -> None:
 
 
 @given(st.integers(1, 30), st.floats(0.1, 1000), st.floats(0.1, 1e5))
-def test_no_course_is_longer_than_the_longest_window(tries: int, base: float, cap: float) -> None:
+def test_total_delay_never_exceeds_longest_window(tries: int, base: float, cap: float) -> None:
     policy = Policy(stop=stop_after_attempt(tries), wait=backoff(base, cap), reason="a test")
     course = [decide(failed(), attempt, policy) for attempt in range(1, tries + 1)]
     longest = policy.longest_window()
@@ -179,7 +179,7 @@ def test_no_course_is_longer_than_the_longest_window(tries: int, base: float, ca
     assert course[-1] == GiveUp(Reason.exhausted)
 
 
-def test_tenacitys_stops_by_time_see_how_long_the_job_waits() -> None:
+def test_time_based_stop_sees_elapsed_time() -> None:
     policy = Policy(stop=stop_after_delay(600), wait=wait_fixed(100), reason="a test")
     assert decide(failed(), 1, policy, waited=599.0) == Retry(100, spends_attempt=True)
     assert decide(failed(), 1, policy, waited=600.0) == GiveUp(Reason.exhausted)
@@ -189,7 +189,7 @@ def test_tenacitys_stops_by_time_see_how_long_the_job_waits() -> None:
     assert decide(failed(), 1, policy, waited=500.0) == GiveUp(Reason.exhausted)
 
 
-def test_a_wait_of_ones_own_sees_the_try_and_the_error() -> None:
+def test_custom_wait_sees_attempt_and_error() -> None:
     seen = []
 
     def wait(state: RetryCallState) -> float:
@@ -216,7 +216,7 @@ def test_a_faulty_policy_falls_back_to_the_default() -> None:
     ("answer", "low", "high"),
     [(float("nan"), 30, 60), (-5, 0, 0), (float("inf"), LONGEST_DELAY, LONGEST_DELAY)],
 )
-def test_a_database_can_add_any_delay(answer: float, low: float, high: float) -> None:
+def test_delay_is_clamped_to_storable_range(answer: float, low: float, high: float) -> None:
     policy = Policy(wait=lambda state: answer, reason="a test")
     assert low <= delay_of(decide(failed(), 1, policy)) <= high
 

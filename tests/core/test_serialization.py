@@ -1,4 +1,4 @@
-"""Arguments as JSON, and back: equal, and alike in every process."""
+"""Arguments round-trip through JSON and serialize identically in every process."""
 
 import dataclasses
 import json
@@ -79,7 +79,7 @@ class Colour(Enum):
 
 
 class Event(BaseModel):
-    """One value can only go as Celery marks it, the others only as pydantic writes them."""
+    """One field needs kombu's typed JSON, and the others need pydantic's."""
 
     payload: dict[str, Any]
     colours: set[Colour]
@@ -92,7 +92,7 @@ class Tags(RootModel[set[str]]):
 
 
 class Money:
-    """A class of the project's own, which has no `__eq__`."""
+    """An application class without `__eq__`."""
 
     def __init__(self, cents: int) -> None:
         self.cents = cents
@@ -139,7 +139,7 @@ EQUAL: list[tuple[Any, Any]] = [
 
 
 @pytest.mark.parametrize(("hint", "value"), EQUAL, ids=[str(hint) for hint, _ in EQUAL])
-def test_it_is_json_and_comes_back_equal(hint: Any, value: Any) -> None:
+def test_value_round_trips_through_json(hint: Any, value: Any) -> None:
     def handler(value) -> None: ...  # type: ignore[no-untyped-def]
 
     handler.__annotations__ = {"value": hint}
@@ -149,7 +149,7 @@ def test_it_is_json_and_comes_back_equal(hint: Any, value: Any) -> None:
     assert back == value
 
 
-def test_an_object_without_equality_is_what_is_in_it() -> None:
+def test_object_without_eq_is_compared_by_attributes() -> None:
     assert write(TypeAdapter(Sequence[Cat]), (Cat(),)) == [{"kind": "cat", "lives": 9}], "a tuple is a list"
     assert write(TypeAdapter(AsCents), Money(3)) == 3
     written = write(TypeAdapter(Open), Open(size=float("nan")))
@@ -171,15 +171,15 @@ STAYS: dict[str, tuple[Any, Any]] = {
 
 
 @pytest.mark.parametrize("name", STAYS)
-def test_what_would_come_back_as_something_else_stays(name: str) -> None:
-    """For the message's serialiser, which knows some of it, and refuses the rest."""
+def test_value_that_cannot_round_trip_is_unchanged(name: str) -> None:
+    """Such values are left to the message's serializer."""
     hint, value = STAYS[name]
     written = write(TypeAdapter(hint), value)
     assert written is value or written == {"size": 1.0, "at": NOON}
 
 
 def test_equal_sets_are_written_alike() -> None:
-    """The order of a set depends on how it was made, and for texts on the process."""
+    """Set order depends on insertion order and, for strings, on the process."""
     assert list({0, 8}) != list({8, 0}), "this test needs two sets that differ in their order"
     for hint, one, other in (
         (set[int], {0, 8}, {8, 0}),
@@ -192,7 +192,7 @@ def test_equal_sets_are_written_alike() -> None:
         assert json.dumps(write(adapter, one)) == json.dumps(write(adapter, other)), hint
 
 
-def test_each_place_has_its_own_type() -> None:
+def test_each_argument_uses_its_own_annotation() -> None:
     def handler(a: UUID, /, b: Cat, *rest: timedelta, c: set[int], **more: Unpack[Movie]) -> None: ...
 
     signature = Signature.of(handler, {})

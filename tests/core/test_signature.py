@@ -83,7 +83,7 @@ def test_positional_and_keyword_arguments(args: tuple[Any, ...], kwargs: dict[st
     assert run(credit, *args, **kwargs) == (VALUES["session"], 7, 50, "none")
 
 
-def test_injected_parameters_may_stand_anywhere() -> None:
+def test_injected_parameters_work_in_any_position() -> None:
     def handler(
         a: int,
         job: Job,
@@ -110,7 +110,7 @@ def test_positional_only_defaults_before_an_injected_one() -> None:
     assert run(handler, 5, 6) == (5, VALUES["session"], 6)
 
 
-def test_types_of_every_sort() -> None:
+def test_arguments_are_converted_to_annotated_types() -> None:
     def handler(
         order: Order,
         point: Point,
@@ -182,7 +182,7 @@ def test_keyword_arguments_of_a_typed_dict() -> None:
         ((1, None), {}, ["points"]),
     ],
 )
-def test_what_is_wrong_is_named(args: tuple[Any, ...], kwargs: dict[str, Any], wrong: list[str]) -> None:
+def test_error_names_each_invalid_argument(args: tuple[Any, ...], kwargs: dict[str, Any], wrong: list[str]) -> None:
     error = refused(credit, *args, **kwargs)
     assert [found["argument"] for found in error.errors] == wrong
     assert all(name in str(error) for name in wrong)
@@ -190,18 +190,18 @@ def test_what_is_wrong_is_named(args: tuple[Any, ...], kwargs: dict[str, Any], w
     assert error.__context__ is None
 
 
-def test_the_place_inside_a_model_is_named() -> None:
+def test_error_names_nested_field() -> None:
     def handler(order: Order) -> None: ...
 
     error = refused(handler, {"lines": [{"sku": "a", "price": 0}]})
     assert [found["argument"] for found in error.errors] == ["order.lines.0.price"]
 
 
-def test_the_refused_values_stay_out() -> None:
+def test_error_omits_argument_values() -> None:
     assert "secret" not in repr(refused(credit, "secret", 1)) + repr(refused(credit, "secret", 1).errors)
 
 
-def test_many_errors_are_cut() -> None:
+def test_error_list_is_truncated() -> None:
     def handler(numbers: list[int]) -> None: ...
 
     error = refused(handler, ["x"] * 5000)
@@ -209,7 +209,7 @@ def test_many_errors_are_cut() -> None:
     assert str(error).endswith("and 4980 more")
 
 
-def test_an_injected_name_is_refused_even_beside_keyword_arguments() -> None:
+def test_message_cannot_supply_injected_parameter() -> None:
     def handler(db: Session, **more: Any) -> None: ...
 
     assert refused(handler, db=1).errors[0]["argument"] == "db"
@@ -228,7 +228,7 @@ def test_an_injected_name_is_refused_even_beside_keyword_arguments() -> None:
         ((), {"\ud800": 1}),
     ],
 )
-def test_foreign_shapes_are_refused(args: Any, kwargs: Any) -> None:
+def test_malformed_argument_containers_are_rejected(args: Any, kwargs: Any) -> None:
     def handler(*args: Any, **kwargs: Any) -> None: ...
 
     with pytest.raises(InvalidPayload):
@@ -243,7 +243,7 @@ VALUES_OF_ANY_SORT = st.none() | st.integers() | ALL_TEXT | st.lists(st.floats()
     st.lists(VALUES_OF_ANY_SORT),
     st.dictionaries(ALL_TEXT, VALUES_OF_ANY_SORT),
 )
-def test_arguments_fit_or_are_refused_and_nothing_else(args: list[Any], kwargs: dict[str, Any]) -> None:
+def test_validation_raises_only_invalid_payload(args: list[Any], kwargs: dict[str, Any]) -> None:
     signature = Signature.of(credit, INJECTED)
     try:
         valid = signature.validate(args, kwargs)
@@ -257,7 +257,7 @@ def test_arguments_fit_or_are_refused_and_nothing_else(args: list[Any], kwargs: 
         assert isinstance(note, str)
 
 
-def test_an_error_of_a_validator_itself_is_no_verdict_on_the_payload() -> None:
+def test_validator_crash_is_not_an_invalid_payload() -> None:
     def look_up(value: int) -> int:
         raise ConnectionError
 
@@ -322,7 +322,7 @@ def no_schema(value: Callable[[], Session] | Iterator[Session]) -> None: ...
         (range, ["no signature", "Wrap"]),
     ],
 )
-def test_what_cannot_be_used_is_refused_at_once(handler: Callable[..., Any], words: list[str]) -> None:
+def test_unusable_signature_is_rejected(handler: Callable[..., Any], words: list[str]) -> None:
     with pytest.raises(SignatureError) as caught:
         Signature.of(handler, INJECTED)
     assert [word for word in words if word not in str(caught.value)] == []
@@ -350,12 +350,12 @@ def test_a_return_annotation_does_not_matter() -> None:
     assert run(handler, "3") == 3
 
 
-def test_a_missing_value_to_inject_is_a_fault_of_the_program() -> None:
+def test_missing_injected_value_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="'session'"):
         Signature.of(credit, INJECTED).bind((1, 2), {}, {"job": Job()})
 
 
-def test_a_refusal_travels_between_processes() -> None:
+def test_invalid_payload_survives_pickling() -> None:
     error = refused(credit)
     copy = pickle.loads(pickle.dumps(error))
     assert (str(copy), copy.errors) == (str(error), error.errors)
@@ -368,7 +368,7 @@ def test_validation_keeps_the_shape_of_the_call(args: tuple[Any, ...], kwargs: d
     assert repr(Signature.of(credit, INJECTED).validate(args, kwargs)) == repr((args, kwargs))
 
 
-def test_a_handler_of_several_messages_has_the_schema_of_one() -> None:
+def test_batch_handler_validates_one_item() -> None:
     def orders(session: Session, *, several: Several[Order]) -> None: ...
 
     signature = Signature.of(orders, INJECTED, several=Several)
@@ -402,6 +402,6 @@ def takes_job(job: Job, several: Several[int]) -> None: ...
         (takes_job, "can take the Session only"),
     ],
 )
-def test_what_can_t_be_for_several_messages_is_refused(handler: Callable[..., None], words: str) -> None:
+def test_invalid_batch_signature_is_rejected(handler: Callable[..., None], words: str) -> None:
     with pytest.raises(SignatureError, match=words):
         Signature.of(handler, INJECTED, several=Several)

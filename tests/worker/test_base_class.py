@@ -120,7 +120,7 @@ def test_an_eager_map(app: Celery, credit: Any, rows: Callable[[str], list[Any]]
     assert [row.n for row in rows("effects")] == [1, 2, 3, 4, 5]
 
 
-def test_a_call_of_the_projects_own_stands_around_the_handler(app: Celery, rows: Callable[[str], list[Any]]) -> None:
+def test_custom_call_wraps_the_handler(app: Celery, rows: Callable[[str], list[Any]]) -> None:
     calls: list[str] = []
 
     class Base(JobTask):
@@ -237,7 +237,7 @@ def test_the_session_refuses_to_end_the_transaction(app: Celery, rows: Callable[
         assert rows("core.processed_jobs") == [], handler.__name__
 
 
-def test_what_only_looks_like_the_end_of_a_transaction_is_fine(app: Celery, rows: Callable[[str], list[Any]]) -> None:
+def test_sql_that_resembles_commit_is_allowed(app: Celery, rows: Callable[[str], list[Any]]) -> None:
     @Harness.of(app).job(name="looks_like", shared=False)
     def looks_like(session: Session) -> None:
         session.execute(text("DO $$ BEGIN PERFORM 1; END $$"))
@@ -307,7 +307,7 @@ def test_bound_tasks_and_retry(app: Celery) -> None:
             bound.apply(args=[how], throw=True)
 
 
-def test_what_cannot_be_a_schema_is_refused_at_import(app: Celery) -> None:
+def test_unserializable_hint_is_rejected_at_definition(app: Celery) -> None:
     class Opaque:
         pass
 
@@ -380,7 +380,7 @@ def test_one_permanent_type_needs_no_tuple(app: Celery) -> None:
     assert ValueError in job.spec.permanent
 
 
-def test_one_function_is_asked_about_the_exception(app: Celery) -> None:
+def test_permanent_accepts_a_single_predicate(app: Celery) -> None:
     def handler() -> None: ...
 
     def is_wrong(error: BaseException) -> bool:
@@ -390,7 +390,7 @@ def test_one_function_is_asked_about_the_exception(app: Celery) -> None:
     assert [any(ask(error) for ask in job.spec.permanent) for error in (ValueError(), KeyError())] == [True, False]
 
 
-def test_what_is_tried_again_is_an_option_beside_the_method(app: Celery) -> None:
+def test_retry_option_does_not_hide_retry_method(app: Celery) -> None:
     def handler() -> None: ...
 
     def make(retry: Any) -> Any:

@@ -1,4 +1,4 @@
-"""What is no job, and what is no option of one, is an error where it is written: at import."""
+"""Invalid handlers and options are rejected at definition time."""
 
 import functools
 from collections.abc import Callable, Iterator
@@ -55,7 +55,7 @@ def test_a_task_is_not_made_a_job_by_a_second_decorator(app: Celery, harness: Ha
                 decorate(task)
 
 
-def test_nor_is_a_shared_task() -> None:
+def test_shared_task_cannot_be_decorated_again() -> None:
     app = Celery("options.shared", broker="memory://", set_as_current=False)
     harness = Harness(app, service="options", database_url="postgresql://nobody@127.0.0.1:1/none")
 
@@ -73,20 +73,20 @@ def test_nor_is_a_shared_task() -> None:
     [
         (functools.partial(credit, n=1), "a partial has no name"),
         (Holder, "the class Holder: a job is a function"),
-        (Holder.__dict__["made"], "which is no function"),
-        (staticmethod(credit), "which is no function"),
+        (Holder.__dict__["made"], "which is not a function"),
+        (staticmethod(credit), "which is not a function"),
         (Holder.method, "'self', which no message carries"),
         (lambda session: None, "a function with a name"),
         ("credit", r"@harness.job\(name='credit'\)"),
-        (7, "7, which is no function"),
+        (7, "7, which is not a function"),
     ],
 )
-def test_what_is_no_plain_function(harness: Harness, what: Any, says: str) -> None:
+def test_non_function_is_rejected(harness: Harness, what: Any, says: str) -> None:
     with pytest.raises(UsageError, match=says):
         harness.job(shared=False)(what)
 
 
-def test_what_may_be_a_job_beside_a_function(harness: Harness) -> None:
+def test_wrapped_function_and_bound_method_are_accepted(harness: Harness) -> None:
     @functools.wraps(credit)
     def wrapped(*args: Any, **kwargs: Any) -> None: ...
 
@@ -94,7 +94,7 @@ def test_what_may_be_a_job_beside_a_function(harness: Harness) -> None:
     assert harness.job(name="of_an_object", shared=False)(Holder().method).is_job
 
 
-def test_a_name_of_celerys_is_refused_and_celerys_own_tasks_stay_plain(app: Celery, harness: Harness) -> None:
+def test_celery_prefix_is_reserved_for_plain_builtin_tasks(app: Celery, harness: Harness) -> None:
     with pytest.raises(UsageError, match='give the job another one: name="credit"'.replace("give", "Give")):
         harness.job(name="celery.credit", shared=False)(credit)
     all_jobs = Celery("options.all", broker="memory://", task_cls=JobTask, set_as_current=False)
@@ -107,7 +107,7 @@ def test_a_name_of_celerys_is_refused_and_celerys_own_tasks_stay_plain(app: Cele
     assert not any(task.is_job for task in own)
 
 
-def test_a_name_that_a_plain_task_has_is_refused(app: Celery, harness: Harness) -> None:
+def test_name_of_existing_plain_task_is_rejected(app: Celery, harness: Harness) -> None:
     app.task(name="taken", shared=False, lazy=False)(Holder.method)
     with (
         pytest.warns(DuplicateTaskNameWarning),
@@ -144,7 +144,7 @@ def test_a_misspelt_option_is_an_error(app: Celery, harness: Harness, given: dic
             app.task(base=of_class, name="slip_of_class", shared=False, lazy=False)(credit)
 
 
-def test_attributes_and_methods_of_ones_own_are_allowed(app: Celery, harness: Harness) -> None:
+def test_custom_attributes_and_methods_are_allowed(app: Celery, harness: Harness) -> None:
     class Base(JobTask):
         abstract = True
         team = "billing"
@@ -168,9 +168,9 @@ def test_attributes_and_methods_of_ones_own_are_allowed(app: Celery, harness: Ha
         ({"permanent": int}, "exception types"),
         ({"unknown": (7,), "effects": "external", "time_limit": 3}, "exception types"),
         ({"can_replay": True}, "a function of"),
-        ({"consumer": 7}, "a printable text"),
-        ({"consumer": ""}, "a printable text"),
-        ({"consumer": "a\x00b"}, "a printable text"),
+        ({"consumer": 7}, "a printable string"),
+        ({"consumer": ""}, "a printable string"),
+        ({"consumer": "a\x00b"}, "a printable string"),
         ({"max_replays": "3"}, "a whole number"),
         ({"max_replays": True}, "a whole number"),
         ({"max_age": -1}, "a positive number"),
@@ -199,7 +199,7 @@ def test_how_long_an_id_is_remembered(harness: Harness) -> None:
         assert harness.job(name=f"remember{number}", shared=False, remember=remember)(credit).spec.remember == seconds
 
 
-def test_so_it_is_for_a_class_and_for_the_settings(app: Celery) -> None:
+def test_invalid_policy_is_rejected_on_class_and_in_settings(app: Celery) -> None:
     class Base(JobTask):
         abstract = True
         policy = "slow"  # type: ignore[assignment]
@@ -213,8 +213,8 @@ def test_so_it_is_for_a_class_and_for_the_settings(app: Celery) -> None:
             _ = broken(other, policies=policies).settings
 
 
-def test_the_soft_limit_of_the_configuration_is_for_jobs_that_take_longer(app: Celery, harness: Harness) -> None:
-    """Celery refuses to send a job whose soft limit is above its hard one; for beat, in its log alone."""
+def test_global_soft_limit_yields_to_shorter_hard_limit(app: Celery, harness: Harness) -> None:
+    """Celery does not send a task whose soft limit exceeds its hard one, and beat only logs that."""
     app.conf.update(task_soft_time_limit=240, task_time_limit=300)
     short = harness.job(name="short", shared=False, time_limit=30)(credit)
     both = harness.job(name="both", shared=False, time_limit=30, soft_time_limit=20)(credit)
@@ -243,8 +243,8 @@ def test_a_soft_limit_above_the_hard_one(
         decorate(credit)
 
 
-def test_a_job_that_is_refused_takes_no_other_along(app: Celery, harness: Harness) -> None:
-    """Celery makes all tasks of an app at once, when somebody first asks for one, and would stop at an error."""
+def test_invalid_job_does_not_break_finalization(app: Celery, harness: Harness) -> None:
+    """Celery creates all pending tasks together and would stop at the first error."""
 
     def lazy(name: str, **options: Any) -> Any:
         return app.task(name=name, base=JobTask, shared=False, **options)(credit)
