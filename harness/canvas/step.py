@@ -137,10 +137,10 @@ def name_steps(signature: Signature, *path: object) -> Signature:
         case "chain":
             _name_all_steps(parts.get("tasks"), *path)
         case "group":
-            options.setdefault("task_id", _step_id(*path))
+            options["task_id"] = options.get("task_id") or _step_id(*path)
             _name_all_steps(parts.get("tasks"), *path)
         case "chord":
-            options.setdefault("task_id", _step_id(*path))
+            options["task_id"] = options.get("task_id") or _step_id(*path)
             header, body = parts.get("header"), parts.get("body")
             if isinstance(header, MutableMapping):
                 name_steps(header, *path, "header")
@@ -149,7 +149,7 @@ def name_steps(signature: Signature, *path: object) -> Signature:
             if isinstance(body, MutableMapping):
                 name_steps(body, *path, "body")
         case _:
-            options.setdefault("task_id", _step_id(*path))
+            options["task_id"] = options.get("task_id") or _step_id(*path)
     return signature
 
 

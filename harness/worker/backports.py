@@ -22,7 +22,7 @@ class _Consumer(CeleryConsumer):  # type: ignore[misc]
         super().__init__(*args, **kwargs)
         # A timer thread keeps its entries in `schedule`; the event loop's timer is its own schedule.
         schedule = self.timer.schedule
-        schedule.clear = partial(_clear_connection_timers, schedule._queue)
+        schedule.clear = partial(_clear_connection_timers, schedule._queue, schedule.clear)
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Any:
         """Build the message handler, with acknowledgements routed through `call_soon_ack`."""
@@ -54,10 +54,16 @@ class _Consumer(CeleryConsumer):  # type: ignore[misc]
             fetch.heartbeat.start_thread()
 
 
-def _clear_connection_timers(queue: list[Any]) -> None:
+def _clear_connection_timers(queue: list[Any] | set[Any], clear: Callable[[], None]) -> None:
     """Replace `Timer.clear`, which Celery calls on reconnect, to keep time limits and the harness's own timers."""
-    queue[:] = [scheduled for scheduled in queue if _outlives_connection(scheduled.entry.fun)]
-    heapq.heapify(queue)
+    kept = [scheduled for scheduled in queue if _outlives_connection(scheduled.entry.fun)]
+    if isinstance(queue, set):  # gevent and eventlet: greenlets, which clear() kills
+        queue.difference_update(kept)
+        clear()
+        queue.update(kept)
+    else:
+        queue[:] = kept
+        heapq.heapify(queue)
 
 
 def _outlives_connection(callback: Any) -> bool:

@@ -119,7 +119,9 @@ def between_the_commit_and_the_next_step(desk: Desk, worker: Worker) -> None:
             one.options.update(link=[s("step", add=100)])
         desk.arm(point, who, first)
         body = s("total")
-        result = chain(chord(header, body), s("step")).apply_async(headers={"harness_correlation_id": first})
+        result = chain(chord(header, body, app=desk.app), s("step")).apply_async(
+            headers={"harness_correlation_id": first}
+        )
         desk.fired(point, worker if who == "worker" else None)
         assert result.get(timeout=60) == 5, (point, who)
         ran = desk.of(first)

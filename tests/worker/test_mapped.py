@@ -61,9 +61,8 @@ def in_a_canvas(desk: Desk) -> None:
 def one_item_fails(desk: Desk) -> None:
     items, outer = [(1,), (2, 1, "dead"), (3, 1, "retry")], new()
     mapped = xstarmap(desk.s("step"), items, app=desk.app)
-    mapped.link_error(desk.s("errback"))
     headers = {"harness_correlation_id": outer, "harness_tenant": "acme"}
-    result = mapped.apply_async(task_id=outer, headers=headers)
+    result = mapped.apply_async(task_id=outer, headers=headers, link_error=desk.s("errback"))
     desk.fails(result)
     until(lambda: desk.runs("errback"), 30, "the errback")
     assert sorted(desk.of(outer), key=str) == [("errback", outer), ("step", 1), ("step", 3)]

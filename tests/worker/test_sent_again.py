@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from celery import Celery, chain, chord, group
+from celery import VERSION, Celery, chain, chord, group
 from kombu.utils import json as celerys_json
 
 from harness import Harness
@@ -73,7 +73,7 @@ def send(canvas: Any, **options: Any) -> set[str]:
 
 def ids_in(value: Any) -> set[str]:
     if isinstance(value, dict):
-        found = {value["task_id"]} if "task_id" in value else set()
+        found = {value["task_id"]} if value.get("task_id") else set()
         return found.union(*map(ids_in, value.values()))
     return set().union(*map(ids_in, value)) if isinstance(value, list) else set()
 
@@ -85,7 +85,8 @@ def test_each_sending_has_its_own_ids(name: str) -> None:
     first, second, third = (send(canvas) for _ in range(3))
     assert len(first) == len(second) == len(third) > 0
     assert len(first | second | third) == 3 * len(first)
-    assert celerys_json.dumps(canvas) == before, "what has been sent can be put into a message, or into another canvas"
+    if VERSION >= (5, 7) or not isinstance(canvas, chord):  # earlier versions freeze a chord's header in place
+        assert celerys_json.dumps(canvas) == before, "a sent canvas can be reused in a message or another canvas"
 
 
 @pytest.mark.parametrize("name", [*CANVASES, "a group of a generator"])
