@@ -117,6 +117,12 @@ class Settings(BaseModel):
     )
     schema_name: str = Field("core", alias="schema", description="The PostgreSQL schema of the tables.")
     pool_size: PositiveInt = Field(1, description="Connections per process; as many as threads with the threads pool.")
+    track: tuple[str, ...] = Field(
+        (), description="Glob patterns of the plain tasks whose final failures become dead letters. `!` excludes."
+    )
+    track_timeout: float = Field(
+        60.0, ge=1, le=DAY, description="Seconds of silence after which a worker's tracked tasks are presumed lost."
+    )
     fence_wait: PositiveFloat = Field(10.0, description="How long a delivery waits for the fence of another one.")
     outage_hold: PositiveFloat = Field(900.0, description="How long a message is held while PostgreSQL is away.")
     max_deliveries: PositiveInt = Field(
@@ -233,6 +239,13 @@ class Settings(BaseModel):
     alert_age: PositiveFloat = Field(DAY, description="A job that is in the inbox for longer is an alert.")
     console_url: str | None = Field(None, description="Where people open the console; alerts link to it.")
     sentry: bool = Field(True, description="Report each dead letter to Sentry, where the project has set Sentry up.")
+
+    @field_validator("track", mode="before")
+    @classmethod
+    def _is_pattern_list(cls, patterns: Any) -> Any:
+        if isinstance(patterns, str | bool):
+            raise ValueError('must be a list of task name patterns, such as ["*"] or ["shop.*"]')
+        return patterns
 
     @field_validator("alerts")
     @classmethod

@@ -30,6 +30,7 @@ from harness.core.text import masked, with_app
 from harness.deprecated.names import is_accepted_by_old_name
 from harness.runtime import Runtime
 from harness.store import server
+from harness.tracking.selection import is_track_only
 
 log = logging.getLogger("harness")
 
@@ -40,6 +41,8 @@ CHECKS = {check.name: check for chapter in CHAPTERS for check in vars(chapter).v
 PATIENCE = 5.0
 #: What a worker of `harness dev` does not say: it concerns a deploy, and other services on the same broker.
 OF_DEPLOY = ("time-limit", "default-queue")
+#: These checks do not apply to an app that only tracks tasks.
+JOBS_ONLY = ("pool", "prefetch", "cancel-on-connection-loss", "always-eager", "acks-on-failure")
 
 
 def at_start(harness: Runtime, options: Options | None = None) -> None:
@@ -50,12 +53,13 @@ def at_start(harness: Runtime, options: Options | None = None) -> None:
     facts = Facts(harness, harness.settings, options or Options())
     _read_database(facts)
     refused = []
+    track_only = is_track_only(harness)  # such a worker starts wherever plain Celery does
     is_dev = "HARNESS_DEV_FOLDER" in os.environ
     for check in CHECKS.values():
         if check.start is Start.no or (is_dev and check.name in OF_DEPLOY):
             continue
         for finding in findings_of(check, facts):
-            if finding.verdict is Verdict.broken and check.start is Start.refuses:
+            if finding.verdict is Verdict.broken and check.start is Start.refuses and not track_only:
                 refused.append(finding)
             elif finding.verdict not in (Verdict.ok, Verdict.unknown) or finding.crashed:
                 log.warning("%s", finding)
@@ -84,6 +88,8 @@ def diagnose(harness: Runtime, management: str | None = None, accept: Collection
 
 def findings_of(check: Check, facts: Facts) -> list[Finding]:
     """Make one check. Return an `ok` where it finds nothing, and nothing at all where it does not apply."""
+    if check.name in JOBS_ONLY and is_track_only(facts.harness):
+        return []
     if check.part == "database" and facts.database is None:
         return [Finding(check.name, Verdict.unknown, "Not looked at: PostgreSQL cannot be used.", about=check.about)]
     if check.part in ("streams", "pubsub", "source_queues") and not getattr(facts, check.part):

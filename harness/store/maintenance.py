@@ -18,13 +18,13 @@ class Maintenance:
         query = text("SELECT has_table_privilege(to_regclass(:name), 'INSERT')")
         return bool(session.scalar(query, {"name": self.table.fullname}))
 
-    def claim(self, session: Session, service: str, task: str, interval: float) -> bool:
-        """Claim a run of `task`. At most one caller succeeds every `interval` seconds.
+    def register(self, session: Session, service: str, task: str, interval: float) -> None:
+        """Start the clock of a new task. Beat gets two intervals to run it first."""
+        row = insert(self.table).values(service=service, task=task, claimed_at=func.now() + seconds(interval))
+        session.execute(row.on_conflict_do_nothing())
 
-        The first call for a task only starts the clock, so that beat gets the chance to run it first.
-        """
+    def claim(self, session: Session, service: str, task: str, interval: float) -> bool:
+        """Claim a run of `task`. At most one caller succeeds every `interval` seconds."""
         t = self.table
-        first = insert(t).values(service=service, task=task, claimed_at=func.now() + seconds(interval))
-        session.execute(first.on_conflict_do_nothing())
         due = (t.c.service == service, t.c.task == task, t.c.claimed_at <= func.now() - seconds(interval))
         return session.scalar(update(t).where(*due).values(claimed_at=func.now()).returning(t.c.task)) is not None

@@ -5,6 +5,7 @@ Begin with `install_tasks`.
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -24,6 +25,7 @@ from harness.runtime import Runtime
 from harness.settings import project_keys
 from harness.store.alerts import LEASE
 from harness.store.heartbeats import BEAT, HeartbeatSender
+from harness.tracking.reaper import Reaper
 from harness.watch import audit_seals
 from harness.watch.alerts import watch_alerts
 
@@ -69,9 +71,13 @@ def install_tasks(harness: Runtime) -> None:
         service = harness.settings.service
         return discard_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason)
 
+    reaper = Reaper()
+
     @app.task(name=ALERT, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def alert() -> dict[str, int]:
         """Send alerts, also where no `harness watch` runs. Report the dead letters whose own process has died."""
+        with suppress(DatabaseUnavailable):
+            reaper(harness)
         return _patiently(harness, partial(run_alert, harness))
 
     sealer = audit_seals.Sealer()

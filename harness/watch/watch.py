@@ -12,13 +12,15 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from importlib.util import find_spec
 
 from harness.admin import bulk
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store.heartbeats import EVERY, WATCH, HeartbeatSender
-from harness.watch import alerts, audit_seals
+from harness.tracking.reaper import Reaper
+from harness.watch import alerts, audit_seals, maintenance
 
 log = logging.getLogger("harness")
 
@@ -34,6 +36,7 @@ class Chore:
 
 CHORES = (
     Chore("bulk", 1.0, lambda it: bulk.drive(it.database, it.store, it.settings.service, it.events)),
+    Chore("tracked", 1.0, Reaper()),
     Chore("alerts", 1.0, alerts.watch_alerts),
     Chore("seal", 60.0, audit_seals.Sealer()),
     Chore("audit", 900.0, alerts.check_audit),
@@ -52,14 +55,28 @@ def run_watch(harness: Runtime, worker: str = "") -> None:
             from harness.watch.metrics_port import Port  # what the extra brings
 
             Port(harness, harness.counts.outward).open()
+    start_maintenance(harness, stop)
     watch(harness, stop, name=worker)
+
+
+def start_maintenance(harness: Runtime, stop: threading.Event) -> None:
+    """Cover for beat in a separate thread, so that a long prune or a slow `can_replay` does not delay alerts."""
+    chores = tuple(
+        Chore(task, min(interval / 4, 60.0), partial(maintenance.run_if_overdue, task=task))
+        for task, interval in maintenance.get_intervals(harness).items()
+    )
+    if chores:
+        threading.Thread(target=_run_chores, args=(harness, stop, chores), name="maintenance", daemon=True).start()
 
 
 def watch(harness: Runtime, stop: threading.Event, chores: tuple[Chore, ...] = CHORES, name: str = "") -> None:
     """Do the chores, each in its time, until `stop` is set. The heartbeat has the `name`, or the host's."""
     name = name or platform.node() or "?"
     heartbeat = HeartbeatSender(harness.database, harness.store.heartbeats, harness.settings.service, WATCH, name)
-    chores = (Chore("heartbeat", EVERY, lambda _: heartbeat.send()), *chores)
+    _run_chores(harness, stop, (Chore("heartbeat", EVERY, lambda _: heartbeat.send()), *chores))
+
+
+def _run_chores(harness: Runtime, stop: threading.Event, chores: tuple[Chore, ...]) -> None:
     due = dict.fromkeys(chores, 0.0)
     failures: Counter[Chore] = Counter()
     while not stop.is_set():

@@ -1,0 +1,41 @@
+"""Select the tasks that `track=` applies to."""
+
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+from celery.worker.strategy import default as default_strategy
+from kombu.utils.imports import symbol_by_name
+
+from harness.runtime import Runtime
+
+#: The harness runs these tasks itself and reports their failures in other ways.
+_INTERNAL = ("harness.*", "celery.chord_unlock")
+
+
+def matches(name: str, patterns: Sequence[str]) -> bool:
+    """Return whether `name` matches one of the glob patterns and none of those that start with `!`."""
+    if any(fnmatchcase(name, pattern[1:]) for pattern in patterns if pattern.startswith("!")):
+        return False
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+def tracked_tasks(harness: Runtime) -> list[Any]:
+    """Return the app's tracked tasks, sorted by name. A job is never tracked."""
+    return [
+        task
+        for name, task in sorted(harness.app.tasks.items())
+        if matches(name, harness.settings.track) and not matches(name, _INTERNAL) and not getattr(task, "is_job", False)
+    ]
+
+
+def has_custom_strategy(task: Any) -> bool:
+    """Return whether the task handles its own messages, as celery-batches does. Such a task may bypass tracking."""
+    return symbol_by_name(task.Strategy) is not default_strategy
+
+
+def is_track_only(harness: Runtime) -> bool:
+    """Return whether the app tracks tasks and defines no jobs, so that the requirements of jobs do not apply."""
+    return bool(harness.settings.track) and not any(
+        getattr(task, "is_job", False) and not matches(name, _INTERNAL) for name, task in harness.app.tasks.items()
+    )

@@ -1,0 +1,45 @@
+"""Run the maintenance tasks from the watch process when beat does not."""
+
+import logging
+from collections.abc import Callable
+
+from harness.observe import report_forgotten
+from harness.runtime import Runtime
+from harness.store.heartbeats import BEAT
+from harness.watch.schedule import ALERT, PRUNE, REPLAY, run_prune, run_sweep
+
+log = logging.getLogger("harness")
+
+#: A task is overdue when no worker has run it for this many of its intervals.
+OVERDUE_INTERVALS = 2
+#: Each task's interval setting and work. The watch process always sends alerts and seals the audit log.
+_TASKS: dict[str, tuple[str, Callable[[Runtime], object]]] = {
+    ALERT: ("alert_every", lambda it: report_forgotten(it.database, it.store, it.settings.service, it.events)),
+    REPLAY: ("replay_every", lambda it: run_sweep(it, REPLAY)),
+    PRUNE: ("prune_every", run_prune),
+}
+
+
+def get_intervals(harness: Runtime) -> dict[str, float]:
+    """Return the interval in seconds of each maintenance task that is enabled."""
+    intervals = {task: getattr(harness.settings, setting) for task, (setting, _) in _TASKS.items()}
+    return {task: interval for task, interval in intervals.items() if interval is not None}
+
+
+def run_if_overdue(harness: Runtime, task: str) -> bool:
+    """Run a maintenance task unless beat or another watch process has run it in time. Return whether it ran."""
+    store, service, interval = harness.store, harness.settings.service, get_intervals(harness)[task]
+    with harness.database.begin("claim_maintenance") as session:
+        if not store.maintenance.is_available(session):
+            return False
+        store.maintenance.register(session, service, task, interval)
+        beat_is_on_time = any(
+            (seen.role, seen.name) == (BEAT, task) and seen.age < OVERDUE_INTERVALS * interval
+            for seen in store.heartbeats.seen(session, service)
+        )
+        if beat_is_on_time or not store.maintenance.claim(session, service, task, interval):
+            return False
+    log.debug("watch: running %s in place of beat", task)
+    _, run = _TASKS[task]
+    run(harness)
+    return True
