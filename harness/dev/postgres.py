@@ -38,9 +38,12 @@ class Postgres(Service):
     name: ClassVar[str] = "postgres"
     stop_signal: ClassVar[signal.Signals] = signal.SIGINT  # fast shutdown; SIGTERM would wait for the clients
 
-    def __init__(self, folder: Path, *, fsync: bool = True, settings: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, folder: Path, *, fsync: bool = True, settings: dict[str, str] | None = None, binaries: Path | None = None
+    ) -> None:
         super().__init__(folder)
         self.fsync = fsync
+        self.binaries = binaries
         self.settings = settings or {}
 
     @property
@@ -55,7 +58,7 @@ class Postgres(Service):
 
     def _launch(self) -> ProcessTree:
         user = self._user()
-        binaries = find_binaries(user)
+        binaries = self.binaries or find_binaries(user)
         if not self.data.exists():
             self._initdb(binaries, user)
         elif (made := (self.data / "PG_VERSION").read_text().strip()) != str(found := _version(binaries)):
