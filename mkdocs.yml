@@ -87,7 +87,6 @@ nav:
       - Performance: explanation/performance.md
   - Reference:
       - What each failure turns into: reference/failures.md
-      - Every way to lose a job, measured: reference/measured.md
       - Where it is proven: reference/proofs.md
       - Settings: reference/settings.md
       - Commands: reference/cli.md

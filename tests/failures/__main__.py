@@ -19,7 +19,7 @@ from tests.failures.lanes import lanes, run
 from tests.failures.ways import ALL
 from tests.services import Servers, end_on_sigterm, rabbitmq_missing
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference" / "measured.md"
+PAGE = Path(__file__).parents[2] / "build" / "failures.md"
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -44,7 +44,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "measured.md"
 @click.option(
     "--page",
     type=click.Path(path_type=Path),
-    help="Where the table is written [default: docs/reference/measured.md, if all cases are run].",
+    help="Where the table is written [default: build/failures.md, if all cases are run].",
 )
 def main(
     only: tuple[str, ...],
@@ -105,6 +105,7 @@ def main(
     rows = [row for row in kept.rows.values() if row.broker in brokers and row.side in (side or SIDES)]
     complete = not (only or broker or side)
     if page or complete:
+        (page or PAGE).parent.mkdir(parents=True, exist_ok=True)
         (page or PAGE).write_text(report.markdown(rows))
     if as_json:
         click.echo(report.as_json(rows))
@@ -112,6 +113,7 @@ def main(
         Console(width=None if console.is_terminal else 200).print(report.for_terminal(rows))
         for text in report.faults(rows):
             click.echo(f"not as expected: {text}")
+        click.echo(report.plain_line(rows))
         click.echo(report.last_line(rows))
     sys.exit(1 if report.faults(rows) else 0)
 

@@ -8,24 +8,28 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import itertools
 import json
 import os
 import signal
 import sys
 import time
+import traceback
 from dataclasses import dataclass
 from typing import Any
 
 import tenacity
 from billiard.exceptions import SoftTimeLimitExceeded
 from celery import Celery
-from celery.exceptions import Ignore, Reject
+from celery.exceptions import Ignore, Reject, TaskPredicate
 from kombu import messaging
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job, Policy, backoff
 from harness.db.database import with_driver
+from harness.db.errors import is_unavailable
+from harness.worker.child_bundles import run_bundle
 
 if sys.platform == "linux":
     # PR_SET_PDEATHSIG: a run that is cut off leaves no worker behind.
@@ -40,13 +44,14 @@ app.conf.update(
     broker_url=URL,
     broker_connection_retry_on_startup=True,
     broker_transport_options={
-        "visibility_timeout": int(os.environ.get("FAILURES_VISIBILITY", "4")),
+        # Plain Celery needs it to outlast every job and outage. The short one only gives the harness more duplicates.
+        "visibility_timeout": int(os.environ.get("FAILURES_VISIBILITY", "4" if HARNESS else "20")),
         "unacked_restore_interval": 1,
         "unacked_restore_throttle": 1,
         "unacked_mutex_expire": 5,
     }
     if "redis" in os.environ["BROKER_URL"][:6]
-    else {},
+    else {"confirm_publish": True},
     task_default_queue="jobs",
     task_acks_late=True,
     task_reject_on_worker_lost=True,
@@ -75,7 +80,7 @@ if HARNESS:
         reason="the table is short",
     )
 else:
-    engine = create_engine(with_driver(os.environ["HARNESS_DATABASE_URL"]), pool_size=1)
+    engine = create_engine(with_driver(os.environ["HARNESS_DATABASE_URL"]), pool_pre_ping=True)
 
 
 @dataclass(frozen=True)
@@ -93,9 +98,16 @@ def job(name: str, **options: Any) -> Any:
             return harness.job(name=name, policy=quick, **options)(function)
 
         def plain(self: Any, *args: Any, **kwargs: Any) -> Any:
-            with Session(engine) as session, session.begin():
-                described = PlainJob(self.request.id, self.name, self.request.retries + 1)
-                return function(session, described, *args, **kwargs)
+            try:
+                with Session(engine) as session, session.begin():
+                    described = PlainJob(self.request.id, self.name, self.request.retries + 1)
+                    return function(session, described, *args, **kwargs)
+            except TaskPredicate:  # Retry, Reject, Ignore
+                raise
+            except Exception as error:
+                # The harness's allowance: 30 seconds for an outage, otherwise five attempts.
+                countdown, retries = (2, 15) if is_unavailable(error) else (0.2, 4)
+                raise self.retry(exc=error, countdown=countdown, max_retries=retries) from error
 
         return app.task(name=name, bind=True, **options)(plain)
 
@@ -139,11 +151,47 @@ def echo(session: Session, job: Job, **anything: object) -> None:
     effect(session, job)
 
 
-@job("dies")
-def dies(session: Session, job: Job, how: str, times: int = 99) -> None:
+def is_first_time(marker: str) -> bool:
+    """Return True once per marker file. An attempt number would not do: Celery does not count redeliveries."""
+    with contextlib.suppress(FileExistsError):
+        os.close(os.open(marker, os.O_CREAT | os.O_EXCL))
+        return True
+    return False
+
+
+calls = itertools.count()
+
+
+@job("short", time_limit=5)
+def short(session: Session, job: Job, how: str, marker: str) -> None:
+    """Have one accident, after the process has run some jobs and, on the harness, inside a bundle."""
     effect(session, job)
-    if job.attempt > times:
+    is_bundled = any(frame.f_code is run_bundle.__code__ for frame, _ in traceback.walk_stack(sys._getframe()))
+    if next(calls) < 20 or is_bundled != HARNESS or not is_first_time(marker):
         return
+    match how:
+        case "raise":
+            raise ValueError("once")
+        case "disconnect":
+            session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
+        case "hang":
+            time.sleep(30)
+        case "quit":
+            os.kill(os.getppid(), signal.SIGQUIT)
+            time.sleep(3)
+        case _:
+            die(how)
+
+
+@job("dies")
+def dies(session: Session, job: Job, how: str, marker: str = "") -> None:
+    """Die on every delivery or, with a marker, on the first."""
+    effect(session, job)
+    if not marker or is_first_time(marker):
+        die(how)
+
+
+def die(how: str) -> None:
     if how == "segfault":
         ctypes.string_at(0)
     if how == "os_exit":
@@ -202,8 +250,7 @@ def made(what: str) -> BaseException:
 def once(session: Session, job: Job, note: str) -> None:
     """Fails as long as the file `note` is not there, and makes it: the first try alone fails."""
     effect(session, job)
-    with contextlib.suppress(FileExistsError):
-        os.close(os.open(note, os.O_CREAT | os.O_EXCL))
+    if is_first_time(note):
         raise ValueError("the first try fails")
 
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from tests.failures.case import Case
 from tests.failures.place import Place
 
-#: Plain Celery is given up when nothing has happened for so long, and after so many seconds at all.
-QUIET, LONGEST = 5.0, 30.0
+#: Seconds without a delivery or an effect after which plain Celery is finished, if the broker holds nothing.
+QUIET = 5.0
 #: Reasons of letters that are about one copy and not about its job, which may well be done.
 OF_A_COPY = "('too_old', 'conflict')"
 
@@ -26,6 +26,7 @@ class Row:
     effects: int = 0
     letters: int = 0
     waiting: int = 0
+    dropped: int = 0
     lost: int = 0
     doubled: int = 0
     without_evidence: int = 0
@@ -105,22 +106,23 @@ class Counter:
         return True
 
     def plain_ends(self) -> bool:
-        """Wait until each job has its effect, or nothing happens any more."""
+        """Wait as long as for the harness: until every job has its effect, or nothing is left that could run."""
         last, since = (-1, -1), time.monotonic()
-        deadline = since + LONGEST + self.case.seconds / 4
+        deadline = since + self.case.seconds
         while time.monotonic() < deadline:
             now = (self.place.deliveries(), sum(self.effects().values()))
             if now != last:
                 last, since = now, time.monotonic()
-            done = len(self.effects()) >= self.case.sent and self._is_empty()
-            if time.monotonic() - since > (1.0 if done else QUIET):
+            has_exited = self.place.worker is not None and not self.place.worker.alive
+            done = len(self.effects()) >= self.case.sent
+            if time.monotonic() - since > (1.0 if done else QUIET) and (has_exited or self._is_empty()):
                 return done
             time.sleep(0.1)
         return False
 
     def _is_empty(self) -> bool:
         try:
-            return self.place.left() == 0
+            return self.place.left() == 0 and self.place.held() == 0
         except Exception:  # the broker of the case is away for a moment
             return False
 
@@ -133,6 +135,11 @@ class Counter:
         missing = max(0, case.sent - len(effects) - sum(letters.values()) - waiting)
         evidence = min(missing, sum(case.letters.values())) if place.harness else 0
         doubled = sum(count - 1 for count in effects.values()) + (self.contradictions() if place.harness else 0)
+        dropped = 0
+        if not place.harness:
+            # A job is lost only if the harness completes it. Two payloads under one ID are two tasks to Celery.
+            dropped = max(0, missing - max(0, case.effects - len(effects)))
+            doubled = max(0, doubled - case.letters.get("conflict", 0))
         return Row(
             case,
             place.side,
@@ -141,7 +148,8 @@ class Counter:
             effects=sum(effects.values()),
             letters=sum(letters.values()),
             waiting=waiting,
-            lost=missing - evidence,
+            dropped=dropped,
+            lost=missing - evidence - dropped,
             doubled=doubled,
             without_evidence=evidence,
             deliveries=place.deliveries() - self.first_delivery,

@@ -13,8 +13,9 @@ from typing import Any
 
 from tests.failures.case import SIDES, Case
 from tests.failures.count import Counter, Row
-from tests.failures.place import Place
+from tests.failures.place import QUEUE, Place
 from tests.services import Servers
+from tests.worker.running import until
 
 #: Cases that share a worker, at most.
 SHARING = 8
@@ -126,7 +127,7 @@ def run_case(place: Place, case: Case) -> Row:
                 case.wrong(place)
             ended_well = counter.harness_ends() if place.harness else counter.plain_ends()
         except AssertionError as error:
-            fault, ended_well = (str(error)[:200] if place.harness else ""), False
+            fault, ended_well = str(error)[:200], False
     finally:
         if case.after is not None:
             with contextlib.suppress(Exception):
@@ -135,9 +136,10 @@ def run_case(place: Place, case: Case) -> Row:
     clean = case.shares and not worker_ended and not fault and (ended_well or _at_rest(place))
     if not clean:
         place.stop_worker(kill=not place.harness)
+        until(lambda: not place.has_consumer(), 60, "the broker has requeued the unacknowledged messages")
     left = _left(place)
-    if place.harness and left and not case.starts:
-        # What came again at the last moment, or was not acknowledged before the end: it is a duplicate now.
+    if place.harness and ended_well and left and not case.starts:
+        # Every job has its outcome already. These are duplicates, which must change nothing.
         place.start_worker(case)
         counter.harness_ends()
         counter.is_quiet()
@@ -163,7 +165,5 @@ def _at_rest(place: Place) -> bool:
 
 
 def _left(place: Place) -> int:
-    try:
-        return place.left()
-    except Exception:
-        return 0
+    """Count the messages in every queue that the case sends to."""
+    return sum(map(place.left, {QUEUE, *(one.options.get("queue", QUEUE) for one in place.case.send)}))

@@ -206,7 +206,7 @@ class Place:
         finally:
             wires.close()
 
-    def enqueue(self, one: Send, job_id: str) -> None:
+    def enqueue(self, one: Send, job_id: str, *, commit: bool = True) -> None:
         """Through `harness.enqueue`, in a transaction of the producer's."""
         app = self._client()
         made = Harness(app, service="failures", database_url=self.database)
@@ -216,8 +216,10 @@ class Place:
             """The worker has the handler."""
 
         try:
-            with made.database.begin() as session:
+            with made.database.engine.connect() as session:
                 made.enqueue(session, job.signature(kwargs=dict(one.kwargs), options=dict(one.options)), job_id=job_id)
+                if commit:
+                    session.commit()
         finally:
             made.close()
             app.close()
@@ -234,15 +236,23 @@ class Place:
     def deliveries(self) -> int:
         return self.deliveries_file.stat().st_size
 
-    def left(self) -> int:
+    def left(self, queue: str = QUEUE) -> int:
         """Messages with the broker: ready and, on a Redis-protocol broker, unacknowledged. Raises while it is away."""
-        wires = Wires(self.url, QUEUE)
+        wires = Wires(self.url, queue)
         try:
             return wires.left()
         except NotFound:
             return 0
         finally:
             wires.close()
+
+    def has_consumer(self) -> bool:
+        """Whether RabbitMQ has yet to notice that the worker is gone, and to requeue its messages."""
+        if not self.amqp:
+            return False
+        with contextlib.suppress(NotFound), contextlib.closing(Wires(self.url, QUEUE)) as wires:
+            return bool(wires.channel.queue_declare(QUEUE, passive=True).consumer_count)
+        return False
 
     def held(self) -> int:
         """Messages with the broker, those in the worker's hands among them; RabbitMQ counts once a second."""

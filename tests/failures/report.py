@@ -12,7 +12,7 @@ from rich.table import Table
 
 from tests.failures.count import Row
 
-COLUMNS = ("sent", "effects", "letters", "waiting", "lost", "doubled", "deliveries")
+COLUMNS = ("sent", "effects", "letters", "waiting", "dropped", "lost", "doubled", "deliveries")
 Pair = tuple[Row | None, Row | None]
 
 
@@ -30,6 +30,13 @@ def last_line(rows: Sequence[Row]) -> str:
     return (
         f"cases: {len(ours)} lost: {lost} doubled: {doubled} without evidence: {sum(r.without_evidence for r in ours)}"
     )
+
+
+def plain_line(rows: Sequence[Row]) -> str:
+    """Count cases rather than jobs, because the number of jobs in a case is arbitrary."""
+    plain = [row for row in rows if row.side == "plain" and not row.fault]
+    lost, doubled, dropped = (sum(bool(getattr(row, name)) for row in plain) for name in ("lost", "doubled", "dropped"))
+    return f"plain Celery: cases: {len(plain)} with a job lost: {lost} doubled: {doubled} dropped: {dropped}"
 
 
 def faults(rows: Sequence[Row]) -> list[str]:
@@ -69,21 +76,28 @@ def _cell(row: Row, name: str) -> str:
 
 def markdown(rows: Sequence[Row]) -> str:
     both = pairs(rows)
-    plain = [row for row in rows if row.side == "plain"]
-    harmed = [row for row in plain if row.lost or row.doubled]
-    head = f"""# Every way to lose a job, measured
+    head = f"""# Failure lab
 
-Written by `make failures` on {datetime.now(UTC):%Y-%m-%d}: Celery {version("celery")}, kombu {version("kombu")},
-Python {platform.python_version()}, on RabbitMQ and a Redis-protocol broker. In each cell: the harness | plain Celery
-with `task_acks_late`, `task_reject_on_worker_lost`, prefetch 1 and JSON, on the same messages and the same accident.
+Written by `make failures` on {datetime.now(UTC):%Y-%m-%d} with Celery {version("celery")}, kombu {version("kombu")}
+and Python {platform.python_version()}. Each cell shows the harness, then plain Celery.
 
-*sent*: jobs. *effects*: committed rows of the handler. *dead letters*: rows that an operator finds. *waiting*: in the
-inbox or, for plain Celery, still with the broker when nothing happened any more. *lost*: no effect, and nothing that
-says so. *doubled*: effects beyond the first of a job. *deliveries*: messages that the worker was given, its own retries
-among them. †: the worker had ended by itself.
+    harness: {last_line(rows)}
+    {plain_line(rows)}
 
-`{last_line(rows)}`; plain Celery lost or doubled in {len(harmed)} of {len(plain)} rows
-({sum(row.lost for row in plain)} jobs lost, {sum(row.doubled for row in plain)} effects too many).
+Plain Celery runs with `task_acks_late`, `task_reject_on_worker_lost`, prefetch 1, publisher confirms and
+`pool_pre_ping`. Like the harness, it makes five attempts and retries a database outage for 30 seconds. The handlers
+are not idempotent. In way 15 and for the undeclared queue, the harness sends with `enqueue` and Celery has no outbox.
+The cases were chosen to break things: the counts say nothing about how often that happens.
+
+| column | meaning |
+|---|---|
+| effects | Rows that handlers committed |
+| letters | Dead letters |
+| waiting | Jobs still in the inbox or, for Celery, in the broker, including those redelivered endlessly |
+| dropped | Jobs that neither side completes (always failing, malformed, revoked) and whose message Celery discards |
+| lost | Jobs that should have completed, and have no effect, dead letter or message. Celery may have logged them |
+| doubled | Effects beyond a job's first |
+| deliveries | Messages received, including retries. † means that the worker exited |
 """
     lines = [head]
     way = None
@@ -119,6 +133,7 @@ def as_json(rows: Sequence[Row]) -> str:
                 | {"seconds": round(r.seconds, 1)}
                 for r in rows
             ],
+            "plain_line": plain_line(rows),
             "last_line": last_line(rows),
             "not_as_expected": faults(rows),
         },

@@ -1,4 +1,4 @@
-"""A few cases of the table, on the harness's side alone: the command runs, and what it counts is so."""
+"""A few cases of the table: the command runs, counts correctly and is fair to plain Celery."""
 
 import json
 from contextlib import nullcontext
@@ -20,10 +20,24 @@ from tests.services import Servers
 CASES = ("child killed each time", "compressed bomb", "same id, two tasks", "forged relay headers")
 
 
-def test_some_cases_on_redis(servers: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def lab(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "Servers", lambda: servers)
     monkeypatch.setattr(command, "closing", nullcontext)  # other tests go on with these servers
     monkeypatch.setattr(place, "FailingWorker", place.ForkedFailingWorker)
+
+
+def test_plain_celery_survives_what_it_can(lab: None) -> None:
+    names = ("child killed once", "connection ended in the work", "same id, other payload", "body is no JSON")
+    words = ["--broker", "redis", "--side", "plain", "--json", *(f"--only={name}" for name in names)]
+    run = CliRunner().invoke(command.main, words)
+    assert run.exit_code == 0, run.output
+    columns = ("effects", "dropped", "lost", "doubled")
+    rows = {row["case"]: [row[name] for name in columns] for row in json.loads(run.stdout)["rows"]}
+    assert [rows[name] for name in names] == [[1, 0, 0, 0], [1, 0, 0, 0], [2, 0, 0, 0], [0, 1, 0, 0]]
+
+
+def test_some_cases_on_redis(lab: None, tmp_path: Path) -> None:
     page = tmp_path / "FAILURES.md"
     words = ["--broker", "redis", "--side", "harness", "--json", *(f"--only={name}" for name in CASES)]
     run = CliRunner().invoke(command.main, [*words, "--logs", str(tmp_path / "logs"), "--page", str(page)])

@@ -3,6 +3,7 @@
 from tests.failures.case import Case
 from tests.failures.ways import (
     brokers,
+    bundles,
     children,
     databases,
     exceptions,
@@ -38,6 +39,7 @@ ALL: list[Case] = sorted(
             pools,
             losses,
             strangers,
+            bundles,
         )
         for case in module.CASES
     ),

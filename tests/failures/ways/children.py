@@ -7,7 +7,7 @@ CASES = [
         "child killed once",
         1,
         "SIGKILL to the process of the job, on its first try",
-        [Send("dies", {"how": "kill", "times": 1})],
+        [Send("dies", {"how": "kill", "marker": "{file}"})],
     ),
     Case("child killed each time", 1, "SIGKILL on every try", [Send("dies", {"how": "kill"}, 2)], 0, {"crashed": 2}),
     Case(

@@ -9,7 +9,7 @@ def other_payload(place: Place) -> None:
     """The same id once more, with other arguments, when the first is done."""
     from tests.worker.running import until
 
-    until(lambda: place.state.effects(place.sent[0]) or not place.harness, 20, "the first is done")
+    until(lambda: place.state.effects(place.sent[0]), 20, "the first is done")
     place.sender.send_task("credit", kwargs={"points": 2}, task_id=place.sent[0])
 
 

@@ -9,6 +9,12 @@ def answer_lost(place: Place) -> None:
     place.sender.send_task("credit", task_id=place.sent[0])
 
 
+def roll_back(place: Place) -> None:
+    """A careful Celery producer sends after the commit, so it sends nothing here."""
+    if place.harness:
+        place.enqueue(Send(), "rolled-back", commit=False)
+
+
 CASES = [
     Case(
         "publish answer lost",
@@ -28,5 +34,5 @@ CASES = [
         brokers=("rabbitmq",),
         settings={"task_create_missing_queues": True},
     ),
-    Case("rolled back", 12, "the producer's transaction is rolled back: no job at all", [], 0, jobs=0),
+    Case("rolled back", 12, "the producer's transaction is rolled back: no job at all", [], 0, jobs=0, wrong=roll_back),
 ]
