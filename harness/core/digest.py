@@ -1,7 +1,8 @@
-"""Do two messages under one id have the same content? One may pass by position what the other passes by name.
+"""Decide whether two messages with the same job ID have the same arguments.
 
-A fence keeps the digest of the arguments as they first came. A later message has the same content if one of the ways to
-write its arguments has that digest. So no stored digest depends on the handler's signature, which may change.
+A fence stores the digest of the arguments as they first arrived. A later message is a duplicate if any equivalent form
+of its arguments (positional or keyword, with or without defaults) has that digest. Stored digests therefore do not
+depend on the handler's signature, which may change.
 """
 
 import inspect
@@ -21,13 +22,13 @@ from harness.core.text import safe_repr
 from harness.core.validation import Signature
 from harness.deprecated.digests import former_spellings
 
-#: A header. The job stands for a time at which it was due, and comes again if several beats have noticed that.
+#: Header of a scheduled run, which several beat processes may send.
 FIRING = "harness_firing"
 _PARAMETER = inspect.Parameter
-#: Values of which every process makes the same text; the `repr` of others may hold an address.
+#: Types with the same `repr` in every process. That of other types may contain an address.
 _STABLE = (str, bytes, int, float, type(None), date, time, timedelta, Decimal, UUID)
-#: So many ways to write the arguments are tried; a handler with many defaults has more.
-_MOST_FORMS = 512
+#: Maximum number of argument forms to try. A handler with many defaults has more.
+_MAX_FORMS = 512
 #: The search for a digest stored by an earlier release hashes about this many characters at most.
 _FORMER_BUDGET = 1_000_000
 _ID_DIGITS = 16
@@ -35,24 +36,33 @@ _ID_DIGITS = 16
 
 @dataclass(frozen=True)
 class Forms:
-    """Compares the content of messages as their handlers would get it. If it can't, the digest alone counts.
+    """Compare messages by the arguments that their handler would receive.
 
-    `signature(task)`: that of the task's handler, None if the task is unknown. `read(message)`: its `(args, kwargs)`;
-    may raise.
+    Attributes:
+        signature: Returns a task's signature, or None for an unknown task.
+        read: Decodes a message into `(args, kwargs)`. If it raises, only identical digests match.
     """
 
     signature: Callable[[str], Signature | None] = lambda task: None
     read: Callable[[Message], tuple[Sequence[Any], Mapping[str, Any]]] = lambda message: ((), {})
 
     def is_same(self, task: str, message: Message, known: bytes) -> bool:
-        """Is `known` the digest of the message's content, written in another form?"""
+        """Return whether `known` is the digest of an equivalent form of the message's arguments."""
         found = self._arguments(task, message)
         return found is not None and same_content(known, *found)
 
     def digest_of(self, task: str, message: Message) -> bytes | None:
-        """`named_digest` of the message's content, None if it can't be told."""
+        """Return the `named_digest` of the message's arguments, or None if they cannot be read."""
         found = self._arguments(task, message)
         return None if found is None else named_digest(*found)
+
+    def former_conflict_ids(self, task: str, job_id: str, message: Message) -> list[str]:
+        """Return the IDs under which release d6581f3 may have recorded this message as a conflict."""
+        if (found := self._arguments(task, message)) is None:
+            return []
+        signature, args, kwargs = found
+        spellings = [(args, kwargs), *_former_arguments(*found)]
+        return [conflict_id(job_id, _digest_by_name(signature.sent, *each) or digest(*each)) for each in spellings]
 
     def _arguments(self, task: str, message: Message) -> tuple[Signature, Sequence[Any], Mapping[str, Any]] | None:
         signature = self.signature(task)
@@ -66,9 +76,9 @@ class Forms:
 
 
 def same_content(known: bytes, signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    """Is `known` the digest of these arguments in any form?
+    """Return whether `known` is the digest of any equivalent form of these arguments.
 
-    Also true for values whose text differs from process to process: their digest means nothing.
+    Values whose `repr` differs between processes always match, because their digest is meaningless.
     """
     if not _is_stable([args, kwargs]):
         return True
@@ -92,14 +102,14 @@ def _former_arguments(
     signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Iterator[tuple[tuple[Any, ...], dict[str, Any]]]:
     """Yield the arguments in the spellings in which release d6581f3 may have sent them."""
-    spellings = former_spellings((tuple(args), dict(kwargs)), signature.each(args, kwargs, typed))
     with suppress(Exception):  # a model's own __eq__ or computed field may raise anything
+        spellings = former_spellings((tuple(args), dict(kwargs)), signature.each(args, kwargs, typed))
         for positional, named in islice(spellings, _search_limit(args, kwargs)):
             yield tuple(positional), named
 
 
 def _search_limit(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
-    return max(16, min(4 * _MOST_FORMS, _FORMER_BUDGET // len(safe_repr([args, kwargs]))))
+    return max(32, min(4 * _MAX_FORMS, _FORMER_BUDGET // len(safe_repr([args, kwargs]))))
 
 
 def _as_marked(adapter: Adapter, value: Any) -> Any:
@@ -110,32 +120,39 @@ def _as_marked(adapter: Adapter, value: Any) -> Any:
 
 
 def named_digest(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-    """The digest of these arguments by name and without defaults: the same however they are written."""
+    """Return a digest that all equivalent forms share: arguments by name, without defaults."""
+    with suppress(TypeError, ValueError):
+        if named := _digest_by_name(signature.written, *signature.each(args, kwargs, rewrite)):
+            return named
+    return digest(args, kwargs)
+
+
+def _digest_by_name(sent: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes | None:
     try:
-        named = _Named.of(signature.written, *signature.each(args, kwargs, rewrite))
+        named = _Named.of(sent, tuple(args), dict(kwargs))
     except (TypeError, ValueError):
         named = None
     if named is None:
-        return digest(args, kwargs)
+        return None
     return digest([], {name: value for name, value in named.full.items() if name not in named.optional} | named.more)
 
 
 def digest_of_firing(message: Message) -> bytes | None:
-    """That of no arguments for a job whose arguments beat works out when it sends it; None for any other.
+    """Return a constant digest if beat computed the message's arguments, otherwise None.
 
-    Two beats may come to different ones. It is one job all the same.
+    Two beat processes may compute different arguments for the same scheduled run.
     """
     return digest((), {}) if message.headers.get(FIRING) else None
 
 
 def digest_of_json(message: Message) -> bytes | None:
-    """The digest of a plain JSON message's arguments, without Celery; None for any other message."""
+    """Return the digest of a plain JSON message's arguments without using Celery, or None for other messages."""
     if (firing := digest_of_firing(message)) is not None:
         return firing
     body = message.body
     if message.content_type != "application/json" or message.headers.get("compression") or b"__type__" in body:
         return None
-    if b"\\u005" in body:  # kombu's mark of a type of its own, in disguise
+    if b"\\u005" in body:  # may be an escaped __type__
         return None
     try:
         payload = json.loads(body.decode("utf-8"))
@@ -148,7 +165,7 @@ def digest_of_json(message: Message) -> bytes | None:
 
 
 def conflict_id(job_id: str, other: bytes) -> str:
-    """The id of the content with the digest `other`, if `job_id` stands for another content."""
+    """Return the job ID for a message that reuses `job_id` with different arguments, whose digest is `other`."""
     return job_key(f"{job_id}#{other.hex()[:_ID_DIGITS]}", b"")
 
 
@@ -162,7 +179,7 @@ class _Named(NamedTuple):
 
     @classmethod
     def of(cls, sent: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> "_Named | None":
-        """None for arguments behind a star, which have no name. Raises TypeError if they do not fit."""
+        """Bind the arguments, or return None if any go to `*args`. Raises TypeError if they do not fit."""
         given = sent.bind(*args, **kwargs).arguments
         parameters = sent.parameters.values()
         if any(p.kind is _PARAMETER.VAR_POSITIONAL and given.get(p.name) for p in parameters):
@@ -187,7 +204,7 @@ def _forms(
         for parameter in (*given.parameters, None):
             yield [*positional], named | given.more
             made += 1
-            if made == _MOST_FORMS:
+            if made == _MAX_FORMS:
                 return
             if parameter is None or parameter.kind is _PARAMETER.KEYWORD_ONLY or parameter.name not in named:
                 break
@@ -195,7 +212,7 @@ def _forms(
 
 
 def _subsets(names: Sequence[str]) -> Iterator[frozenset[str]]:
-    """The likely ones first: nothing, then everything."""
+    """Yield every subset, starting with the likeliest: the empty and the full one."""
     for size in dict.fromkeys((0, len(names), *range(len(names)))):
         for chosen in combinations(names, size):
             yield frozenset(chosen)

@@ -18,6 +18,7 @@ from pydantic_core import to_jsonable_python
 
 #: One way to spell a value differently, and the keys that lead to it. All items of a list share a path.
 _Variant = tuple[str, tuple[Any, ...]]
+_LIKELIEST_FIRST = ("omitted", "unaliased", "computed", "number", "string", "isoformat")
 _PRESERVED_BY_KOMBU = (bytes, date, time, Decimal, UUID)
 
 
@@ -31,7 +32,7 @@ def former_spellings(sent: Any, validated: Any) -> Iterator[Any]:
     first = _Speller(set())
     yield first.spell(sent, validated)
     variants = list(first.possible)
-    kinds = list(dict.fromkeys(kind for kind, _ in variants))
+    kinds = sorted({kind for kind, _ in variants}, key=_LIKELIEST_FIRST.index)
     # Callers are mostly consistent. Apply each kind of variant everywhere or nowhere, with ever more exceptions.
     styles = [{variant for variant in variants if variant[0] in chosen} for chosen in _subsets(kinds)]
     seen: set[frozenset[_Variant]] = {frozenset()}

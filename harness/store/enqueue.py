@@ -18,6 +18,7 @@ from psycopg2.extensions import connection as PgConnection
 from sqlalchemy import Connection, Row, Text, TextClause, bindparam, event, text
 from sqlalchemy.orm import Session
 
+from harness.core.digest import Forms
 from harness.core.errors import ConflictingJob
 from harness.core.failure import Failure, Reason
 from harness.core.message import Message, view_of
@@ -293,6 +294,7 @@ class Conflicts:
     """The one statement that files a conflict, a known job id with other arguments: fence, dead letter, audit row."""
 
     def __init__(self, fences: str, letters: str, audit: str) -> None:
+        self.forms = Forms()
         # Fence first: if it exists, the same conflict was filed before and nothing is written.
         self._sql = with_texts(
             f"""
@@ -302,11 +304,12 @@ class Conflicts:
                     content_encoding text, headers text, properties text, queue text, ordering_key text,
                     sequence bigint, tenant text, priority smallint, correlation_id text, digest text, payload jsonb,
                     reason text, error_type text, error_message text, fingerprint text, failures jsonb,
-                    actor text, details jsonb
+                    actor text, details jsonb, former_ids text[]
                 )
             ), fence AS (
                 INSERT INTO {fences} (job_id, consumer, state, digest)
                 SELECT n.job_id, n.consumer, 'dead', decode(n.digest, 'base64') FROM new n
+                WHERE (SELECT count(*) FROM {fences} WHERE job_id = ANY(n.former_ids) AND consumer = n.consumer) = 0
                 ON CONFLICT (job_id, consumer) DO NOTHING RETURNING job_id
             ), letter AS (
                 INSERT INTO {letters} (
@@ -350,6 +353,7 @@ class Conflicts:
         row = _arrival(arrival) | {
             "service": arrival.service,
             "job_id": own_id,
+            "former_ids": self.forms.former_conflict_ids(arrival.task, arrival.job_id, arrival.message),
             "sequence": arrival.sequence,
             "digest": _base64(digest),
             "payload": view_of(arrival.message) if payload is None else payload,

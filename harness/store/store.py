@@ -67,4 +67,6 @@ class Store:
         """
         store = copy(self)
         store.forms, store.remember = forms, remember
+        store.conflicts = copy(self.conflicts)
+        store.conflicts.forms = forms
         return store

@@ -86,6 +86,7 @@ def test_jobs_take_effect_once_and_in_order(restore, release, revision, empty_da
     letters = "SELECT job_id FROM core.dead_letters ORDER BY id"
     before = column(letters)
     shop.send_orders(harness)
+    shop.send_conflict(harness)  # already has its dead letter
     shop.send_conflict(harness, "2.51")
     with running_worker(empty_database, redis_url, tmp_path) as log:
         pending = {"queued", "linked", "retry", "delayed"}

@@ -100,6 +100,7 @@ def test_every_link_leads_somewhere(file: Path) -> None:
 
 
 @pytest.mark.process
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a Git checkout")
 def test_no_page_is_ignored_by_git() -> None:
     done = subprocess.run(["git", "check-ignore", *PAGES], cwd=ROOT, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (1, ""), "git ignores these, so a checkout has not got them"

@@ -1,0 +1,198 @@
+"""Deprecated names behave as they did, and stay out of `--help`."""
+
+import logging
+import signal
+import subprocess
+from contextlib import closing
+from importlib import import_module
+from unittest.mock import patch
+
+import pytest
+import sentry_sdk
+from celery import Celery
+from kombu import Queue
+
+from harness import Harness, Received
+from harness.checks.run import CHECKS
+from harness.core.errors import ConfigError
+from harness.core.outcome import Deferred, JobDead
+from harness.deprecated import imports, names
+from harness.dev.process import spawn
+from harness.observe import log_event, send_to_sentry
+from harness.store import migrations
+from harness.testing import Reason, failpoints
+from tests.checks.doctor import patient
+from tests.cli.conftest import Shell
+from tests.services import run_sql
+
+DAY = 86_400
+TEXTS = ("service", "consumer", "job_id", "error_type", "message", "fingerprint", "traceback")
+DEAD = JobDead(**dict.fromkeys(TEXTS, "x"), reason=Reason.permanent, letter_id=9)
+
+
+@pytest.fixture
+def shell(place):
+    with closing(Shell(place.url)) as made:
+        yield made
+
+
+@pytest.mark.parametrize(("old", "new"), imports.MOVED.items())
+def test_old_path_imports_the_same_module(old, new):
+    assert import_module(old) is import_module(new)
+    assert import_module(new).__spec__.name == new
+
+
+def test_fields_have_both_names():
+    assert (DEAD.letter_id, DEAD.dead_letter_id) == (9, 9)
+    assert Received("a", letter_id=3) == Received("a", dead_letter_id=3)
+    assert Deferred(1, 2.0, None, True).spends_try
+
+
+def test_log_has_letter_id(caplog):
+    with caplog.at_level(logging.INFO, "harness.events"):
+        log_event(DEAD)
+    assert " letter_id=9 " in caplog.messages[-1]
+    assert caplog.records[-1].harness["letter_id"] == 9
+
+
+def test_sentry_context_has_letter_id():
+    events = []
+    client = sentry_sdk.Client(
+        dsn="", release="test", default_integrations=False, before_send=lambda event, _: events.append(event)
+    )
+    with sentry_sdk.new_scope() as scope:
+        scope.set_client(client)
+        send_to_sentry(DEAD)
+    assert events[0]["contexts"]["dead letter"]["letter_id"] == 9
+
+
+def read_settings(conf, **overrides):
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.update(conf)
+    return Harness(app, database_url="postgresql://127.0.0.1:1/unused", **overrides).settings
+
+
+@pytest.mark.parametrize(
+    ("conf", "overrides", "days"),
+    [
+        ({"harness_letters_ttl": 2 * DAY}, {}, 2),
+        ({"harness_letters_ttl": 60}, {}, 1),
+        ({"harness_letters_ttl": 2 * DAY, "harness_dead_letters_ttl": 3 * DAY}, {}, 3),
+        ({"harness_dead_letters_ttl": 3 * DAY}, {"letters_ttl": 4 * DAY}, 4),
+    ],
+)
+def test_letters_ttl(conf, overrides, days):
+    settings = read_settings(conf, **overrides)
+    assert settings.dead_letters_ttl == settings.letters_ttl == days * DAY
+
+
+@pytest.mark.parametrize("value", [0, "long", None])
+def test_invalid_letters_ttl_is_rejected(value):
+    with pytest.raises(ConfigError, match="letters_ttl"):
+        read_settings({"harness_letters_ttl": value})
+
+
+@pytest.mark.parametrize(("old", "new"), names.FAIL_POINTS.items())
+def test_old_fail_point_arms_the_new_one(tmp_path, old, new):
+    [file] = failpoints.arm(tmp_path, old, "kill_process").files
+    assert file.name.startswith(f"{new}.")
+
+
+@pytest.mark.process
+def test_spawn(tmp_path):
+    with spawn(["/bin/pwd"], folder=tmp_path, death_signal=signal.SIGKILL, output=subprocess.PIPE) as process:
+        assert process.stdout.read().decode().strip() == str(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("line", "note"),
+    [
+        ("1 --reason test", "test"),
+        ("--reason=expired 1", "expired"),
+        ("1 --reason --note", "--note"),
+        ("--dead-reason permanent --reason expired --yes", "expired"),
+        ("--dead-reason=permanent --note test --yes", "test"),
+        ("--reason permanent --note test --yes", "test"),
+    ],
+)
+def test_discard_takes_old_and_new_options(place, shell, line, note):
+    letters = [place.dead("a", reason=Reason.permanent), place.dead("b", reason=Reason.expired)]
+    shell("dead-letters", "discard", *line.split())
+    assert [place.letter(each).discard_reason for each in letters] == [note, None]
+
+
+def test_discard_does_not_take_a_filter_for_the_note(place, shell):
+    letter = place.dead("a", reason=Reason.permanent)
+    assert "--note" in shell("dead-letters", "discard", "--task=pay", "--reason=expired", "--yes", code=2).stderr
+    assert place.letter(letter).status == "pending_review"
+
+
+def test_show_tracebacks(place, shell):
+    show = ("dead-letters", "show", place.dead("a"))
+    assert shell(*show, "--tracebacks").stdout == shell(*show, "--full").stdout != shell(*show).stdout
+
+
+def test_inbox_shows_only_a_waiting_job(place, shell):
+    place.wait("waits")
+    place.dead("dead")
+    assert "pay waits" in shell("inbox", "--limit", 5, "waits").stdout
+    shell("inbox", "dead", code=3)
+
+
+def test_dev_embedded(shell):
+    with patch("harness.cli.serve.dev.callback") as dev:
+        shell("dev", "--embedded")
+        shell("dev", "--embedded", "--configured", code=2)
+    assert [call.kwargs["configured"] for call in dev.call_args_list] == [False]
+
+
+def test_help_omits_aliases(shell):
+    commands = ("dev", "check", "dead-letters show", "dead-letters discard")
+    text = "".join(shell(*command.split(), "--help").stdout for command in commands)
+    assert not [word for word in ("--embedded", "--tracebacks", "--dead-reason", "schema-behind") if word in text]
+
+
+def verdicts(doctor, check, accepted):
+    findings = doctor.report("--accept", accepted)["findings"]
+    return [finding["verdict"] for finding in findings if finding["name"] == check]
+
+
+def test_old_check_names_map_to_existing_results():
+    for check, verdict, _ in names.CHECKS.values():
+        assert verdict in {"ok", *(answer.verdict for answer in CHECKS[check].answers)}, check
+
+
+def test_old_check_name_accepts_only_its_own_finding(empty_database):
+    with patient(empty_database, "memory://") as doctor:
+        assert verdicts(doctor, "schema", "schema-behind") == ["broken"]
+        migrations.upgrade(empty_database, revision="0005")
+        assert verdicts(doctor, "schema", "schema-behind") == ["accepted"]
+        assert verdicts(doctor, "schema", "schema-ahead") == ["warning"]
+        run_sql(empty_database, "UPDATE core.harness_version SET version_num = '9999'")
+        assert verdicts(doctor, "schema", "schema-ahead") == ["accepted"]
+
+
+def test_old_check_names_match_the_findings_text(database, redis_url):
+    def add_job(harness):
+        @harness.job(name="call", shared=False, effects="external", can_replay=lambda session, arguments: True)
+        def call(): ...
+
+    conf = {
+        "harness_prune_every": None,
+        "harness_replay_every": None,
+        "task_soft_time_limit": 300,
+        "worker_pool": "solo",
+        "task_queues": [Queue("billing", no_ack=True)],
+        "broker_transport_options": {"ack_emulation": False},
+    }
+    with patient(database, redis_url, conf, add_job) as doctor:
+        for old in (
+            "prune",
+            "replay",
+            "soft-time-limit",
+            "pool-limits",
+            "external-pool",
+            "queue-no-ack",
+            "ack-emulation",
+        ):
+            assert verdicts(doctor, names.CHECKS[old][0], old).count("accepted") == 1, old

@@ -1,0 +1,71 @@
+"""Digests of arguments as kombu carried them match the same arguments, and only those."""
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, time, timedelta
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+from kombu.utils import json
+from pydantic import BaseModel, RootModel
+
+from harness.core.digest import same_content
+from harness.core.message import digest
+from harness.core.validation import Signature
+from tests.compat.app.shop import BRIEF, NOON, ORDERS, Order
+
+PRICE = Decimal("2.50")
+
+
+@dataclass
+class Fee:
+    amount: Decimal
+    label: str = "card"
+
+
+class Slot(BaseModel):
+    at: time
+    length: timedelta
+    token: bytes
+    guests: set[UUID]
+
+
+def matches(annotation, before, after):
+    def handler(value: annotation, flag: bool = False): ...
+
+    signature = Signature.of(handler, {})
+    stored = digest(*json.loads(json.dumps([[before], {}])))
+    return same_content(stored, signature, *json.loads(json.dumps(signature.write((after,), {}))))
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        *((Order, order) for order in ORDERS.values()),
+        (list[Order] | None, [BRIEF, BRIEF | {"weight": 1.5}] * 200),
+        (dict[int, Order], {1: BRIEF}),
+        (list[datetime], [NOON, NOON.replace(tzinfo=None)]),
+        (tuple[datetime, Decimal], (NOON, PRICE)),
+        (RootModel[list[Decimal]], [PRICE]),
+        (Fee, {"amount": PRICE}),
+        (Slot, {"at": time(9, tzinfo=UTC), "length": 60, "token": b"a", "guests": [UUID(int=1), UUID(int=2)]}),
+    ],
+)
+def test_identical_resend_matches(annotation, value):
+    assert matches(annotation, value, value)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"amount": Decimal("2.51")},
+        {"id": UUID(int=8)},
+        {"at": NOON + timedelta(microseconds=1)},
+        {"at": NOON.replace(tzinfo=None)},
+        {"weight": 1.0},
+        {"lines": [{"price": PRICE}]},
+    ],
+)
+def test_different_arguments_still_conflict(change):
+    assert not matches(Order, BRIEF, BRIEF | change)
+    assert not matches(Order, BRIEF | change, BRIEF)
