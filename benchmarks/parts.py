@@ -26,7 +26,7 @@ from harness.brokers.redis_fetch import is_readable
 from harness.core.message import Message, digest
 from harness.core.outcome import Completed
 from harness.core.text import uuid7
-from harness.db.session import effect_of
+from harness.db.statements import inspect_sql
 from harness.delivery.types import Job
 from harness.jobs.task import JobTask
 from harness.observe import event_of
@@ -108,7 +108,7 @@ class _Measured:
             ),
             "validate the arguments": lambda: signature.validate([], KWARGS),
             "bind the call": lambda: signature.bind([], KWARGS, values),
-            "guard the handler's statement": lambda: effect_of(statement),
+            "guard the handler's statement": lambda: inspect_sql(statement),
             "tell and log the outcome": lambda: self.harness.report(event_of(copy.arrival, done, 0.001)),
             "reply with the proof": lambda: pickle.loads(pickle.dumps(reply)),
         }

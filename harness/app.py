@@ -107,4 +107,4 @@ class Harness(Enqueues, Receives):
         """Create or upgrade the tables in the configured database."""
         from harness.store.migrations import upgrade  # Alembic: a worker has no need of it
 
-        upgrade(self.settings.database_url, self.settings.schema_name)
+        upgrade(self.database, self.settings.schema_name)

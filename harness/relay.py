@@ -17,13 +17,13 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-import psycopg2
 import tenacity
 
 from harness.core.errors import HarnessError
 from harness.core.failpoints import failpoint
 from harness.core.outcome import Events, Relayed
 from harness.db.database import Database
+from harness.db.drivers import read_notifications
 from harness.db.errors import DatabaseUnavailable
 from harness.store.fence import FenceState
 from harness.store.heartbeats import RELAY, HeartbeatSender
@@ -308,7 +308,7 @@ class WakeUp:
                 select.select([self._raw], [], [], left)
                 if self._heard():
                     return True
-            except (psycopg2.Error, OSError, ValueError) as error:
+            except (self.database.engine.dialect.loaded_dbapi.Error, OSError, ValueError) as error:
                 log.debug("relay: the connection that listens is gone: %s", error)
                 self.close()
         return False
@@ -322,11 +322,11 @@ class WakeUp:
         self._not_before = time.monotonic() + RECONNECT_AFTER
         raw: Any = None
         try:
-            raw = self._connect()
+            raw = self.database.open_unpooled()
             with raw.cursor() as cursor:
                 cursor.execute("SELECT pg_backend_pid()")
                 if cursor.fetchone()[0] != raw.info.backend_pid:
-                    raise psycopg2.OperationalError("a pooler stands in front of PostgreSQL")
+                    raise ConnectionError("a pooler stands in front of PostgreSQL")
                 cursor.execute(f'LISTEN "{self.channel}"')
         except Exception as error:
             log.debug("relay: polls only, nobody can be listened to now: %s", error)
@@ -344,15 +344,6 @@ class WakeUp:
             with contextlib.suppress(Exception):
                 raw.close()
 
-    def _connect(self) -> Any:
-        arguments, options = self.database.engine.dialect.create_connect_args(self.database.url)
-        raw = psycopg2.connect(*arguments, **options, connect_timeout=5, keepalives_idle=10)
-        raw.autocommit = True
-        return raw
-
     def _heard(self) -> bool:
-        """Take all that has arrived; many hints are as good as one."""
-        self._raw.poll()
-        heard = [note for note in self._raw.notifies if note.payload in ("", self.service)]
-        self._raw.notifies.clear()
-        return bool(heard)
+        """Read all notifications that have arrived, and return whether one is for this service."""
+        return any(payload in ("", self.service) for payload in read_notifications(self._raw))

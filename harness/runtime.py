@@ -22,8 +22,10 @@ from harness.core.digest import Forms
 from harness.core.errors import ConfigError, UsageError
 from harness.core.outcome import Events, JobEvent
 from harness.core.validation import Signature
+from harness.db.adapters import Adapters
 from harness.db.database import Database
-from harness.delivery.types import JobSpec
+from harness.delivery.context import Context
+from harness.delivery.types import Delivery, JobSpec
 from harness.settings import DAY, Settings, read_settings
 from harness.store.dead_letters import Argument, Destination
 from harness.store.store import Store
@@ -73,7 +75,23 @@ class Runtime:
     @cached_property
     def database(self) -> Database:
         """This process's connections; a process that is forked from it opens its own."""
-        return Database(self.settings.database_url, pool_size=self.settings.pool_size)
+        return self.adapters.create_database(self.settings.pool_size)
+
+    @cached_property
+    def adapters(self) -> Adapters:
+        settings = self.settings
+        return Adapters(settings.database_url, settings.django_alias, settings.sessions)
+
+    @property
+    def database_url(self) -> str:
+        """The database's URL, including its password. To connect, use `database`, which runs the connection hooks."""
+        if self.settings.database is None and self.settings.sessions is None:
+            return self.settings.database_url
+        return self.database.url.render_as_string(hide_password=False)
+
+    def build_context(self, delivery: Delivery, spec: JobSpec | None = None, payload: Any = None) -> Context:
+        """Return the executor's context for a delivery."""
+        return Context(self.database, self.store, delivery, self.settings.limits_of(spec), spec, payload)
 
     @cached_property
     def store(self) -> Store:
@@ -153,6 +171,8 @@ class Runtime:
 
     def close(self) -> None:
         """Close this process's connections."""
+        if "adapters" in self.__dict__:
+            self.__dict__.pop("adapters").dispose()
         with contextlib.suppress(KeyError):
             cast(Database, self.__dict__.pop("database")).dispose()
 

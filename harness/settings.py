@@ -28,6 +28,7 @@ from sqlalchemy.exc import ArgumentError
 from harness.core.errors import ConfigError
 from harness.core.policy import Policy
 from harness.db.database import with_driver
+from harness.db.urls import DRIVERS
 from harness.delivery.types import JobSpec, Limits
 from harness.deprecated.names import SETTINGS, rename_settings, with_old_fields
 from harness.store.tables import check_schema_name
@@ -113,10 +114,25 @@ class Settings(BaseModel):
         description="Whose jobs these are; rows of others are never touched.",
     )
     database_url: str = Field(
-        description="PostgreSQL, as an SQLAlchemy URL. HARNESS_DATABASE_URL in the environment wins."
+        "",
+        description="PostgreSQL, as a SQLAlchemy or libpq URL. HARNESS_DATABASE_URL in the environment overrides it. "
+        "Required unless `harness_database` or `harness_sessions` is set.",
+    )
+    database: str | None = Field(
+        None, pattern=r"^django(:.+)?$", description='Run jobs on a Django connection: "django" or "django:<alias>".'
+    )
+    sessions: Any = Field(
+        None,
+        description="Run jobs on the application's SQLAlchemy engine: a sessionmaker, scoped_session, "
+        "async_sessionmaker, Engine, Flask-SQLAlchemy's `db`, or a callable that returns one.",
+    )
+    idle_timeout: PositiveFloat = Field(
+        DAY,
+        description="Seconds for which the transaction of a job without a hard time limit may be idle. A longer "
+        "`idle_in_transaction_session_timeout` on the server takes precedence.",
     )
     schema_name: str = Field("core", alias="schema", description="The PostgreSQL schema of the tables.")
-    pool_size: PositiveInt = Field(1, description="Connections per process; as many as threads with the threads pool.")
+    pool_size: PositiveInt = Field(1, description="Idle connections per process. Raised to fit the threads pool.")
     track: tuple[str, ...] = Field(
         (), description="Glob patterns of the plain tasks whose final failures become dead letters. `!` excludes."
     )
@@ -275,7 +291,7 @@ class Settings(BaseModel):
                 "its password is ***, which str(url) writes in place of the real one. Give the URL object itself, or "
                 "url.render_as_string(hide_password=False)"
             )
-        if driver != "postgresql+psycopg2":
+        if driver not in DRIVERS:
             # The text must not repeat the URL, which holds a password.
             raise ValueError(_driver_text(driver))
         return url
@@ -288,6 +304,11 @@ class Settings(BaseModel):
         except ConfigError as error:
             raise ValueError(str(error)) from None
 
+    @property
+    def django_alias(self) -> str | None:
+        """The alias that `database` names."""
+        return self.database and (self.database.partition(":")[2] or "default")
+
     @cached_property
     def limits(self) -> Limits:
         return Limits(
@@ -296,6 +317,7 @@ class Settings(BaseModel):
             max_deliveries=self.max_deliveries,
             recount_lease=self.recount_lease,
             busy_delay=self.busy_delay,
+            idle_timeout=self.idle_timeout,
             too_old=self.processed_ttl - self.window_margin / 2,
         )
 
@@ -323,7 +345,10 @@ def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
     given.setdefault("service", app.main or "default")
     if url := os.environ.get("HARNESS_DATABASE_URL"):
         given["database_url"] = url
-    if "database_url" not in given:
+    adopted = [name for name in ("database", "sessions") if given.get(name) is not None]
+    if len(adopted) > 1:
+        raise ConfigError("database and sessions cannot be combined: a job has one transaction. Set one of them.")
+    if "database_url" not in given and not adopted:
         raise ConfigError(_no_database_text())
     try:
         return Settings(**given)
@@ -356,6 +381,8 @@ def _wrong_text(name: str, value: object, why: str, from_environment: str | None
         return f"harness_alerts: {name.removeprefix('alerts').lstrip('.') or 'it'}: {why}"
     if name == "database_url":  # it holds a password
         return f"{'HARNESS_DATABASE_URL' if from_environment else 'harness_database_url'} = …: {why}"
+    if name == "database":
+        return 'harness_database must be "django" or "django:<alias>". For a URL, use harness_database_url.'
     return f"harness_{name} = {value!r}: {why}"
 
 
@@ -367,7 +394,7 @@ def _driver_text(name: str) -> str:
             "is written %40, : %3A and / %2F"
         )
     return (
-        f"names the driver {driver}; the harness uses psycopg2, beside whatever the project uses. Write it without the "
+        f"names the driver {driver}; the harness uses psycopg2 or psycopg. Write it without the "
         "driver: postgresql://user:password@host:5432/database"
     )
 
@@ -400,7 +427,8 @@ def _refuse_unread(conf: Any, given: Mapping[str, Any], names: list[str]) -> Non
 def _no_database_text() -> str:
     text = (
         "No database: set harness_database_url in celeryconfig.py, or HARNESS_DATABASE_URL in the environment, to "
-        "your PostgreSQL, for example postgresql://user:password@host:5432/billing."
+        "your PostgreSQL, for example postgresql://user:password@host:5432/billing. To use the application's own "
+        'connection, pass database="django" or sessions=... to Harness().'
     )
     if os.path.isfile(".harness/env"):
         return f"{text} For the one of the `dev` command that runs in this folder: . .harness/env"

@@ -11,12 +11,12 @@ from harness.admin.replay import WAIT_MS, lock_fence
 from harness.core.errors import JobBusy, NotWaiting
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, Events
-from harness.core.policy import Policy
 from harness.core.quoting import quote_positional
 from harness.db.database import Database
 from harness.db.errors import is_lock_timeout
+from harness.delivery.context import Context, Failed
 from harness.delivery.types import Delivery, Limits
-from harness.delivery.verdict import verdict
+from harness.delivery.verdict import write_decision
 from harness.observe import event_of, report
 from harness.store.audit import Action
 from harness.store.fence import FenceState
@@ -44,7 +44,7 @@ def cancel(
 
     look = f"celery -A yourapp harness job {quote_positional(row.job_id)}"
 
-    def take(session: Session, store: Store, delivery: Delivery, limits: Limits) -> InboxRow:
+    def take(session: Session) -> InboxRow:
         store.fence.bound_waits(session, WAIT_MS)
         state = lock_fence(session, store, row.key, WAIT_MS)
         if state is FenceState.CLAIMED:
@@ -69,10 +69,11 @@ def cancel(
         then(session)
         return held
 
-    delivery = Delivery(row.arrival, worker=actor)
+    context = Context(database, store, Delivery(row.arrival, worker=actor), Limits())
     failure = Failure(Kind.revoked, "Cancelled", f"by {actor}: {note}")
     try:
-        ended = verdict(database, store, delivery, failure, Policy(), Limits(), final=Reason.revoked, take=take)
+        with context.begin("verdict") as session:
+            ended = write_decision(context, session, take(session), Failed(failure, final=Reason.revoked))
     except DBAPIError as error:
         if not is_lock_timeout(error):
             raise

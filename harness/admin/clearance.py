@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from harness.admin.identity import HIGHEST
-from harness.db.session import WorkSession
+from harness.db.session import WorkSession, guarded
 from harness.runtime import Runtime
 
 log = logging.getLogger("harness")
@@ -97,16 +97,14 @@ class Clearance:
     def _ask(self, session: Session, tenant: str | None, jobs: list[JobData]) -> dict[int, Any]:
         """Call the function in a savepoint, which ends with it: nothing of what it has set or written stays."""
         connection = session.connection()
-        raw: Any = connection.connection.dbapi_connection
         work = WorkSession(bind=connection, join_transaction_mode="create_savepoint")
-        raw.at_work = True
         try:
-            if (begin := self.harness.settings.on_begin) is not None:
-                begin(work, tenant)
-            assert self.live is not None
-            return dict(self.live(work, jobs))
+            with guarded(connection):
+                if (begin := self.harness.settings.on_begin) is not None:
+                    begin(work, tenant)
+                assert self.live is not None
+                return dict(self.live(work, jobs))
         finally:
-            raw.at_work = False
             Session.close(work)
 
 

@@ -38,8 +38,8 @@ from harness.core.message import Message
 from harness.core.outcome import Discarded, Events, Replayed, Swept
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
-from harness.db.session import WorkSession
-from harness.delivery.protocol import evict_other_content
+from harness.db.session import WorkSession, guarded
+from harness.delivery.conflicts import evict_other_content
 from harness.delivery.types import JobSpec
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Destination
@@ -522,12 +522,10 @@ def gate_session(database: Database) -> Iterator[Session]:
     with connection:
         session = WorkSession(bind=connection, expire_on_commit=False)
         session.execute(text(f"SET TRANSACTION READ ONLY; SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT}s'"))
-        raw: Any = connection.connection.dbapi_connection  # kept: a broken connection no longer has it
-        raw.at_work = True
         try:
-            yield session
+            with guarded(connection):
+                yield session
         finally:
-            raw.at_work = False
             Session.close(session)
 
 

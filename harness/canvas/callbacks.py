@@ -31,9 +31,9 @@ from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
 from harness.core.validation import wrong_shape
 from harness.db.errors import DatabaseUnavailable
-from harness.delivery.protocol import settle_alone
+from harness.delivery.protocol import settle
 from harness.delivery.types import Delivery
-from harness.delivery.verdict import wake_next
+from harness.delivery.waits import wake_next
 from harness.runtime import Runtime
 
 log = logging.getLogger("harness")
@@ -118,10 +118,9 @@ class NextSteps:
         harness = self.harness
         failpoint("before_row_removed", self.request.id)
         try:
-            delivery = replace(self.delivery, has_next_steps=False)
-            settle_alone(harness.database, harness.store, delivery, harness.settings.limits, decided=True)
-            if self.delivery.leaves_room:
-                wake_next(harness.database, harness.store, self.delivery)
+            context = harness.build_context(replace(self.delivery, has_next_steps=False))
+            settle(context, check_arguments=False)
+            wake_next(context)
         except Exception as error:
             log.warning("the inbox row of job %s stays for now: %s", self.request.id, type(error).__name__)
         failpoint("after_row_removed", self.request.id)

@@ -76,9 +76,7 @@ def pool(facts: Facts) -> Iterator[Found]:
     if facts.pool == "prefork" or not (jobs := _consumed_jobs(facts)):
         return
     if facts.pool in ("solo", "thread"):
-        size, threads = facts.settings.pool_size, facts.concurrency
-        few = f", with {threads} threads but harness_pool_size = {size}" if size < threads else ""
-        yield NO_LIMITS, "The pool is solo." if facts.pool == "solo" else f"The pool is threads{few}."
+        yield NO_LIMITS, "The pool is solo." if facts.pool == "solo" else "The pool is threads."
     else:
         yield f"The pool is {facts.pool}, and this worker consumes the queue of job {jobs[0].name}."
     if external := [task.name for task in jobs if task.effects == "external"]:

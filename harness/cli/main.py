@@ -10,7 +10,6 @@ from importlib import import_module
 from typing import Any
 
 import click
-from sqlalchemy.engine import make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError
 
 from harness.admin.errors import AuditUnavailable
@@ -96,7 +95,7 @@ def _database(ctx: click.Context, error: DBAPIError) -> str:
     if is_unavailable(error):
         return _away(ctx, first)
     harness = Harness.of(ctx.obj.app)
-    role = make_url(harness.settings.database_url).username or "ROLE"
+    role = harness.database.url.username or "ROLE"
     if (text := explain(error, where(harness), role)) is not None:
         return text
     return f"PostgreSQL refused ({sqlstate(error)}): {first}"

@@ -92,10 +92,6 @@ class _Tables:
     as_json: bool
 
     @property
-    def url(self) -> str:
-        return self.harness.settings.database_url
-
-    @property
     def schema(self) -> str:
         return self.harness.settings.schema_name
 
@@ -105,7 +101,7 @@ class _Tables:
 
     def revision(self) -> str | None:
         """Where the schema stands; None without tables."""
-        return migrations.current_revision(self.url, self.schema)
+        return migrations.current_revision(self.harness.database, self.schema)
 
     def write_json(self, before: str | None, current: str | None) -> None:
         """Where the schema stood before this command, where it stands now, and what this release brings."""
@@ -151,9 +147,13 @@ class _Tables:
                 err=True,
             )
         elif down is None:
-            self._try(before, newest, lambda: migrations.upgrade(self.url, self.schema, patience=self.patience))
+            self._try(
+                before, newest, lambda: migrations.upgrade(self.harness.database, self.schema, patience=self.patience)
+            )
         elif yes:
-            self._try(before, down, lambda: migrations.downgrade(self.url, self.schema, down, self.patience))
+            self._try(
+                before, down, lambda: migrations.downgrade(self.harness.database, self.schema, down, self.patience)
+            )
         else:
             refuse(
                 f"--down {down} drops tables or columns of {self.where}, with their fences and dead letters. Jobs "

@@ -11,7 +11,6 @@ from functools import wraps
 from typing import Any, NoReturn
 
 import click
-from sqlalchemy.engine import make_url
 
 from harness.admin.identity import Identity
 from harness.admin.service import Admin
@@ -19,6 +18,7 @@ from harness.app import Harness
 from harness.core.durations import parse_duration, parse_time
 from harness.core.quoting import escape, quote
 from harness.core.text import masked, with_app
+from harness.db.urls import parse_url
 from harness.deprecated.names import with_old_json_keys
 
 #: The exit codes, as every --help says them.
@@ -58,7 +58,7 @@ def current_admin(actor: str | None = None) -> Admin:
 def where(harness: Harness) -> str:
     """The tables that a command works on, without the password of their database."""
     settings = harness.settings
-    url = make_url(settings.database_url).render_as_string(hide_password=True)
+    url = parse_url(harness.database_url).render_as_string(hide_password=True)
     return f"schema {settings.schema_name!r} of {masked(url)}"
 
 

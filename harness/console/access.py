@@ -24,7 +24,6 @@ from harness.admin.identity import Identity, Permission
 from harness.admin.service import Admin
 from harness.console.view import plain_page
 from harness.core.errors import ConfigError, HarnessError
-from harness.db.database import Database
 from harness.runtime import Runtime
 from harness.store.console import NO_TOKEN, Token
 
@@ -51,7 +50,7 @@ class Access:
     def __init__(self, harness: Runtime) -> None:
         self.harness, settings = harness, harness.settings
         self.service, self.tokens = settings.service, harness.store.tokens
-        self.database = Database(settings.database_url, pool_size=CONNECTIONS)
+        self.database = harness.database.clone(pool_size=CONNECTIONS)
         self.cookie = f"harness_{sha256(self.service.encode()).hexdigest()[:8]}"
         try:
             self.proxies = [ip_network(address) for address in settings.console_proxies]

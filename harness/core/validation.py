@@ -349,7 +349,6 @@ def _reject_lazy_function(handler: Handler) -> None:
     """Reject a function whose body does not run when it is called."""
     plain = inspect.unwrap(handler)
     for is_kind, what in (
-        (inspect.iscoroutinefunction, "a coroutine function"),
         (inspect.isasyncgenfunction, "an asynchronous generator"),
         (inspect.isgeneratorfunction, "a generator"),
     ):
@@ -395,7 +394,10 @@ def _key(hint: Any, injected: Mapping[type, str]) -> str | None:
     """Return the key of the value to inject for `hint`, or None for a sent parameter."""
     if typing.get_origin(hint) is typing.Annotated:
         hint = typing.get_args(hint)[0]
-    return injected.get(hint) if isinstance(hint, type) else None
+    if not isinstance(hint, type):
+        return None
+    kind = getattr(hint, "sync_session_class", hint)  # an AsyncSession stands for the Session that it wraps
+    return next((injected[base] for base in kind.__mro__ if base in injected), None)
 
 
 def _reject_unannotated(handler: Handler, parameters: list[inspect.Parameter], injected: Mapping[type, str]) -> None:
@@ -451,7 +453,7 @@ def _build_adapter(handler: Handler | None, what: str, annotation: Any) -> Adapt
         raise SignatureError(
             f"{_name(handler)}: pydantic cannot build a schema for {what} ({str(error).splitlines()[0]}). "
             "Annotate it with a serializable type (a number, str, list, dict, date, dataclass or pydantic model), or "
-            "set validate=False. An injected type such as Session must be neither optional nor a subclass."
+            "set validate=False. An injected type such as Session must not be optional."
         ) from error
 
 

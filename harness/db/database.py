@@ -1,77 +1,147 @@
-"""The connection to PostgreSQL: one engine per process, named transactions, and what "away" means.
-
-Begin at `Database.begin`. The end of the file keeps a forked process from holding connections of its parent.
-"""
+"""`Database`: the one place where the harness opens connections and begins its own transactions."""
 
 import os
-import socket
-import stat
-import sys
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
-from typing import Any
-from weakref import WeakSet
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
 
-import psycopg2
-from sqlalchemy import Engine, create_engine, event, func, literal, select
-from sqlalchemy.engine import URL, Connection, ExceptionContext, make_url
+from sqlalchemy import Engine, create_engine, event, func, literal, select, text
+from sqlalchemy.engine import URL, Connection, ExceptionContext
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.orm import Session
 
 from harness.core.failpoints import failpoint
-from harness.db.errors import RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
-from harness.db.session import GuardedConnection
+from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
+from harness.db.cursors import CursorOwner
+from harness.db.drivers import confirmed_commit, is_lost, unwrap
+from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
+from harness.db.guard import Guard
+from harness.db.session import StoreSession
+from harness.db.sockets import detach
+from harness.db.urls import with_driver as with_driver
 
-#: The harness's own transactions have it whatever the database's default: after waiting for a lock, they must see what
-#: was committed meanwhile.
+#: The harness's own transactions must see what was committed while they waited for a lock.
 OWN_ISOLATION = "READ COMMITTED"
+_MAX_OVERFLOW = 5
+#: libpq options that detect a dead server. The URL overrides them.
+_KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3, "tcp_user_timeout": 20_000}
 _databases: "WeakSet[Database]" = WeakSet()
 
 
 class Database:
-    """PostgreSQL, as one process uses it.
+    """The PostgreSQL connections of one process. They are opened on demand, and a forked process inherits none.
 
-    `url`: an SQLAlchemy URL. Connections are opened when they are needed. A forked process inherits none of them.
+    Args:
+        url: A SQLAlchemy or libpq URL.
+        pool_size: The number of idle connections to keep.
+        connect_timeout: Seconds to wait for a connection, unless the URL specifies `connect_timeout`.
+        configure: Called with the engine, and with that of each clone, to add listeners.
     """
 
-    def __init__(self, url: str, *, pool_size: int = 1, connect_timeout: int = 5) -> None:
+    #: The connection of a test whose transaction contains all of the harness's transactions.
+    test_connection: Any = None
+
+    def __init__(
+        self,
+        url: str | URL,
+        *,
+        pool_size: int = 1,
+        connect_timeout: int = 5,
+        configure: Callable[[Engine], object] | None = None,
+    ) -> None:
         self.url = with_driver(url)
-        self.engine = _engine(self.url, pool_size, connect_timeout)
+        self.engine = _create_engine(self.url, pool_size, connect_timeout)
+        self._configure = configure
+        if configure is not None:
+            configure(self.engine)
+        self._builtin_hooks = len(self.engine.dialect.dispatch.do_connect)
         self._opened: WeakSet[Any] = WeakSet()
         event.listen(self.engine, "connect", lambda connection, _: self._opened.add(connection))
         _databases.add(self)
 
-    def forked(self) -> None:
-        """In a forked process: forget the parent's connections, without ending the parent's sessions.
+    def clone(self, *, pool_size: int = 1, connect_timeout: int = 5) -> "Database":
+        """Return a separate pool that connects in the same way, through this engine's `do_connect` listeners."""
 
-        The sockets go, too. Otherwise a transaction and its fence would outlive the parent for as long as this process
-        runs.
+        def run_hooks(*arguments: Any) -> Any:
+            hooks = list(self.engine.dialect.dispatch.do_connect)[self._builtin_hooks :]
+            return next((opened for hook in hooks if (opened := hook(*arguments)) is not None), None)
+
+        clone = Database(self.url, pool_size=pool_size, connect_timeout=connect_timeout, configure=self._configure)
+        event.listen(clone.engine, "do_connect", run_hooks)
+        return clone
+
+    def fit_pool(self, concurrency: int) -> None:
+        """Grow the pool so that `concurrency` jobs can each hold a connection and open a second one."""
+        pool: Any = self.engine.pool
+        if concurrency > 1:
+            # QueuePool cannot be resized, and a new engine would lose the application's listeners.
+            pool._pool.maxsize, pool._max_overflow = max(concurrency, pool.size()), concurrency + _MAX_OVERFLOW
+            self.engine.dispose()
+
+    def forked(self) -> None:
+        """Forget the parent's connections without ending its sessions.
+
+        The sockets are detached too, or a transaction and its fence could outlive the parent.
         """
         opened, self._opened = list(self._opened), WeakSet()
-        detach(_descriptors(opened))
+        for connection in opened:
+            with suppress(self.engine.dialect.loaded_dbapi.Error):  # already closed
+                detach([connection.fileno()])
         self.engine.dispose(close=False)
 
     def dispose(self) -> None:
         """Close all connections."""
         self.engine.dispose()
 
+    def open_unpooled(self) -> Any:
+        """Return a driver connection in autocommit mode. The caller closes it."""
+        pooled = self.engine.raw_connection()
+        raw: Any = pooled.dbapi_connection
+        pooled.detach()
+        raw.autocommit = True
+        return raw
+
+    def execute_autocommit(self, sql: str, parameters: dict[str, Any]) -> None:
+        """Run `sql` outside a transaction, in one round trip. Raises the driver's errors."""
+        with self.engine.connect() as connection:
+            raw: Any = connection.connection.dbapi_connection
+            raw.autocommit = True
+            try:
+                raw.cursor().execute(sql, parameters)
+            finally:
+                if is_lost(raw):
+                    connection.invalidate()
+                else:
+                    raw.autocommit = False
+
     @contextmanager
     def begin(self, name: str = "", job_id: str = "") -> Iterator[Session]:
-        """A transaction of the harness's own: committed at the end, rolled back on an exception.
+        """Run a transaction that commits at the end of the block and rolls back on an exception.
 
-        `name` says what it does ("verdict"), `job_id` which job it is about; both are for `failpoint`. Raises
-        DatabaseUnavailable when PostgreSQL cannot be reached, cannot serve, or wants the transaction to be run again.
+        Args:
+            name: The purpose of one of the harness's own transactions, such as "verdict". Used for fail points.
+            job_id: The job that the transaction is about.
+
+        Raises:
+            DatabaseUnavailable: PostgreSQL is unreachable, cannot serve, or asks for the transaction to be repeated.
         """
         failpoint(f"before {name}", job_id)
         try:
             with self.engine.connect() as connection:
-                if connection.dialect.default_isolation_level != OWN_ISOLATION:
-                    # In the text of BEGIN: it costs no round trip. The handler's transaction keeps the user's default.
-                    connection.execution_options(isolation_level=OWN_ISOLATION)
-                with Session(connection, expire_on_commit=False) as session, session.begin():
+                if self.test_connection is None and connection.dialect.default_isolation_level != OWN_ISOLATION:
+                    connection.execution_options(isolation_level=OWN_ISOLATION)  # part of BEGIN: no extra round trip
+                with (
+                    (StoreSession if name else Session)(connection, expire_on_commit=False) as session,
+                    session.begin(),
+                ):
                     yield session
                     failpoint(f"{name} written", job_id)
+        except PoolTimeout as error:
+            raise DatabaseUnavailable(str(error)) from error
         except DBAPIError as error:
             if is_unavailable(error) or sqlstate(error) in RETRYABLE_SQLSTATES:
                 raise DatabaseUnavailable(str(error.orig or error)) from error
@@ -80,94 +150,116 @@ class Database:
 
 
 def seconds_until(session: Session, moment: datetime) -> float:
-    """Seconds from the database's now to `moment`; negative when it is past."""
+    """Return the seconds from the database's current time to `moment`; negative if it has passed."""
     return float(session.scalar(select(func.extract("epoch", literal(moment) - func.now()))) or 0.0)
 
 
 def first_row(connection: Connection, sql: str, parameters: dict[str, Any]) -> Any:
-    """Run `sql` on a connection of the harness's engine; its first row or None. Errors are SQLAlchemy's.
+    """Run statements separated by "; " and return the first row of the last one, or None.
 
-    Where there is no transaction yet, the statement begins it in the same round trip. It goes to the driver directly:
-    every job runs this, and SQLAlchemy would take longer than PostgreSQL.
+    Every job takes this path, so it bypasses SQLAlchemy where it can. Errors are still SQLAlchemy's.
     """
     raw: Any = connection.connection.dbapi_connection
+    dialect: Any = connection.dialect
+    if dialect.driver == "asyncpg":
+        for statement in re.sub(r"%\((\w+)\)s", r"(:\1)", sql).split("; "):
+            row = connection.execute(text(statement), parameters).first()
+        return row
     try:
-        return raw.first(sql, parameters)
-    except psycopg2.Error as error:
-        dialect: Any = connection.dialect
-        lost = raw.is_lost
+        cursor = raw.cursor()
+        for statement in [raw.with_begin(sql)] if isinstance(raw, GuardedConnection) else sql.split("; "):
+            cursor.execute(statement, parameters)
+        return cursor.fetchone()
+    except dialect.loaded_dbapi.Error as error:
+        discard = is_lost(raw) or sqlstate(error) == READ_ONLY
         wrapped = DBAPIError.instance(
             sql,
             parameters,
             error,
-            psycopg2.Error,
+            dialect.loaded_dbapi.Error,
             hide_parameters=connection.engine.hide_parameters,
-            connection_invalidated=lost,
+            connection_invalidated=discard,
             dialect=dialect,
         )
-        if lost:
+        if discard:
             connection.invalidate(error)
         raise wrapped from error
 
 
-def with_driver(url: str) -> URL:
-    """`url` with psycopg2 as its driver if it names none."""
-    made = make_url(url)
-    return made.set(drivername="postgresql+psycopg2") if made.drivername in ("postgresql", "postgres") else made
+class SessionTimeouts(NamedTuple):
+    """The timeouts that a connection starts with: `lock_timeout` as a string, and the idle timeout in milliseconds."""
+
+    lock: str
+    idle_ms: int
 
 
-def _engine(url: Any, pool_size: int, connect_timeout: int) -> Engine:
+_timeouts: "WeakKeyDictionary[Any, SessionTimeouts]" = WeakKeyDictionary()
+_READ_TIMEOUTS = (
+    "SELECT current_setting('lock_timeout'), "
+    "(extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000)::int"
+)
+
+
+def get_timeouts(connection: Connection) -> SessionTimeouts:
+    """Return the connection's own timeouts, which are read once."""
+    driver = unwrap(connection.connection.dbapi_connection)
+    if (known := _timeouts.get(driver)) is None:
+        known = _timeouts[driver] = SessionTimeouts(*first_row(connection, _READ_TIMEOUTS, {}))
+    return known
+
+
+def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
+    options: dict[str, Any] = {"connect_timeout": connect_timeout, **_KEEPALIVES}
+    options = {name: value for name, value in options.items() if name not in url.query}
+    if uses_psycopg := url.get_driver_name() == "psycopg":
+        from psycopg import ClientCursor
+
+        # Client-side binding, as in psycopg2: several statements per round trip, and nothing prepared behind a pooler.
+        options |= {"cursor_factory": ClientCursor, "prepare_threshold": None}
+    else:
+        options["connection_factory"] = GuardedConnection
+    # No pre-ping: a stale connection fails at the fence, before the handler runs, and is replaced there.
     engine = create_engine(
-        url,
-        pool_size=pool_size,
-        max_overflow=5,
-        pool_timeout=connect_timeout,
-        # A stale connection fails at BEGIN or at the fence, before the handler runs, and is replaced there. That is
-        # cheaper than a ping before every job.
-        pool_pre_ping=False,
-        connect_args={
-            "connection_factory": GuardedConnection,
-            "connect_timeout": connect_timeout,
-            "keepalives_idle": 10,
-            "keepalives_interval": 5,
-            "keepalives_count": 3,
-            "tcp_user_timeout": 20_000,
-        },
+        url, pool_size=pool_size, max_overflow=_MAX_OVERFLOW, pool_timeout=connect_timeout, connect_args=options
     )
-    event.listen(engine, "connect", _remember_lock_timeout)
-    event.listen(engine, "checkout", _settle)
-    event.listen(engine, "checkin", _close_changed)
-    event.listen(engine, "handle_error", _ask_connection)
+    if uses_psycopg:
+        vars(engine.dialect)["connect"] = get_psycopg_class().connect
+    vars(engine.dialect)["do_commit"] = _commit
+    event.listen(engine, "checkout", _finish_setup)
+    event.listen(engine, "checkin", _discard_changed)
+    event.listen(engine, "handle_error", _detect_disconnect)
     return engine
 
 
-def _remember_lock_timeout(dbapi_connection: Any, record: Any) -> None:
-    with dbapi_connection.cursor() as cursor:
-        cursor.execute("SHOW lock_timeout")
-        record.info["lock_timeout"] = cursor.fetchone()[0]
-    dbapi_connection.rollback()
+def _commit(pooled: Any) -> None:
+    raw = pooled.dbapi_connection
+    if isinstance(raw, CursorOwner):
+        pooled.commit()
+    else:  # opened by a do_connect listener or by the application's `creator`
+        confirmed_commit(raw, Guard(), raw.commit)
 
 
-def _settle(dbapi_connection: Any, record: Any, proxy: Any) -> None:
-    """Nobody else may go on in a transaction whose COMMIT is due."""
-    if dbapi_connection.due and not dbapi_connection.defers:
-        dbapi_connection.settle()
+def _finish_setup(raw: Any, record: Any, proxy: Any) -> None:
+    if isinstance(raw, OwnConnection) and not raw.reset_sql:
+        with raw.cursor() as cursor:
+            cursor.execute(_READ_TIMEOUTS)
+            _timeouts[raw] = SessionTimeouts(*cursor.fetchone())
+        raw.finish_setup()
 
 
-def _close_changed(dbapi_connection: Any, record: Any) -> None:
-    """Give the next job a new session when a handler has changed this one."""
-    if dbapi_connection is not None and getattr(dbapi_connection, "session_changed", False):
+def _discard_changed(raw: Any, record: Any) -> None:
+    if isinstance(raw, OwnConnection) and (raw.guard.session_changed or raw.reset_due):
         record.invalidate()
 
 
-def _ask_connection(context: ExceptionContext) -> None:
-    """Have SQLAlchemy close a connection that has broken, and no other. It would go by the error's text."""
-    connection = context.connection
-    if connection is None or connection.closed or connection.invalidated:
+def _detect_disconnect(context: ExceptionContext) -> None:
+    """Discard a connection that has broken or points to a former primary. SQLAlchemy would go by the error's text."""
+    connection, error = context.connection, context.original_exception
+    if connection is None or connection.closed or connection.invalidated or not isinstance(error, Exception):
         return
-    if context.is_disconnect and isinstance(context.original_exception, psycopg2.Error):
-        raw: Any = connection.connection.dbapi_connection
-        context.is_disconnect = raw.is_lost
+    raw: Any = connection.connection.dbapi_connection
+    in_handler = isinstance(raw, CursorOwner) and raw.guard.active  # which may have asked for READ ONLY itself
+    context.is_disconnect = is_lost(raw) or (sqlstate(error) == READ_ONLY and not in_handler)
 
 
 def _forked() -> None:
@@ -176,55 +268,3 @@ def _forked() -> None:
 
 
 os.register_at_fork(after_in_child=_forked)
-
-
-def _descriptors(opened: Iterable[Any]) -> Iterator[int]:
-    for connection in opened:
-        with suppress(psycopg2.Error):  # it is closed
-            yield connection.fileno()
-
-
-#: Lists the open file descriptors of this process.
-_OPEN = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
-
-
-def detach(descriptors: Iterable[int]) -> None:
-    """Point these descriptors to /dev/null. Their numbers stay taken, so that a late close() hits nothing else."""
-    null = os.open(os.devnull, os.O_RDWR)
-    try:
-        for descriptor in descriptors:
-            with suppress(OSError):
-                os.dup2(null, descriptor, inheritable=False)
-    finally:
-        os.close(null)
-
-
-def open_connections() -> dict[int, tuple[int, int]]:
-    """The connections that this process has open: from the descriptor to an identity that forked processes share.
-
-    TCP and named Unix streams, no pipes and no listening sockets. Empty where the system lists no descriptors. Not to
-    be called while another thread opens sockets.
-    """
-    found: dict[int, tuple[int, int]] = {}
-    # With a default time-out, Python would make each socket non-blocking, in every process that shares it.
-    default = socket.getdefaulttimeout()
-    socket.setdefaulttimeout(None)
-    try:
-        for name in os.listdir(_OPEN):
-            with suppress(OSError):
-                state = os.fstat(int(name))
-                if stat.S_ISSOCK(state.st_mode) and _is_connection(int(name)):
-                    found[int(name)] = (state.st_dev, state.st_ino)
-    except OSError:
-        pass
-    finally:
-        socket.setdefaulttimeout(default)
-    return found
-
-
-def _is_connection(descriptor: int) -> bool:
-    found = socket.socket(fileno=descriptor)
-    try:
-        return found.type == socket.SOCK_STREAM and bool(found.getpeername())
-    finally:
-        found.detach()

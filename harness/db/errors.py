@@ -1,28 +1,69 @@
-"""Classify database errors."""
+"""Classify database errors, whether they come from SQLAlchemy, Django or a driver."""
+
+from collections.abc import Iterator
+from enum import Enum, auto
 
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
 
 from harness.core.errors import HarnessError
 
+READ_ONLY = "25006"
+LOCK_NOT_AVAILABLE = "55P03"
+IN_FAILED_TRANSACTION = "25P02"
 #: SQLSTATE prefixes of a server that cannot serve any job: connection exceptions, operator intervention, insufficient
 #: resources, system errors, a read-only server and transaction timeouts.
-UNAVAILABLE_SQLSTATES = ("08", "57P", "53", "58", "25006", "25P03", "25P04")
+UNAVAILABLE_SQLSTATES = ("08", "57P", "53", "58", READ_ONLY, "25P03", "25P04")
 #: serialization_failure and deadlock_detected: the same transaction may succeed when it is run again.
 RETRYABLE_SQLSTATES = ("40001", "40P01")
+#: disk_full, io_error and read_only_sql_transaction.
+CANNOT_WRITE_SQLSTATES = ("53100", "58030", READ_ONLY)
+_MAX_CAUSES = 10
+
+
+class ErrorKind(Enum):
+    """The meaning of an error for a job's transaction."""
+
+    LOCK_TIMEOUT = auto()
+    RETRYABLE = auto()
+    """A deadlock or serialization failure."""
+    READ_ONLY = auto()
+    """The server responds but cannot write: it is a standby, or its disk is full."""
+    OUT_OF_RESOURCES = auto()
+    """The server ran out of memory or hit a configured limit, possibly because of this job."""
+    DISCONNECTED = auto()
+    OTHER = auto()
 
 
 class DatabaseUnavailable(HarnessError):
     """PostgreSQL is unreachable or cannot serve requests. This never consumes a job's attempts."""
 
 
+class CommitRolledBack(HarnessError):
+    """The transaction had already failed or ended when COMMIT was due, so nothing was committed."""
+
+
 def sqlstate(error: BaseException) -> str:
     """Return the five-character SQLSTATE of a database error, or an empty string."""
-    return str(getattr(getattr(error, "orig", None), "pgcode", None) or "")
+    from_django = type(error).__module__ == "django.db.utils"
+    original = error.orig if isinstance(error, DBAPIError) else error.__cause__ if from_django else error
+    if not type(original).__module__.startswith(("psycopg", "asyncpg", "sqlalchemy")) and original is error:
+        return ""  # an application's exception may do anything on attribute access
+    return str(getattr(original, "pgcode", None) or getattr(original, "sqlstate", None) or "")
+
+
+def causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception and the chain that led to it, outermost first."""
+    cause: BaseException | None = error
+    for _ in range(_MAX_CAUSES):
+        if cause is None:
+            return
+        yield cause
+        cause = cause.__cause__ or cause.__context__
 
 
 def is_lock_timeout(error: BaseException) -> bool:
     """Return whether PostgreSQL gave up waiting for a lock."""
-    return isinstance(error, DBAPIError) and sqlstate(error) == "55P03"
+    return sqlstate(error) == LOCK_NOT_AVAILABLE
 
 
 def is_unavailable(error: BaseException) -> bool:

@@ -1,1 +1,1 @@
-"""What becomes of one delivery: the fence, the handler, the verdict. Begin with `delivery/deliver.py`."""
+"""The executor, which decides the outcome of each delivery without Celery. Start with `executor`."""

@@ -1,305 +1,267 @@
-"""One attempt: fence, handler, commit, in one transaction. Whatever goes wrong, nothing of it stays.
+"""One attempt at a job: fence, handler and COMMIT in one transaction, or in one for each checkpoint."""
 
-Begin at `attempt`; `_transaction` has the order of things. The second half is about the handler's connection: did
-its transaction survive the handler, and is PostgreSQL away? `harness.delivery.external` uses it too.
-"""
-
-from __future__ import annotations
-
-import math
-import random
+import logging
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from abc import ABC, abstractmethod
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
-from psycopg2 import Error
-from psycopg2.extensions import TRANSACTION_STATUS_IDLE, TRANSACTION_STATUS_INERROR, TRANSACTION_STATUS_INTRANS
-from sqlalchemy import func, literal, select
-from sqlalchemy.engine import Connection
-from sqlalchemy.exc import DBAPIError, PendingRollbackError
-from sqlalchemy.orm import Session
+from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
 
-from harness.core.errors import TransactionRefused
+from harness.core.errors import UsageError
 from harness.core.failpoints import failpoint
-from harness.core.failure import Failure, Kind, classify
-from harness.core.outcome import Completed, Duplicate, Stale, Times
-from harness.core.text import bounded
-from harness.db.database import Database
-from harness.db.errors import RETRYABLE_SQLSTATES, DatabaseUnavailable, is_lock_timeout, is_unavailable, sqlstate
-from harness.db.session import IN_FAILED_TRANSACTION, WorkSession
-from harness.delivery.protocol import settle, take_fence
-from harness.delivery.types import Delivery, Failed, Job, Limits, job_of
-from harness.delivery.verdict import take_turn
+from harness.core.failure import Kind, classify
+from harness.core.outcome import Completed, Duplicate, Times
+from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout, is_unavailable
+from harness.db.transaction import Committed, JobTransaction, TransactionOptions
+from harness.delivery.conflicts import evict_other_content
+from harness.delivery.context import Call, Context, Failed, Held, Locked, Lost, NotOwner, Result
+from harness.delivery.protocol import check_age, settle_in, take_ownership
+from harness.delivery.types import CURRENT_ATTEMPT, build_job
+from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
-from harness.store.store import Store
+from harness.store.locks import take_lock
 
-Handler = Callable[[Session, Job], Any]
-#: Turns a handler's result into bytes, where someone may still ask for it. Empty for a result that can't be kept.
-Keep = Callable[[Any], bytes]
+log = logging.getLogger("harness")
 
-#: SQLSTATEs of a server that can't write: disk_full, io_error, read_only_sql_transaction.
-_CANNOT_WRITE = ("53100", "58030", "25006")
-_SWALLOWED_BYTES = 2_000
+#: Seconds to wait for `lock=` in the worker, before the job waits in the inbox instead.
+MAX_LOCK_WAIT = 1.0
 
 
-class ConnectionLost(DatabaseUnavailable):
-    """The connection broke while the handler ran, or at COMMIT: the job itself may be the cause."""
-
-    def __init__(self, raw: Any, error: BaseException) -> None:
-        known = classify(error)
-        words = f"{raw.last_words} ({known.error_type})" if raw.last_words else f"{known.error_type}: {known.message}"
-        super().__init__(f"its connection to PostgreSQL broke: {words}")
-        self.failure = replace(known, kind=Kind.crashed, message=str(self), delay=None)
+class Interrupted(BaseException):
+    """Stops a handler whose `job.commit()` or `job.checkpoint()` did not succeed. `except Exception` lets it pass."""
 
 
-def attempt(
-    database: Database, store: Store, delivery: Delivery, handler: Handler, limits: Limits, keep: Keep | None = None
-) -> Completed | Duplicate | Stale:
-    """Run the handler behind the fence and commit.
+class Attempt(ABC):
+    """The steps of an attempt. Each returns None to continue, or the result that ends the attempt."""
 
-    After a deadlock or a serialization failure it runs again at once, `immediate_attempts` times in all.
+    transaction: JobTransaction
 
-    Raises DatabaseUnavailable (ConnectionLost once the handler was called), Failed, or DBAPIError if the fence is held
-    too long. Then the transaction is rolled back. If the answer to COMMIT was lost, the fence tells the next attempt
-    what happened.
-    """
-    for number in range(1, limits.immediate_attempts + 1):
+    def __init__(self, context: Context, call: Call, arguments: tuple[tuple[Any, ...], dict[str, Any]]) -> None:
+        assert context.spec is not None
+        self.context, self.spec, self.call, self.arguments = context, context.spec, call, arguments
+        self.key = context.delivery.key
+        self.row: InboxRow | None = None
+        self.result: Any = None
+
+    def open(self) -> JobTransaction:
+        """Create the job's transaction."""
+        options = TransactionOptions(self.spec.task, self.spec.defer_commits, self.call.eager)
+        self.transaction = self.spec.transaction(self.context.database, options)
+        return self.transaction
+
+    @abstractmethod
+    def prepare(self) -> Result | None:
+        """Do whatever precedes the job's transaction."""
+
+    @abstractmethod
+    def admit(self) -> Result | None:
+        """Begin the transaction."""
+
+    @abstractmethod
+    def execute(self) -> Result | None:
+        """Call the handler."""
+
+    @abstractmethod
+    def confirm(self) -> Result:
+        """Commit."""
+
+    def _completed(self, times: Times | None = None) -> Completed:
+        return Completed(self.result, self.row.attempts + 1 if self.row else 1, times)
+
+
+def explain_error(context: Context, transaction: JobTransaction, error: BaseException) -> Failed | Lost:
+    """Return the meaning of an exception from a handler or its COMMIT."""
+    kind = transaction.classify(error)
+    failure = context.spec.classify(error) if context.spec else classify(error)
+    if kind is ErrorKind.DISCONNECTED and failure.kind is not Kind.timed_out:
+        reason = transaction.raw.disconnect_reason
+        detail = f"{reason} ({failure.error_type})" if reason else f"{failure.error_type}: {failure.message}"
+        message = f"its connection to PostgreSQL broke: {detail}"
+        return Lost(replace(failure, kind=Kind.crashed, message=message, delay=None))
+    if kind is ErrorKind.READ_ONLY:  # not the job's fault, so it waits without consuming an attempt
+        failure = replace(failure, kind=Kind.not_ready, delay=None)
+    return Failed(failure, error, retryable=kind is ErrorKind.RETRYABLE)
+
+
+class FencedAttempt(Attempt):
+    """An attempt whose writes commit together with the fence."""
+
+    progress = Checkpoint()
+    _lock: str | None = None
+    _done = False
+    #: Why the handler was interrupted: a result, or an exception for the executor.
+    _interruption: Result | Exception | None = None
+
+    def prepare(self) -> Result | None:
+        failpoint("before work", self.key.job_id)
+        self._began = time.perf_counter()
         try:
-            with open_session(database) as (session, connection):
-                failpoint("before work", delivery.key.job_id)
-                outcome = _transaction(session, connection, store, delivery, handler, limits, keep)
-            failpoint("work committed", delivery.key.job_id)
-            return outcome
-        except Failed as failed:
-            if (
-                number == limits.immediate_attempts
-                or sqlstate(database_error_behind(failed.error)) not in RETRYABLE_SQLSTATES
-            ):
+            self._lock = self.spec.lock(*self.arguments) if self.spec.lock else None
+        except Exception as error:
+            return Failed(self.spec.classify(error), error)
+        return None
+
+    def admit(self) -> Result | None:
+        try:
+            return self._take_fence() or self._take_lock()
+        except DBAPIError as error:
+            if is_lock_timeout(error):
                 raise
-            time.sleep(random.uniform(0, 0.01 * 2**number))
-    raise AssertionError("unreachable: the last attempt returns or raises")
+            if is_unavailable(error):
+                self.transaction.discard = True
+                raise DatabaseUnavailable(str(error.orig)) from error
+            return explain_error(self.context, self.transaction, error)
 
-
-def _transaction(
-    session: WorkSession,
-    connection: Connection,
-    store: Store,
-    delivery: Delivery,
-    handler: Handler,
-    limits: Limits,
-    keep: Keep | None,
-) -> Completed | Duplicate | Stale:
-    """Fence, handler, commit."""
-    began = time.perf_counter()
-    try:
-        taken, row = _take_fence_and_row(session, store, delivery, limits)
-        failpoint("after_fence", delivery.key.job_id)
-        if not taken:
-            outcome = settle(session, store, delivery)
-            Session.commit(session)
-            return outcome
-        refuse_late(session, delivery, row, limits)
-    except DBAPIError as error:
-        if is_lock_timeout(error):
-            raise
-        if is_unavailable(error):
-            raise DatabaseUnavailable(str(error.orig)) from error
-        raise Failed(error) from error
-
-    raw: Any = connection.connection.dbapi_connection
-    fenced = time.perf_counter()
-    result = call_handler(session, raw, handler, job_of(delivery, row))
-    worked = time.perf_counter()
-    with committing(raw):
-        if keep is not None:
-            store.fence.keep_result(session, delivery.key, keep(result))
-        if row is not None and row.letter_id is not None:
-            store.dead_letters.resolve(session, delivery.key, delivery.worker)
-        failpoint("work written", delivery.key.job_id)
-        Session.commit(session)
-    times = Times(fenced - began, worked - fenced, time.perf_counter() - worked)
-    return Completed(result, row.attempts + 1 if row else 1, times)
-
-
-def _take_fence_and_row(
-    session: Session, store: Store, delivery: Delivery, limits: Limits
-) -> tuple[bool, InboxRow | None]:
-    """Take the fence as `done` and, for a delivery from the relay, its inbox row. False if it can't have both."""
-    if not take_fence(session, store, delivery, FenceState.DONE, limits):
-        return False, None
-    if delivery.generation is None:
-        return True, None
-    if delivery.ordered is not None:
-        take_turn(session, store, delivery)
-    # With next steps the row outlives the commit. The broker's message may be gone by then: while this transaction was
-    # open, a second delivery may have dropped it.
-    take_row = store.inbox.lock if delivery.has_next_steps else store.inbox.claim
-    row = take_row(session, delivery.key, delivery.generation)
-    if row is None:
-        Session.rollback(session)  # the fence was free, but the row has gone on without this delivery
-        return False, None
-    return True, row
-
-
-def refuse_late(session: Session, delivery: Delivery, row: InboxRow | None, limits: Limits) -> None:
-    """Raise Failed for a job that is expired or too old. The database's clock is asked only if the message gives cause.
-
-    Too old: the fence of an earlier run may have been pruned, so nobody can tell whether the job is new.
-    """
-    if delivery.expires is not None and session.scalar(select(func.now() >= literal(delivery.expires))):
-        raise Failed(Failure(Kind.expired, "Expired", f"expired at {delivery.expires.isoformat()} before it could run"))
-    if delivery.sent_at is None or (row is not None and row.letter_id is not None):
-        return  # a replay is a person's decision
-    if limits.too_old == math.inf:
-        return
-    limit = timedelta(seconds=limits.too_old)
-    if row is not None:
-        # What counts is the age at which the job came into the inbox: it may have waited there for long.
-        late = row.created_at - delivery.sent_at > limit
-    else:
-        late = datetime.now(UTC) - delivery.sent_at > limit / 2 and bool(
-            session.scalar(select(func.now() - literal(delivery.sent_at) > limit))
-        )
-    if late:
-        text = (
-            f"sent at {delivery.sent_at.isoformat()}: its fence may have been pruned, so whether it ran can't be told"
-        )
-        raise Failed(Failure(Kind.too_old, "TooOld", text))
-
-
-def call_handler(session: WorkSession, raw: Any, handler: Handler, job: Job) -> Any:
-    """Call the handler in the transaction that has its fence. Raises ConnectionLost or Failed."""
-    raw.at_work, raw.ended = True, False
-    try:
-        result = handler(session, job)
-        session.flush()
-        check_still_open(raw)
-        return result
-    except BaseException as error:
-        if raw.is_lost:
-            raise ConnectionLost(raw, error) from error
-        refusal = _server_refusal(error) if _is_of(raw, error) else None
-        raise Failed(refusal or swallowed_failure(error, raw) or error) from error
-    finally:
-        raw.at_work = False
-
-
-@contextmanager
-def committing(raw: Any) -> Iterator[None]:
-    """For what follows the handler, up to COMMIT. Raises ConnectionLost or Failed."""
-    try:
-        yield
-    except Exception as error:
-        if raw.is_lost:
-            raise ConnectionLost(raw, error) from error
-        raise Failed(_server_refusal(error) or error) from error
-
-
-# -- the handler's session and connection ------------------------------------------------------------------------------
-# `raw` is the driver's connection (`harness.store.session.GuardedConnection`): it notes what the handler did to it.
-
-
-@contextmanager
-def open_session(database: Database) -> Iterator[tuple[WorkSession, Connection]]:
-    """A session for a handler, with its connection. Whatever the handler leaves open ends with it."""
-    try:
-        connection = database.engine.connect()
-    except DBAPIError as error:
-        raise DatabaseUnavailable(f"cannot connect: {error.orig}") from error
-    with connection:
-        session = WorkSession(bind=connection, expire_on_commit=False)
-        try:
-            yield session, connection
-        finally:
-            _end(session, connection)
-
-
-def _end(session: WorkSession, connection: Connection) -> None:
-    try:
-        Session.close(session)
-        raw: Any = None if connection.invalidated else connection.connection.dbapi_connection
-        if raw is None or not (raw.due or raw.info.transaction_status == TRANSACTION_STATUS_IDLE):
-            # SQLAlchemy believes that the transaction is over: the next user of the connection would go on in it.
-            connection.invalidate()
-    except DBAPIError:
-        connection.invalidate()
-
-
-def check_still_open(raw: Any) -> None:
-    """Raise TransactionRefused if the transaction has failed or ended: COMMIT would succeed and keep nothing."""
-    status = raw.info.transaction_status
-    if status == TRANSACTION_STATUS_INERROR:
-        raise _transaction_failed(raw)
-    if status != TRANSACTION_STATUS_INTRANS or raw.ended:
-        raise TransactionRefused(
-            "The transaction that belongs to the harness has ended while the handler ran: it was rolled back, by the "
-            "handler or after a flush that failed, and the handler went on. Nothing is committed. Let the exception "
-            "through, or use `with session.begin_nested():` for what may fail."
-        )
-
-
-def swallowed_failure(error: BaseException, raw: Any) -> TransactionRefused | None:
-    """The real error, if `error` is only the consequence of an earlier one that the handler swallowed; else None.
-
-    Also None if the earlier one is a deadlock or the like: the job then runs again at once.
-    """
-    if raw.failed and raw.failed[0] in RETRYABLE_SQLSTATES:
+    def _take_fence(self) -> Result | None:
+        context, session = self.context, self.transaction.session
+        held = take_ownership(context, session, FenceState.DONE, self.call.time_limit)
+        failpoint("after_fence", self.key.job_id)
+        if not isinstance(held, Held):
+            # The fence of an eager job may be in its caller's transaction, which no other connection can see.
+            return settle_in(context, session) if self.call.eager else held
+        self.row = held.row
+        if held.checkpoint is None:
+            return check_age(context, session, held.row)
+        stored = Checkpoint.decode(held.checkpoint)
+        if self.progress.number not in (0, stored.number):
+            return NotOwner()  # another delivery took over between two checkpoints
+        self.progress = stored
         return None
-    root: Any = error.orig if isinstance(error, DBAPIError) else error
-    if isinstance(root, Error):
-        cursor = getattr(root, "cursor", None)
-        if root.pgcode != IN_FAILED_TRANSACTION or cursor is None or cursor.connection is not raw:
+
+    def _take_lock(self) -> Result | None:
+        if self._lock is None:
             return None
-    elif not (isinstance(error, PendingRollbackError) and raw.ended):
+        wait = 0.0 if self.call.eager else min(MAX_LOCK_WAIT, (self.spec.shortest_limit or 60.0) / 20)
+        try:
+            taken = take_lock(self.transaction.session, f"{self.spec.service}/{self._lock}", wait)
+        except UsageError as error:
+            return Failed(classify(error), error)
+        return None if taken else Locked()
+
+    def execute(self) -> Result | None:
+        self._admitted = time.perf_counter()
+        job, token = build_job(self.context.delivery, self.row), CURRENT_ATTEMPT.set(self)
+        try:
+            self.result = self.transaction.call(partial(self.call.invoke, *self.arguments), job)
+        except BaseException as error:
+            if self.call.interrupts(error):
+                raise
+            if self._done:
+                return self._fail_after_commit(error)
+            if self._interruption is None:
+                return explain_error(self.context, self.transaction, error)
+        finally:
+            CURRENT_ATTEMPT.reset(token)
+        if isinstance(self._interruption, Exception):
+            raise self._interruption
+        return self._interruption
+
+    def confirm(self) -> Result:
+        returned = time.perf_counter()
+        kept = self.call.keep(self.result) if self.call.keep else None
+        if self._done:
+            self._keep_late_result(kept)
+        elif failed := self._commit("work", partial(self._write_done, kept), final=True):
+            return failed
+        return self._completed(
+            Times(self._admitted - self._began, returned - self._admitted, time.perf_counter() - returned)
+        )
+
+    def _write_done(self, result: bytes | None) -> None:
+        session, store = self.transaction.session, self.context.store
+        if result is not None or self.progress.number:
+            store.fence.keep_result(session, self.key, result)
+        if self.row is not None and self.row.letter_id is not None:
+            store.dead_letters.resolve(session, self.key, self.context.delivery.worker)
+
+    def _commit(self, name: str, write: partial[None], *, final: bool = False) -> Failed | Lost | None:
+        try:
+            write()
+            failpoint(f"{name} written", self.key.job_id)
+        except Exception as error:
+            return explain_error(self.context, self.transaction, error)
+        committed = self.transaction.commit(final=final)
+        if not isinstance(committed, Committed):
+            return explain_error(self.context, self.transaction, committed.error)
+        failpoint(f"{name} committed", self.key.job_id)
         return None
-    refused = _transaction_failed(raw)
-    refused.__cause__ = error
-    return refused
 
+    # job.commit() and job.checkpoint(), which run inside the handler.
 
-def _transaction_failed(raw: Any) -> TransactionRefused:
-    swallowed = f" What it swallowed: {bounded(raw.failed[1], _SWALLOWED_BYTES)}" if raw.failed else ""
-    return TransactionRefused(
-        "A statement of the handler failed and the handler went on: PostgreSQL has given up the whole transaction, "
-        "so nothing of it can be committed. Let the exception through, or run the statement that may fail inside "
-        f"`with session.begin_nested():`.{swallowed}"
-    )
+    def commit_early(self) -> None:
+        """Complete the job now. The rest of the handler runs in a read-only transaction."""
+        transaction = self.transaction
+        if self._done:
+            return
+        transaction.pause()
+        self._interrupt_on(self._commit("work", partial(self._write_done, b"" if self.call.keep else None)))
+        self._done = transaction.guard.read_only = True
+        transaction.resume()
+        transaction.execute(text("SET TRANSACTION READ ONLY"))
+        self._configure()
 
+    def _fail_after_commit(self, error: BaseException) -> Result:
+        if self.call.eager:
+            return Failed(classify(error), error)
+        message = "Job %s[%s] raised after job.commit(). Its writes are committed and it will not be retried."
+        log.error(message, self.spec.task, self.key.job_id, exc_info=error)
+        # Callbacks must not be called with a result that the handler never returned.
+        return Duplicate(b"") if self.context.delivery.has_next_steps else self._completed()
 
-def _server_refusal(error: BaseException) -> Failure | None:
-    """The failure, if PostgreSQL answers but can't write; None for any other error.
+    def _keep_late_result(self, result: bytes | None) -> None:
+        if result is None:
+            return
+        callbacks = self.transaction.after_commit[:]
+        self.transaction.rollback()
+        self.transaction.after_commit += callbacks
+        self.transaction.guard.ended = False
+        if self._commit("result", partial(self._write_done, result)):
+            log.warning("Could not store the result of job %s, so a duplicate will not return it.", self.key.job_id)
 
-    A full disk or a read-only server is no fault of the job, which waits without spending an attempt. Out of memory, or
-    beyond a configured limit, may well be: a failed attempt.
-    """
-    if sqlstate(database_error_behind(error)) not in _CANNOT_WRITE:
-        return None
-    return replace(classify(error), kind=Kind.not_ready, delay=None)
+    def checkpoint(self, state: Any) -> None:
+        """Commit the writes so far together with `state`, then take the fence again."""
+        if self._done:
+            raise UsageError("job.checkpoint() cannot follow job.commit(), which has completed the job.")
+        encoded = Checkpoint(self.progress.number + 1, state).encode()
+        self.transaction.pause()
+        self._interrupt_on(self._commit("checkpoint", partial(self._write_checkpoint, encoded)))
+        self.progress = Checkpoint.decode(encoded)
+        if not self.call.eager:
+            self.context.delivery = self.context.delivery.after_count()
+        result: Result | Exception | None
+        try:
+            result = self.admit()
+        except (DBAPIError, DatabaseUnavailable) as error:
+            result = error
+        self._interrupt_on(result)
+        self.transaction.resume()
+        self._configure()
 
+    def _write_checkpoint(self, encoded: bytes) -> None:
+        context, store, session = self.context, self.context.store, self.transaction.session
+        if self.call.eager:  # there is no message to resume from
+            store.fence.forget(session, self.key)
+            return
+        store.fence.set_state(session, self.key, FenceState.WAITING)
+        store.fence.keep_result(session, self.key, encoded)
+        if self.row is None:
+            evict_other_content(session, store, context.delivery.arrival)
+        # A job that makes progress between crashes is not poison.
+        advanced = Checkpoint.decode(encoded).state != self.progress.state
+        deliveries = 1 if advanced or self.row is None else self.row.deliveries
+        lease = context.limits.recount_lease
+        store.inbox.keep_running(session, self.row or context.delivery.arrival, deliveries=deliveries, lease=lease)
 
-def is_short_of_resources(raw: Any, error: BaseException) -> bool:
-    """Does PostgreSQL say, on this connection, that it can't serve now: no space, no memory, or read-only?"""
-    code = sqlstate(database_error_behind(error))
-    return _is_of(raw, error) and (code.startswith("53") or code in _CANNOT_WRITE)
+    def _configure(self) -> None:
+        if (hook := self.spec.on_begin) is not None:
+            self.transaction.configure(lambda session: hook(session, self.context.delivery.arrival.tenant))
 
-
-def _is_of(raw: Any, error: BaseException) -> bool:
-    """Did a statement on this connection raise the error? The handler may use other databases, too."""
-    cursor = getattr(getattr(database_error_behind(error), "orig", None), "cursor", None)
-    return cursor is not None and cursor.connection is raw
-
-
-def database_error_behind(error: BaseException | Failure) -> BaseException:
-    """SQLAlchemy's error among the causes of `error`, else `error` itself."""
-    if isinstance(error, Failure):
-        return RuntimeError(error.message)
-    cause: BaseException | None = error
-    for _ in range(10):
-        if cause is None or isinstance(cause, DBAPIError):
-            break
-        cause = cause.__cause__ or cause.__context__
-    return error if cause is None else cause
+    def _interrupt_on(self, result: Result | Exception | None) -> None:
+        if result is not None:
+            self._interruption, self.transaction.guard.active = result, True
+            self.transaction.guard.violation = Interrupted()
+            raise Interrupted

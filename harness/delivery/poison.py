@@ -1,82 +1,68 @@
-"""The poison check: how often was a job delivered without an outcome? One that kills its worker each time is dead.
-
-A delivery that the broker calls redelivered, or that the relay has sent again, is counted before it runs.
-"""
-
-from __future__ import annotations
-
-from dataclasses import replace
-from typing import Any
+"""Count the deliveries of a job that ended without an outcome, to stop a job that keeps killing its worker."""
 
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Failure, Kind
-from harness.core.outcome import Duplicate, Stale
-from harness.db.database import Database
-from harness.delivery.protocol import check_content, evict_other_content, settle, take_fence, utc_now
-from harness.delivery.types import Delivery, Limits
-from harness.store.fence import FenceState
-from harness.store.store import Store
+from harness.delivery.conflicts import evict_other_content, find_conflict, utc_now
+from harness.delivery.context import Context, Held, NotOwner
+from harness.delivery.protocol import take_ownership
+from harness.store.fence import FenceRow, FenceState
 
 
-def count_delivery(
-    database: Database, store: Store, delivery: Delivery, limits: Limits
-) -> tuple[Delivery, int] | Duplicate | Stale:
-    """Count this delivery before it runs, in a transaction of its own. It goes on as one of the inbox.
-
-    A delivery straight from the broker first moves its job into the inbox. Its first delivery was not counted, so the
-    first that the broker calls redelivered is the second.
-    """
-    with database.begin("redelivery", delivery.key.job_id) as session:
-        if delivery.generation is None:
-            if take_fence(session, store, delivery, FenceState.WAITING, limits):
-                if (generation := _move_in(session, store, delivery, limits)) is not None:
-                    _note_loss(session, store, delivery)
-                    return delivery.after_count(generation), 2
-                # The row is there: of a delivery that found the fence busy, or of a producer's transaction.
-            else:
-                fence = store.fence.look(session, delivery.key)
-                if fence is None or fence.state is not FenceState.WAITING:
-                    return settle(session, store, delivery)
-                check_content(session, store, delivery, fence)  # else it would count the row of another content
-        store.fence.bound_waits(session, limits.fence_wait_ms)
-        deliveries = store.inbox.count_delivery(
-            session, delivery.key, delivery.generation or 0, lease=limits.recount_lease
-        )
+def count_delivery(context: Context) -> int | NotOwner:
+    """Count this delivery in a transaction of its own and return the total. It then belongs to the job's inbox row."""
+    store, delivery, limits = context.store, context.delivery, context.limits
+    generation = None
+    with context.begin("redelivery") as session:
+        if not delivery.relayed:
+            if isinstance(take_ownership(context, session, FenceState.WAITING), Held):
+                generation = _move_to_inbox(context, session)
+            elif _find_waiting_fence(context, session) is None:
+                return NotOwner()
+        deliveries: int | None = 2  # the first delivery was not counted
+        if generation is None:
+            generation = delivery.generation or 0
+            store.fence.bound_waits(session, limits.fence_wait_ms)
+            deliveries = store.inbox.count_delivery(session, delivery.key, generation, lease=limits.recount_lease)
         if deliveries is None:
-            return settle(session, store, delivery)
-        _note_loss(session, store, delivery)
-        return delivery.after_count(), deliveries
+            return NotOwner()
+        if delivery.lost is not None:
+            entry = delivery.lost.to_dict() | {"at": utc_now(), "worker": delivery.worker}
+            store.inbox.note_loss(session, delivery.key, entry)
+    context.delivery = delivery.after_count(generation)
+    return deliveries
 
 
-def _note_loss(session: Session, store: Store, delivery: Delivery) -> None:
-    if delivery.lost is not None:
-        entry = delivery.lost.to_dict() | {"at": utc_now(), "worker": delivery.worker}
-        store.inbox.note_loss(session, delivery.key, entry)
+def adopt_checkpoint_row(context: Context) -> None:
+    """Give a producer's delivery the inbox row that its dead process created at a checkpoint."""
+    if context.delivery.relayed:
+        return
+    with context.begin("find_checkpoint") as session:
+        fence = _find_waiting_fence(context, session)
+    if fence is not None and fence.result:
+        context.delivery = context.delivery.after_count()
 
 
-def _move_in(session: Session, store: Store, delivery: Delivery, limits: Limits) -> int | None:
-    """Put the job into the inbox with two deliveries. The row's generation, or None if a row is there already."""
-    # An evicted row's late deliveries have its generation: the new row must get another one.
+def _find_waiting_fence(context: Context, session: Session) -> FenceRow | None:
+    fence = context.store.fence.look(session, context.delivery.key)
+    return fence if fence and fence.state is FenceState.WAITING and not find_conflict(context, session, fence) else None
+
+
+def _move_to_inbox(context: Context, session: Session) -> int | None:
+    """Insert the job's inbox row and return its generation, or None if a row exists."""
+    store, delivery, lease = context.store, context.delivery, context.limits.recount_lease
+    # Late deliveries of an evicted row still carry its generation, so the new row needs another one.
     fresh = evict_other_content(session, store, delivery.arrival)
-    if not store.inbox.add(
-        session, delivery.arrival, lease=limits.recount_lease, deliveries=2, dispatches=1, fresh=fresh
-    ):
+    if not store.inbox.add(session, delivery.arrival, lease=lease, deliveries=2, dispatches=1, fresh=fresh):
         return None
     row = store.inbox.find(session, delivery.key) if fresh else None
     return row.generation if row is not None else 0
 
 
-def killed_its_workers(deliveries: int) -> Failure:
-    """The failure of a job that was delivered once too often. `with_loss` adds what is known of the last time."""
+def build_crash_failure(deliveries: int) -> Failure:
+    """Return the failure of a job that has exceeded `max_deliveries`."""
     text = (
         f"delivered {deliveries - 1} times without an outcome: each time the worker died, or its connection broke, "
         "while the job ran"
     )
     return Failure(Kind.crashed, "WorkerLost", text)
-
-
-def with_loss(failure: Failure, lost: dict[str, Any]) -> Failure:
-    """`failure` with the error of a lost connection, as the inbox row has it."""
-    text = f"{failure.message}. The last time {lost['message']}"
-    return replace(failure, message=text, traceback=lost["traceback"], fingerprint=lost["fingerprint"])

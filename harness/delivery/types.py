@@ -1,26 +1,29 @@
-"""A delivery, the job that it belongs to, and the limits that hold for all jobs of a service.
-
-`Delivery` is one arrival of a job at a worker. `JobSpec` is what is known of a job before any message, `Job` what its
-handler may know of this delivery. What becomes of a delivery: `harness.delivery.deliver`."""
+"""The values that describe a job (`JobSpec`), one arrival of it (`Delivery`) and a handler's view of that (`Job`)."""
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Literal, Protocol, Self, TypeVar
 
 from sqlalchemy.orm import Session
 
-from harness.core.errors import HarnessError
+from harness.core.admission import Ticket
+from harness.core.errors import UsageError
 from harness.core.failure import Failure, Permanents, classify
 from harness.core.outcome import Outcome
 from harness.core.policy import LONGEST_DELAY, Policy
-from harness.core.text import idempotency_key, safe_repr
+from harness.core.text import idempotency_key
 from harness.core.validation import Signature
-from harness.store.fence import Key
+from harness.db.database import Database, get_timeouts
+from harness.db.transaction import MAX_TIMEOUT_MS, EngineTransaction, JobTransaction, TransactionOptions, suspended
+from harness.store.checkpoints import Checkpoint
+from harness.store.fence import Key, Timeouts
 from harness.store.inbox import Arrival, InboxRow
 
 
@@ -28,15 +31,14 @@ from harness.store.inbox import Arrival, InboxRow
 class Delivery:
     """One arrival of a job at a worker.
 
-    `generation`: None if a producer sent it, else the number that its inbox row had when the relay sent it.
-    `eta`, `expires`, `sent_at`: what the message says.
-    `revoked`: why it must not run, or None.
-    `has_next_steps`: the job has next steps. Its inbox row outlives the work, until `settle_alone` removes it.
-    `ordered`: the ordering key, if the row has a position in its order.
-    `claim`: the claim that the worker's parent made for a job with external effects (see `Claim`), or None.
-    `capped`: only so many deliveries of its job are in flight at once.
-    `paused`: it has to wait in the inbox until a pause is over.
-    `lost`: how the connection broke in this delivery's last run, until that is counted.
+    Attributes:
+        generation: That of the inbox row when the relay sent it; None for a message from a producer.
+        revoked: Why the job must not run, or None.
+        has_next_steps: The job has callbacks, so its inbox row stays until they are sent.
+        ordered: The ordering key, if the row has a position in it.
+        claim: The `Claim` that the worker's main process chose for a job with external effects.
+        capped: The job has a `max_in_flight` limit.
+        lost: How the connection broke in this delivery's last run, until that has been counted.
     """
 
     arrival: Arrival
@@ -65,49 +67,50 @@ class Delivery:
 
     @property
     def suspicious(self) -> bool:
-        """May an earlier delivery of this job have killed its worker? Then this one is counted before it runs."""
+        """Whether an earlier delivery may have killed its worker, so that this one must be counted first."""
         return self.redelivered or self.dispatches > 1
 
-    @property
-    def leaves_room(self) -> bool:
-        """May another row wait for the end of this delivery: the next of its key, or one over the cap?"""
-        return self.ordered is not None or self.capped
+    def get_ticket(self, spec: JobSpec | None = None) -> Ticket:
+        """Return the facts that admission needs."""
+        return Ticket(
+            self.generation,
+            self.has_next_steps,
+            renamed=spec is not None and spec.consumer != self.arrival.consumer,
+            uncounted=self.suspicious,
+            revoked=self.revoked is not None,
+            paused=self.paused,
+            has_eta=self.eta is not None,
+        )
 
     def after_count(self, generation: int = 0) -> Delivery:
-        """This delivery once it is counted. One from a producer now belongs to the inbox row of `generation`."""
+        """Return this delivery once it is counted. One from a producer now belongs to the inbox row of `generation`."""
         if self.generation is not None:
             generation = self.generation
         return replace(self, generation=generation, redelivered=False, dispatches=1, lost=None)
 
     def as_redelivered(self, lost: Failure) -> Delivery:
-        """This delivery after its connection broke: the job may be the cause, so it is counted."""
+        """Return this delivery after its connection broke: the job may be the cause, so it is counted."""
         return replace(self, redelivered=True, lost=lost)
 
     def as_from_producer(self, consumer: str) -> Delivery:
-        """This delivery without the relay's marks, which have proved false."""
+        """Return this delivery without the headers of another database's relay."""
         arrival = replace(self.arrival, consumer=consumer)
         return replace(self, generation=None, dispatches=0, ordered=None, capped=False, arrival=arrival)
 
 
-def row_arrival(delivery: Delivery, row: InboxRow) -> Arrival:
-    """The job as it was first put in: the message in the row is the original, the relay's has headers of its own."""
-    return replace(delivery.arrival, message=row.message, ordering_key=row.ordering_key, sequence=row.sequence)
-
-
-class Failed(HarnessError):
-    """An attempt has failed, or the job may not run. The verdict is made from `error`."""
-
-    def __init__(self, error: BaseException | Failure) -> None:
-        super().__init__(safe_repr(error))
-        self.error = error
+def with_row(arrival: Arrival, row: InboxRow) -> Arrival:
+    """Return `arrival` with the row's original message, which lacks the relay's headers."""
+    return replace(arrival, message=row.message, ordering_key=row.ordering_key, sequence=row.sequence)
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Times (seconds) and counts that hold for every job of a service, but for two.
+    """The timeouts (in seconds) and counts that apply to a job.
 
-    `remember`: for how long the job's id is remembered; 0: as usual in the service. `too_old`: a message of this age
-    may have outlived its fence.
+    Attributes:
+        too_old: The age at which a message may have outlived its fence.
+        remember: How long the job ID is retained; 0 means the service's default.
+        idle_timeout: How long the transaction of a job without a time limit may be idle.
     """
 
     fence_wait: float = 10.0
@@ -118,21 +121,40 @@ class Limits:
     too_old: float = 6 * 86_400.0
     remember: float = 0.0
     immediate_attempts: int = 3
+    idle_timeout: float = 86_400.0
 
     @property
     def fence_wait_ms(self) -> int:
         return max(1, round(self.fence_wait * 1000))
 
+    def get_timeouts(self, session: Session, time_limit: float | None) -> Timeouts:
+        """Return the timeouts of a job's transaction. The idle timeout releases the locks of a frozen worker."""
+        own = get_timeouts(session.connection())
+        idle_ms = (time_limit + 1) * 1000 if time_limit else max(self.idle_timeout * 1000, own.idle_ms)
+        return Timeouts(self.fence_wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)))
 
-# -- the job -----------------------------------------------------------------------------------------------------------
+
+class RunningAttempt(Protocol):
+    """The part of an attempt that a handler controls through its `Job`."""
+
+    key: Key
+    progress: Checkpoint
+    transaction: JobTransaction
+
+    def commit_early(self) -> None: ...
+
+    def checkpoint(self, state: Any) -> None: ...
+
+
+CURRENT_ATTEMPT: ContextVar[RunningAttempt | None] = ContextVar("harness_attempt", default=None)
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What a handler gets for a parameter annotated `Job`.
+    """The running job, injected into a handler's parameter that is annotated `Job`.
 
-    `attempt` counts attempts from 1, `deliveries` since the last recorded outcome. `idempotency_key` is a UUID for the
-    other side's API: the same over all retries and replays.
+    `attempt` counts from 1, and `deliveries` counts since the last recorded outcome. `idempotency_key` is a UUID for
+    external APIs that stays the same across retries and replays.
     """
 
     id: str
@@ -150,16 +172,66 @@ class Job:
     def idempotency_key(self) -> str:
         return idempotency_key(self.consumer, self.id)
 
+    @property
+    def state(self) -> Any:
+        """The state of the job's last checkpoint, or None."""
+        attempt = CURRENT_ATTEMPT.get()
+        return deepcopy(attempt.progress.state) if attempt and attempt.key == (self.id, self.consumer) else None
+
+    def commit(self) -> Any:
+        """Complete the job now, for example before releasing an external lock.
+
+        A later write raises. A later exception is logged, and the job is not retried.
+
+        Returns:
+            An awaitable in a job that uses an `AsyncSession`, otherwise None.
+
+        Raises:
+            UsageError: A savepoint is open, or the job shares its transaction or has external effects.
+        """
+        attempt = self._get_attempt("commit")
+        return attempt.transaction.invoke(attempt.commit_early)
+
+    def checkpoint(self, state: Any) -> Any:
+        """Commit the writes so far together with `state`. A retry or replay finds it in `job.state`.
+
+        Args:
+            state: Any JSON value.
+
+        Returns:
+            An awaitable in a job that uses an `AsyncSession`, otherwise None.
+
+        Raises:
+            UsageError: `state` is not JSON, or `commit()` would raise.
+        """
+        attempt = self._get_attempt("checkpoint")
+        return attempt.transaction.invoke(lambda: attempt.checkpoint(state))
+
+    def outside_transaction(self) -> AbstractContextManager[None]:
+        """Return a context manager in which new sessions and other Django aliases commit on their own.
+
+        Use it for writes such as progress reports, which survive a rollback and repeat on a retry.
+        """
+        return suspended()
+
+    def _get_attempt(self, method: str) -> RunningAttempt:
+        attempt = CURRENT_ATTEMPT.get()
+        if attempt is None or attempt.key != (self.id, self.consumer):
+            raise UsageError(
+                f"job.{method}() must be called from the job's own handler and thread. It is not available with "
+                'together=, Batch or effects="external".'
+            )
+        return attempt
+
 
 T = TypeVar("T")
 
 
 class Batch(tuple[T, ...]):
-    """What the handler of `def credit(session: Session, credits: Batch[Credit])` gets: the credits of several jobs.
+    """The arguments of several jobs, as received by `def credit(session: Session, credits: Batch[Credit])`.
 
-    Each message carries one `Credit`: `credit.delay(Credit(…))`. The handler is called once for all that wait, in one
-    transaction, and writes for all of them: one statement with many rows. If it fails, each job runs alone, in a batch
-    of one. `jobs` has the `Job` of each, in the same order.
+    Each message carries one value: `credit.delay(Credit(…))`. The handler is called once, in one transaction, for the
+    waiting jobs of one tenant. If it fails, each job runs in a batch of one. `jobs` has the `Job` of each value.
     """
 
     jobs: tuple[Job, ...]
@@ -170,8 +242,8 @@ class Batch(tuple[T, ...]):
         return made
 
 
-def job_of(delivery: Delivery, row: InboxRow | None) -> Job:
-    """What the handler may know of this delivery. `row` is the job's inbox row, None on a first delivery."""
+def build_job(delivery: Delivery, row: InboxRow | None) -> Job:
+    """Return the handler's view of a delivery. `row` is None on a first delivery."""
     arrival = delivery.arrival
     return Job(
         id=arrival.job_id,
@@ -187,22 +259,27 @@ def job_of(delivery: Delivery, row: InboxRow | None) -> Job:
     )
 
 
-#: May beat replay this dead letter? `(session, arguments) -> bool`.
+#: Decides whether beat may replay a dead letter: `(session, arguments) -> bool`.
 Gate = Callable[[Session, Mapping[str, Any]], bool]
-#: What becomes of an ordering key whose job is dead: the next job runs, or all wait until the dead letter is closed.
+#: After a job dies, the next job of its ordering key either runs or waits until the dead letter is closed.
 OnDead = Literal["go_on", "block"]
 
 
 @dataclass(frozen=True, slots=True)
 class JobSpec:
-    """What is known of a job before any message.
+    """The definition of a job.
 
-    `consumer`: the fence's second key; it stays the same when the task is renamed.
-    `retry`: only these errors are tried again; None: all that are not permanent. `retry_bugs`: also faults of the code.
-    `max_in_flight`: so many of its inbox rows may be with the broker or at work at once; None: as the setting says.
-    `remember`: for how many seconds its ids are remembered, infinity for ever; 0: as the setting says.
-    `together`: up to so many jobs share a transaction; 0: none do.
-    `on_begin`: called with session and tenant before the handler, and before the gate.
+    Attributes:
+        consumer: The second part of the fence's key, which survives renaming the task.
+        retry: The only errors to retry; None means all that are not permanent.
+        retry_bugs: Whether to retry programming errors such as NameError.
+        max_in_flight: The maximum number of its inbox rows in the broker or running; None uses the setting.
+        remember: Seconds to retain its IDs; 0 uses the setting.
+        together: The maximum number of jobs that share a transaction; 0 disables sharing.
+        on_begin: Called with the session and tenant before the handler, and before `can_replay`.
+        transaction: Creates the job's transaction.
+        lock: Returns the name of the job's lock from its validated `(args, kwargs)`.
+        shortest_limit: The soft or hard time limit, whichever comes first.
     """
 
     service: str
@@ -223,13 +300,18 @@ class JobSpec:
     external: External | None = None
     together: int = 0
     on_begin: Callable[[Session, str | None], object] | None = None
+    transaction: Callable[[Database, TransactionOptions], JobTransaction] = EngineTransaction
+    defer_commits: bool = False
+    lock: Callable[[tuple[Any, ...], dict[str, Any]], str | None] | None = None
+    session_type: type | None = None
+    shortest_limit: float | None = None
 
     def policy_for(self, queue: str) -> Policy:
-        """The queue's policy, else the job's: the operator's more specific wish wins."""
+        """Return the queue's policy if it has one, else the job's."""
         return self.queue_policies.get(queue, self.policy)
 
     def classify(self, error: BaseException) -> Failure:
-        """What an error of the handler means for the job."""
+        """Return the failure that a handler's exception represents."""
         unknown = self.external.unknown if self.external else ()
         return classify(error, self.permanent, unknown, self.retry, self.retry_bugs)
 
@@ -239,7 +321,7 @@ class External:
     """Options of a job whose effects are outside of the database. Times in seconds.
 
     `limit`: its hard time limit. `margin`: how long after that its claim is given up. `unknown`: exception types and
-    predicates which mean that nobody can tell whether the other side has acted.
+    predicates which mean that the external call may or may not have taken effect.
     """
 
     limit: float
@@ -247,7 +329,7 @@ class External:
     unknown: Permanents = ()
 
 
-#: Claims have numbers from here on, 18 digits at most. The sequence of the other generations does not get there.
+#: The lowest claim number. The sequence of ordinary generations never reaches it.
 _FIRST_CLAIM = 10**17
 
 
@@ -255,7 +337,7 @@ _FIRST_CLAIM = 10**17
 class Claim:
     """The right to call the handler of a job with external effects, once.
 
-    `number` is the generation of the inbox row while the claim stands, `limit` the hard time limit in seconds. `sent`:
+    `number` is the generation of the inbox row during the claim, `limit` the hard time limit in seconds. `sent`:
     the worker's parent made the claim. So it knows by the number whether its dead child had called the handler.
     """
 
@@ -265,43 +347,39 @@ class Claim:
 
     @classmethod
     def new(cls, limit: float) -> Claim:
-        """A claim with a random number: nobody else has it."""
+        """Return a claim with a random number."""
         return cls(_FIRST_CLAIM + secrets.randbelow(9 * _FIRST_CLAIM), min(limit, LONGEST_DELAY))
 
     @classmethod
     def of(cls, text: str | None, external: External) -> Claim:
-        """The claim that the parent sent as `text`, else a new one with the job's own limit."""
+        """Parse the claim that the parent sent, or return a new one with the job's own limit."""
         if text is None:
             return cls.new(external.limit)
-        return cls(claim_number(text), float(text.partition(" ")[2]), sent=True)
+        return cls(parse_claim_number(text), float(text.partition(" ")[2]), sent=True)
 
     def __str__(self) -> str:
-        """As the parent sends it."""
         return f"{self.number} {self.limit:g}"
 
 
-def claim_number(text: str) -> int:
-    """The number of a claim that the parent sent as `text`."""
+def parse_claim_number(text: str) -> int:
+    """Return the number of a claim that the parent sent as `text`."""
     return int(text.partition(" ")[0])
 
 
-# -- the delivery that this process works on ---------------------------------------------------------------------------
-
-
-class AtWork(Protocol):
+class RunningDelivery(Protocol):
     """A delivery that this process has begun to work on. `outcome` is None until it is committed."""
 
     outcome: Outcome | None
 
     def begins(self, task: Any) -> bool:
-        """Is this call of `task` the delivery's own run, not a nested call by the handler?"""
+        """Return whether this call of `task` is the delivery's own run rather than a nested call."""
 
     def run(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Bring the delivery to its outcome. What Celery shall know of it is returned or raised."""
+        """Bring the delivery to its outcome, and return or raise what Celery's tracer should see."""
 
     def tell(self, request: Any, raised: Exception | None) -> bool:
-        """Call the project's hooks that stand for the outcome, once. False if none does. `raised`: by `run`."""
+        """Call the task's hooks for the outcome, once. Return False if the outcome has none."""
 
 
-#: Asked by the task and by the filter of Celery's log lines. None outside of a delivery.
-CURRENT_DELIVERY: ContextVar[AtWork | None] = ContextVar("harness_delivery", default=None)
+#: The delivery that this thread is running, if any.
+CURRENT_DELIVERY: ContextVar[RunningDelivery | None] = ContextVar("harness_delivery", default=None)

@@ -38,7 +38,9 @@ def names_a_database(harness: Harness) -> bool:
     """Do the environment or the app's configuration say where PostgreSQL is?"""
     return bool(
         os.environ.get(DATABASE)
-        or harness.overrides.get("database_url")
+        or any(harness.overrides.get(name) is not None for name in ("database_url", "database", "sessions"))
+        or harness.app.conf.get("harness_database")
+        or harness.app.conf.get("harness_sessions")
         or harness.app.conf.get("harness_database_url")
     )
 
@@ -59,7 +61,7 @@ def configured(app_name: str) -> Configured:
     harness = harness_of(app_name)
     conf = harness.app.conf
     try:
-        database = os.environ.get(DATABASE) or harness.settings.database_url
+        database = os.environ.get(DATABASE) or harness.database_url
     except ConfigError:  # none; what else may be wrong is said by the programs, each of which reads the settings
         database = None
     apart = {variable: os.environ.get(variable) or conf.get(name) for name, variable in BROKERS_APART.items()}

@@ -23,7 +23,9 @@ from harness.core.errors import InvalidPayload, OutcomeUnknown, SignatureError, 
 from harness.core.failure import ask_retry
 from harness.core.text import safe_str, type_name
 from harness.core.validation import Handler, without_injected
+from harness.db.transaction import CURRENT
 from harness.delivery.types import Job
+from harness.jobs.transactions import is_async
 
 CURRENT_INVOCATION: ContextVar["Invocation | None"] = ContextVar("harness_invocation", default=None)
 #: Results that represent work which has not run yet.
@@ -35,6 +37,8 @@ class Invocation:
 
     def __init__(self, task: Task, session: Session, job: Job) -> None:
         self.task, self.session, self.job = task, session, job
+        #: None if `JobTask.invoke` was called directly.
+        self.transaction = CURRENT.get()
         #: Whether the handler is running. A call of the task from there is a direct call.
         self.running = False
         #: Raised when the call returns, even if the application has caught it.
@@ -51,6 +55,8 @@ class Invocation:
             InvalidPayload: No wrapper supplied a missing argument or consumed an unexpected one.
             UsageError: The handler produced a coroutine or generator that was never run.
         """
+        if (hook := self.task.spec.on_begin) is not None and self.transaction is not None:
+            self.transaction.configure(lambda session: hook(session, self.job.tenant))
         token = CURRENT_INVOCATION.set(self)
         try:
             result = entry(*args, **kwargs)
@@ -71,10 +77,18 @@ class Invocation:
 
     def run(self, function: Handler, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call the task's function with the injected values."""
-        args, kwargs = self.task.spec.signature.bind(args, kwargs, {"session": self.session, "job": self.job})
+        spec, transaction = self.task.spec, self.transaction
+        session = transaction.inject(spec.session_type) if transaction and spec.session_type else self.session
+        args, kwargs = spec.signature.bind(args, kwargs, {"session": session, "job": self.job})
         self.running = True
         try:
-            return self.finish(function(*args, **kwargs))
+            result = self.finish(function(*args, **kwargs))
+            if transaction is not None and isinstance(result, CoroutineType):
+                # A custom `__call__` may run the coroutine itself, unless the transaction has its own event loop.
+                is_wrapped = hasattr(type(self.task).__call__, "begins_delivery")
+                if transaction.is_async or (is_async(type(self.task)) and not is_wrapped):
+                    return transaction.resolve(result)
+            return result
         finally:
             self.running = False
 
@@ -94,7 +108,11 @@ class Invocation:
     async def _finish_later(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         was_running, self.running = self.running, True
         try:
-            return self.finish(await coroutine)
+            result = await coroutine
+            if self.transaction is None or not self.transaction.is_async:
+                return self.finish(result)
+            await self.transaction.invoke(self._flush)
+            return result
         finally:
             self.running = was_running
 
@@ -102,7 +120,7 @@ class Invocation:
         if self.pending_error is not None:
             return
         try:
-            self.session.flush()
+            (self.transaction.finish if self.transaction else self.session.flush)()
         except Exception as error:
             if self.task.spec.external is None:
                 raise

@@ -33,6 +33,7 @@ from harness.core.policy import Policy
 from harness.core.text import bounded, safe_repr
 from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
 from harness.delivery.types import External, JobSpec, OnDead
+from harness.jobs.transactions import build_spec_fields
 
 
 def printable(most: int) -> Callable[[str], str]:
@@ -165,6 +166,7 @@ def build_spec(task: Task) -> JobSpec:
         external=external,
         together=options.together or (TOGETHER if task.signature_of_handler.several else 0),
         on_begin=settings.on_begin,
+        **build_spec_fields(task),
     )
 
 

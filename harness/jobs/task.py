@@ -12,27 +12,22 @@ from typing import Any, ClassVar, NoReturn, Self
 from celery import Task
 from celery.app.task import Context
 from celery.exceptions import Reject, Retry
-from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.brokers.messages import CORRELATION, SENT_AT, TENANT
-from harness.canvas import step
+from harness.brokers.messages import CORRELATION, SENT_AT
 from harness.canvas.correlation import IN_HANDLER
 from harness.canvas.errbacks import headers_of_errback
-from harness.core.errors import DualWrite, HarnessError, SignatureError, TablesUnusable, UsageError
+from harness.core.errors import DualWrite, HarnessError, SignatureError, UsageError
 from harness.core.failpoints import failpoint
 from harness.core.failure import Permanents, ask_retry
-from harness.core.message import Message, digest, job_key
-from harness.core.outcome import Completed, Duplicate
 from harness.core.policy import Policy
-from harness.core.text import masked, uuid7
+from harness.core.text import uuid7
 from harness.core.validation import Signature
-from harness.db.session import WorkSession
-from harness.delivery.attempt import attempt
-from harness.delivery.types import CURRENT_DELIVERY, Batch, Delivery, Failed, Job, JobSpec, OnDead
+from harness.delivery.types import CURRENT_DELIVERY, Batch, Job, JobSpec, OnDead
 from harness.jobs import retries
 from harness.jobs.activation import activate
 from harness.jobs.bases import inherit_app_task, overrides
+from harness.jobs.eager import run_eagerly
 from harness.jobs.invocation import Invocation, build_run, intercept_decorated, is_decorated
 from harness.jobs.options import (
     RESERVED,
@@ -43,12 +38,11 @@ from harness.jobs.options import (
     check_names,
     is_builtin_task,
 )
+from harness.jobs.transactions import check_transaction_options
 from harness.runtime import Runtime
-from harness.store.inbox import Arrival
-from harness.store.server import explain
 
 #: Parameters annotated with these types are injected.
-INJECTED: Mapping[type, str] = {Session: "session", WorkSession: "session", Job: "job"}
+INJECTED: Mapping[type, str] = {Session: "session", Job: "job"}
 #: Marks an eager request whose job has started, so that a nested call runs the plain function.
 _STARTED = "harness_begun"
 #: Result backends store this exception under this module's name.
@@ -81,6 +75,9 @@ class JobTask(Task):  # type: ignore[misc]
     - `on_dead`: whether later jobs with the same `ordering_key` continue after a dead letter (`"go_on"`, the default)
       or wait until it is closed (`"block"`).
     - `max_in_flight`: maximum number of inbox rows published but not finished. Defaults to `harness_max_in_flight`.
+    - `lock`: a template such as `"account:{account_id}"`, or a function of some of the job's parameters. Jobs with the
+      same lock name exclude each other until they commit. Waiting consumes no attempt.
+    - `defer_commits`: set to `True` to turn the handler's `commit()` calls into savepoints instead of rejecting them.
     - `together`: maximum number of jobs that share a transaction. If one fails, each runs alone. Defaults to 100 for a
       handler that takes a `Batch`.
 
@@ -111,6 +108,7 @@ class JobTask(Task):  # type: ignore[misc]
     on_dead: ClassVar[OnDead] = "go_on"
     max_in_flight: ClassVar[int | None] = None
     together: ClassVar[int | None] = None
+    defer_commits: ClassVar[bool] = False
     send_on_commit: ClassVar[bool | None] = None
     _validate_arguments: ClassVar[bool] = True
     #: The definition error, if it could not be raised when the task was created.
@@ -214,6 +212,7 @@ class JobTask(Task):  # type: ignore[misc]
         )
         if signature.several is not None and cls.effects == "external":
             raise SignatureError(f"Job {cls.name} can take no Batch: external jobs are claimed one by one.")
+        check_transaction_options(cls, signature)
         intercept_decorated(function)
         return signature.with_store(lambda: Runtime.of(cls.app).attachments)
 
@@ -243,7 +242,7 @@ class JobTask(Task):  # type: ignore[misc]
             return current.run(args, kwargs)
         if self.is_job and request.is_eager and not request.called_directly and not request.get(_STARTED):
             request.update({_STARTED: True})
-            return _run_eagerly(self, args, kwargs)
+            return run_eagerly(self, args, kwargs)
         return call(*args, **kwargs)
 
     def _call_handler(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -265,8 +264,6 @@ class JobTask(Task):  # type: ignore[misc]
         correlation = {job.correlation_id for job in jobs}
         token = IN_HANDLER.set(correlation.pop() if len(correlation) == 1 else "")
         try:
-            if self.spec.on_begin is not None:
-                self.spec.on_begin(session, jobs[0].tenant)
             result = Invocation(self, session, jobs[0]).call(self._call_handler, args, kwargs)
             for job in jobs:
                 failpoint("after_handler", job.id)
@@ -438,46 +435,6 @@ def _unsupported(method: str) -> UsageError:
         f"{method} is not supported in a job, because it publishes outside the transaction. Return a value to a "
         "`link` or chain, or enqueue the next job from the handler."
     )
-
-
-def _run_eagerly(task: JobTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """The work transaction, here and now: `apply()` and `task_always_eager`. A duplicate has the first one's result.
-
-    There is no broker that delivers the job again, so an error is raised to the caller: no deferral, no dead letter.
-    """
-    harness, spec = task.harness, task.spec
-    args, kwargs = spec.signature.write(args, kwargs)
-    values = spec.signature.validate(args, kwargs)
-    job_id = job_key(task.request.id or uuid7(), b"")
-    arrival = Arrival(
-        service=spec.service,
-        consumer=spec.consumer,
-        task=spec.task,
-        job_id=job_id,
-        message=Message(b"", None, None, {}, {}, "eager"),
-        digest=digest(args, kwargs),
-        tenant=(task.request.headers or {}).get(TENANT),
-        correlation_id=job_id,
-    )
-
-    def handler(session: Session, job: Job) -> Any:
-        return task.invoke(*values, session, job)
-
-    limits = harness.settings.limits_of(spec)
-    try:
-        outcome = attempt(harness.database, harness.store, Delivery(arrival), handler, limits, step.keep_result)
-    except Failed as failed:
-        error = failed.error
-        if isinstance(error, DBAPIError) and f"{harness.settings.schema_name}." in (error.statement or ""):
-            where = f"schema {harness.settings.schema_name!r} of {masked(harness.settings.database_url)}"
-            if (text := explain(error, where)) is not None:
-                raise TablesUnusable(f"{text}.") from error
-        if isinstance(error, BaseException):
-            raise error from None
-        raise
-    if isinstance(outcome, Duplicate):
-        return step.first_result(outcome.result)
-    return outcome.result if isinstance(outcome, Completed) else None
 
 
 #: Names of the tasks of which `DualWrite` was given.

@@ -21,7 +21,7 @@ from harness.brokers.messages import CORRELATION, SENT_AT, SOURCE, arguments_of
 from harness.core.digest import conflict_id
 from harness.core.errors import UsageError
 from harness.core.message import Message, digest, job_key
-from harness.delivery.protocol import conflict_failure, utc_now
+from harness.delivery.conflicts import conflict_failure, utc_now
 from harness.deprecated.names import with_old_fields
 from harness.jobs.entry import EnqueueOptions, make_entry
 from harness.jobs.task import JobTask

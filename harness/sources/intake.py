@@ -24,8 +24,9 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, JobEvent, MessageDuplicate, MessageReceived
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout, sqlstate
-from harness.delivery.deliver import deliver, record_failure
-from harness.delivery.protocol import conflict_failure
+from harness.delivery.conflicts import conflict_failure
+from harness.delivery.context import Call, Context
+from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
 from harness.jobs.enqueue import run_steps
 from harness.observe import event_of
@@ -250,7 +251,7 @@ class Intake:
             answers[:] = run_steps(self.harness, session, receive_steps(self.harness, [entry], [held.received.message]))
 
         database, store = self.harness.database, self.harness.store
-        outcome = deliver(database, store, delivery, held.source.spec, (), {}, call, self.limits)
+        outcome = Executor(Context(database, store, delivery, self.limits, held.source.spec), Call((), {}, call)).run()
         if isinstance(outcome, Completed) and answers:
             held.event = _event_of_received(held.source, entry.arrival, answers[0])
         else:
@@ -276,9 +277,9 @@ class Intake:
         raise CannotStore("not even the beginning of a message can be written")
 
     def _record(self, held: HeldMessage, delivery: Delivery, failure: Failure) -> None:
-        database, store, policy = self.harness.database, self.harness.store, held.source.spec.policy
+        context = Context(self.harness.database, self.harness.store, delivery, self.limits, held.source.spec)
         failpoint("before_take_dead_letter", delivery.arrival.job_id)
-        outcome = record_failure(database, store, delivery, failure, policy, self.limits)
+        outcome = Executor(context, failure).run()
         held.event = event_of(delivery.arrival, outcome)
         failpoint("after_take_dead_letter", delivery.arrival.job_id)
 

@@ -16,14 +16,19 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any, NamedTuple, cast
 
-from sqlalchemy import CursorResult, Result, Table, delete, select, text, update
+from sqlalchemy import Connection, CursorResult, Result, Table, delete, select, text, tuple_, update
 from sqlalchemy.orm import Session
 
-from harness.db.database import first_row
+from harness.db.database import first_row, get_timeouts
 from harness.store.tables import PRUNED_BY
 
 #: The shortest time that PostgreSQL knows.
 _TICK = timedelta(microseconds=1)
+_SET_TIMEOUTS = (
+    "set_config('lock_timeout', %(wait)s, true) IS NOT NULL "
+    "AND set_config('idle_in_transaction_session_timeout', %(idle)s, true) IS NOT NULL "
+    "AND set_config('client_connection_check_interval', '2000', true) IS NOT NULL"
+)
 
 
 class Key(NamedTuple):
@@ -53,6 +58,34 @@ class FenceRow:
     state: FenceState
     at: datetime
     digest: bytes | None
+    result: bytes | None
+
+
+class Timeouts(NamedTuple):
+    """Milliseconds that a transaction may wait for a fence, and that it may be idle (None: the session's setting)."""
+
+    lock_ms: int
+    idle_ms: int | None = None
+
+
+class FenceRequest(NamedTuple):
+    """A fence to take as `state`.
+
+    A producer's delivery can only insert it. A `relayed` one can also take over a fence that is `waiting`. `remember`
+    is its retention in seconds; 0 means the default.
+    """
+
+    key: Key
+    state: FenceState
+    relayed: bool
+    digest: bytes | None
+    remember: float
+    timeouts: Timeouts
+
+
+class Taken(NamedTuple):
+    """A fence that this transaction holds. `result` is its checkpoint, if it has one."""
+
     result: bytes | None
 
 
@@ -97,15 +130,16 @@ class Fence:
         insert = (
             f"INSERT INTO {self.table.fullname} AS fence (job_id, consumer, state, digest{column}) "
             f"SELECT %(job_id)s, %(consumer)s, %(state)s, %(digest)s{value} "
-            "WHERE set_config('lock_timeout', %(wait)s, true) IS NOT NULL "
-            "AND set_config('client_connection_check_interval', '2000', true) IS NOT NULL "
+            f"WHERE {_SET_TIMEOUTS} "
             "ON CONFLICT (job_id, consumer) DO "
         )
         claim = (
             f"UPDATE SET state = excluded.state, processed_at = now(), {change}"
             "digest = coalesce(fence.digest, excluded.digest) WHERE fence.state = 'waiting'"
         )
-        return f"{insert}{claim if relayed else 'NOTHING'} RETURNING set_config('lock_timeout', %(usual)s, true)"
+        return (
+            f"{insert}{claim if relayed else 'NOTHING'} RETURNING result, set_config('lock_timeout', %(usual)s, true)"
+        )
 
     def take(
         self,
@@ -118,31 +152,39 @@ class Fence:
         wait_ms: int = 10_000,
         remember: float = 0.0,
     ) -> bool:
-        """Take the fence for `state`; True when this transaction has it until it ends.
+        """Like `acquire`, for the harness's own transactions. Return whether the fence was taken."""
+        return bool(self.acquire(session, FenceRequest(key, state, relayed, digest, remember, Timeouts(wait_ms))))
 
-        A delivery from a producer can only insert the fence; one from the relay (`relayed`) may also turn `waiting`
-        into `state`. Waits at most `wait_ms` milliseconds for another delivery's uncommitted fence; then PostgreSQL
-        raises `lock_not_available` (55P03). `remember`: for how many seconds prune leaves the fence; 0: as usual.
+    def acquire(self, session: Session, request: FenceRequest) -> Taken | None:
+        """Take the fence until the transaction ends, or return None.
+
+        Raises `lock_not_available` (55P03) if another delivery's uncommitted fence outlasts the lock timeout.
         """
         connection = session.connection()
-        parameters = {
-            "job_id": key.job_id,
-            "consumer": key.consumer,
-            "state": state.value,
-            "digest": digest,
-            "wait": str(wait_ms),
-            "usual": connection.info.get("lock_timeout", "0"),
-            "remember": remember,
+        row = first_row(connection, *self.build_statement(connection, request))
+        return None if row is None else Taken(row[0])
+
+    def build_statement(self, connection: Connection, request: FenceRequest) -> tuple[str, dict[str, Any]]:
+        """Return the SQL and parameters of `acquire`."""
+        own = get_timeouts(connection)
+        return self._sql[request.relayed, request.remember > 0], {
+            "job_id": request.key.job_id,
+            "consumer": request.key.consumer,
+            "state": request.state.value,
+            "digest": request.digest,
+            "wait": str(request.timeouts.lock_ms),
+            "idle": str(request.timeouts.idle_ms or own.idle_ms),
+            "usual": own.lock,
+            "remember": request.remember,
         }
-        return first_row(connection, self._sql[relayed, remember > 0], parameters) is not None
 
     def take_all(
-        self, session: Session, consumer: str, digests: Mapping[str, bytes], *, wait_ms: int, remember: float = 0.0
+        self, session: Session, consumer: str, digests: Mapping[str, bytes | None], timeouts: Timeouts, remember: float
     ) -> set[str]:
         """Take the fences of several jobs of one consumer as `done`, by id; returns the ids that were free.
 
         The order is the same everywhere, so that two of these can't deadlock. Every lock of the transaction, also those
-        that handlers wait for, is given up after `wait_ms` milliseconds.
+        that handlers wait for, is subject to the lock timeout.
         """
         column, value = (", remember", ", %(remember)s") if remember > 0 else ("", "")
         ids = sorted(digests)
@@ -150,22 +192,22 @@ class Fence:
             f"WITH taken AS (INSERT INTO {self.table.fullname} (job_id, consumer, state, digest{column}) "
             f"SELECT j.id, %(consumer)s, 'done', j.digest{value} "
             "FROM unnest(%(ids)s::text[], %(digests)s::bytea[]) AS j (id, digest) "
-            "WHERE set_config('lock_timeout', %(wait)s, true) IS NOT NULL "
-            "AND set_config('client_connection_check_interval', '2000', true) IS NOT NULL "
+            f"WHERE {_SET_TIMEOUTS} "
             "ORDER BY j.id ON CONFLICT DO NOTHING RETURNING job_id) SELECT array_agg(job_id) FROM taken"
         )
         parameters = {
             "consumer": consumer,
             "ids": ids,
             "digests": [digests[job_id] for job_id in ids],
-            "wait": str(wait_ms),
+            "wait": str(timeouts.lock_ms),
+            "idle": str(timeouts.idle_ms or 0),
             "remember": remember,
         }
         return set(first_row(session.connection(), sql, parameters)[0] or ())
 
     def bound_waits(self, session: Session, wait_ms: int) -> None:
         """Wait at most `wait_ms` milliseconds for each lock of this transaction. Not for a handler's transaction."""
-        session.connection().exec_driver_sql("SET LOCAL lock_timeout = %(wait)s", {"wait": wait_ms})
+        session.connection().exec_driver_sql(f"SET LOCAL lock_timeout = {int(wait_ms)}")
 
     def look(self, session: Session, key: Key, *, lock: bool = False) -> FenceRow | None:
         """The committed fence, or None. `lock` holds it until this transaction ends."""
@@ -209,15 +251,18 @@ class Fence:
         )
         return _row_count(session.execute(claimed.values(state=state.value, processed_at=text("now()")))) == 1
 
-    def forget(self, session: Session, key: Key) -> None:
-        """Delete a fence that this transaction holds: its job goes on under another key."""
+    def forget(self, session: Session, *keys: Key) -> None:
+        """Delete fences that this transaction holds."""
         t = self.table
-        session.execute(delete(t).where(t.c.job_id == key.job_id, t.c.consumer == key.consumer))
+        session.execute(delete(t).where(tuple_(t.c.job_id, t.c.consumer).in_(keys)))
 
-    def keep_result(self, session: Session, key: Key, result: bytes) -> None:
-        """Keep what the handler returned: a duplicate answers with it."""
-        t = self.table
-        session.execute(update(t).where(t.c.job_id == key.job_id, t.c.consumer == key.consumer).values(result=result))
+    def keep_result(self, session: Session, key: Key, result: bytes | None) -> None:
+        """Store the handler's result, which a duplicate returns, or the checkpoint of an unfinished job."""
+        sql = (
+            f"UPDATE {self.table.fullname} SET result = %(result)s "
+            "WHERE job_id = %(job_id)s AND consumer = %(consumer)s RETURNING 1"
+        )
+        first_row(session.connection(), sql, {"result": result, **key._asdict()})
 
     def has(self, session: Session, column: str) -> bool:
         """Does this schema have the column?"""

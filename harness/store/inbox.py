@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -34,7 +35,8 @@ from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
 from harness.core.message import Message
-from harness.store.fence import Key
+from harness.db.database import first_row
+from harness.store.fence import Fence, FenceRequest, Key, Taken
 from harness.store.key_locks import KeyLocks
 from harness.store.leases import Caps, Cursor, Dispatch
 from harness.store.ordering import Order, Position
@@ -205,6 +207,32 @@ class Inbox:
             delete(t).where(*self._is(key), t.c.generation == generation).returning(*self._columns)
         ).first()
         return None if row is None else self._row(row)
+
+    def claim_with_fence(
+        self, session: Session, fence: Fence, request: FenceRequest, generation: int
+    ) -> tuple[Taken | None, InboxRow | None]:
+        """`Fence.acquire` and then `claim`, in one round trip."""
+        connection, names = session.connection(), [column.name for column in self._columns]
+        take, parameters = fence.build_statement(connection, request)
+        sql = (
+            f"WITH taken AS ({take}), claimed AS (DELETE FROM {self.table.fullname} WHERE consumer = %(consumer)s "
+            "AND job_id = %(job_id)s AND generation = %(generation)s AND EXISTS (SELECT FROM taken) "
+            f"RETURNING {', '.join(names)}) SELECT taken.result, claimed.* FROM taken LEFT JOIN claimed ON true"
+        )
+        found = first_row(connection, sql, parameters | {"generation": generation})
+        if found is None:
+            return None, None
+        row: Any = SimpleNamespace(**dict(zip(names, found[1:], strict=True)))
+        return Taken(found[0]), None if row.id is None else self._row(row)
+
+    def keep_running(self, session: Session, job: InboxRow | Arrival, *, deliveries: int, lease: float) -> None:
+        """Write the row of a job that continues after a checkpoint, so that it resumes if its worker vanishes."""
+        running = {"deliveries": deliveries, "dispatches": 1, "generation": getattr(job, "generation", 0)}
+        running["leased_until"] = func.clock_timestamp() + seconds(lease)
+        kept = ("attempts", "failures", "letter_id", "created_at") if isinstance(job, InboxRow) else ()
+        values = Arrival.of(job).columns() | {name: getattr(job, name) for name in kept} | running
+        new = insert(self.table).values(values)
+        session.execute(new.on_conflict_do_update(index_elements=["consumer", "job_id"], set_=running))
 
     def remove(self, session: Session, key: Key, *, digest: bytes | None = None) -> bool:
         """Delete the row of a job that has ended; with `digest`, only a row with the same one."""

@@ -55,7 +55,7 @@ class Patience:
 _USUAL = Patience()
 
 
-def upgrade(url: str, schema: str = "core", revision: str = "head", patience: Patience = _USUAL) -> None:
+def upgrade(url: str | Database, schema: str = "core", revision: str = "head", patience: Patience = _USUAL) -> None:
     """Bring the schema of the database at `url` up to `revision`. Does nothing when it is there or beyond.
 
     Raises MigrationBlocked when another session held a lock for too long; the migrations before that one stay. Raises
@@ -76,7 +76,7 @@ def upgrade(url: str, schema: str = "core", revision: str = "head", patience: Pa
             _run(engine, f"Migration {known[number]} of schema {schema!r}", patience, partial(step, number))
 
 
-def downgrade(url: str, schema: str = "core", revision: str = "base", patience: Patience = _USUAL) -> None:
+def downgrade(url: str | Database, schema: str = "core", revision: str = "base", patience: Patience = _USUAL) -> None:
     """Undo migrations, in one transaction. `base` drops every table of the harness, with its data.
 
     Raises as `upgrade` does.
@@ -87,7 +87,7 @@ def downgrade(url: str, schema: str = "core", revision: str = "base", patience: 
         _run(engine, what, patience, lambda connection: command.downgrade(_bound(config, connection), revision))
 
 
-def current_revision(url: str, schema: str = "core") -> str | None:
+def current_revision(url: str | Database, schema: str = "core") -> str | None:
     """The schema's revision, None without tables."""
     with _engine(url) as engine, engine.connect() as connection:
         return _revision(connection, schema)
@@ -299,8 +299,8 @@ def _upgrade(config: Config, script: ScriptDirectory, revision: str) -> None:
 
 
 @contextmanager
-def _engine(url: str) -> Iterator[Engine]:
-    engine = Database(url).engine
+def _engine(url: str | Database) -> Iterator[Engine]:
+    engine = (url.clone() if isinstance(url, Database) else Database(url)).engine
     try:
         yield engine
     finally:

@@ -353,9 +353,7 @@ class Wake:
     @staticmethod
     def _send(database: Database, sql: str, parameters: dict[str, Any]) -> None:
         try:
-            with database.engine.connect() as connection:
-                raw: Any = connection.connection.dbapi_connection
-                raw.alone(sql, parameters)
+            database.execute_autocommit(sql, parameters)
         except Exception as error:
             log.debug("the relay was not notified (%s): its next poll finds the job", error)
 

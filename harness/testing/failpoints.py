@@ -28,7 +28,9 @@ from kombu.utils.url import parse_url
 from redis.connection import AbstractConnection as RedisConnection
 
 from harness.core import failpoints as hooks
-from harness.db.session import GuardedConnection
+from harness.db.borrowed import BorrowedConnection
+from harness.db.connections import OwnConnection
+from harness.db.drivers import is_lost, unwrap
 from harness.deprecated.names import FAIL_POINTS
 
 VARIABLE = "HARNESS_FAIL_POINTS"
@@ -255,7 +257,8 @@ def _fail(fault: Fault, point: str, job_id: str) -> int:
         case Fault.kill_process:
             os.kill(os.getpid(), signal.SIGKILL)
         case Fault.lose_database:
-            return sum(_break(c.fileno()) for c in _opened_here(GuardedConnection) if not c.closed)
+            drivers = {unwrap(c) for kind in (OwnConnection, BorrowedConnection) for c in _opened_here(kind)}
+            return sum(_break(c.fileno()) for c in drivers if hasattr(c, "fileno") and not is_lost(c))
         case Fault.lose_broker:
             return _lose_broker(Path(os.environ[VARIABLE]))
         case Fault.raise_error:
@@ -277,7 +280,7 @@ def _remember_connections(folder: Path) -> None:
     """Remember every connection that is opened from now on. Called in the worker's parent, which a child may ask."""
     global _parent
     _parent = os.getpid()
-    for kind in (GuardedConnection, AmqpConnection, RedisConnection):
+    for kind in (OwnConnection, BorrowedConnection, AmqpConnection, RedisConnection):
         _note_opened(kind)
     signal.signal(ASK, lambda *_: _answer(folder))
 

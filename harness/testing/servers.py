@@ -34,7 +34,7 @@ class Servers(ExitStack):
             return url
         settings = harness.settings
         try:
-            current = revision_of(settings.database_url, settings.schema_name)
+            current = revision_of(harness.database, settings.schema_name)
         except DBAPIError as error:
             raise ConfigError(
                 f"The test database does not answer: {str(error.orig).strip().splitlines()[0]}. Start it; or name "
@@ -45,7 +45,7 @@ class Servers(ExitStack):
                 f"The test database has no schema {settings.schema_name!r}, or one of an older release. Create it: "
                 "`celery -A yourapp harness migrate`, or harness.migrate() in your conftest.py."
             )
-        return settings.database_url
+        return harness.database_url
 
     def broker_url(self, app: str | Celery | Harness) -> str:
         """The configured broker's URL, else that of an embedded one (Redis protocol)."""

@@ -10,7 +10,6 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.text import masked
-from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, receiver_of
@@ -34,7 +33,7 @@ class Part:
 
 def look(harness: Runtime) -> list[Part]:
     """Database, tables, relay, a receiver for each source, broker. What can't be known counts as not well."""
-    database = Database(harness.settings.database_url, connect_timeout=PATIENCE)
+    database = harness.database.clone(connect_timeout=PATIENCE)
     try:
         with database.begin("health") as session:
             session.execute(text(f"SET LOCAL statement_timeout = '{PATIENCE}s'"))

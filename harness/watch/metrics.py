@@ -321,7 +321,7 @@ class Tables:
 
     @cached_property
     def _database(self) -> Database:
-        return Database(self.harness.settings.database_url, connect_timeout=CONNECTED_WITHIN)
+        return self.harness.database.clone(connect_timeout=CONNECTED_WITHIN)
 
     def _dead_letters(self, session: Session) -> Iterator[Sample]:
         yield OLDEST_DEAD_LETTER, (self._service,), counts.oldest_dead_letter(session, self._schema, self._service)

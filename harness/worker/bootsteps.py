@@ -105,6 +105,8 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         remember_worker()
         monitoring.install_log_filters()
         settings = self.harness.settings
+        if not getattr(worker.pool_cls, "uses_semaphore", False):  # all tasks run in this process
+            self.harness.database.fit_pool(worker.concurrency)
         if settings.metrics_port is not None and settings.watch != "off":
             self.harness.counts = WorkerCounts(settings.service)
             self.harness.events.subscribe(EventCounter(self.harness.counts.inward))

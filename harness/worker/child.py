@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from billiard import current_process
 from celery import current_app
 from celery.app.task import Context
 from celery.exceptions import Ignore, Retry
@@ -28,9 +29,9 @@ from harness.core.errors import Unrecorded
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import digest
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
-from harness.core.policy import Policy
 from harness.core.validation import wrong_shape
-from harness.delivery.deliver import deliver, record_failure, wait_if_early
+from harness.delivery.context import Call
+from harness.delivery.executor import Executor, wait_if_early
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
 from harness.jobs.task import JobTask
 from harness.observe import event_of
@@ -77,7 +78,7 @@ def trace_job(
         return record_message(received, current, name)
     harness, delivery = current.harness, current.delivery
     early = delivery.paused or delivery.eta is not None
-    if early and (waits := wait_if_early(harness.database, harness.store, delivery, harness.settings.limits)):
+    if early and (waits := wait_if_early(harness.build_context(delivery, current.task.spec))):
         harness.report(event_of(delivery.arrival, waits))
         return 0, _reply(waits, None, 0.0), time.monotonic() - started
     return 0, current.trace(), time.monotonic() - started
@@ -128,16 +129,7 @@ def record_message(
     if follow:  # it may have next steps: the body is read behind the commit only
         delivery = replace(delivery, has_next_steps=True)
     try:
-        outcome = record_failure(
-            harness.database,
-            harness.store,
-            delivery,
-            failure,
-            spec.policy_for(received.message.queue) if spec else Policy(),
-            harness.settings.limits_of(spec),
-            payload,
-            blocks=getattr(task, "on_dead", None) == "block",
-        )
+        outcome = Executor(harness.build_context(delivery, spec, payload), failure).run()
     except Unrecorded as away:
         log.error("%s", away)
         return 0, Reply("unrecorded", str(away)), 0.0
@@ -178,7 +170,6 @@ class CurrentDelivery:
         #: Are the hooks called that stand for the outcome?
         self._told = False
         self._begun = False
-        self._called = False
 
     def trace(self) -> Reply:
         """Run the delivery inside Celery's tracer. An `outcome` that is already committed is only reported."""
@@ -233,23 +224,17 @@ class CurrentDelivery:
             return
         started = time.perf_counter()
         harness, delivery = self.harness, self.delivery
+        context = harness.build_context(delivery, self.task.spec)
+        keep, limit = step.keep_result if self.ask_result else None, get_enforced_limit(self.task, self.request)
+        call = Call(args, kwargs, self._call, keep, pool_is_ending, lambda: self._patience(started), limit)
         try:
-            self.outcome = deliver(
-                harness.database,
-                harness.store,
-                delivery,
-                self.task.spec,
-                args,
-                kwargs,
-                self._call,
-                harness.settings.limits_of(self.task.spec),
-                keep=step.keep_result if self.ask_result else None,
-                interrupts=pool_is_ending,
-                patience=lambda: self._patience(started),
-            )
+            self.outcome = Executor(context, call).run()
         except Unrecorded as error:
             self.unrecorded = error
             raise
+        if context.delivery.relayed and not delivery.relayed:
+            # A lost connection or a checkpoint gave the job an inbox row, which is deleted after its callbacks.
+            self.delivery = replace(delivery, redelivered=True)
         if isinstance(self.outcome, Dead) and self.outcome.reason is Reason.crashed:
             self.error = None  # it is that of an earlier run, whose connection was lost
         harness.report(event_of(delivery.arrival, self.outcome, time.perf_counter() - started))
@@ -284,10 +269,6 @@ class CurrentDelivery:
 
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Any, job: Any) -> Any:
         self.error = None
-        if self._called:
-            # The first run has lost its connection, so that the job has an inbox row, which goes after the next steps.
-            self.delivery = replace(self.delivery, redelivered=True)
-        self._called = True
         try:
             result = self.task.invoke(args, kwargs, session, job)
             as_json = self.ask_result and self.harness.app.conf.result_serializer == "json"
@@ -295,6 +276,12 @@ class CurrentDelivery:
         except BaseException as error:
             self.error = error
             raise
+
+
+def get_enforced_limit(task: JobTask, request: dict[str, Any]) -> float | None:
+    """Return the job's hard time limit in seconds, if this process is a prefork child and so subject to it."""
+    limit = (request.get("timelimit") or (None,))[0] or task.time_limit
+    return limit if limit and hasattr(current_process(), "index") else None
 
 
 def _read(

@@ -15,13 +15,13 @@ from celery.app.task import Context
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Failure
-from harness.core.outcome import Completed, Times
-from harness.delivery.bundle import Call, Caller, Ready, run_together
-from harness.delivery.types import Batch, Job
+from harness.core.outcome import Completed
+from harness.delivery.bundle import BundleCallbacks, Member, SharedAttempt
+from harness.delivery.context import Handler
+from harness.delivery.types import Batch, Job, build_job
 from harness.observe import event_of
 from harness.runtime import Runtime
-from harness.store.fence import Key
-from harness.worker.child import CurrentDelivery, JobCall, Reply, load_job, record_message
+from harness.worker.child import CurrentDelivery, JobCall, Reply, get_enforced_limit, load_job, record_message
 from harness.worker.hooks import pool_is_ending
 from harness.worker.progress import Progress
 
@@ -57,48 +57,46 @@ def run_shared(calls: Sequence[JobCall], progress: Progress, deadline: float) ->
     until, span = _apart.get(task.name, (0.0, 0.0))
     if started < until or signals.task_prerun.receivers or trace.task_has_custom(task, "before_start"):
         return
-    members = {position: member for position, call in enumerate(calls) if (member := _load(call))}
+    first = {call[1]: position for position, call in reversed([*enumerate(calls)])}  # of each job ID
+    members = {position: member for position in sorted(first.values()) if (member := _load(calls[position]))}
     if len(members) < 2 or started > deadline or not progress.claim(len(calls)):
         return
     harness, spec = Runtime.of(task.app), task.spec
-    ready: list[Ready | None] = [None] * len(calls)
-    for position, member in members.items():
-        digest = member.current.delivery.arrival.digest or b""
-        ready[position] = Ready(Key(member.job.id, spec.consumer), digest, member.job, member)
+    ready = {position: Member(member.current.delivery, member) for position, member in members.items()}
 
-    def call_once(positions: Sequence[int]) -> list[Call]:
+    def call_once(positions: Sequence[int]) -> Handler:
         chosen = [members[position] for position in positions]
         batch = Batch([v for m in chosen for v in (*m.args, *m.kwargs.values())], [m.job for m in chosen])
-        return [Call(positions, lambda session, _: task.invoke_once(batch, session))] if chosen else []
+        return lambda session, _: task.invoke_once(batch, session)
 
-    done: dict[int, Times] = {}
-    caller = Caller(lambda _: True, progress.set_running, done.__setitem__, pool_is_ending)
-    remember, once = harness.settings.limits_of(spec).remember, call_once if spec.signature.several else None
+    once = call_once if spec.signature.several else None
+    callbacks = BundleCallbacks(progress.set_running, pool_is_ending, lambda: time.monotonic() > deadline, once)
+    context = harness.build_context(next(iter(ready.values())).delivery, spec)
     _task_stack.push(task)
     task.request_stack.push(Context(called_directly=False, hostname=calls[0][3].worker, delivery_info={}))
     try:
-        ends, apart = run_together(harness.database, harness.store, ready, remember, caller, once)
+        result = SharedAttempt(context, ready, callbacks).run(get_enforced_limit(task, calls[0][2]))
     finally:
         task.request_stack.pop()
         _task_stack.pop()
-    if apart < math.inf:
+    if (apart := result.backoff) < math.inf:
         apart = min(apart, max(FIRST_BACKOFF, 2 * span))
     _apart[task.name] = (started + apart, apart or span / 2)
-    for position, times in done.items():
+    for position, times in result.done.items():
         current = members[position].current
         current.outcome = Completed(members[position].result, times=times)
         harness.report(event_of(current.delivery.arrival, current.outcome, sum(times)))
         progress.set_running(position)
         yield position, current.trace(), sum(times)
-    for position, error in ends.failed.items():
+    for position, failed in result.failed.items():
         current = members[position].current
         _, reply, _ = record_message(
             calls[position][3],
-            error if isinstance(error, Failure) else spec.classify(error),
+            failed.failure,
             task.name,
             digest=current.delivery.arrival.digest,
             payload={"args": current.request["args"], "kwargs": current.request["kwargs"]},
-            error=error if isinstance(error, BaseException) else None,
+            error=failed.error,
         )
         yield position, reply, time.monotonic() - started
 
@@ -118,14 +116,4 @@ def _load(call: JobCall) -> _Member | None:
         args, kwargs = spec.signature.validate(current.request["args"], current.request["kwargs"])
     except Exception:
         return None
-    job = Job(
-        id=arrival.job_id,
-        task=arrival.task,
-        consumer=arrival.consumer,
-        attempt=1,
-        deliveries=1,
-        correlation_id=arrival.correlation_id or arrival.job_id,
-        queue=arrival.message.queue,
-        tenant=arrival.tenant,
-    )
-    return _Member(current, job, args, kwargs)
+    return _Member(current, build_job(delivery, None), args, kwargs)

@@ -22,7 +22,7 @@ from kombu.utils.compat import detect_environment
 from harness.brokers.messages import is_redis
 from harness.brokers.publisher import Publisher
 from harness.core.failure import Kind, Reason
-from harness.db.database import detach, open_connections
+from harness.db.sockets import detach, open_connections
 from harness.relay import Relay, WakeUp
 from harness.runtime import Runtime
 from harness.store.inbox import InboxRow, is_outside

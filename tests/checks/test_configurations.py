@@ -108,7 +108,7 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
     ("accept-content", "warning", "memory", {"accept_content": ["json", "yaml"]}, None, "accept yaml"),
     ("pool", "broken", "memory", {"worker_pool": "gevent"}, None, "The pool is gevent"),
     ("pool", "warning", "memory", {"worker_pool": "solo"}, None, "The pool is solo"),
-    ("pool", "warning", "memory", {"worker_pool": "threads"}, None, "2 threads but harness_pool_size = 1"),
+    ("pool", "warning", "memory", {"worker_pool": "threads"}, None, "The pool is threads"),
     ("pool", "broken", "memory", {"worker_pool": "threads"}, job(effects="external", time_limit=30), "effects: other"),
     (
         "pool",

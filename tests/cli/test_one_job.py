@@ -217,7 +217,7 @@ def test_a_mere_list_has_nothing_under_way() -> None:
 
 
 def test_the_driver_of_the_url_is_named() -> None:
-    for driver in ("psycopg", "asyncpg"):
+    for driver in ("pg8000", "asyncpg"):
         shell = Shell(f"postgresql+{driver}://ann:secret@127.0.0.1:1/none")
         said = shell("inbox", code=1).stderr
         assert f"harness_database_url = …: names the driver {driver}; the harness uses psycopg2" in said

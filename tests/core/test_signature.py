@@ -315,8 +315,7 @@ def no_schema(value: Callable[[], Session] | Iterator[Session]) -> None: ...
     ("handler", "words"),
     [
         (unresolved, ["unresolved", "value", "validate=False"]),
-        (optional, ["optional", "db", "neither optional"]),
-        (subclass, ["subclass", "db", "Annotate"]),
+        (optional, ["optional", "db", "not be optional"]),
         (starred, ["starred", "db", "without the star"]),
         (no_schema, ["no_schema", "value", "Annotate"]),
         (range, ["no signature", "Wrap"]),
@@ -328,7 +327,10 @@ def test_unusable_signature_is_rejected(handler: Callable[..., Any], words: list
     assert [word for word in words if word not in str(caught.value)] == []
 
 
-async def coroutine() -> None: ...
+def test_session_subclass_is_injected():
+    assert list(Signature.of(subclass, INJECTED).injected) == ["db"]
+
+
 async def agenerator() -> AsyncIterator[int]:
     yield 1
 
@@ -337,7 +339,7 @@ def generator() -> Iterator[int]:
     yield 1
 
 
-@pytest.mark.parametrize("handler", [coroutine, agenerator, generator, functools.partial(coroutine)])
+@pytest.mark.parametrize("handler", [agenerator, generator, functools.partial(generator)])
 def test_functions_that_would_run_nothing_are_refused(handler: Callable[..., Any]) -> None:
     with pytest.raises(SignatureError, match="would run nothing"):
         Signature.of(handler, INJECTED)

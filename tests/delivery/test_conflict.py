@@ -17,14 +17,15 @@ from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, O
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.deliver import deliver, record_failure
+from harness.delivery.context import Context
 from harness.delivery.poison import count_delivery
 from harness.delivery.types import Delivery, External, JobSpec, Limits
-from harness.delivery.verdict import defer_as_busy
+from harness.delivery.waits import defer_as_busy
 from harness.store.dead_letters import DeadLetter, Filter
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
 from harness.store.store import Store
+from tests.delivery.running import deliver, record_failure
 
 LIMITS = Limits(fence_wait=0.5, outage_hold=2.0, max_deliveries=3)
 POLICY = Policy(stop=tenacity.stop_after_attempt(2), wait=tenacity.wait_fixed(0), reason="tests")
@@ -246,8 +247,8 @@ def test_what_says_the_same_by_every_way(place: Place, args: list[Any], kwargs: 
     """Counted, claimed, waiting for another copy, and when its process has died."""
     knowing(place).enqueue(copy(1))
     crashed = Failure(Kind.crashed, "WorkerLost", "died")
-    assert isinstance(defer_as_busy(place.db, place.store, said(args, kwargs), LIMITS), Deferred)
-    assert isinstance(count_delivery(place.db, place.store, said(args, kwargs, redelivered=True), LIMITS), tuple)
+    assert isinstance(defer_as_busy(Context(place.db, place.store, said(args, kwargs), LIMITS)), Deferred)
+    assert isinstance(count_delivery(Context(place.db, place.store, said(args, kwargs, redelivered=True), LIMITS)), int)
     assert place.run(said(args, kwargs), 1, kwargs=kwargs, args=args) == Stale()
     assert isinstance(place.run(place.relayed(copy(1)), 1), Completed)
     again = record_failure(place.db, place.store, said(args, kwargs, known=False), crashed, POLICY, LIMITS)
@@ -304,7 +305,7 @@ def test_a_replay_runs_under_its_own_id(place: Place) -> None:
 
 def test_a_counted_copy_is_not_taken_for_the_one_that_waits(place: Place) -> None:
     """The first was counted, and its worker died; then the other content is redelivered."""
-    assert not isinstance(count_delivery(place.db, place.store, copy(1, redelivered=True), LIMITS), Duplicate | Stale)
+    assert count_delivery(Context(place.db, place.store, copy(1, redelivered=True), LIMITS)) == 2
     is_conflict(place, place.run(copy(2, redelivered=True), 2), 2)
     crashed = Failure(Kind.crashed, "WorkerLost", "died")
     is_conflict(place, record_failure(place.db, place.store, copy(3, redelivered=True), crashed, POLICY, LIMITS), 3)
@@ -316,10 +317,10 @@ def test_a_counted_copy_is_not_taken_for_the_one_that_waits(place: Place) -> Non
 def test_a_late_copy_of_an_evicted_row_does_not_take_its_successor(place: Place) -> None:
     place.enqueue(copy(2))
     late = place.relayed(copy(2))
-    counted = count_delivery(place.db, place.store, copy(1, redelivered=True), LIMITS)
-    assert isinstance(counted, tuple)
+    counted = Context(place.db, place.store, copy(1, redelivered=True), LIMITS)
+    assert count_delivery(counted) == 2
     assert place.run(late, 2) == Stale(conflict=True)
-    assert isinstance(place.run(counted[0], 1), Completed)
+    assert isinstance(place.run(counted.delivery, 1), Completed)
     assert (place.ran, place.row()) == ([("j1", 1)], None)
 
 

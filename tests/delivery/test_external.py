@@ -27,12 +27,13 @@ from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery import external
-from harness.delivery.deliver import deliver, record_failure
-from harness.delivery.external import ExternalAttempt, ending_itself
-from harness.delivery.protocol import settle_alone
+from harness.delivery.context import Context
+from harness.delivery.external import ExternalAttempt, kill_self_after
+from harness.delivery.protocol import settle
 from harness.delivery.types import Delivery, External, Job, JobSpec, Limits
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
+from tests.delivery.running import deliver, record_failure
 
 LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
@@ -209,7 +210,7 @@ def test_a_claim_whose_time_is_over_is_neither_run_nor_done(db: Database, spec: 
     outcome = run(db, again, late, spec)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, again.count, state(db)) == (Reason.outcome_unknown, 0, ("dead", 0, 0, 1))
-    assert "can't be told" in outcome.failure.message
+    assert "may have taken effect" in outcome.failure.message
     assert run(db, again, late) == Stale(dead=True)
     assert again.count == 0
 
@@ -343,7 +344,7 @@ def test_a_lost_answer_to_done_is_settled_by_the_fence(
         if session.get_bind().__class__.__name__ == "Connection" and type(session).__name__ == "WorkSession":
             raw: Any = session.connection().connection.dbapi_connection
             if committed:
-                commit(session)
+                raw._end("COMMIT")
             raw.close()
             lost.append(1)
             raise OperationalError("COMMIT", {}, Exception("server closed the connection"))
@@ -418,8 +419,8 @@ def test_a_delivery_that_begins_again_in_its_process_does_not_call_again(db: Dat
 
 
 def test_the_database_goes_away_before_the_verdict(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    module = sys.modules["harness.delivery.deliver"]  # the package has the function under this name
-    verdict, lost = module.verdict, []
+    module = sys.modules["harness.delivery.executor"]
+    verdict, lost = module.record_failure, []
 
     def losing(*args: Any, **kwargs: Any) -> Any:
         if not lost:
@@ -427,7 +428,7 @@ def test_the_database_goes_away_before_the_verdict(db: Database, monkeypatch: py
             raise DatabaseUnavailable("lost")
         return verdict(*args, **kwargs)
 
-    monkeypatch.setattr(module, "verdict", losing)
+    monkeypatch.setattr(module, "record_failure", losing)
 
     def fail(session: Session, job: Job) -> None:
         raise Permanent("no")
@@ -482,7 +483,7 @@ def test_what_comes_after_it_is_remembered_by_its_row(db: Database) -> None:
     )
     assert isinstance(again, Duplicate)
     assert step.kept_result(again.result) == 7
-    settle_alone(db, STORE, FRESH, LIMITS)
+    settle(Context(db, STORE, FRESH, LIMITS))
     assert state(db) == ("done", 0, 0, 0)
 
 
@@ -490,9 +491,9 @@ def test_a_process_that_outlives_its_parent_ends_itself() -> None:
     pid = os.fork()
     if pid == 0:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        with ending_itself(60.0):
+        with kill_self_after(60.0):
             pass
-        with ending_itself(0.2):
+        with kill_self_after(0.2):
             time.sleep(30)
         os._exit(0)
     _, status = os.waitpid(pid, 0)

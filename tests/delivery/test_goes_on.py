@@ -12,12 +12,13 @@ from harness.core.outcome import Completed, Deferred, Duplicate, Outcome, Stale
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.deliver import deliver
-from harness.delivery.protocol import settle_alone
+from harness.delivery.context import Context
+from harness.delivery.protocol import settle
 from harness.delivery.types import Delivery, JobSpec, Limits
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
+from tests.delivery.running import deliver
 
 LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
@@ -68,7 +69,7 @@ def test_the_row_stays_until_the_step_is_sent(db: Database) -> None:
         assert isinstance(outcome, Duplicate)
         assert kept.kept_result(outcome.result) == {"runs": 2}
     assert (call.runs, row(db) is not None) == (2, True)
-    assert isinstance(settle_alone(db, STORE, replace(relayed, has_next_steps=False), LIMITS), Duplicate)
+    assert isinstance(settle(Context(db, STORE, replace(relayed, has_next_steps=False), LIMITS)), Duplicate)
     assert row(db) is None
 
 

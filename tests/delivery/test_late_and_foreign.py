@@ -14,11 +14,11 @@ from harness.core.message import Message
 from harness.core.outcome import Completed, Dead, Deferred, Events, Outcome
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.deliver import deliver
 from harness.delivery.types import Delivery, JobSpec, Limits
 from harness.relay import Relay
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
+from tests.delivery.running import deliver
 from tests.publishing import in_turn
 
 LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)

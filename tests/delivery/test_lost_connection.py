@@ -15,11 +15,11 @@ from harness.core.outcome import Completed, Dead, Deferred, Outcome
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
-from harness.delivery.deliver import Patience, deliver
 from harness.delivery.types import Delivery, JobSpec, Limits
-from harness.delivery.verdict import verdict
+from harness.delivery.verdict import record_failure
 from harness.store.inbox import Arrival
 from harness.store.store import Store
+from tests.delivery.running import deliver
 
 LIMITS = Limits(fence_wait=0.5, outage_hold=3.0, max_deliveries=3)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
@@ -51,8 +51,8 @@ class Calls:
         self.then(session)
 
 
-def run(db: Database, calls: Calls, delivery: Delivery = FRESH, patience: Patience | None = None) -> Outcome:
-    return deliver(db, STORE, delivery, SPEC, [], {}, calls, LIMITS, patience=patience)
+def run(db: Database, calls: Calls, delivery: Delivery = FRESH, hold_timeout=None) -> Outcome:
+    return deliver(db, STORE, delivery, SPEC, [], {}, calls, LIMITS, hold_timeout=hold_timeout)
 
 
 def trigger_at_commit(db: Database, code: str) -> None:
@@ -159,9 +159,9 @@ def test_a_verdict_that_can_not_be_written_does_not_let_the_job_run_again(
         if not failed:
             failed.append(True)
             raise DatabaseUnavailable("for a moment")
-        return verdict(*args, **options)
+        return record_failure(*args, **options)
 
-    monkeypatch.setattr("harness.delivery.deliver.verdict", away_at_first)
+    monkeypatch.setattr("harness.delivery.executor.record_failure", away_at_first)
     calls = Calls(waits_too_long)
     outcome = run(db, calls)
     assert isinstance(outcome, Dead)

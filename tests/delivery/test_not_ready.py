@@ -17,10 +17,10 @@ from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery import verdict
-from harness.delivery.deliver import deliver
 from harness.delivery.types import Delivery, JobSpec, Limits
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
+from tests.delivery.running import deliver
 
 LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))

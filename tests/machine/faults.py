@@ -8,7 +8,7 @@ from typing import Any
 import psycopg2
 from sqlalchemy import Engine, event
 
-from harness.db.session import GuardedConnection, GuardedCursor
+from harness.db.connections import GuardedConnection
 from tests.machine.laws import Died
 
 GONE = "server closed the connection unexpectedly"
@@ -42,29 +42,18 @@ class Faulty(GuardedConnection):
     """Does what `plan` says. Its transaction ends before the connection does, so that nobody waits for its locks."""
 
     plan: Plan | None = None
-    _at_work = _called = False
+    _called = False
 
-    @property
-    def at_work(self) -> bool:  # type: ignore[override]
-        return self._at_work
-
-    @at_work.setter
-    def at_work(self, value: bool) -> None:
-        self._at_work, self._called = value, self._called or value
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.cursor_factory = _Cursor
-
-    def first(self, sql: str, parameters: dict[str, Any]) -> Any:
+    def send(self, sql, parameters, execute):
+        self._called |= self.guard.active
         self.statement()
-        return super().first(sql, parameters)
+        return super().send(sql, parameters, execute)
 
     def commit(self) -> None:
         plan = Faulty.plan
-        if plan is not None and plan.kind == "unanswered" and not self.at_work and plan.strikes():
+        if plan is not None and plan.kind == "unanswered" and plan.strikes():
             plan.fired = True
-            super().commit()
+            self._end("COMMIT")
             self.close()
             raise psycopg2.OperationalError(GONE)
         self.statement()
@@ -84,17 +73,9 @@ class Faulty(GuardedConnection):
             raise Died
         if plan.strikes():
             plan.fired, plan.at_work = True, self._called
-            self.at_work = False
             GuardedConnection.rollback(self)
             self.close()
             raise Died if plan.kind == "die" else psycopg2.OperationalError(GONE)
-
-
-class _Cursor(GuardedCursor):
-    def execute(self, query: Any, vars: Any = None) -> None:
-        connection: Any = self.connection
-        connection.statement()
-        super().execute(query, vars)
 
 
 def install(engine: Engine) -> None:

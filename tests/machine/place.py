@@ -28,14 +28,15 @@ from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, O
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.deliver import deliver, record_failure
-from harness.delivery.protocol import settle_alone
+from harness.delivery.context import Context
+from harness.delivery.protocol import settle
 from harness.delivery.types import Delivery, Job, JobSpec
-from harness.delivery.verdict import defer_as_busy
+from harness.delivery.waits import defer_as_busy
 from harness.relay import Relay
 from harness.store.enqueue import Entry, put_in
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
+from tests.delivery.running import deliver, record_failure
 from tests.machine import world
 from tests.machine.faults import Faulty, Plan, install
 from tests.machine.laws import Died, Said
@@ -196,10 +197,12 @@ class Place:
         return said_of(record_failure(self.database, self.store, self._copy(sent), failure, POLICY, limits))
 
     def stand_aside(self, sent: Sent) -> Said:
-        return said_of(defer_as_busy(self.database, self.store, self._copy(sent), LIMITS))
+        return said_of(defer_as_busy(Context(self.database, self.store, self._copy(sent), LIMITS)))
 
     def followed(self, sent: Sent) -> Said:
-        return said_of(settle_alone(self.database, self.store, self._copy(sent._replace(has_next_steps=False)), LIMITS))
+        return said_of(
+            settle(Context(self.database, self.store, self._copy(sent._replace(has_next_steps=False)), LIMITS))
+        )
 
     def enqueue(self, sent: Sent, delay: float, commits: bool) -> Said:
         entry = Entry(self._arrival(sent), delay)

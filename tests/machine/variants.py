@@ -14,9 +14,8 @@ from sqlalchemy import delete, text
 
 from harness.core.failure import Reason
 from harness.core.outcome import Dead
-from harness.delivery.protocol import conflict_failure, utc_now
-from harness.delivery.types import Delivery
-from harness.delivery.verdict import NotOurs
+from harness.delivery.conflicts import conflict_failure, utc_now
+from harness.delivery.context import Held, NotOwner
 from harness.store.dead_letters import DeadLetter, DeadLetters
 from harness.store.fence import Fence, FenceState
 from harness.store.inbox import Inbox
@@ -26,15 +25,14 @@ Break = Callable[[pytest.MonkeyPatch], None]
 
 
 def verdict_without_the_fence(patch: pytest.MonkeyPatch) -> None:
-    def own(session: Any, store: Store, copy: Delivery, limits: Any) -> Any:
+    def own(context, session, state):
+        copy = context.delivery
         if copy.generation is None:
-            return None
-        row = store.inbox.lock(session, copy.key, copy.generation)
-        if row is None:
-            raise NotOurs
-        return row
+            return Held()
+        row = context.store.inbox.lock(session, copy.key, copy.generation)
+        return Held(row) if row else NotOwner()
 
-    patch.setattr("harness.delivery.verdict.take_for_verdict", own)
+    patch.setattr("harness.delivery.verdict.take_ownership", own)
 
 
 def prune_without_a_look_at_the_inbox(patch: pytest.MonkeyPatch) -> None:
@@ -71,10 +69,11 @@ def a_relays_copy_takes_any_fence(patch: pytest.MonkeyPatch) -> None:
 
 
 def deliveries_are_not_counted(patch: pytest.MonkeyPatch) -> None:
-    def count(database: Any, store: Any, copy: Delivery, limits: Any) -> tuple[Delivery, int]:
-        return replace(copy, redelivered=False), 1
+    def count(context):
+        context.delivery = replace(context.delivery, redelivered=False, dispatches=1)
+        return 1
 
-    patch.setattr("harness.delivery.deliver.count_delivery", count)
+    patch.setattr("harness.delivery.executor.count_delivery", count)
 
 
 def success_leaves_the_letter_open(patch: pytest.MonkeyPatch) -> None:
@@ -95,11 +94,12 @@ def a_replay_draws_no_generation(patch: pytest.MonkeyPatch) -> None:
 
 
 def another_content_is_a_duplicate(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("harness.delivery.protocol.check_content", lambda session, store, delivery, fence: None)
+    patch.setattr("harness.delivery.protocol.find_conflict", lambda *_: None)
 
 
 def another_content_is_written_over_the_first(patch: pytest.MonkeyPatch) -> None:
-    def record(database: Any, store: Store, copy: Delivery, found: Any, limits: Any, payload: Any = None) -> Dead:
+    def record(context, found, named=None):
+        database, store, copy = context.database, context.store, context.delivery
         failure = conflict_failure(copy.arrival.job_id, found.known, found.mine)
         entry = failure.to_dict() | {"at": utc_now(), "attempt": 0, "worker": ""}
         with database.begin() as session:
@@ -108,7 +108,7 @@ def another_content_is_written_over_the_first(patch: pytest.MonkeyPatch) -> None
             letter = store.dead_letters.write(session, copy.arrival, reason=Reason.conflict, **more)
         return Dead(Reason.conflict, 0, failure, letter)
 
-    patch.setattr("harness.delivery.deliver.record_conflict", record)
+    patch.setattr("harness.delivery.executor.record_conflict", record)
 
 
 def a_replay_of_another_content_runs_as_the_first(patch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from functools import cache
+
+from harness.core.admission import Admission, Step, Stored, Ticket, admit
+
 from .spec import BROKER, CAUSE, FRESH_ID, PACE, WORKING, Copy, Detached, Row, State, World, change
 
 OPEN = ("pending", "replayed")
@@ -39,11 +43,20 @@ def row_is_mine(s: State, acts_as: int, world: World) -> bool:
     return s.row is not None and (s.row.generation == acts_as or not world.variant.generation_checked)
 
 
+def admission(s: State, acts_as: int, world: World, has_callbacks: bool = True) -> Admission:
+    """Ask the product's admission function. A known-bad variant misreports the state to it."""
+    row = None if s.row is None else s.row.generation if world.variant.generation_checked else acts_as
+    return _admit(None if acts_as == BROKER else acts_as, has_callbacks, s.fence or None, row)
+
+
+@cache
+def _admit(generation, has_callbacks, fence, row):
+    return admit(Ticket(generation, has_callbacks), Stored(fence, row))
+
+
 def takes_fence(s: State, acts_as: int, world: World) -> bool:
     """Whether the copy gets the fence (nobody holds it) and, for a relay copy, its row with it."""
-    if acts_as == BROKER:
-        return s.fence == ""
-    return s.fence in ("", "waiting") and row_is_mine(s, acts_as, world)
+    return admission(s, acts_as, world).step is Step.RUN
 
 
 def complete(s: State, acts_as: int, world: World) -> State:
@@ -54,18 +67,16 @@ def complete(s: State, acts_as: int, world: World) -> State:
     row = s.row
     if acts_as >= 0 and row is not None:
         letter = "resolved" if row.names_letter and letter in OPEN else letter
-        row = row if world.variant.row_outlives_work else None
+        row = None if admission(s, acts_as, world, world.variant.row_outlives_work).removes_row else row
     return change(s, fence="done", effects=s.effects + 1, row=row, letter=letter)
 
 
 def void(s: State, acts_as: int, world: World) -> State:
     """The fence says that the job is somebody else's: duplicate or stale. Tidy what nobody else will."""
-    if s.fence == "done":
-        sends = world.variant.duplicate_sends and world.variant.row_outlives_work
-        return change(s, row=s.row if sends else None, letter="resolved" if s.letter in OPEN else s.letter)
-    if s.fence == "dead" and acts_as >= 0 and world.variant.late_row_removed and row_is_mine(s, acts_as, world):
-        return change(s, row=None)
-    return s
+    step, removes = admission(s, acts_as, world, world.variant.duplicate_sends and world.variant.row_outlives_work)
+    if step is Step.DUPLICATE:
+        return change(s, row=None if removes else s.row, letter="resolved" if s.letter in OPEN else s.letter)
+    return change(s, row=None) if removes and world.variant.late_row_removed else s
 
 
 def write_verdict(s: State, failure: str, acts_as: int, world: World) -> State:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from harness.core import admission
+
 from .database import complete, must_wait, row_held, row_is_mine, takes_fence, verdict, void
 from .spec import (
     ACK_ON_PROOF,
@@ -59,7 +61,8 @@ def detach(s: State, c: Copy, what: str, may_commit: bool) -> State:
 def first_step(message: Message, world: World) -> str:
     """Where a copy begins: the delivery is counted before the work, unless it is the first one."""
     counted = (message.redelivered or message.again) and message.generation != FRESH_ID
-    return COUNT if counted and world.variant.redelivery_counted else FENCE
+    ticket = admission.Ticket(uncounted=counted and world.variant.redelivery_counted)
+    return COUNT if admission.admit(ticket).step is admission.Step.COUNT else FENCE
 
 
 def work_steps(s: State, c: Copy, world: World) -> Iterator[Step]:

@@ -18,7 +18,6 @@ from harness.core.outcome import Events, Outcome
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.deliver import deliver, record_failure
 from harness.delivery.types import Delivery, Job, JobSpec, Limits
 from harness.relay import Relay
 from harness.store.enqueue import Entry
@@ -26,6 +25,7 @@ from harness.store.fence import Key
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.leases import Caps
 from harness.store.store import Store
+from tests.delivery.running import deliver, record_failure
 from tests.publishing import in_turn
 
 SERVICE = "s"

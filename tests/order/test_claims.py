@@ -8,9 +8,11 @@ import pytest
 
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Dead, Deferred
+from harness.delivery.context import Call, Context
 from harness.delivery.external import ExternalAttempt
 from harness.delivery.types import External, JobSpec
 from harness.store.leases import Caps
+from tests.delivery.running import spec_for
 from tests.order.lane import BLOCKS, GOES_ON, LIMITS, Lane
 from tests.order.test_turns import aside, dead
 
@@ -31,7 +33,8 @@ def with_a_letter(lane: Lane) -> int:
 
 def dies_at_its_call(lane: Lane, name: str) -> None:
     """Its claim is committed, its handler was called, and nothing is heard of it any more."""
-    assert ExternalAttempt(lane.database, lane.store, lane.copy(name), EXTERNAL, LIMITS, None)._claim() is None
+    context = Context(lane.database, lane.store, lane.copy(name), LIMITS, spec_for(lane.copy(name), external=EXTERNAL))
+    assert ExternalAttempt(context, Call((), {}, None), ((), {})).prepare() is None
 
 
 def time_is_over(lane: Lane, name: str) -> None:

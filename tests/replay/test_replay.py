@@ -17,9 +17,9 @@ from harness.core.errors import (
     Refused,
 )
 from harness.core.outcome import Discarded, Replayed
-from harness.delivery.attempt import attempt as work
 from harness.delivery.types import Delivery, Limits
 from harness.store.fence import FenceState
+from tests.delivery.running import attempt as work
 from tests.letters import SERVICE, Place, arrival
 
 

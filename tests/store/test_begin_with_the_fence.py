@@ -10,14 +10,14 @@ from sqlalchemy import make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Failure
 from harness.core.message import Message
 from harness.core.outcome import Completed, Duplicate
 from harness.db.database import Database, first_row
-from harness.delivery.attempt import attempt as work
-from harness.delivery.types import Delivery, Failed, Limits
+from harness.delivery.context import Failed
+from harness.delivery.types import Delivery, Limits
 from harness.store.inbox import Arrival
 from harness.store.store import Store
+from tests.delivery.running import attempt as work
 from tests.services import run_sql
 
 MESSAGE = Message(b"{}", "application/json", "utf-8", {}, {}, "q")
@@ -74,8 +74,7 @@ def test_a_failed_handler_leaves_nothing(run: Callable[..., Any], database: str)
         insert(session)
         raise LookupError
 
-    with pytest.raises(Failed):
-        run("a", handler)
+    assert isinstance(run("a", handler), Failed)
     assert effects(database) == 0
     assert run("a", insert) == Completed(None)
 
@@ -115,10 +114,7 @@ def test_nothing_commits_by_itself_after_the_handler_has_rolled_back(run: Callab
         assert not raw(session).autocommit
         raw(session).cursor().execute("INSERT INTO effects VALUES (1)")
 
-    with pytest.raises(Failed) as failed:
-        run("a", handler)
-    assert not isinstance(failed.value.error, Failure)
-    assert "has ended while the handler ran" in str(failed.value.error)
+    assert "has ended while the handler ran" in str(run("a", handler).error)
     assert effects(database) == 0
 
 

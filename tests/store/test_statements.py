@@ -11,10 +11,11 @@ from sqlalchemy.orm import Session
 from harness import Harness
 from harness.core.message import Message
 from harness.core.outcome import Completed
-from harness.db.session import Effect, effect_of
-from harness.delivery.attempt import attempt as work
-from harness.delivery.types import Delivery, Failed, Job, Limits
+from harness.db.statements import Effect, inspect_sql
+from harness.delivery.context import Failed
+from harness.delivery.types import Delivery, Job, Limits
 from harness.store.inbox import Arrival
+from tests.delivery.running import attempt as work
 
 
 @pytest.mark.parametrize(
@@ -27,6 +28,7 @@ from harness.store.inbox import Arrival
         "SET TIME ZONE 'UTC'",
         "SELECT 1; SET x.y = 'z'",
         "RESET ALL",
+        "SELECT 1 INTO TEMP t",
         "LISTEN jobs",
         "LOAD 'auto_explain'",
         "PREPARE p AS SELECT 1",
@@ -41,7 +43,7 @@ from harness.store.inbox import Arrival
     ],
 )
 def test_what_stays_in_the_session(sql: str) -> None:
-    assert effect_of(sql) is Effect.changes_session
+    assert inspect_sql(sql).effect is Effect.changes_session
 
 
 @pytest.mark.parametrize(
@@ -60,15 +62,17 @@ def test_what_stays_in_the_session(sql: str) -> None:
         "ROLLBACK TO s",
         "DECLARE c CURSOR FOR SELECT 1",
         "SETTLE",
+        "INSERT INTO t VALUES ('done; commit')",
+        "DO $x$ BEGIN PERFORM 1; END $x$",
     ],
 )
 def test_what_ends_with_the_transaction(sql: str) -> None:
-    assert effect_of(sql) is Effect.none
+    assert inspect_sql(sql).effect is Effect.none
 
 
 @pytest.mark.parametrize("sql", ["COMMIT", "SET x.y = 1; COMMIT", "PREPARE TRANSACTION 'x'", "SELECT 1; ROLLBACK"])
 def test_what_ends_the_transaction(sql: str) -> None:
-    assert effect_of(sql) is Effect.ends_transaction
+    assert inspect_sql(sql).effect is Effect.ends_transaction
 
 
 @pytest.fixture
@@ -90,11 +94,7 @@ def run(harness: Harness, job_id: str, sql: str, *, fails: bool = False) -> list
 
     message = Message(b"", None, None, {}, {}, "q")
     copy = Delivery(Arrival("tests", "tests/t", "t", job_id, message))
-    if fails:
-        with pytest.raises(Failed):
-            work(harness.database, harness.store, copy, handler, Limits())
-    else:
-        assert isinstance(work(harness.database, harness.store, copy, handler, Limits()), Completed)
+    assert isinstance(work(harness.database, harness.store, copy, handler, Limits()), Failed if fails else Completed)
     return seen
 
 

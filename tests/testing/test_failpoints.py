@@ -45,7 +45,7 @@ def test_no_point_is_lost_when_code_moves() -> None:
     files = [file for file in PACKAGE.rglob("*.py") if file.relative_to(PACKAGE).parts[0] != "testing"]
     source = "".join(file.read_text() for file in files)
     passed = set(re.findall(r'\bfailpoint\("([^"]+)"', source))
-    begun = set(re.findall(r'\b(?:database\.begin|lock_dead_letter)\("([^"]+)"', source))
+    begun = set(re.findall(r'\b(?:begin|lock_dead_letter|_commit|return_to_relay)\((?:context, )?"([^"]+)"', source))
     assert {place for place in passed if failpoints.point_at(place) is None} == set()
     places = passed | {f"{name} {when}" for name in begun for when in ("written", "committed")}
     places |= {f"before {name}" for name in begun}

@@ -68,8 +68,8 @@ def test_the_work_of_the_test_survives_a_failed_try(harness_jobs: Jobs, bank: An
     ("name", "arguments", "says"),
     [
         ("commits", {}, "may not commit"),
-        ("swallows", {}, "given up the whole transaction"),
-        ("has_next_steps", {}, "What it swallowed: DivisionByZero"),
+        ("swallows", {}, "aborted the whole transaction"),
+        ("has_next_steps", {}, "The error was DivisionByZero"),
         ("runs", {"statement": "COMMIT"}, "may not send 'COMMIT'"),
         ("runs", {"statement": "ROLLBACK"}, "may not send 'ROLLBACK'"),
         ("runs", {"statement": "SELECT 1; COMMIT"}, "may not send"),
@@ -247,7 +247,7 @@ def test_a_bare_connection_and_a_stricter_level(harness: Harness, bank: Any, har
 
 
 def test_what_cannot_be_borrowed(harness: Harness, harness_database_url: str) -> None:
-    with create_engine("sqlite://").connect() as connection, pytest.raises(UsageError, match=r"sqlite3.*psycopg2"):
+    with create_engine("sqlite://").connect() as connection, pytest.raises(UsageError, match=r"sqlite.*psycopg2"):
         Jobs(harness, connection)
     engine = create_engine(with_driver(harness_database_url), poolclass=NullPool, isolation_level="AUTOCOMMIT")
     with engine.connect() as connection, pytest.raises(UsageError, match="AUTOCOMMIT"):
@@ -271,7 +271,7 @@ def test_a_connection_that_breaks_is_told_at_once(harness: Harness, bank: Any, h
     engine = create_engine(with_driver(harness_database_url), poolclass=NullPool)
     session = Session(engine)
     with Jobs(harness, session) as jobs:
-        with pytest.raises(Unrecorded, match=r"has been away for 0\.1 s"):
+        with pytest.raises(Unrecorded, match=r"has been unavailable for 0\.1 s"):
             jobs.run(bank.runs, statement="SELECT pg_terminate_backend(pg_backend_pid())")
         with pytest.raises(UsageError, match="the connection is gone"):
             jobs.rows()

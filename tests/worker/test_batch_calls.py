@@ -19,7 +19,7 @@ from harness.brokers.messages import BrokerMessage
 from harness.core.errors import SignatureError
 from harness.core.message import Message
 from harness.db.database import Database
-from harness.delivery.bundle import APART, Ends
+from harness.delivery.bundle import MAX_BACKOFF, BundleResult
 from harness.testing import Jobs
 from harness.worker import shared
 from harness.worker.child_bundles import START_WINDOW, run_bundle
@@ -103,7 +103,7 @@ def test_who_meets_others_again_and_again_parts_for_longer(app: Celery, monkeypa
     def credit(session: Session, credits: Batch[Credit]) -> None: ...
 
     Harness(app).job(name="credit_hot_rows", shared=False)(credit)
-    monkeypatch.setattr(shared, "run_together", lambda *_: (Ends(), APART))
+    monkeypatch.setattr(shared.SharedAttempt, "run", lambda *_: BundleResult(backoff=MAX_BACKOFF))
     spans = []
     for _ in range(7):
         run("credit_hot_rows", [1, 2])

@@ -68,7 +68,7 @@ def test_every_way_to_end(sender: Celery, state: State) -> None:
         assert (letter.reason, letter.attempts) == (reason, attempts), (task, kwargs)
         assert error in letter.error_type, (task, kwargs)
         if task in ("swallows", "has_next_steps"):
-            assert "What it swallowed: DivisionByZero: division by zero" in letter.error_message
+            assert "The error was DivisionByZero: division by zero" in letter.error_message
         assert len(letter.failures) == attempts, (task, kwargs)
         assert all(failure["at"] and failure["worker"] for failure in letter.failures)
         assert state.effects(job_id) == 0, (task, kwargs)

@@ -66,7 +66,7 @@ def test_fence_handler_commit_in_three_round_trips_and_one_row(app: Celery, logg
     assert fence.startswith("BEGIN; INSERT INTO core.processed_jobs ")
     assert fence.count(";") == 1
     assert "/* handler */" in handler
-    assert commit == "COMMIT"
+    assert commit.startswith("COMMIT; ")
     engine = create_engine(with_driver(Harness.of(app).settings.database_url))
     with engine.connect() as connection:
         tables = ("processed_jobs", "inbox", "dead_letters", "audit_log")
@@ -84,7 +84,7 @@ def test_a_result_that_somebody_may_ask_for_costs_one_statement(app: Celery, log
         job_id = uuid7()
         assert deliver(job_id, ignore_result=ignored).outcome == "completed"
         fence, _handler, *others, commit = statements(logging_postgres)[before:]
-        assert (fence[:7], commit) == ("BEGIN; ", "COMMIT")
+        assert (fence[:7], commit[:6]) == ("BEGIN; ", "COMMIT")
         assert [one[: len(kept[0])] for one in others] == kept if kept else others == []
         assert app.AsyncResult(job_id).state == ("PENDING" if ignored else "SUCCESS")
 

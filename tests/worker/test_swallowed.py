@@ -95,7 +95,7 @@ def in_bulk(session: Session) -> None:
     "handler", [has_next_steps, goes_on_twice, writes_it_down, below_sqlalchemy, after_a_savepoint, in_bulk]
 )
 def test_what_was_swallowed_is_said(run: Callable[..., Any], handler: Callable[[Session], None]) -> None:
-    with pytest.raises(TransactionRefused, match=r"begin_nested\(\):`. What it swallowed: DivisionByZero: division by"):
+    with pytest.raises(TransactionRefused, match=r"begin_nested\(\):`. The error was DivisionByZero: division by"):
         run(handler)
 
 
@@ -111,7 +111,7 @@ def test_a_flush_that_failed(run: Callable[..., Any]) -> None:
             pass
         session.execute(text("SELECT 1"))
 
-    with pytest.raises(TransactionRefused, match="the handler went on"):
+    with pytest.raises(TransactionRefused, match="the handler continued"):
         run(flushes)
 
 

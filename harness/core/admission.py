@@ -1,0 +1,104 @@
+"""Admission: decide what a delivery may do, from its message, the job's fence and the job's inbox row.
+
+The executor and the model checker both call `admit`.
+"""
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class Step(Enum):
+    """The next thing to do with a delivery."""
+
+    RUN = auto()
+    REKEY = auto()
+    """Move the job to its task's current consumer name."""
+    COUNT = auto()
+    """Count the delivery first: an earlier one may have killed its worker."""
+    REVOKE = auto()
+    PAUSE = auto()
+    WAIT_FOR_ETA = auto()
+    WAIT_FOR_TURN = auto()
+    DUPLICATE = auto()
+    STALE = auto()
+    """A newer inbox row or a dead letter owns the job."""
+    CONFLICT = auto()
+    """The job ID is known with different arguments."""
+    UNKNOWN_ROW = auto()
+    """The message has a relay's headers, but this database has no trace of the job."""
+    ABANDONED = auto()
+    """The job has external effects, and its claim will never be completed."""
+
+
+class Ticket(NamedTuple):
+    """The facts that are known without the database. `generation` is None for a message from a producer."""
+
+    generation: int | None = None
+    has_callbacks: bool = False
+    renamed: bool = False
+    uncounted: bool = False
+    revoked: bool = False
+    paused: bool = False
+    has_eta: bool = False
+
+
+class Stored(NamedTuple):
+    """The committed state of the job: its fence's state and its inbox row's generation, None where there is none."""
+
+    fence: str | None = None
+    row_generation: int | None = None
+    has_turn: bool = True
+    other_arguments: bool = False
+    claim_abandoned: bool = False
+
+
+class Admission(NamedTuple):
+    """The next step, and whether that step deletes the job's inbox row."""
+
+    step: Step
+    removes_row: bool = False
+
+
+def admit(ticket: Ticket, stored: Stored | None = None) -> Admission:
+    """Return the next step for a delivery.
+
+    Without `stored`, only the message is judged, and RUN means "take the fence and ask again".
+    """
+    if stored is None:
+        return Admission(_screen(ticket))
+    relayed = ticket.generation is not None
+    owns_row = relayed and stored.row_generation == ticket.generation
+    if stored.other_arguments:
+        return Admission(Step.CONFLICT)
+    if stored.fence == "done":
+        return Admission(Step.DUPLICATE, removes_row(ticket))
+    if stored.fence == "dead":
+        # A delivery that found the fence busy may have inserted the row before the job died.
+        return Admission(Step.STALE, owns_row)
+    if stored.fence == "claimed":
+        return Admission(Step.ABANDONED if stored.claim_abandoned else Step.STALE)
+    if not relayed:
+        return Admission(Step.RUN if stored.fence is None else Step.STALE)
+    if owns_row:
+        return Admission(Step.RUN, removes_row(ticket)) if stored.has_turn else Admission(Step.WAIT_FOR_TURN)
+    return Admission(Step.UNKNOWN_ROW if stored.fence is None and stored.row_generation is None else Step.STALE)
+
+
+def removes_row(ticket: Ticket) -> bool:
+    """Return whether completing the job deletes its inbox row.
+
+    With callbacks the row stays until they are sent, because a second delivery may have acknowledged the message.
+    """
+    return not ticket.has_callbacks
+
+
+def _screen(ticket: Ticket) -> Step:
+    if ticket.renamed:
+        return Step.REKEY
+    if ticket.uncounted:
+        return Step.COUNT
+    if ticket.revoked:
+        return Step.REVOKE
+    if ticket.paused:
+        return Step.PAUSE
+    return Step.WAIT_FOR_ETA if ticket.has_eta else Step.RUN

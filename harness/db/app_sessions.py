@@ -1,0 +1,139 @@
+"""Find the engine and session factory behind the `sessions` setting, and connect the way that engine does."""
+
+import inspect
+import os
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any, NamedTuple
+
+from sqlalchemy import Connection, Engine, event
+from sqlalchemy.orm import Session, sessionmaker
+
+from harness.core.errors import ConfigError
+from harness.db.database import Database
+from harness.db.urls import DRIVERS
+
+_SUPPORTED_DRIVERS = ("psycopg2", "psycopg", "asyncpg")
+#: The connection arguments of asyncpg that libpq has too, and their names there.
+_ASYNCPG_TO_LIBPQ = {
+    name: name for name in ("host", "port", "user", "password", "passfile", "target_session_attrs")
+} | {
+    "database": "dbname",
+    "ssl": "sslmode",
+}
+#: Connection arguments that change how statements behave, and so are not copied to the harness's own connections.
+DRIVER_ARGUMENTS = ("autocommit", "connection_factory", "context", "cursor_factory", "prepare_threshold", "row_factory")
+
+
+class SessionSource(NamedTuple):
+    """The application's way of getting a session.
+
+    Attributes:
+        create: Returns a `Session` or an `AsyncSession`.
+        bind: The synchronous engine, or the connection of a test.
+        registry: That of a `scoped_session`.
+        context: Enters whatever `create` needs, such as Flask's application context.
+    """
+
+    create: Callable[[], Any]
+    bind: Engine | Connection
+    registry: Any = None
+    context: Callable[[], AbstractContextManager[Any]] = nullcontext
+
+
+class AppSessions:
+    """The value of the `sessions` setting. A callable is evaluated once in each process, when it is first needed."""
+
+    def __init__(self, value: Any) -> None:
+        self._value, self._evaluated, self._pid = value, None, os.getpid()
+
+    def resolve(self) -> SessionSource:
+        """Return the current session source. Raises ConfigError if the setting does not lead to a usable engine."""
+        forked = self._pid != os.getpid()
+        source = _inspect(self._value)
+        if source is None and callable(self._value):
+            if forked or self._evaluated is None:
+                self._evaluated = self._value()
+            session: Any = getattr(self._evaluated, "sync_session", self._evaluated)
+            is_session = isinstance(session, Session)
+            source = SessionSource(self._value, session.get_bind()) if is_session else _inspect(self._evaluated)
+        if source is None:
+            raise ConfigError(
+                "sessions must be a bound sessionmaker, scoped_session or async_sessionmaker, an Engine, "
+                f"Flask-SQLAlchemy's db, or a callable that returns one, got {type(self._value).__name__}. If the "
+                "engine is only created in worker_process_init, set harness_database_url as well."
+            )
+        dialect = source.bind.dialect
+        if dialect.name != "postgresql" or dialect.driver not in _SUPPORTED_DRIVERS:
+            drivers = ", ".join(_SUPPORTED_DRIVERS)
+            raise ConfigError(f"sessions must use PostgreSQL with {drivers}, got {dialect.name}+{dialect.driver}.")
+        if forked:
+            source.bind.engine.dispose(close=False)  # a fence must not be written on a socket shared with the parent
+            self._pid = os.getpid()
+        return source
+
+    def create_database(self, pool_size: int) -> Database:
+        """Return a pool with the engine's URL, `connect_args`, `creator` and `do_connect` listeners."""
+        engine = self.resolve().bind.engine
+        url = engine.url.set(drivername=DRIVERS[engine.dialect.driver == "psycopg"])
+        if engine.dialect.driver == "asyncpg":
+            url = url.set(query={_ASYNCPG_TO_LIBPQ[k]: v for k, v in url.query.items() if k in _ASYNCPG_TO_LIBPQ})
+        hook = partial(_connect_like, engine)
+        return Database(url, pool_size=pool_size, configure=lambda own: event.listen(own, "do_connect", hook))
+
+
+def _inspect(value: Any) -> SessionSource | None:
+    if isinstance(value, Engine):
+        return SessionSource(partial(Session, value), value)
+    if hasattr(value, "sync_engine"):
+        from sqlalchemy.ext.asyncio import AsyncSession  # needs greenlet
+
+        return SessionSource(partial(AsyncSession, value, expire_on_commit=False), value.sync_engine)
+    if hasattr(value, "_app_engines"):
+        return _inspect_flask(value)
+    factory = getattr(value, "session_factory", value)
+    if not (isinstance(factory, sessionmaker) or hasattr(factory, "kw")):
+        return None
+    if "db" in factory.kw:
+        return _inspect_flask(factory.kw["db"])
+    binds = [factory.kw["bind"]] if factory.kw.get("bind") else list(set((factory.kw.get("binds") or {}).values()))
+    if len(binds) != 1:
+        raise ConfigError(
+            f"sessions must be bound to one engine, but it has {len(binds)}. Pass the engine that has the harness's "
+            "tables. If it is only bound in worker_process_init, set harness_database_url as well."
+        )
+    return SessionSource(value, getattr(binds[0], "sync_engine", binds[0]), getattr(value, "registry", None))
+
+
+def _inspect_flask(db: Any) -> SessionSource:
+    from flask import has_app_context
+
+    if has_app_context():
+        return SessionSource(db.session, db.engine, db.session.registry)
+    if not db._app_engines:
+        raise ConfigError("sessions is a Flask-SQLAlchemy extension without an application. Call db.init_app() first.")
+    app, engines = list(db._app_engines.items())[-1]
+    return SessionSource(db.session, engines[None], context=app.app_context)
+
+
+def _connect_like(engine: Engine, dialect: Any, record: Any, args: list[Any], parameters: dict[str, Any]) -> Any:
+    pool: Any = engine.pool
+    is_async = engine.dialect.is_async
+    if getattr(pool._creator, "__module__", "") != "sqlalchemy.engine.create":
+        return None if is_async else pool._invoke_creator(record)
+    # SQLAlchemy keeps `connect_args` only in the closure of the pool's creator.
+    theirs = dict(inspect.getclosurevars(pool._creator).nonlocals["cparams"])
+    for listener in engine.dialect.dispatch.do_connect:
+        if (opened := listener(engine.dialect, record, args, theirs)) is not None:
+            return opened
+    if engine.dialect.driver == "asyncpg":
+        theirs = {_ASYNCPG_TO_LIBPQ[k]: _to_libpq(k, v) for k, v in theirs.items() if k in _ASYNCPG_TO_LIBPQ}
+    parameters.update({name: value for name, value in theirs.items() if name not in DRIVER_ARGUMENTS})
+    return None
+
+
+def _to_libpq(name: str, value: Any) -> Any:
+    if name == "ssl" and value is not None and not isinstance(value, str):
+        return "disable" if not value else "verify-full" if getattr(value, "verify_mode", True) else "require"
+    return ",".join(map(str, value)) if isinstance(value, list | tuple) else value() if callable(value) else value

@@ -1,0 +1,133 @@
+"""DBAPI proxies that let SQLAlchemy work on a connection which belongs to the application or to a test."""
+
+import itertools
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from psycopg2.extensions import connection as PgConnection
+from psycopg2.extensions import cursor as PgCursor
+from sqlalchemy import Connection, Engine
+from sqlalchemy.pool import NullPool, PoolProxiedConnection
+
+from harness.db.cursors import CursorOwner, CursorProxy, guard_cursor_class
+from harness.db.drivers import Status, confirmed_commit, get_status, is_lost, unwrap
+from harness.db.guard import Guard
+
+_numbers = itertools.count(1)
+#: For each of the application's engines, one with the same dialect and no listeners.
+_bare_engines: "WeakKeyDictionary[Engine, Engine]" = WeakKeyDictionary()
+
+
+def new_savepoint_name() -> str:
+    """Return a savepoint name that is unique in this process."""
+    return f"harness_{next(_numbers)}"
+
+
+class BorrowedConnection(CursorOwner):
+    """A guarded view of the DBAPI connection `raw`. Closing it leaves `raw` open.
+
+    Subclasses redefine what BEGIN, COMMIT and ROLLBACK do.
+    """
+
+    def __init__(self, raw: Any) -> None:
+        self.raw = raw
+        self.driver_connection = unwrap(raw)
+        self.guard = Guard()
+        self.begun = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.raw, name)
+
+    def checkout(self, engine: Engine) -> PoolProxiedConnection:
+        """Wrap this proxy as if it had come from the engine's pool."""
+        return NullPool(lambda: self, dialect=engine.dialect, reset_on_return=None).connect()
+
+    def connect(self, engine: Engine) -> Connection:
+        """Return a SQLAlchemy connection with the engine's dialect, but without its listeners and options."""
+        if (bare := _bare_engines.get(engine)) is None:
+            bare = _bare_engines[engine] = Engine(NullPool(_no_connection), engine.dialect, engine.url)
+        return Connection(bare, self.checkout(bare))
+
+    def cursor(self, *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(self.raw, PgConnection):
+            return CursorProxy(self.raw.cursor(*args, **kwargs), self)
+        kwargs["cursor_factory"] = guard_cursor_class(kwargs.get("cursor_factory") or self.cursor_factory or PgCursor)
+        cursor = PgConnection.cursor(self.raw, *args, **kwargs)
+        cursor.connection = self
+        return cursor
+
+    def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
+        self.ensure_begun()
+        return super().send(sql, parameters, execute)
+
+    def ensure_begun(self) -> None:
+        """Begin the transaction unless it is open."""
+        if not self.begun:
+            self._begin()
+            self.begun = True
+
+    def run(self, sql: str) -> Any:
+        """Send a statement without parameters past the guard. Return the first value of its result, if any."""
+        with closing(self.raw.cursor()) as cursor:
+            cursor.execute(sql)
+            return cursor.fetchone()[0] if cursor.description else None
+
+    def commit(self) -> None:
+        confirmed_commit(self.raw, self.guard, self._commit if self.begun else lambda: None)
+        self.begun = False
+
+    def rollback(self) -> None:
+        if self.begun:
+            self.begun, self.guard.ended = False, True
+            self._rollback()
+
+    def close(self) -> None:
+        if not is_lost(self) and get_status(self) != Status.BUSY:
+            self.rollback()
+
+    def terminate(self) -> None:
+        """Do nothing: the owner of `raw` decides when to drop it."""
+
+    def set_isolation_level(self, level: Any) -> None:
+        """Do nothing: the owner of `raw` has chosen the isolation level."""
+
+    set_autocommit = set_isolation_level
+
+    def _begin(self) -> None:
+        """The driver sends BEGIN by itself."""
+
+    def _commit(self) -> None:
+        self.raw.commit()
+
+    def _rollback(self) -> None:
+        self.raw.rollback()
+
+
+class SavepointConnection(BorrowedConnection):
+    """Runs each transaction as a savepoint in the transaction that is open on `raw`.
+
+    With `check_constraints`, deferred constraints are checked as on a real COMMIT.
+    """
+
+    def __init__(self, raw: Any, *, check_constraints: bool = True) -> None:
+        super().__init__(raw)
+        self._savepoint, self._check_constraints = new_savepoint_name(), check_constraints
+
+    def _begin(self) -> None:
+        self.run(f"SAVEPOINT {self._savepoint}")
+
+    def _commit(self) -> None:
+        if self._check_constraints:
+            for sql in ("SAVEPOINT harness_check", "SET CONSTRAINTS ALL IMMEDIATE", "ROLLBACK TO harness_check"):
+                self.run(sql)
+        self.run(f"RELEASE SAVEPOINT {self._savepoint}")
+
+    def _rollback(self) -> None:
+        self.run(f"ROLLBACK TO SAVEPOINT {self._savepoint}")
+        self.run(f"RELEASE SAVEPOINT {self._savepoint}")
+
+
+def _no_connection() -> Any:
+    raise ConnectionError("The job's database connection is closed.")

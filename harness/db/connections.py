@@ -1,0 +1,133 @@
+"""The driver connections of the harness's own engine: guarded, and reset after each job."""
+
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+from psycopg2.extensions import connection as PgConnection
+from psycopg2.extensions import cursor as PgCursor
+
+from harness.db.cursors import CursorOwner, CursorProxy, guard_cursor_class
+from harness.db.drivers import Status, confirmed_commit, get_status
+from harness.db.guard import Guard
+from harness.db.statements import Effect, inspect_sql
+
+#: DISCARD ALL, except for cached plans. Unlike DISCARD ALL, this can share a round trip with COMMIT.
+_RESET = (
+    "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; DEALLOCATE ALL; UNLISTEN *; DISCARD TEMP; "
+    "DISCARD SEQUENCES; SELECT pg_advisory_unlock_all()"
+)
+_SESSION_SETTINGS = (
+    "SELECT format('SELECT set_config(%L, %L, false)', name, current_setting(name)) FROM pg_settings "
+    "WHERE source = 'session' AND NOT starts_with(name, 'transaction_')"
+)
+
+
+class OwnConnection(CursorOwner):
+    """The behaviour that both drivers' connection classes share."""
+
+    cursor: Any
+    #: Reset the database session when the current transaction ends.
+    reset_due = False
+    #: The SQL that restores the session to its state after the engine's `connect` listeners.
+    reset_sql = ""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.guard = Guard()
+        self._setup: list[str] = []
+
+    def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
+        result = super().send(sql, parameters, execute)
+        if not self.reset_sql and inspect_sql(sql).effect is Effect.changes_session:
+            # pg_settings lists neither custom settings nor the role.
+            statement = self.cursor().mogrify(sql, parameters)
+            self._setup.append(statement.decode() if isinstance(statement, bytes) else statement)
+        return result
+
+    def finish_setup(self) -> None:
+        """Remember the current session state as the one that each job starts with."""
+        with self.cursor() as cursor:
+            cursor.execute(_SESSION_SETTINGS)
+            self.reset_sql = "\n; ".join([_RESET, *(row[0] for row in cursor), *self._setup])
+        self._end("COMMIT")
+
+    def commit(self) -> None:
+        confirmed_commit(self, self.guard, lambda: self._end("COMMIT"))
+
+    def rollback(self) -> None:
+        # Not rejected: SQLAlchemy rolls back by itself after a failed flush.
+        self.guard.ended = True
+        self._end("ROLLBACK")
+
+    def _end(self, statement: str) -> None:
+        statements = [] if get_status(self) == Status.IDLE else [statement]
+        if self.reset_due:
+            statements.append(self.reset_sql)
+        self._send_last("; ".join(statements))
+        self.reset_due = False
+
+    def _send_last(self, sql: str) -> None:
+        """Send `sql`, which may be empty, leaving the connection outside a transaction."""
+        raise NotImplementedError
+
+
+class GuardedConnection(OwnConnection, PgConnection):
+    """A psycopg2 connection that can send BEGIN together with the first statement.
+
+    psycopg2 does not know about such a transaction: it is in autocommit mode until the transaction ends.
+    """
+
+    def cursor(self, name: Any = None, cursor_factory: Any = None, *args: Any, **kwargs: Any) -> Any:
+        if name is not None:
+            self._leave_autocommit()  # required for named cursors; the second BEGIN changes nothing
+        factory = guard_cursor_class(cursor_factory or getattr(self, "cursor_factory", None) or PgCursor)
+        cursor = super().cursor(name, factory, *args, **kwargs)
+        cursor.connection = self
+        return cursor
+
+    def lobject(self, *args: Any, **kwargs: Any) -> Any:
+        self._leave_autocommit()
+        return super().lobject(*args, **kwargs)
+
+    def with_begin(self, sql: str) -> str:
+        """Prefix `sql` with BEGIN if no transaction is open."""
+        if self.get_transaction_status() != Status.IDLE or self.isolation_level is not None:
+            return sql
+        self.autocommit = True
+        return f"BEGIN; {sql}"
+
+    def _end(self, statement: str) -> None:
+        (PgConnection.commit if statement == "COMMIT" else PgConnection.rollback)(self)  # if psycopg2 sent the BEGIN
+        super()._end(statement)
+
+    def _send_last(self, sql: str) -> None:
+        try:
+            if sql:
+                self.autocommit = True
+                PgCursor(self).execute(sql)
+        finally:
+            self._leave_autocommit()
+
+    def _leave_autocommit(self) -> None:
+        if self.autocommit and not self.closed:
+            self.autocommit = False
+
+
+@cache
+def get_psycopg_class() -> Any:
+    """Return the connection class for psycopg 3, which is an optional dependency."""
+    import psycopg
+
+    base: Any = psycopg.Connection
+
+    class PsycopgConnection(OwnConnection, base):  # type: ignore[misc]
+        def cursor(self, *args: Any, **kwargs: Any) -> Any:
+            return CursorProxy(super().cursor(*args, **kwargs), self)
+
+        def _send_last(self, sql: str) -> None:
+            if sql:
+                # Outside a transaction psycopg sends BEGIN first.
+                psycopg.ClientCursor(self).execute(f"COMMIT; {sql}" if get_status(self) == Status.IDLE else sql)
+
+    return PsycopgConnection

@@ -1,0 +1,110 @@
+"""The differences between psycopg2, psycopg 3 and asyncpg connections. No other module reads driver state."""
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from enum import IntEnum
+from typing import Any
+
+from harness.db.errors import CommitRolledBack, DatabaseUnavailable
+from harness.db.guard import Guard
+
+#: The warning "canceling wait for synchronous replication" in the server's languages. It has no SQLSTATE of its own.
+_UNREPLICATED = re.compile(
+    r"s[yi]n[ck]h?r\w+ repli|r[eé]pli\w+ s[yiíì]n[ck]h?r|синхрон\w+ репл|同期レプリ|同步复制|동기식 복제", re.IGNORECASE
+)
+
+
+class Status(IntEnum):
+    """The transaction status of a connection, numbered as in libpq."""
+
+    IDLE = 0
+    BUSY = 1
+    OPEN = 2
+    FAILED = 3
+    LOST = 4
+
+
+def unwrap(connection: Any) -> Any:
+    """Return the driver's own connection behind a proxy or SQLAlchemy's asyncio adapter."""
+    return getattr(connection, "driver_connection", connection)
+
+
+def is_asyncpg(connection: Any) -> bool:
+    """Return whether the connection uses asyncpg rather than libpq."""
+    return hasattr(unwrap(connection), "add_log_listener")
+
+
+def get_status(connection: Any) -> int:
+    """Return the `Status` without a round trip. asyncpg reports a failed transaction as OPEN."""
+    driver = unwrap(connection)
+    if is_asyncpg(driver):
+        return Status.LOST if driver.is_closed() else Status.OPEN if driver.is_in_transaction() else Status.IDLE
+    return Status.LOST if driver.closed else int(driver.info.transaction_status)
+
+
+def is_lost(connection: Any) -> bool:
+    """Return whether this connection has broken. An error's text may be about another one (postgres_fdw, dblink)."""
+    if get_status(connection) != Status.LOST:
+        return False
+    if getattr(connection, "disconnect_reason", None) == "":
+        with suppress(Exception):  # libpq has the server's last message until the connection is closed
+            connection.disconnect_reason = (unwrap(connection).info.error_message or "").partition("\n")[0]
+    return True
+
+
+def confirmed_commit(connection: Any, guard: Guard, send: Callable[[], object]) -> None:
+    """Call `send` to commit, and return only if the commit is durable.
+
+    PostgreSQL reports no error for the COMMIT of a failed transaction, nor for one whose wait for a synchronous standby
+    was cancelled. The first raises CommitRolledBack. The second closes the connection and raises DatabaseUnavailable,
+    because a failover could still undo it.
+    """
+    guard.check_commit()
+    if is_asyncpg(connection):
+        connection.cursor().execute("SELECT 1")
+    status = get_status(connection)
+    if status == Status.FAILED or (guard.active and guard.ended):
+        raise CommitRolledBack(
+            "The transaction failed or was rolled back just before its COMMIT, so nothing was committed. Look for a "
+            f"before_commit listener that catches a database error.{guard.describe_error()}"
+        )
+    try:
+        notices = _collect_notices(unwrap(connection), send)
+    except Exception as error:
+        guard.note_error(error)
+        raise
+    if any(_UNREPLICATED.search(notice) for notice in notices):
+        connection.close()
+        raise DatabaseUnavailable("COMMIT was interrupted before a synchronous standby confirmed it")
+    guard.note_commit()
+
+
+def _collect_notices(driver: Any, send: Callable[[], object]) -> list[str]:
+    if hasattr(driver, "notices"):
+        driver.notices.clear()
+        send()
+        return list(driver.notices)
+    notices: list[str] = []
+
+    def collect(*args: Any) -> None:
+        notices.append(getattr(args[-1], "message_primary", None) or str(args[-1]))
+
+    kind = "log_listener" if is_asyncpg(driver) else "notice_handler"
+    getattr(driver, f"add_{kind}")(collect)
+    try:
+        send()
+    finally:
+        getattr(driver, f"remove_{kind}")(collect)
+    return notices
+
+
+def read_notifications(connection: Any) -> list[str]:
+    """Return the payloads that a listening connection has received, without blocking."""
+    if hasattr(connection, "pgconn"):
+        connection.pgconn.consume_input()
+        return [note.extra.decode() for note in iter(connection.pgconn.notifies, None)]
+    connection.poll()
+    payloads = [note.payload for note in connection.notifies]
+    connection.notifies.clear()
+    return payloads

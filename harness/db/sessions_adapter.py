@@ -1,0 +1,186 @@
+"""A job's transaction on the application's own SQLAlchemy engine (`sessions=`).
+
+While the handler runs, the engine's pool returns a view of the job's connection. Every session and connection of that
+engine therefore joins the transaction, with its own class, listeners and options, however it was created.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Session
+from sqlalchemy.pool import Pool, PoolProxiedConnection
+
+from harness.core.errors import UsageError
+from harness.db.app_sessions import SessionSource
+from harness.db.borrowed import BorrowedConnection, SavepointConnection
+from harness.db.connections import OwnConnection
+from harness.db.database import OWN_ISOLATION, Database
+from harness.db.joined import DISCARDED, JoinedConnection, JoinState
+from harness.db.local_settings import LocalSettings
+from harness.db.session import StoreSession, defer_after_commit
+from harness.db.transaction import CURRENT, JobTransaction, T, TransactionOptions, has_changes
+
+
+class SessionsTransaction(JobTransaction):
+    """A job's transaction that the application's synchronous sessions join."""
+
+    session_class = StoreSession
+
+    def __init__(self, source: SessionSource, database: Database, options: TransactionOptions) -> None:
+        super().__init__(database, options)
+        self.source, self.engine = source, source.bind.engine
+        self.isolation = self.engine.get_execution_options().get("isolation_level")
+        #: The application's sessions in this job, and for each a function that detaches it again.
+        self._sessions: dict[Session, Callable[[], None]] = {}
+        self._injected: Any = None
+        self._pooled: Any = None
+
+    def _connect(self, cleanup: ExitStack) -> Connection:
+        cleanup.enter_context(self.source.context())
+        self._set_scoped_session_aside(cleanup)
+        pool = self.engine.pool
+        if "connect" not in vars(pool):  # no pool event can replace the connection that is checked out
+            vars(pool)["connect"] = partial(_check_out, pool)
+        root = self._borrow(cleanup)
+        self.state = JoinState(self, root)
+        connection = cleanup.enter_context(root.connect(self.engine))
+        cleanup.callback(self._detach_sessions)
+        cleanup.callback(setattr, self.state, "closed", True)
+        return connection
+
+    def _borrow(self, cleanup: ExitStack) -> BorrowedConnection:
+        if isinstance(self.outer, SessionsTransaction) and self.outer.engine.pool is self.engine.pool:
+            self.outer.flush()
+            self.outer.raw.ensure_begun()
+            self.enclosing = self.outer
+            return SavepointConnection(self.outer.state.root.raw, check_constraints=False)
+        if self.database.test_connection is not None:
+            return SavepointConnection(self.database.test_connection)
+        if isinstance(self.source.bind, Connection) and self.options.eager:
+            return SavepointConnection(self.source.bind.connection.dbapi_connection)
+        connection = cleanup.enter_context(self._open_connection())
+        self._pooled = connection.connection
+        if self._pooled.dbapi_connection.autocommit:
+            connection.execution_options(isolation_level=OWN_ISOLATION)
+        cleanup.callback(self._discard_if_unfit, connection)
+        return BorrowedConnection(self._pooled.dbapi_connection)
+
+    def _open_connection(self) -> Connection:
+        return self.engine.connect()
+
+    def _discard_if_unfit(self, connection: Connection) -> None:
+        if isinstance(raw := self._pooled.dbapi_connection, OwnConnection):
+            raw.reset_due = True
+        if self.is_unfit:
+            connection.invalidate()
+
+    def _set_scoped_session_aside(self, cleanup: ExitStack) -> None:
+        """A scoped session that is already in a transaction has a connection of its own, so the job needs another."""
+        registry = self.source.registry
+        if registry is None or not registry.has() or not (previous := registry()).in_transaction():
+            return
+        registry.clear()
+        registry().info.update(previous.info)
+        cleanup.callback(registry.set, previous)
+
+    def join(self, pool: Pool) -> PoolProxiedConnection:
+        """Return a view of the job's connection, and run the pool's `checkout` listeners for it."""
+        joined = JoinedConnection(self.state)
+        pooled = joined.checkout(self.engine)
+        if self._pooled is not None:
+            pooled.info.update(self._pooled.info)
+            pool.dispatch.checkout(joined, self._pooled._connection_record, pooled)
+        return pooled
+
+    def note_session(self, session: Session) -> None:
+        if session in self._sessions:
+            return
+        if not self._uses_engine(session):
+            super().note_session(session)
+            return
+        self._sessions[session] = defer_after_commit(session, self.after_commit)
+        if not self.options.defer_commits:
+            vars(session)["close"] = partial(self._close_session, session)  # there is no before-close event
+
+    def _uses_engine(self, session: Session) -> bool:
+        binds: list[Engine | Connection] = list(
+            getattr(session, "binds", vars(session).get("_Session__binds", {})).values()
+        )
+        with suppress(UnboundExecutionError, AttributeError, TypeError):  # get_bind() may require a mapper
+            binds.append(session.get_bind())
+        return any(bind.engine.pool is self.engine.pool for bind in binds)
+
+    def _close_session(self, session: Session) -> None:
+        if has_changes(session):
+            self.report(DISCARDED, fatal=True)
+        type(session).close(session)
+
+    def _detach_sessions(self) -> None:
+        sessions, self._sessions, self._injected = self._sessions, {}, None
+        for session, restore in sessions.items():
+            restore()
+            vars(session).pop("close", None)
+            with suppress(Exception):
+                session.close()
+
+    def call_shared(self, handler: Callable[[Session, Any], T], job: Any) -> T:
+        result = super().call_shared(handler, job)
+        self._detach_sessions()
+        return result
+
+    def inject(self, session_type: type | None = None) -> Any:
+        if self._injected is None or hasattr(self.source.create, "registry"):  # whose scope may have changed
+            self._injected = self.source.create()
+        if session_type is not None and not isinstance(self._injected, session_type):
+            if hasattr(session_type, "sync_session_class") != self.is_async:
+                expected = "an AsyncSession" if self.is_async else "a Session"
+                raise UsageError(f"Job {self.options.task} must take {expected} to match the engine of sessions=.")
+            self._injected = session_type(self._injected.bind or self.engine, info=self._injected.info)
+        return self._injected
+
+    def configure(self, hook: Callable[[Session], object]) -> None:
+        session = self.inject()
+        with self._privileged():
+            super().configure(lambda _: hook(getattr(session, "sync_session", session)))
+
+    def flush(self) -> None:
+        for session in list(self._sessions):
+            session.flush()
+
+    def _keep_writes(self) -> None:
+        self.flush()
+        with self._privileged():
+            for session in list(self._sessions):
+                if session.in_transaction():
+                    session.commit()
+        self.state.dirty.clear()
+
+    def pause(self) -> None:
+        super().pause()
+        self.state.savepoints.clear()
+        self.state.settings = LocalSettings(self.state.root.run)
+
+    def _in_savepoint(self) -> bool:
+        return any(session.in_nested_transaction() for session in self._sessions)
+
+    def _has_uncommitted_writes(self) -> bool:
+        return self.guard.wrote or any(map(has_changes, self._sessions))
+
+    @contextmanager
+    def _privileged(self) -> Iterator[None]:
+        self.state.privileged = True
+        try:
+            yield
+        finally:
+            self.state.privileged = False
+
+
+def _check_out(pool: Pool) -> PoolProxiedConnection:
+    transaction = CURRENT.get()
+    if isinstance(transaction, SessionsTransaction) and transaction.guard.active and transaction.engine.pool is pool:
+        return transaction.join(pool)
+    return type(pool).connect(pool)

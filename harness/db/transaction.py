@@ -1,0 +1,458 @@
+"""`JobTransaction`: the transaction that holds a job's fence and its handler's writes."""
+
+import asyncio
+import logging
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from sqlalchemy import Connection, Executable, Row
+from sqlalchemy.exc import PendingRollbackError
+from sqlalchemy.orm import Session
+
+from harness.core.errors import HarnessError, TransactionRefused
+from harness.core.failure import is_users
+from harness.db import errors
+from harness.db.borrowed import BorrowedConnection
+from harness.db.connections import OwnConnection
+from harness.db.cursors import CursorOwner
+from harness.db.database import Database
+from harness.db.drivers import Status, get_status, is_lost
+from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
+from harness.db.guard import Guard
+from harness.db.session import WorkSession, defer_after_commit
+
+log = logging.getLogger("harness")
+T = TypeVar("T")
+
+#: The transaction whose handler is running.
+CURRENT: ContextVar["JobTransaction | None"] = ContextVar("harness_transaction", default=None)
+#: The largest timeout that PostgreSQL accepts.
+MAX_TIMEOUT_MS = 2**31 - 1
+_warned: set[str] = set()
+
+
+@dataclass(frozen=True, slots=True)
+class Committed:
+    """PostgreSQL has confirmed the commit."""
+
+
+@dataclass(frozen=True, slots=True)
+class RolledBack:
+    """The commit failed with `error`."""
+
+    error: BaseException
+
+
+@dataclass(frozen=True, slots=True)
+class Unknown:
+    """The commit was not confirmed. Only the fence can show whether it took place."""
+
+    error: BaseException
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionOptions:
+    """The job's name for messages, its `defer_commits` option, and whether it may join the caller's transaction."""
+
+    task: str = ""
+    defer_commits: bool = False
+    eager: bool = False
+
+
+def current_transaction() -> "JobTransaction | None":
+    """Return the transaction of the running handler; None outside a handler and after `job.commit()`."""
+    transaction = CURRENT.get()
+    return transaction if transaction and transaction.guard.active and not transaction.guard.read_only else None
+
+
+def find_caller() -> str:
+    """Return the file and line of the innermost frame of application code."""
+    greenlet = sys.modules.get("greenlet")
+    parent = greenlet and greenlet.getcurrent().parent  # holds the coroutine that awaits an AsyncSession
+    for frame in (sys._getframe(1), getattr(parent, "gr_frame", None)):
+        while frame is not None and frame.f_code is not JobTransaction.call.__code__:
+            if is_users(frame.f_code.co_filename):
+                return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            frame = frame.f_back
+    return "an unknown line"
+
+
+class JobTransaction(ABC):
+    """One job's use of one connection. An adapter supplies the connection; the rules are the same for all.
+
+    Attributes:
+        session: Runs the harness's own statements in this transaction.
+        guard: What has been observed on the connection.
+        after_commit: Callbacks to run once the next commit is confirmed.
+    """
+
+    session: Session
+    session_class: type[Session] = WorkSession
+    #: Whether a write that bypasses the transaction fails the job. If not, it is logged.
+    strict = True
+    #: Whether `resolve` runs coroutines on this transaction's own event loop.
+    is_async = False
+    django_alias: str | None = None
+    #: The `isolation_level` execution option of the application's engine.
+    isolation: str | None = None
+    #: The job in whose transaction this one runs as a savepoint, through a nested `apply()`.
+    enclosing: "JobTransaction | None" = None
+
+    def __init__(self, database: Database, options: TransactionOptions) -> None:
+        self.database, self.options = database, options
+        self.guard = Guard()
+        self.after_commit: list[Callable[[], object]] = []
+        #: Sessions on other connections that the handler has used, and the line of first use.
+        self.foreign_sessions: dict[Session, str] = {}
+        #: Those of them that had uncommitted changes when the handler's body returned.
+        self.uncommitted: set[Session] = set()
+        self.injected = False
+        #: The handler's body has returned, so any error comes from flushing or verifying its writes.
+        self.finishing = False
+        #: Set after an error that makes the connection unfit for the next job.
+        self.discard = False
+
+    @abstractmethod
+    def _connect(self, cleanup: ExitStack) -> Connection:
+        """Return a connection whose DBAPI connection is a `CursorOwner`, and register its release with `cleanup`."""
+
+    def run(self, body: Callable[[], T]) -> T:
+        """Connect, call `body`, and roll back whatever it has not committed. Raises DatabaseUnavailable."""
+        self.outer = current_transaction()
+        token, cleanup = CURRENT.set(None), ExitStack()
+        try:
+            self._open(cleanup)
+            return body()
+        finally:
+            self.guard.active, self.guard.on_unlock = False, None
+            try:
+                cleanup.close()
+            except Exception as error:
+                log.debug("Could not release the job's connection cleanly: %r", error)
+            CURRENT.reset(token)
+
+    def _open(self, cleanup: ExitStack) -> None:
+        try:
+            self.connection = self._connect(cleanup)
+        except HarnessError:
+            raise
+        except Exception as error:
+            raise DatabaseUnavailable(f"cannot connect: {getattr(error, 'orig', error)}") from error
+        raw: Any = self.connection.connection.dbapi_connection
+        self.raw, raw.guard, self.guard.on_unlock = raw, self.guard, self._check_unlock
+        self.session = self.session_class(self.connection, expire_on_commit=False)
+        cleanup.callback(self.rollback)
+
+    def execute(self, statement: Executable) -> Sequence[Row[Any]]:
+        """Run a statement in the transaction and return its rows."""
+        result = self.session.connection().execute(statement)
+        return result.all() if result.returns_rows else ()
+
+    def call(self, handler: Callable[[Session, Any], T], job: Any) -> T:
+        """Call the handler under the guard, flush its changes and verify that they can be committed."""
+        token = CURRENT.set(self)
+        self.resume()
+        try:
+            result = handler(self.session, job)
+            self.finish()
+            self._verify()
+            self._check_foreign_sessions()
+            return result
+        except Exception as error:
+            if self._follows_swallowed_error(error):
+                raise self._swallowed() from error
+            raise
+        finally:
+            self.guard.active = False
+            CURRENT.reset(token)
+
+    def call_shared(self, handler: Callable[[Session, Any], T], job: Any) -> T:
+        """Like `call`, for one of several jobs in this transaction. The job gets a session of its own."""
+        main, options = self.session, self.connection.get_execution_options()
+        self.session = self.session_class(
+            self.connection, expire_on_commit=False, join_transaction_mode="rollback_only"
+        )
+
+        def call_and_commit(session: Session, job: Any) -> T:
+            result = handler(session, job)
+            self.finish()
+            defer_after_commit(session, self.after_commit)
+            Session.commit(session)  # runs before_commit listeners, but does not reach the connection
+            return result
+
+        try:
+            return self.call(call_and_commit, job)
+        finally:
+            self.session, self.connection._execution_options = main, options
+
+    def limit_idle_time(self, seconds: float) -> None:
+        """Set `idle_in_transaction_session_timeout` for this transaction."""
+        timeout = int(min(seconds * 1000, MAX_TIMEOUT_MS))
+        self.session.connection().exec_driver_sql(f"SET LOCAL idle_in_transaction_session_timeout = {timeout}")
+
+    @property
+    def is_used(self) -> bool:
+        """Whether the handler has done anything that depends on the commit."""
+        return self.guard.used or bool(self.after_commit) or get_status(self.raw) == Status.OPEN
+
+    @property
+    def is_unfit(self) -> bool:
+        """Whether the application's connection must be closed. A failed job may have left an advisory lock on it."""
+        return self.discard or (self.guard.session_changed and not self.guard.committed) or self.guard.made_temp
+
+    def pause(self) -> None:
+        """Take the transaction back from the handler, for a commit in its middle."""
+        if self._in_savepoint():
+            raise TransactionRefused(
+                "job.commit() and job.checkpoint() cannot be called inside begin_nested() or atomic(). Call them after "
+                "that block."
+            )
+        self.finish()
+        self._verify()
+        self.guard.active = self.finishing = False
+
+    def resume(self) -> None:
+        """Hand the transaction to the handler, at its start or after a commit in its middle."""
+        guard = self.guard
+        guard.active, guard.ended, guard.committed, guard.wrote = True, False, False, False
+
+    def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
+        """Commit, then run the after-commit callbacks. Without `final`, the handler continues afterwards."""
+        guard, token = self.guard, CURRENT.set(self)
+        guard.active, guard.committing, guard.committed = True, True, False  # before_commit listeners are guarded too
+        try:
+            self.session.connection()
+            Session.commit(self.session)
+            if not guard.committed:
+                raise errors.CommitRolledBack("The job's connection was replaced before its COMMIT.")
+        except Exception as error:
+            if not guard.committed:
+                self.discard |= is_lost(self.raw)
+                return Unknown(error) if is_lost(self.raw) else RolledBack(error)
+            self._report_after_commit()
+            Session.close(self.session)
+        finally:
+            guard.active = guard.committing = False
+            CURRENT.reset(token)
+        if self.enclosing is not None:
+            self.enclosing.guard.wrote = True
+            self.enclosing.after_commit += self.after_commit
+            self.after_commit.clear()
+        while self.after_commit:
+            try:
+                self.after_commit.pop(0)()
+            except Exception:
+                self._report_after_commit()
+        return Committed()
+
+    def rollback(self) -> None:
+        """Roll back whatever is open."""
+        self.after_commit.clear()
+        try:
+            Session.close(self.session)
+            if not self.connection.invalidated:
+                self.raw.rollback()  # SQLAlchemy does not after a failed COMMIT
+        except Exception:
+            self.discard = True
+
+    def classify(self, error: BaseException) -> ErrorKind:
+        """Determine what an error means for this transaction. Call it before rolling back."""
+        code = next(filter(None, map(sqlstate, causes(error))), "")
+        ours = any(cause is self.guard.error for cause in causes(error))  # the handler may use other databases
+        if is_lost(self.raw):
+            self.discard = True
+            return ErrorKind.DISCONNECTED
+        if code == errors.LOCK_NOT_AVAILABLE:
+            return ErrorKind.LOCK_TIMEOUT
+        if code in errors.RETRYABLE_SQLSTATES:
+            return ErrorKind.RETRYABLE
+        if ours and code in errors.CANNOT_WRITE_SQLSTATES:
+            self.discard = True
+            return ErrorKind.READ_ONLY
+        return ErrorKind.OUT_OF_RESOURCES if ours and code.startswith("53") else ErrorKind.OTHER
+
+    # Called from inside the handler.
+
+    @property
+    def handle(self) -> Any:
+        """The session that `enqueue` needs in order to write in this transaction."""
+        return self.session
+
+    def inject(self, session_type: type | None = None) -> Any:
+        """Return the value of the handler's session parameter, which is annotated `session_type`."""
+        self.injected = True
+        return self.session
+
+    def configure(self, hook: Callable[[Session], object]) -> None:
+        """Call a hook whose `SET LOCAL` statements apply to the whole transaction."""
+        before = self.guard.set_local
+        hook(self.session)
+        self.guard.set_local = before
+
+    def resolve(self, awaitable: Awaitable[T]) -> T:
+        """Run the coroutine that a handler returned to completion."""
+
+        async def wait() -> T:
+            return await awaitable
+
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # leaves the thread's own loop in place
+            return runner.run(wait())
+
+    def write(self, statements: Callable[[], object]) -> None:
+        """Run statements on `session` now or, if a coroutine is the caller, before the handler's next statement."""
+        statements()
+
+    def invoke(self, operation: Callable[[], None]) -> Any:
+        """Run a blocking operation for the handler. An async transaction returns an awaitable instead."""
+        operation()
+
+    def flush(self) -> None:
+        """Send the handler's pending ORM changes."""
+        self.session.flush()
+
+    def finish(self) -> None:
+        """Make the handler's writes so far part of the next commit. Closing a session no longer discards them."""
+        self.finishing = True
+        self._keep_writes()
+        self.uncommitted.update(session for session in self.foreign_sessions if has_changes(session))
+
+    def note_session(self, session: Session) -> None:
+        """Record that the handler has started to use a session of its own."""
+        if session not in self.foreign_sessions:
+            self.foreign_sessions[session] = find_caller()
+
+    def _verify(self) -> None:
+        """Raise TransactionRefused unless a COMMIT would keep everything that the handler wrote."""
+        if self.guard.violation is not None:
+            raise self.guard.violation
+        status = get_status(self.raw)
+        if status == Status.FAILED:
+            raise self._swallowed()
+        if self.guard.ended or (status != Status.OPEN and self.guard.used):
+            raise TransactionRefused(
+                "The job's transaction has ended while the handler ran: the handler or a failed flush rolled it back, "
+                "and the handler continued. Let the exception propagate, or wrap what may fail in "
+                f"`with session.begin_nested():` or Django's `atomic()`.{self.guard.describe_error()}"
+            )
+
+    def report(self, problem: str, *, fatal: bool, where: str = "") -> TransactionRefused | None:
+        """Report unsafe handler code with its task and line. If `fatal`, the job fails; otherwise it is logged once."""
+        message = f"Job {self.options.task} at {where or find_caller()} {problem}"
+        if fatal:
+            error = TransactionRefused(message)
+            self.guard.violation = self.guard.violation or error
+            return error
+        if message not in _warned:
+            _warned.add(message)
+            log.warning("%s", message)
+        return None
+
+    def reject(self, problem: str, *, fatal: bool, where: str = "") -> None:
+        """Like `report`, but raise a fatal problem immediately."""
+        if error := self.report(problem, fatal=fatal, where=where):
+            raise error
+
+    def _keep_writes(self) -> None:
+        self.flush()
+
+    def _in_savepoint(self) -> bool:
+        return self.session.in_nested_transaction()
+
+    def _has_uncommitted_writes(self) -> bool:
+        return self.guard.wrote or has_changes(self.session)
+
+    def _check_unlock(self) -> None:
+        # Nothing is raised here: in a `finally` block that would replace the handler's own exception.
+        if self._has_uncommitted_writes():
+            self.report(
+                "released an advisory lock before its writes were committed, so the next holder cannot see them. Use "
+                "lock= or pg_advisory_xact_lock(), or call job.commit() before releasing the lock.",
+                fatal=self.strict,
+            )
+
+    def _check_foreign_sessions(self) -> None:
+        for session in self.uncommitted:
+            self.reject(
+                "changed objects in a session outside the job's transaction and did not commit them. Pass that "
+                "session's factory as Harness(app, sessions=...), or write through the injected session.",
+                fatal=self.strict or self.injected,
+                where=self.foreign_sessions[session],
+            )
+
+    def _follows_swallowed_error(self, error: Exception) -> bool:
+        first = self.guard.error
+        if first is None or sqlstate(first) in errors.RETRYABLE_SQLSTATES + errors.CANNOT_WRITE_SQLSTATES:
+            return False
+        if isinstance(error, PendingRollbackError):
+            return self.guard.ended
+        return sqlstate(error) == errors.IN_FAILED_TRANSACTION
+
+    def _swallowed(self) -> TransactionRefused:
+        return TransactionRefused(
+            "A statement failed and the handler continued, but PostgreSQL has aborted the whole transaction. Let the "
+            "exception propagate, or wrap the statement in Django's `atomic()` or `with session.begin_nested():`."
+            + self.guard.describe_error()
+        )
+
+    def _report_after_commit(self) -> None:
+        log.exception("An after-commit callback of job %s failed. The job's writes are committed.", self.options.task)
+
+
+def has_changes(session: Session) -> bool:
+    """Return whether a session holds changes that it has not flushed."""
+    return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))
+
+
+@contextmanager
+def suspended() -> Iterator[None]:
+    """Treat the block as code outside any job: new sessions connect and commit independently."""
+    token = CURRENT.set(None)
+    try:
+        yield
+    finally:
+        CURRENT.reset(token)
+
+
+class EngineTransaction(JobTransaction):
+    """A job's transaction on the harness's own engine, with psycopg2 or psycopg 3."""
+
+    strict = False
+    _needs_reset = False
+
+    def _connect(self, cleanup: ExitStack) -> Connection:
+        connection = self.database.engine.connect()
+        raw = connection.connection.dbapi_connection
+        cleanup.callback(self._release, connection, raw)
+        if isinstance(raw, CursorOwner):
+            return connection
+        return cleanup.enter_context(BorrowedConnection(raw).connect(self.database.engine))
+
+    def resume(self) -> None:
+        super().resume()
+        self._needs_reset = True
+
+    def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
+        if final:
+            self._request_reset()
+        return super().commit(final=final)
+
+    def rollback(self) -> None:
+        self._request_reset()
+        super().rollback()
+
+    def _request_reset(self) -> None:
+        if self._needs_reset and isinstance(self.raw, OwnConnection):
+            self.raw.reset_due, self._needs_reset = True, False
+
+    def _release(self, connection: Connection, raw: Any) -> None:
+        if isinstance(raw, CursorOwner):
+            raw.guard = Guard()
+        if self.discard or self.guard.session_changed:
+            with suppress(Exception):
+                connection.invalidate()
+        connection.close()

@@ -1,0 +1,146 @@
+"""The inputs of the executor, and the intermediate results that its steps return."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from harness.core.failure import Failure, Reason
+from harness.core.outcome import Outcome
+from harness.core.policy import Policy
+from harness.db.database import Database
+from harness.delivery.types import Delivery, Job, JobSpec, Limits
+from harness.store.inbox import InboxRow
+from harness.store.store import Store
+
+Handler = Callable[[Session, Job], Any]
+
+
+class Rollback(Exception):
+    """Leaves a `Context.begin` block without committing."""
+
+
+@dataclass(slots=True)
+class Context:
+    """One delivery and everything needed to decide it.
+
+    Attributes:
+        delivery: Replaced as more becomes known about it.
+        spec: None if this worker does not know the task.
+        payload: The decoded arguments, stored in a dead letter for people to read.
+    """
+
+    database: Database
+    store: Store
+    delivery: Delivery
+    limits: Limits
+    spec: JobSpec | None = None
+    payload: Any = None
+
+    @property
+    def policy(self) -> Policy:
+        return self.spec.policy_for(self.delivery.arrival.message.queue) if self.spec else Policy()
+
+    @contextmanager
+    def begin(self, name: str) -> Iterator[Session]:
+        """Run a named transaction on the harness's own engine. Raises DatabaseUnavailable."""
+        with suppress(Rollback), self.database.begin(name, self.delivery.key.job_id) as session:
+            yield session
+
+
+@dataclass(slots=True)
+class Call:
+    """How to call the handler of a delivery.
+
+    Attributes:
+        invoke: Takes the validated arguments: `(args, kwargs, session, job) -> result`.
+        keep: Serialises the result for the fence, if a duplicate may need it.
+        interrupts: Returns whether an exception is the pool ending the process, which is not a failure of the job.
+        hold_timeout: Returns the seconds to hold the message while PostgreSQL is unavailable.
+        time_limit: The hard time limit in seconds, if the pool enforces one.
+        eager: The job runs in its caller, without a broker message.
+    """
+
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    invoke: Callable[[tuple[Any, ...], dict[str, Any], Session, Job], Any]
+    keep: Callable[[Any], bytes] | None = None
+    interrupts: Callable[[BaseException], bool] = lambda error: False
+    hold_timeout: Callable[[], float] | None = None
+    time_limit: float | None = None
+    eager: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """The current transaction holds the job's fence and, if it has one, its inbox row."""
+
+    row: InboxRow | None = None
+    checkpoint: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class NotOwner:
+    """The fence or the inbox row belongs to another delivery."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """The attempt failed, or the job may not run.
+
+    Attributes:
+        error: The exception behind `failure`, if there is one.
+        final: Makes the job a dead letter for this reason, regardless of its policy.
+        claim: The number of the claim under which the handler was called.
+        retryable: The transaction lost a deadlock or serialization conflict, and may run again immediately.
+    """
+
+    failure: Failure
+    error: BaseException | None = None
+    final: Reason | None = None
+    claim: int | None = None
+    retryable: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Lost:
+    """The connection broke in the handler or at COMMIT. The job itself may be the cause."""
+
+    failure: Failure
+
+
+@dataclass(frozen=True, slots=True)
+class OutOfTurn:
+    """Another job with the same ordering key comes first. `running`: that job is in progress."""
+
+    running: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Locked:
+    """Another job holds the lock that `lock=` names."""
+
+
+@dataclass(frozen=True, slots=True)
+class Conflict:
+    """The job ID is known with the digest `known`, but this delivery's arguments have the digest `mine`."""
+
+    known: bytes
+    mine: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class UnknownRow:
+    """The message has a relay's headers, but this database has no trace of the job."""
+
+
+@dataclass(frozen=True, slots=True)
+class Abandoned:
+    """The claim with this number will never be completed."""
+
+    claim: int
+
+
+Result = Outcome | NotOwner | Failed | Lost | OutOfTurn | Locked | Conflict | UnknownRow | Abandoned

@@ -1,0 +1,235 @@
+"""The executor: bring one delivery to its one committed outcome.
+
+1. Admit: check the message, then take the fence (`harness.core.admission`).
+2. Execute: call the handler in the fence's transaction.
+3. Confirm: commit, and accept only PostgreSQL's confirmation as success.
+4. Record: turn any other result into a retry, a wait, a duplicate or a dead letter.
+
+Each step returns a value. Only an outage and a lock timeout are exceptions, because any statement can raise them.
+"""
+
+import logging
+import random
+import time
+from dataclasses import replace
+from functools import partial
+
+from sqlalchemy.exc import DBAPIError
+
+from harness.core.admission import Step, admit
+from harness.core.digest import named_digest, same_content
+from harness.core.errors import ConfigError, HarnessError, InvalidPayload, UsageError
+from harness.core.failpoints import failpoint
+from harness.core.failure import Failure, Kind, Reason, classify
+from harness.core.outcome import Deferred, Outcome
+from harness.db.errors import DatabaseUnavailable, is_lock_timeout
+from harness.delivery import waits
+from harness.delivery.attempt import Attempt, FencedAttempt
+from harness.delivery.conflicts import record_conflict
+from harness.delivery.context import (
+    Abandoned,
+    Call,
+    Conflict,
+    Context,
+    Failed,
+    Locked,
+    Lost,
+    NotOwner,
+    OutOfTurn,
+    Result,
+    UnknownRow,
+)
+from harness.delivery.external import ExternalAttempt, build_abandoned_failure
+from harness.delivery.outage import hold_during_outage
+from harness.delivery.poison import adopt_checkpoint_row, build_crash_failure, count_delivery
+from harness.delivery.protocol import rekey, settle
+from harness.delivery.verdict import record_failure
+
+log = logging.getLogger("harness")
+
+
+class Executor:
+    """Runs one delivery.
+
+    Args:
+        context: The delivery and its surroundings.
+        work: The handler to call, or the failure to record for a message that cannot run or whose process died.
+    """
+
+    def __init__(self, context: Context, work: Call | Failure) -> None:
+        self.context, self.work = context, work
+        if isinstance(work, Call):
+            context.payload = {"args": list(work.args), "kwargs": dict(work.kwargs)}
+        #: Survives an outage, so that a handler with external effects is not called twice.
+        self._external: ExternalAttempt | None = None
+        #: Seconds that the last attempt took.
+        self._duration = 0.0
+
+    def run(self) -> Outcome:
+        """Return the committed outcome.
+
+        Raises:
+            Unrecorded: PostgreSQL stayed unavailable. The message must not be acknowledged.
+        """
+        outcome = hold_during_outage(self._decide, self._get_hold_timeout)
+        if self._external is not None:
+            self._external.report_if_late(outcome)
+        waits.wake_next(self.context)
+        return outcome
+
+    def _decide(self) -> Outcome:
+        try:
+            result = self._start()
+            while not isinstance(result, Outcome):
+                result = self._record(result)
+            return result
+        except DBAPIError as error:
+            if not is_lock_timeout(error):
+                raise
+            return waits.defer_as_busy(self.context)
+
+    def _start(self) -> Result:
+        context, work = self.context, self.work
+        if isinstance(work, Call):
+            return self._admit() or self._attempt(work)
+        if context.delivery.suspicious and isinstance(counted := count_delivery(context), NotOwner):
+            return counted
+        if work.kind in (Kind.crashed, Kind.timed_out, Kind.revoked):
+            adopt_checkpoint_row(context)
+        return Failed(work)
+
+    # Admit
+
+    def _admit(self) -> Result | None:
+        """Work through everything that precedes the fence. Return None once the handler may be attempted."""
+        context = self.context
+        while (step := admit(context.delivery.get_ticket(context.spec)).step) is not Step.RUN:
+            result: Result | None
+            match step:
+                case Step.REKEY:
+                    result = rekey(context)
+                case Step.COUNT:
+                    result = self._count()
+                case Step.REVOKE:
+                    result = self._revoke()
+                case Step.PAUSE:
+                    result = waits.wait_while_paused(context)
+                case _:
+                    result = waits.wait_for_eta(context)
+            if result is not None:
+                return result
+        return None
+
+    def _count(self) -> Result | None:
+        """Count the delivery before it runs, so that a job which keeps killing its worker becomes a dead letter."""
+        context, lost = self.context, self.context.delivery.lost
+        deliveries = count_delivery(context)
+        if isinstance(deliveries, NotOwner):
+            return deliveries
+        exceeded = deliveries > context.limits.max_deliveries
+        # After a long first run, a time limit would cut off the second one and be mistaken for the cause.
+        if not exceeded and (lost is None or self._duration <= self._get_hold_timeout()):
+            return None
+        # If the following cannot be committed, the delivery must be checked again rather than run.
+        context.delivery = replace(context.delivery, redelivered=True, lost=lost)
+        if lost is not None and not exceeded:
+            return waits.return_to_relay(context, "connection_lost", 0.0, lost)
+        return Failed(build_crash_failure(deliveries), final=Reason.crashed)
+
+    def _revoke(self) -> Failed | None:
+        """Fail a revoked job, unless this is its replay: workers remember a revoked ID for hours."""
+        context, delivery = self.context, self.context.delivery
+        with context.begin("is_replay") as session:
+            row = context.store.inbox.find(session, delivery.key)
+        if not delivery.relayed or row is None or row.letter_id is None:
+            return Failed(Failure(Kind.revoked, "Revoked", delivery.revoked or ""))
+        context.delivery = replace(delivery, revoked=None)
+        return None
+
+    # Execute and confirm
+
+    def _attempt(self, call: Call) -> Result:
+        context, spec, started = self.context, self.context.spec, time.monotonic()
+        assert spec is not None
+        for number in range(1, context.limits.immediate_attempts + 1):
+            try:
+                arguments = spec.signature.validate(call.args, call.kwargs)
+            except InvalidPayload as error:
+                return Failed(classify(error), error)
+            attempt: Attempt
+            if spec.external is not None and not call.eager:
+                attempt = self._external = self._external or ExternalAttempt(context, call, arguments)
+            else:
+                attempt = FencedAttempt(context, call, arguments)
+            try:
+                result = attempt.prepare() or attempt.open().run(partial(self._transact, attempt))
+            except (ConfigError, UsageError) as error:  # the application's connection cannot be used
+                return Failed(classify(error), error)
+            if not (isinstance(result, Failed) and result.retryable):
+                break
+            time.sleep(random.uniform(0, 0.01 * 2**number))
+        self._duration = time.monotonic() - started
+        return result
+
+    @staticmethod
+    def _transact(attempt: Attempt) -> Result:
+        return attempt.admit() or attempt.execute() or attempt.confirm()
+
+    # Record
+
+    def _record(self, result: Result) -> Result:
+        """Take one step from an intermediate result towards an outcome."""
+        context = self.context
+        match result:
+            case Failed():
+                return record_failure(context, result)
+            case NotOwner():
+                return settle(context)
+            case Lost(failure):
+                context.delivery = context.delivery.as_redelivered(failure)
+                raise DatabaseUnavailable(failure.message)
+            case Locked():
+                return waits.wait_for_lock(context)
+            case OutOfTurn(running):
+                return waits.wait_for_turn(context, running)
+            case Conflict():
+                return self._resolve_conflict(result)
+            case UnknownRow():
+                consumer = context.spec.consumer if context.spec else context.delivery.key.consumer
+                context.delivery = context.delivery.as_from_producer(consumer)
+                return self._start()
+            case Abandoned(claim):
+                failpoint("before_give_up", context.delivery.key.job_id)
+                return Failed(build_abandoned_failure(self.work), claim=claim)
+        return result
+
+    def _resolve_conflict(self, conflict: Conflict) -> Result:
+        """Record a conflict, unless the arguments are the known ones in another form."""
+        context, call = self.context, self.work
+        if context.spec is None or not isinstance(call, Call):
+            return record_conflict(context, conflict)
+        if not same_content(conflict.known, context.spec.signature, call.args, call.kwargs):
+            return record_conflict(context, conflict, named_digest(context.spec.signature, call.args, call.kwargs))
+        context.delivery = replace(context.delivery, arrival=replace(context.delivery.arrival, digest=conflict.known))
+        return self._start()
+
+    def _get_hold_timeout(self) -> float:
+        timeout = self.work.hold_timeout if isinstance(self.work, Call) else None
+        return timeout() if timeout else self.context.limits.outage_hold
+
+    def run_once(self) -> Result:
+        """Make one attempt and record no failure, as `apply()` does. Raises DatabaseUnavailable."""
+        assert isinstance(self.work, Call)
+        result = self._attempt(self.work)
+        return self._record(result) if isinstance(result, NotOwner | Lost) else result
+
+
+def wait_if_early(context: Context) -> Deferred | None:
+    """Move a paused or scheduled job to the inbox before Celery reports it as started. None leaves it to `Executor`."""
+    wait = {Step.PAUSE: waits.wait_while_paused, Step.WAIT_FOR_ETA: waits.wait_for_eta}
+    step = admit(context.delivery.get_ticket(context.spec)).step
+    try:
+        result = wait[step](context) if step in wait else None
+    except (HarnessError, DBAPIError):
+        return None
+    return result if isinstance(result, Deferred) else None

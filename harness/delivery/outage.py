@@ -1,0 +1,40 @@
+"""Hold a message while PostgreSQL is unavailable."""
+
+import logging
+from collections.abc import Callable
+
+import tenacity
+
+from harness.core.errors import Unrecorded
+from harness.core.outcome import Outcome
+from harness.db.errors import DatabaseUnavailable
+
+log = logging.getLogger("harness")
+
+
+def hold_during_outage(step: Callable[[], Outcome], get_timeout: Callable[[], float]) -> Outcome:
+    """Repeat `step` until PostgreSQL is available. Raises Unrecorded after `get_timeout()` seconds."""
+    try:
+        return step()
+    except DatabaseUnavailable as error:
+        log.warning("database away, holding the message: %s", error)
+        first = [error]
+
+    def repeat() -> Outcome:
+        if first:
+            raise first.pop()  # so that the first repetition waits too
+        return step()
+
+    # The timeout starts now: the handler may have run for hours before its connection broke.
+    seconds = get_timeout()
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
+        wait=tenacity.wait_random_exponential(multiplier=0.1, max=3),
+        stop=tenacity.stop_after_delay(seconds),
+        reraise=True,
+    )
+    try:
+        return retrying(repeat)
+    except DatabaseUnavailable as error:
+        text = f"PostgreSQL has been unavailable for {seconds:g} s ({error}); the message is not acknowledged."
+        raise Unrecorded(text) from error

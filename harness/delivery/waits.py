@@ -1,0 +1,108 @@
+"""Waits that consume no attempt: an ETA, a pause, a lock, a busy fence or another job's turn."""
+
+import random
+from dataclasses import replace
+
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.failpoints import failpoint
+from harness.core.failure import Failure, Kind
+from harness.core.outcome import Deferred, Stale
+from harness.db.database import seconds_until
+from harness.db.errors import DatabaseUnavailable, is_lock_timeout
+from harness.delivery.conflicts import is_other_content
+from harness.delivery.context import Context, Held, NotOwner, Rollback
+from harness.delivery.protocol import take_ownership
+from harness.delivery.verdict import defer
+from harness.store.fence import FenceState
+
+#: Seconds until the relay reconsiders a paused job. A worker may learn later than the relay that a pause has ended.
+PAUSE_DELAY = 1.0
+
+
+def wait_for_eta(context: Context) -> Deferred | NotOwner | None:
+    """Make the job wait in the inbox until its ETA by the database's clock. Return None if that has passed."""
+    eta = context.delivery.eta
+    assert eta is not None
+    with context.begin("eta") as session:
+        if (delay := seconds_until(session, eta)) > 0:
+            return _park(context, session, delay, _reason("Eta", f"waits until {eta.isoformat()}"))
+        context.delivery = replace(context.delivery, eta=None)
+        return None
+    return NotOwner()
+
+
+def wait_while_paused(context: Context) -> Deferred | NotOwner:
+    """Move a paused job to the inbox, where the relay holds it until the pause ends."""
+    with context.begin("paused") as session:
+        return _park(context, session, PAUSE_DELAY, _reason("Paused", "waits until the pause ends"))
+    return NotOwner()
+
+
+def wait_for_lock(context: Context) -> Deferred | NotOwner:
+    """Move a job whose `lock=` is held to the inbox, which frees its worker for other jobs."""
+    delay = context.limits.busy_delay * random.uniform(0.1, 1.0)
+    with context.begin("lock_busy") as session:
+        return _park(context, session, delay, _reason("Locked", "another job holds its lock"))
+    return NotOwner()
+
+
+def _park(context: Context, session: Session, delay: float, reason: Failure) -> Deferred:
+    held = take_ownership(context, session, FenceState.WAITING)
+    if not isinstance(held, Held):
+        raise Rollback
+    row = held.row
+    defer(context, session, row, delay, row.attempts if row else 0, row.failures if row else [])
+    return Deferred(0, delay, reason, False)
+
+
+def wait_for_turn(context: Context, running: bool) -> Deferred | Stale:
+    """Return the row to the relay, which determines whose turn it is."""
+    reason = _reason("OutOfTurn", "another job of its ordering key comes first")
+    return return_to_relay(context, "out_of_turn", context.limits.busy_delay if running else 0.0, reason)
+
+
+def return_to_relay(context: Context, name: str, delay: float, reason: Failure) -> Deferred | Stale:
+    """Make the delivery's row due again in `delay` seconds, without counting this delivery."""
+    delivery = context.delivery
+    with context.begin(name) as session:
+        returned = context.store.inbox.put_back(session, delivery.key, delivery.generation or 0, delay=delay)
+    return Deferred(0, delay, reason, False) if returned else Stale()
+
+
+def defer_as_busy(context: Context) -> Deferred | Stale:
+    """Ensure that the inbox has the job, due soon, without touching the fence that another delivery holds."""
+    store, delivery, delay = context.store, context.delivery, context.limits.busy_delay
+    reason = _reason("Busy", "another delivery of this job is running")
+    if delivery.relayed:  # a missing row means that the job is decided, and a new row would outlive it
+        return return_to_relay(context, "fence_busy", delay, reason)
+    try:
+        with context.begin("fence_busy") as session:
+            if (row := store.inbox.find(session, delivery.key)) is None:
+                store.fence.bound_waits(session, context.limits.fence_wait_ms)
+                store.inbox.add(session, delivery.arrival, delay=delay)
+            elif is_other_content(store, row, delivery.arrival):
+                raise DatabaseUnavailable("the inbox has different arguments under this ID; waiting for the fence")
+    except DBAPIError as error:
+        if not is_lock_timeout(error):
+            raise
+        raise DatabaseUnavailable("the inbox row of this job is being written by another delivery") from error
+    return Deferred(0, delay, reason, False)
+
+
+def wake_next(context: Context) -> None:
+    """After an outcome, notify the relay of jobs that wait for this one's key or in-flight slot. Never raises."""
+    delivery, wake = context.delivery, context.store.wake
+    if delivery.ordered is None and not delivery.capped:
+        return
+    failpoint("before_pass_on", delivery.key.job_id)
+    if delivery.ordered is not None:
+        wake.next_of(context.database, delivery.arrival.service, delivery.ordered)
+    if delivery.capped:
+        wake.room_for(context.database, delivery.arrival.service, delivery.arrival.consumer)
+    failpoint("after_pass_on", delivery.key.job_id)
+
+
+def _reason(name: str, message: str) -> Failure:
+    return Failure(Kind.retry_later, name, message)

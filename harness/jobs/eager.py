@@ -1,0 +1,56 @@
+"""Run a job in its caller, for `apply()` and `task_always_eager`."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from celery import Task
+from sqlalchemy.exc import DBAPIError
+
+from harness.brokers.messages import TENANT
+from harness.canvas import step
+from harness.core.errors import HarnessError, TablesUnusable
+from harness.core.message import Message, digest, job_key
+from harness.core.outcome import Completed, Duplicate
+from harness.core.text import masked, uuid7
+from harness.delivery.conflicts import conflict_failure
+from harness.delivery.context import Call, Conflict, Failed
+from harness.delivery.executor import Executor
+from harness.delivery.types import Delivery
+from harness.store.inbox import Arrival
+from harness.store.server import explain
+
+
+def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Run the job's transaction and return its result; for a duplicate, that of the first run.
+
+    No broker would deliver the job again, so an error is raised to the caller instead of being recorded.
+    """
+    harness, spec = task.harness, task.spec
+    args, kwargs = spec.signature.write(args, kwargs)
+    job_id = job_key(task.request.id or uuid7(), b"")
+    arrival = Arrival(
+        service=spec.service,
+        consumer=spec.consumer,
+        task=spec.task,
+        job_id=job_id,
+        message=Message(b"", None, None, {}, {}, "eager"),
+        digest=digest(args, kwargs),
+        tenant=(task.request.headers or {}).get(TENANT),
+        correlation_id=job_id,
+    )
+    call = Call(args, kwargs, task.invoke, step.keep_result, eager=True)
+    match Executor(harness.build_context(Delivery(arrival), spec), call).run_once():
+        case Completed(result):
+            return result
+        case Duplicate(stored):
+            return step.first_result(stored)
+        case Conflict(known, mine):
+            raise HarnessError(conflict_failure(job_id, known, mine).message)
+        case Failed(failure, error):
+            schema = harness.settings.schema_name
+            is_ours = isinstance(error, DBAPIError) and f"{schema}." in (error.statement or "")
+            where = f"schema {schema!r} of {masked(harness.database_url)}"
+            if isinstance(error, DBAPIError) and is_ours and (text := explain(error, where)):
+                raise TablesUnusable(f"{text}.") from error
+            raise error or HarnessError(failure.message)
+    return None

@@ -1,0 +1,38 @@
+"""The transaction-level advisory lock behind a job's `lock=` option."""
+
+import hashlib
+import math
+
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.errors import UsageError
+from harness.db.database import first_row, get_timeouts
+from harness.db.errors import is_lock_timeout
+
+_TAKE = (
+    "SELECT current_setting('transaction_isolation'), set_config('lock_timeout', %(wait)s, true), "
+    "pg_advisory_xact_lock(%(key)s), set_config('lock_timeout', %(usual)s, true)"
+)
+
+
+def take_lock(session: Session, name: str, timeout: float) -> bool:
+    """Lock `name` until the transaction ends, waiting at most `timeout` seconds (0: indefinitely).
+
+    Returns False after a timeout, which aborts the transaction. Raises UsageError under REPEATABLE READ.
+    """
+    connection = session.connection()
+    key = int.from_bytes(hashlib.sha256(name.encode(errors="surrogatepass")).digest()[:8], signed=True)
+    parameters = {"key": key, "wait": str(math.ceil(timeout * 1000)), "usual": get_timeouts(connection).lock}
+    try:
+        isolation = first_row(connection, _TAKE, parameters)[0]
+    except DBAPIError as error:
+        if is_lock_timeout(error):
+            return False
+        raise
+    if isolation == "repeatable read":
+        raise UsageError(
+            "lock= cannot be used under REPEATABLE READ: the job's snapshot predates the lock, so it would miss the "
+            "previous holder's writes. Use READ COMMITTED or SERIALIZABLE."
+        )
+    return True
