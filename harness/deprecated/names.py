@@ -92,18 +92,18 @@ def is_accepted_by_old_name(accept: Collection[str], check: str, verdict: str, t
 
 def with_old_json_keys(command: str, output: Any) -> Any:
     """Return the `--json` output of a command, such as "dead-letters show", with the keys that it used to have."""
-    match command, output:
-        case "dead-letters show", dict():
+    match command.split(), output:
+        case ["dead-letters", "show"], dict():
             aliases = {"id": "dead_letter_id", "payload": "arguments", "discard_reason": "discard_note"}
             return with_old_keys(output, aliases)
-        case "dead-letters replay" | "dead-letters discard", {"results": results}:
+        case ["dead-letters", "replay" | "discard"], {"results": results}:
             if output["dry_run"] or not results:
                 return output | {"ids": [result["dead_letter_id"] for result in results]}
             return output | {"letters": [with_old_keys(result, {"id": "dead_letter_id"}) for result in results]}
-        case "inbox", list():
+        case ["inbox"], list():
             return [with_old_keys(row) for row in output]
-        case "migrate", dict():
+        case ["migrate"], dict():
             return with_old_keys(output, {"after": "current"})
-        case "reorder", dict():
+        case ["reorder"], dict():
             return with_old_keys(output, {"ahead": "matched"})
     return output
