@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any
 
 from harness.core.errors import InvalidPayload, NotReady, OutcomeUnknown, Permanent, RetryLater, UsageError
+from harness.core.message import MessageChanges
 from harness.core.statements import describe_statement
 from harness.core.text import bounded, safe_str, type_name
 
@@ -118,6 +119,7 @@ class Failure:
     fingerprint: str = ""
     delay: float | None = None
     attempts: float | None = None
+    changes: MessageChanges | None = None
 
     def __post_init__(self) -> None:
         for name, limit in (("error_type", NAME_BYTES), ("message", MESSAGE_BYTES), ("fingerprint", NAME_BYTES)):
@@ -135,12 +137,14 @@ class Failure:
         }
 
 
-def ask_retry(exc: BaseException, delay: float | None, attempts: float | None = None) -> None:
-    """Attach the handler's requested delay and total number of attempts to `exc`.
+def ask_retry(
+    exc: BaseException, delay: float | None, attempts: float | None = None, changes: MessageChanges | None = None
+) -> None:
+    """Attach the handler's requested delay, total number of attempts and message changes to `exc`.
 
     None defers to the policy. A permanent error remains permanent.
     """
-    BaseException.__setattr__(exc, _ASKED, (delay, attempts))
+    BaseException.__setattr__(exc, _ASKED, (delay, attempts, changes))
 
 
 #: An exception's kind and requested delay.
@@ -170,7 +174,7 @@ def classify(
         kind, delay = _find_kind(exc, permanent, unknown, retry, retry_bugs)
     except BaseException:  # retrying is the safe default
         kind, delay = Kind.transient, None
-    asked, attempts = _asked(exc)
+    asked, attempts, changes = _asked(exc)
     return Failure(
         kind=kind,
         error_type=type_name(exc),
@@ -179,6 +183,7 @@ def classify(
         fingerprint=_fingerprint(exc),
         delay=delay if asked is None else asked,
         attempts=attempts,
+        changes=changes,
     )
 
 
@@ -194,12 +199,12 @@ def _find_kind(
     return (Kind.permanent if is_final else Kind.transient), None
 
 
-def _asked(exc: BaseException) -> tuple[float | None, float | None]:
+def _asked(exc: BaseException) -> tuple[float | None, float | None, MessageChanges | None]:
     try:
-        delay, attempts = BaseException.__getattribute__(exc, _ASKED)
-        return delay, attempts
+        delay, attempts, changes = BaseException.__getattribute__(exc, _ASKED)
+        return delay, attempts, changes
     except AttributeError:
-        return None, None
+        return None, None, None
 
 
 def _classify_chain(

@@ -6,7 +6,7 @@ import json
 import math
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import date, time
 from typing import Any, cast
 
@@ -37,6 +37,24 @@ class Message:
     headers: dict[str, Any]
     properties: dict[str, Any]
     queue: str
+
+
+@dataclass(frozen=True, slots=True)
+class MessageChanges:
+    """The changes that `retry()` requests for later attempts. The body never changes."""
+
+    queue: str | None = None
+    priority: int | None = None
+    headers: dict[str, Any] = field(default_factory=dict, hash=False)
+
+    def apply(self, message: Message) -> Message:
+        """Return `message` with these changes."""
+        return replace(
+            message,
+            queue=self.queue or message.queue,
+            headers=message.headers | self.headers,
+            properties=message.properties | ({} if self.priority is None else {"priority": self.priority}),
+        )
 
 
 def job_key(raw_id: object, body: bytes) -> str:

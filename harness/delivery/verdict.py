@@ -58,6 +58,8 @@ def write_decision(context: Context, session: Session, row: InboxRow | None, fai
     match GiveUp(failed.final) if failed.final else decide(failure, attempt, context.policy, waited):
         case Retry(delay, spends_attempt):
             defer(context, session, row, delay, attempt if spends_attempt else attempt - 1, failures)
+            if failure.changes is not None:
+                context.store.inbox.change_message(session, context.delivery.key, failure.changes)
             return Deferred(attempt, delay, failure, spends_attempt)
         case GiveUp(reason):
             return Dead(reason, attempt, failure, _write_dead_letter(context, session, row, reason, attempt, failures))

@@ -6,16 +6,34 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from celery import Task
+from celery.app.task import Context
 from celery.exceptions import MaxRetriesExceededError, Retry
+from pydantic import BaseModel, Field, NonNegativeFloat, ValidationError
 
 from harness.core.errors import InvalidPayload, RetryLater, UsageError
 from harness.core.failure import Failure, Kind, ask_retry
+from harness.core.message import MessageChanges
 from harness.core.policy import GiveUp, decide
 from harness.core.text import safe_repr
 from harness.jobs.invocation import CURRENT_INVOCATION
+from harness.jobs.options import wrong_option
 
 #: Celery's default `max_retries`, as a distinct object. A task that leaves it unset follows the job's policy.
 BY_POLICY: Final = float(Task.max_retries)
+#: Options that would change the job's identity or its message body.
+_FIXED_OPTIONS = ("task_id", "tenant", "link", "link_error", "chain", "chord", "group_id")
+_PROTOCOL_HEADERS = frozenset((*vars(Context), "task", "compression", "redelivered"))
+
+
+class _RetryOptions(BaseModel):
+    """The options that affect later attempts. Publishing options and unknown names are ignored."""
+
+    queue: str | None = Field(None, pattern=r"^[^\x00-\x1f]{0,255}$", description="a queue or its name")
+    priority: int | None = Field(None, ge=0, le=255, description="an integer from 0 to 255")
+    headers: dict[str, Any] = Field({}, description="a mapping with string keys")
+    time_limit: NonNegativeFloat | None = Field(None, allow_inf_nan=False, description="a number of seconds")
+    soft_time_limit: NonNegativeFloat | None = Field(None, allow_inf_nan=False, description="a number of seconds")
+    shadow: str | None = Field(None, description="a string")
 
 
 class RetryCalled(RetryLater, MaxRetriesExceededError):  # type: ignore[misc]
@@ -27,9 +45,10 @@ class RetryCalled(RetryLater, MaxRetriesExceededError):  # type: ignore[misc]
 class _Retry(Retry):  # type: ignore[misc]
     """Keeps the original exception in `error`, because Celery replaces an `exc` that cannot be pickled."""
 
-    def __init__(self, exc: Any, when: Any, attempts: float | None) -> None:
+    def __init__(self, exc: Any, when: Any, attempts: float | None, changes: MessageChanges | None) -> None:
         super().__init__(exc=exc, when=when)
-        self.error, self.attempts = exc if isinstance(exc, BaseException) else None, attempts
+        self.error = exc if isinstance(exc, BaseException) else None
+        self.attempts, self.changes = attempts, changes
 
 
 def check_arguments(task: Task, args: Any, kwargs: Any) -> None:
@@ -55,20 +74,20 @@ def build_exception(
     task: Task, exc: Any, when: datetime | float | None, max_retries: int | None, options: Mapping[str, Any]
 ) -> BaseException:
     """Return the exception that `retry()` raises: `Retry`, or the final error if no attempt is left."""
-    if unsupported := sorted(name for name, value in options.items() if value is not None and name != "expires"):
-        raise UsageError(f"retry() of a job does not take {', '.join(unsupported)}.")
     exc = exc() if isinstance(exc, type) else exc
     if task.request.called_directly and isinstance(exc, BaseException):
         return exc
     limit = task.max_retries if max_retries is None else max_retries
     attempts = None if limit is BY_POLICY else math.inf if limit is None else limit + 1
-    retry: BaseException = _Retry(exc, when, attempts)
+    retry: BaseException = _Retry(exc, when, attempts, _parse_changes(task, options))
     invocation = CURRENT_INVOCATION.get()
     if invocation is None or invocation.task is not task:
         return retry
     job, delay = invocation.job, _seconds_until(task.default_retry_delay if when is None else when)
     failure = Failure(Kind.retry_later, "Retry", "", delay=delay, attempts=attempts)
-    invocation.exhausted = isinstance(decide(failure, job.attempt, task.spec.policy_for(job.queue)), GiveUp)
+    # `autoretry_for` calls `retry()` again with the final error. That must not lift the handler's own limit.
+    if invocation.running or not invocation.exhausted:
+        invocation.exhausted = isinstance(decide(failure, job.attempt, task.spec.policy_for(job.queue)), GiveUp)
     if invocation.exhausted:
         if isinstance(exc, BaseException):
             return exc
@@ -80,6 +99,49 @@ def build_exception(
     return retry
 
 
+def _parse_changes(task: Task, options: Mapping[str, Any]) -> MessageChanges | None:
+    given = {name: value for name, value in options.items() if value is not None}
+    if given.get("task_id", ()) == task.request.id:
+        del given["task_id"]
+    if not given:
+        return None
+    if fixed := [name for name in _FIXED_OPTIONS if name in given]:
+        raise UsageError(f"retry() cannot change a job's {', '.join(fixed)}. Enqueue a new job instead.")
+    given["queue"] = _find_queue(task, given)
+    try:
+        parsed = _RetryOptions(**given)
+    except ValidationError as error:
+        raise UsageError(f"retry(): {wrong_option(_RetryOptions, given, error)}") from None
+    # Applications often pass `request.headers` back, including those that describe only this delivery.
+    headers = {
+        name: value
+        for name, value in parsed.headers.items()
+        if name not in _PROTOCOL_HEADERS and not name.startswith("harness_")
+    }
+    if parsed.time_limit or parsed.soft_time_limit:
+        hard, soft = task.request.timelimit or (None, None)
+        headers["timelimit"] = [parsed.time_limit or hard, parsed.soft_time_limit or soft]
+    if parsed.shadow:
+        headers["shadow"] = parsed.shadow
+    return MessageChanges(parsed.queue, parsed.priority, headers)
+
+
+def _find_queue(task: Task, options: Mapping[str, Any]) -> Any:
+    """Return the name of the queue that the routing options select. The relay always publishes to one queue."""
+    queue, exchange, key = (options.get(name) for name in ("queue", "exchange", "routing_key"))
+    if queue or not (exchange or key):
+        return getattr(queue, "name", queue)
+    exchange = getattr(exchange, "name", exchange)
+    matches = [
+        name
+        for name, declared in task.app.amqp.queues.items()
+        if key in (None, declared.routing_key) and (not exchange or exchange == declared.exchange.name)
+    ]
+    if len(matches) != 1:
+        raise UsageError(f"retry() cannot map exchange={exchange!r}, routing_key={key!r} to one queue. Pass queue=.")
+    return matches[0]
+
+
 def unwrap(retry: Retry, default_delay: float) -> BaseException:
     """Return the error to record for `retry`, marked with the requested delay and limit."""
     delay = _seconds_until(default_delay if retry.when is None else retry.when)
@@ -89,7 +151,7 @@ def unwrap(retry: Retry, default_delay: float) -> BaseException:
         error = RetryCalled(delay, retry.message or f"retry() called: {reason or 'without an error'}")
     if error.__traceback__ is None:
         error.__traceback__, error.__context__ = retry.__traceback__, retry.__context__
-    ask_retry(error, delay, getattr(retry, "attempts", None))
+    ask_retry(error, delay, getattr(retry, "attempts", None), getattr(retry, "changes", None))
     return error
 
 

@@ -34,7 +34,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
-from harness.core.message import Message
+from harness.core.message import Message, MessageChanges
 from harness.db.database import first_row
 from harness.store.fence import Fence, FenceRequest, Key, Taken
 from harness.store.key_locks import KeyLocks
@@ -304,6 +304,13 @@ class Inbox:
                 relay_error=None,
             )
         )
+
+    def change_message(self, session: Session, key: Key, changes: MessageChanges) -> None:
+        """Apply the options of `retry()` to a row that this transaction has just deferred."""
+        if (row := self.find(session, key)) is not None:
+            priority = row.priority if changes.priority is None else changes.priority
+            values = message_columns(changes.apply(row.message)) | {"priority": priority}
+            session.execute(update(self.table).where(self.table.c.id == row.id).values(values))
 
     def mark_claimed(self, session: Session, key: Key, claim: int, *, seconds_left: float) -> None:
         """Keep the message of a claimed job, with the number `claim` as the row's generation.

@@ -175,6 +175,18 @@ def handles_max_retries(task, session, key):
         session.add(Row(key=key, note="gave up"))
 
 
+def retries_with_options(task, session, key):
+    request = task.request
+    if request.retries == 0:
+        headers = {**request.headers, "reason": "busy"}
+        task.retry(
+            countdown=0, queue="slow", time_limit=90.0, headers=headers, args=request.args, kwargs=request.kwargs
+        )
+    if request.retries == 1:
+        task.retry(countdown=0, max_retries=2, soft_time_limit=80.0)
+    session.add(Row(key=key, note=f"{request.delivery_info['routing_key']} {request.timelimit} {request.reason}"))
+
+
 BASES = [Task, ReadsKeyword, ConsumesKeyword, ReadsHeader, InspectsSignature, HasHooks]
 DECORATORS = [undecorated, consumes_keyword, sets_context, runs_coroutine]
 #: Each behaviour, and how often Celery calls the task.
@@ -190,6 +202,7 @@ BEHAVIOURS = {
     retries_once: 2,
     autoretries_until_exhausted: 2,
     handles_max_retries: 2,
+    retries_with_options: 3,
 }
 #: A hint, a value to send, and the options that a job needs to receive it unchanged.
 HINTS = [
