@@ -19,6 +19,7 @@ from harness.jobs.task import JobTask
 from harness.jobs.typed import BoundDecorator, Decorator, F, TypedJob
 from harness.sources.source import Receives
 from harness.sources.webhooks import Webhooks
+from harness.tracking.bootstep import TrackingStep
 from harness.watch import schedule
 from harness.worker import bootsteps
 
@@ -42,6 +43,7 @@ class Harness(Enqueues, Receives):
         sending.install(app)
         activate(app)
         app.steps["worker"].add(CheckStep)
+        app.steps["worker"].add(TrackingStep)
         bootsteps.install(self)
         schedule.install_tasks(self)
         chords.install_chord_unlock(self)

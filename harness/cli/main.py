@@ -26,6 +26,7 @@ _READS = ("list", "show", "inbox", "job", "check", "causes", "metrics", "health"
 #: Each command's module, and its name there.
 _WHERE = {
     "check": ("check", "check"),
+    "adopt": ("adopt", "adopt"),
     "migrate": ("migrate", "migrate"),
     "dev": ("serve", "dev"),
     "relay": ("serve", "relay"),

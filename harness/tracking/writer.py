@@ -106,10 +106,7 @@ class Writer:
 
     def _sync(self) -> None:
         if self._connection is None:
-            pooled = self.harness.database.engine.raw_connection()
-            self._connection = pooled.dbapi_connection
-            pooled.detach()
-            self._connection.autocommit = True
+            self._connection = self.harness.database.open_unpooled()
         started = list(self._to_insert.values())[:BATCH_SIZE]
         with self._connection.cursor() as cursor:
             deleted = self.harness.store.tracked.sync(cursor, started, list(self._to_delete), self.timeout)

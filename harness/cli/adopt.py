@@ -1,0 +1,106 @@
+"""The `adopt` command."""
+
+from collections import Counter
+from dataclasses import asdict
+
+import click
+
+from harness.cli.terminal import (
+    EXIT_CODES,
+    INDENT,
+    NOTHING,
+    current_harness,
+    json_option,
+    many,
+    refuse,
+    say,
+    write_json,
+)
+from harness.core.text import with_app
+from harness.db.errors import DatabaseUnavailable
+from harness.runtime import Runtime
+from harness.tracking.profile import Profile
+from harness.tracking.report import BLIND_SPOTS, TaskReport, build_report, read_profiles
+from harness.tracking.selection import matches, tracked_tasks
+
+_STATUSES = {
+    "ready": "ready to promote",
+    "review": "to review first",
+    "no_writes": "without observed writes",
+    "unobserved": "not observed yet",
+}
+
+
+@click.command("adopt", epilog=EXIT_CODES)
+@click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
+@json_option
+def adopt(patterns: tuple[str, ...], as_json: bool) -> None:
+    """Show how to turn each tracked task into a job.
+
+    Lists what workers observed, what the source suggests and the change to make. PATTERN selects tasks by name, such
+    as 'shop.*'. The command changes nothing.
+    """
+    harness = current_harness()
+    harness.app.loader.import_default_modules()
+    if not harness.settings.track:
+        refuse('No tasks are tracked. Use Harness(app, track=["*"]) and let the workers run for a while.')
+    tasks = [task for task in tracked_tasks(harness) if matches(task.name, patterns or ("*", "!celery.*"))]
+    profiles, notes = _load(harness)
+    reports = [build_report(task, profiles.get(task.name)) for task in tasks]
+    if as_json:
+        write_json({"tasks": [asdict(report) for report in reports], "notes": notes, "blind_spots": BLIND_SPOTS})
+    elif reports:
+        for report in reports:
+            _print_report(report)
+        counts = Counter[str](report.status for report in reports)
+        summary = ", ".join(f"{counts[status]} {label}" for status, label in _STATUSES.items() if counts[status])
+        say("\n".join([f"{many(len(reports), 'tracked task')}: {summary}.", *notes]))
+        say(f"\n{INDENT}".join(["\nThis report cannot see:", *BLIND_SPOTS]))
+    else:
+        say("No tracked task matches.")
+    if not reports:
+        click.get_current_context().exit(NOTHING)
+
+
+def _load(harness: Runtime) -> tuple[dict[str, Profile], list[str]]:
+    """Return the profiles, and notes that apply to all tasks."""
+    notes = ["Unlike a plain task, a job retries errors by default. Use retry= to limit that."]
+    if harness.settings.database is None and harness.settings.sessions is None:
+        notes.append('Before promoting a task, pass database="django" or sessions=... to Harness().')
+    try:
+        profiles = read_profiles(harness)
+    except DatabaseUnavailable:
+        return {}, [*notes, "PostgreSQL is unavailable, so this report is based on the source alone."]
+    if profiles is None:
+        notes.append(with_app("Nothing is observed until the tables are up to date: celery -A yourapp harness migrate"))
+    return profiles or {}, notes
+
+
+def _print_report(report: TaskReport) -> None:
+    first_hints = {hint.kind: hint for hint in reversed(report.source)}
+    sections = {
+        "observed": _describe(report.observed) if report.observed else ["no runs"],
+        "source": [f"{kind.replace('_', ' ')}: {it.code} at {it.location}" for kind, it in sorted(first_hints.items())],
+        "first": list(report.concerns.values()),
+        "change": report.change,
+    }
+    say(f"{report.task} ({report.location or 'no source'}): {_STATUSES[report.status]}")
+    for title, lines in sections.items():
+        for number, line in enumerate(lines):
+            say(f"{INDENT}{'' if number else title:<10}{line}")
+    say()
+
+
+def _describe(profile: Profile) -> list[str]:
+    runs = profile.runs
+    lines = [
+        f"{many(runs, 'run')}, {profile.seconds / runs:,.2f} s on average, {profile.max_seconds:,.2f} s at most",
+        f"commits per run: {profile.commits / runs:,.1f} on average, {profile.max_commits:,} at most",
+    ]
+    if profile.failures:
+        lines.append(f"{many(profile.failures, 'failure')}, {profile.failures_after_commit} after committing a write")
+    if profile.sends:
+        lines.append(f"sends per run: {profile.sends / runs:,.1f} ({', '.join(profile.sent_tasks)})")
+    if profile.databases:
+        lines.append(f"databases: {', '.join(profile.databases)}")
+    return lines
