@@ -164,7 +164,7 @@ def _read(connection: Connection, schema: str, service: str, clock: Callable[[],
         database_limit=about["database_limit"],
         settings=settings,
         # A pooler tells its clients another process id than the server's own.
-        pooled=connection.connection.driver_connection.get_backend_pid() != about["pid"],  # type: ignore[union-attr]
+        pooled=connection.connection.driver_connection.info.backend_pid != about["pid"],  # type: ignore[union-attr]
         skew=skew,
         skew_error=skew_error,
         **tables,
