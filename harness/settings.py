@@ -1,6 +1,7 @@
 """The settings: `harness_…` in `celeryconfig.py`, keywords of `Harness(…)`, and the environment."""
 
 import difflib
+import logging
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -8,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, time
 from functools import cached_property
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, get_origin
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from celery import Celery
@@ -19,12 +20,14 @@ from pydantic import (
     PositiveFloat,
     PositiveInt,
     ValidationError,
+    ValidationInfo,
     field_validator,
     model_validator,
 )
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import ArgumentError
 
+from harness.core.durations import coerce_duration
 from harness.core.errors import ConfigError
 from harness.core.policy import Policy
 from harness.db.database import with_driver
@@ -84,6 +87,25 @@ class QuietHours(BaseModel):
     start: time
     end: time
     zone: str = "UTC"
+
+    @field_validator("start", "end", mode="before")
+    @classmethod
+    def _parse_hour(cls, value: Any) -> Any:
+        """Read a number as an hour of the day, and accept `7:00` and `24:00`."""
+        if isinstance(value, str) and (match := re.fullmatch(r"(\d{1,2})(?::([0-5]\d))?", value.strip())):
+            value = int(match[1]) + int(match[2] or 0) / 60
+        if not isinstance(value, (int, float)):
+            return value
+        if not 0 <= value <= 24:
+            raise ValueError("must be an hour from 0 to 24, or a time such as '22:30'")
+        return time(*divmod(round(value * 60) % 1440, 60))
+
+    @field_validator("start", "end")
+    @classmethod
+    def _has_no_offset(cls, value: time) -> time:
+        if value.tzinfo is not None:
+            raise ValueError("must not have a UTC offset; set `zone` instead")
+        return value
 
     @field_validator("zone")
     @classmethod
@@ -263,6 +285,18 @@ class Settings(BaseModel):
             raise ValueError('must be a list of task name patterns, such as ["*"] or ["shop.*"]')
         return patterns
 
+    @field_validator("*", mode="before")
+    @classmethod
+    def _normalize(cls, value: Any, info: ValidationInfo) -> Any:
+        """Accept "5m" or a timedelta for a duration, and any case for a keyword. Every float setting is a duration."""
+        name = info.field_name or ""
+        annotation = cls.model_fields[name].annotation
+        if annotation in (float, float | None, PositiveFloat | None):
+            return coerce_duration(value, DAY if name == "keep_received" else 1.0)
+        if name == "alert_severity" and isinstance(value, Mapping):
+            return {key: str(severity).lower() for key, severity in value.items()}
+        return value.strip().lower() if isinstance(value, str) and get_origin(annotation) is Literal else value
+
     @field_validator("alerts")
     @classmethod
     def _have_names(cls, channels: tuple[AlertChannel, ...]) -> tuple[AlertChannel, ...]:
@@ -342,6 +376,7 @@ def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
     if unknown:
         raise ConfigError(_unknown_text(unknown, names))
     _refuse_unread(app.conf, given, names)
+    _warn_ignored_variables(given, names)
     given.setdefault("service", app.main or "default")
     if url := os.environ.get("HARNESS_DATABASE_URL"):
         given["database_url"] = url
@@ -406,6 +441,24 @@ def _unknown_text(unknown: list[str], names: list[str]) -> str:
         close = difflib.get_close_matches(bare, names, n=1)
         named.append(f"{text} (is harness_{close[0]} meant?)" if close else text)
     return f"Unknown settings: {', '.join(named)}. Known ones: {', '.join('harness_' + n for n in names)}."
+
+
+def _warn_ignored_variables(given: Mapping[str, Any], names: list[str]) -> None:
+    """Warn about environment variables that look like settings, unless the configuration passes them on."""
+    for variable, text in sorted(os.environ.items()):
+        if not variable.startswith("HARNESS_") or variable.startswith("HARNESS_TEST_"):
+            continue
+        close = difflib.get_close_matches(variable.removeprefix("HARNESS_").lower(), names, n=1, cutoff=0.85)
+        if not close or variable == "HARNESS_DATABASE_URL":
+            continue
+        value = given.get(close[0])
+        is_plain = type(value) in (str, int, float)
+        if close[0] not in given or (is_plain and str(value).lower() not in (text.lower(), f"{text}.0")):
+            logging.getLogger("harness").warning(
+                "The environment variable %s is ignored. Set harness_%s in the Celery configuration.",
+                variable,
+                close[0],
+            )
 
 
 def _refuse_unread(conf: Any, given: Mapping[str, Any], names: list[str]) -> None:

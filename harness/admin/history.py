@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 from harness.brokers.messages import SENT_AT
 from harness.core.failure import Kind
 from harness.core.message import Message
+from harness.core.reasons import is_tracked
 from harness.store.dead_letters import DeadLetter, Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
@@ -95,7 +96,7 @@ def histories(
         task = known.task if known else consumer.removeprefix(f"{service}/")
         steps = _steps(session, store, row, letters)
         if state is JobState.done:
-            steps.append(Step(since, "took effect"))
+            steps.append(Step(since, "replay published" if is_tracked(consumer) else "took effect"))
         steps.sort(key=lambda step: step.at)
         found.append(JobHistory(job_id, consumer, task, state, since, row, newest, steps))
     return found

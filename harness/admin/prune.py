@@ -17,6 +17,7 @@ from harness.core.failpoints import failpoint
 from harness.core.outcome import Events, Pruned
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
+from harness.store.activity import Activity
 from harness.store.audit import Action
 from harness.store.fence import Expired
 from harness.store.store import Store
@@ -193,6 +194,7 @@ class _Run:
         try:
             with self.database.begin("prune_heartbeats") as session:
                 self.store.heartbeats.prune(session, self.service)
+                Activity(self.store.schema).prune(session, self.service)
             with self.database.begin("prune_bulk") as session:
                 self.store.bulk.prune(session, self.service)
             after: int | None = 0

@@ -7,13 +7,14 @@ Rows of other tenants and rows above the identity's clearance are omitted. Argum
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from copy import copy
 from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
+from sqlalchemy import ARRAY, BigInteger, any_, literal, select
 from sqlalchemy.orm import Session
 
 from harness.admin import steer
@@ -22,13 +23,15 @@ from harness.admin.errors import NotFound
 from harness.admin.history import JobHistory, histories, waiting
 from harness.admin.identity import Permission
 from harness.admin.masking import Masker, get_signature, mask_audit_entry, mask_dead_letter, mask_inbox_row
+from harness.admin.queues import QueueStats, get_queue_names, measure_queues
 from harness.admin.records import Details, ErrorGroup, JobLife, Page, Row
 from harness.admin.scope import Scope
 from harness.admin.steer import Scheduled, schedule
 from harness.core.attached import Attached
 from harness.core.message import ATTACHED, Message, attached_in, jsonable
-from harness.core.reasons import ADVICE
+from harness.core.reasons import advice_for, is_tracked
 from harness.store import counts
+from harness.store.activity import Activity
 from harness.store.audit import Action
 from harness.store.bulk import BulkAct
 from harness.store.dead_letters import DeadLetter, Filter, Summary
@@ -127,7 +130,7 @@ class Reader(Scope):
         row = self._row(summary, look=look)
         return Details(
             replace(row, arguments=letter.payload, error_message=letter.error_message) if reveal else row,
-            ADVICE[letter.reason],
+            advice_for(letter.reason, letter.consumer),
             letter.traceback if clear else "",
             letter.failures if clear else [_without_error(failure) for failure in letter.failures],
             letter.lineage,
@@ -190,6 +193,18 @@ class Reader(Scope):
                 return scope._summaries(session, which, limit=size, after=last.id if last else 0)[::-1]
 
             return [(each.id, each.replays) for each in scope._scan(session, fetch, scope._visible, limit)]
+
+    def has_tracked(self, ids: Sequence[int]) -> bool:
+        """Return whether any of these dead letters belongs to a tracked task, whose replay may repeat its writes."""
+        table = self.store.dead_letters.table
+        terms = (
+            *Filter(tenants=self.tenants).terms(table, self.service),
+            table.c.id == any_(literal([*ids], ARRAY(BigInteger))),
+        )
+        with self.begin() as session:
+            return bool(ids) and any(
+                map(is_tracked, session.scalars(select(table.c.consumer).where(*terms).distinct()))
+            )
 
     def distinct_errors(self, ids: Sequence[int]) -> list[ErrorGroup]:
         """Group dead letters that `chosen` returned by their error, most frequent first."""
@@ -350,6 +365,39 @@ class Reader(Scope):
             heartbeats = self.store.heartbeats
             return heartbeats.seen(session, self.service) if heartbeats.exists(session) else []
 
+    def workers(self) -> list[dict[str, Any]]:
+        """Return the live workers, each with the running jobs that the identity may see."""
+        self.need(Permission.view)
+        activity = Activity(self.store.schema)
+        with self.begin() as session:
+            workers = activity.live_workers(session, self.service) if activity.exists(session) else []
+        for worker in workers:
+            # Reports carry no arguments, so a running job's level is unknown.
+            visible = [job for job in worker["running"] if self.may(Permission.view, job["tenant"])]
+            worker["running"] = [
+                job if self.may(Permission.view_payload, job["tenant"]) else job | {"job_id": None}
+                for job in (visible if self.sees_all_levels else ())
+            ]
+            if not self.sees_everything:
+                worker |= {"busy": None, "completed": None, "retried": None, "queues": {}}
+        return workers
+
+    def queues(self, extra: Iterable[str] = ()) -> list[QueueStats]:
+        """Return the depth and latency of the app's queues, and of those in `extra`."""
+        self.need(Permission.view, Permission.platform)
+        return self.shared(lambda: measure_queues(self.harness, {*get_queue_names(self.harness), *extra}), "queues")
+
+    def throughput(self, slots: int) -> dict[str, list[int]]:
+        """Return the numbers of completed, retried and failed jobs in the last `slots` five-minute intervals."""
+        self.need(Permission.view, Permission.platform)
+        activity = Activity(self.store.schema)
+
+        def query() -> dict[str, list[int]]:
+            with self.begin() as session:
+                return activity.throughput(session, self.service, slots) if activity.exists(session) else {}
+
+        return self.shared(query, "throughput", slots, grace=30.0)
+
     def schedule(self) -> list[Scheduled]:
         """The entries of beat's schedule by name."""
         self.need(Permission.view)
@@ -403,7 +451,7 @@ class Reader(Scope):
             letter.correlation_id if clear else None,
             letter.ordering_key if clear else None,
             str(letter.reason),
-            ADVICE[letter.reason].said,
+            advice_for(letter.reason, letter.consumer).said,
             letter.status,
             letter.attempts,
             letter.error_type,

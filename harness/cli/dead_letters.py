@@ -49,7 +49,7 @@ from harness.cli.terminal import (
 from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
 from harness.core.quoting import escape, quote, quote_positional
-from harness.core.reasons import ONE_BY_ONE, SELDOM_REPLAYED
+from harness.core.reasons import ONE_BY_ONE, REPLAY_WARNING, SELDOM_REPLAYED
 from harness.store.causes import Cause
 from harness.store.dead_letters import Argument, DeadLetter, Filter
 from harness.store.tables import DEAD_LETTER_STATUSES
@@ -356,6 +356,8 @@ def _bulk(
     found, admin = found[:limit], current_admin(actor)
     if len(found) > 1 and not (named or as_json):
         _write_errors(admin.distinct_errors(found), len(found))
+    if verb == "replay" and admin.has_tracked(found):
+        click.echo(f"Warning: {REPLAY_WARNING}", err=True)
     if dry_run or not found:
         if as_json:
             matched = [{"dead_letter_id": dead_letter_id} for dead_letter_id in found]

@@ -39,6 +39,7 @@ from harness.cli.terminal import (
 )
 from harness.core.failure import Kind
 from harness.core.quoting import escape, quote_positional
+from harness.core.reasons import is_tracked
 from harness.core.text import masked
 
 _CODES = "Exit codes: 0 done; 1 error; 2 wrong usage; 3 the service does not know this job."
@@ -107,7 +108,7 @@ def _write(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str], f
 def _answer(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str]) -> str:
     match job.state:
         case JobState.done:
-            return "done"
+            return "replay published" if is_tracked(job.consumer) else "done"
         case JobState.claimed:
             return "at work, outside of the database"
         case JobState.sent:

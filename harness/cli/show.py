@@ -19,7 +19,7 @@ from harness.cli.terminal import (
 from harness.core.failure import Reason, own_frames
 from harness.core.message import Message, jsonable, view_of
 from harness.core.quoting import quote_positional
-from harness.core.reasons import ADVICE
+from harness.core.reasons import advice_for
 from harness.core.text import idempotency_key
 from harness.deprecated.names import AUDIT_COLUMNS
 from harness.store.dead_letters import DeadLetter
@@ -50,7 +50,7 @@ def to_do(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) -> list[
             "No message could be made of it, so there is nothing to replay. Send it by hand, then discard.",
             discard,
         ]
-    advice = ADVICE[dead_letter.reason]
+    advice = advice_for(dead_letter.reason, dead_letter.consumer)
     told = [f"{advice.do} Is a replay safe? {advice.safe}"]
     if dead_letter.reason is Reason.outcome_unknown:
         told += [f"Its idempotency key: {idempotency_key(dead_letter.consumer, dead_letter.job_id)}"]
@@ -140,7 +140,7 @@ def write_dead_letter(
     closed = dead_letter.resolved_at is not None and dead_letter.status == "replayed"
     _write_facts(
         f"dead letter {dead_letter.id}: {dead_letter.task} {dead_letter.job_id}",
-        ("reason", f"{dead_letter.reason}: {ADVICE[dead_letter.reason].said}"),
+        ("reason", f"{dead_letter.reason}: {advice_for(dead_letter.reason, dead_letter.consumer).said}"),
         ("error", line(f"{dead_letter.error_type}: {dead_letter.error_message}", 200)),
         ("status", dead_letter.status + (" (resolved)" if closed else "")),
         ("needs a person", dead_letter.surfaced),

@@ -15,7 +15,17 @@ from harness.admin.history import JobState
 from harness.admin.records import Details, JobLife
 from harness.console.format import Clock, many, number, span
 from harness.core.failure import Reason
-from harness.core.reasons import ADVICE, LOOK_FIRST, happened, means
+from harness.core.reasons import (
+    LOOK_FIRST,
+    REPLAY_WARNING,
+    SELDOM_REPLAYED,
+    TRANSIENT,
+    Advice,
+    advice_for,
+    happened,
+    is_tracked,
+    means,
+)
 from harness.core.text import idempotency_key
 from harness.store.bulk import BulkAct
 from harness.store.causes import Cause, State
@@ -23,6 +33,7 @@ from harness.store.causes import Cause, State
 RED, AMBER, GREEN, INK = "red", "amber", "green", ""
 #: So many are replayed as a probe.
 PROBE = 10
+_PUBLISHED = "The task was sent again. If it fails, its dead letter reopens."
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +97,8 @@ def standing_of_cause(cause: Cause, clock: Clock, bars: Sequence[int] = ()) -> S
             jobs = number(cause.replaying)
             are = "is" if cause.replaying == 1 else "are"
             return Standing("Replaying", INK, f"{jobs} to go", f"{jobs} of its jobs {are} being tried again.")
+        case State.probe_worked if is_tracked(cause.consumer):
+            return Standing("Replayed", INK, f"{number(cause.resolved)} sent", "None has failed again so far.")
         case State.probe_worked:
             text = _sentence("What was replayed has succeeded", "and nothing has died since", last)
             return Standing("Probe worked", GREEN, f"{number(cause.resolved)} succeeded", text)
@@ -103,32 +116,36 @@ def _sentence(*parts: str) -> str:
 def answers_of_cause(cause: Cause) -> Answers:
     """The four answers for all open dead letters of a cause."""
     if cause.state is State.closed:
-        done = f"{many(cause.resolved, 'job')} succeeded after a replay, {number(cause.discarded)} were discarded."
+        done = f"{many(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
         return Answers(done, "Nothing is left to decide.", "Nothing.", "Nothing to replay", INK, ".")
     what = happened(cause.reason, cause.open)
     if cause.replaying and cause.pending:
         what += f" {number(cause.replaying)} of them {'is' if cause.replaying == 1 else 'are'} being tried again."
-    safe, colour, rest = _safe(cause.reason)
-    do = ADVICE[cause.reason].do
+    advice = advice_for(cause.reason, cause.consumer)
+    safe, colour, rest = _safe(advice)
+    do = advice.do
     if not cause.pending:
         do = "Nothing now. What becomes of them, you see here."
-    elif cause.state is State.still_failing and colour == GREEN:
-        safe, colour, rest = _TOO_EARLY
-        do = f"Leave {'it' if cause.pending == 1 else 'them'} until the cause is over."
-        do += f" Then replay {PROBE} as a probe; when those have succeeded, the rest." * (cause.pending > PROBE)
     elif cause.state is State.probe_worked and colour == GREEN:
         do, rest = f"Replay the other {number(cause.pending)}.", ". None can take effect twice."
-    elif cause.pending > PROBE and colour == GREEN:
-        do += f" Begin with {PROBE} as a probe."
-    return Answers(what, means(cause.reason, cause.open), do, safe, colour, rest)
+    elif cause.pending > PROBE and colour == GREEN and cause.reason not in SELDOM_REPLAYED:
+        do += f" Start with {PROBE} as a probe."
+    if cause.pending and _is_ongoing(cause) and colour == GREEN:
+        safe, colour, rest = _TOO_EARLY
+    return Answers(what, means(cause.reason, cause.open, cause.consumer), do, safe, colour, rest)
 
 
 _TOO_EARLY = ("Yes, but too early", RED, ": it is likely to fail again.")
 
 
-def _safe(reason: Reason) -> tuple[str, str, str]:
+def _is_ongoing(cause: Cause) -> bool:
+    """Return whether the cause is an outage that has not ended, so that a replay would fail again."""
+    return cause.state is State.still_failing and cause.reason in TRANSIENT
+
+
+def _safe(advice: Advice) -> tuple[str, str, str]:
     """May it be replayed? The answer, its colour, and what follows."""
-    text = ADVICE[reason].safe
+    text = advice.safe
     if text.startswith("Yes"):
         word, _, condition = text.partition(", ")
         return word, GREEN, f", {condition}." if condition else ". It can’t take effect twice."
@@ -169,6 +186,8 @@ def standing_of_letter(letter: Details, clock: Clock, behind: int = 0, cause: Ca
     if row.resolved_at is not None:
         if letter.lineage and letter.lineage[-1].get("event") == "superseded":
             return Standing("Closed", INK, rest="Another dead letter of the same job has taken its place.")
+        if is_tracked(row.consumer):
+            return Standing("Replayed", INK, rest=_PUBLISHED)
         text = Markup("It did so {}. The dead letter is closed.").format(_when(row.resolved_at, clock))
         return Standing("Succeeded", GREEN, rest=text)
     if letter.fence == "done":
@@ -208,20 +227,23 @@ def answers_of_letter(letter: Details, cause: Cause | None = None) -> Answers:
     if row.attempts > 1:
         what = what.replace("Each of its attempts", f"Each of its {row.attempts} attempts")
     if row.resolved_at is not None:
-        then = "It will not run." if row.status == "discarded" else "It has taken effect, once."
+        then = _PUBLISHED if is_tracked(row.consumer) else "It took effect exactly once."
+        then = "It will not run." if row.status == "discarded" else then
         return Answers(what, then, "Nothing.", "Nothing to replay", INK, ".")
     if letter.fence == "done":
         then = "It has taken effect, once."
         return Answers(what, then, "Replay it: that only closes the dead letter.", "Yes", GREEN, ". Nothing is sent.")
     if letter.in_inbox:
         return Answers(what, "It is being tried again.", "Nothing now.", "It is under way", INK, ".")
-    safe, colour, rest = _safe(reason)
-    then = means(reason, 1)
+    safe, colour, rest = _safe(letter.advice)
+    then = means(reason, 1, row.consumer)
     if letter.blocks:
         then += " The jobs behind it go on when it has succeeded, or when it is discarded."
-    if cause is not None and cause.state is State.still_failing and cause.open > 1 and colour == GREEN:
+    if cause is not None and _is_ongoing(cause) and cause.open > 1 and colour == GREEN:
         safe, colour, rest = _TOO_EARLY
-    return Answers(what, then, f"{letter.advice.do} {letter.advice.more}".strip(), safe, colour, rest)
+    return Answers(
+        what, then, f"{letter.advice.do} {letter.advice.more}".replace(REPLAY_WARNING, "").strip(), safe, colour, rest
+    )
 
 
 def key_at_other_side(letter: Details) -> str | None:
@@ -238,6 +260,8 @@ def where_is(job: JobLife, clock: Clock) -> tuple[str, str]:
     """Where a job is now: the answer, and a sentence after it."""
     letter = job.dead_letter
     match job.state:
+        case JobState.done if is_tracked(job.consumer):
+            return "Replayed", _PUBLISHED
         case JobState.done:
             return "It is done", Markup("It took effect {}, once.").format(_when(job.since, clock))
         case JobState.claimed:
@@ -247,7 +271,7 @@ def where_is(job: JobLife, clock: Clock) -> tuple[str, str]:
         case JobState.discarded:
             return "It will not run", "Its dead letter was discarded."
         case JobState.dead if letter is not None:
-            effect = "" if letter.reason in LOOK_FIRST else "It has not taken effect. "
+            effect = "" if letter.reason in LOOK_FIRST or is_tracked(job.consumer) else "It has not taken effect. "
             error = f": {letter.error_message}" if letter.error_message else "."
             return "It is a dead letter", f"{effect}{letter.said}{error}"
         case JobState.dead:
@@ -259,7 +283,7 @@ def where_is(job: JobLife, clock: Clock) -> tuple[str, str]:
 def _waits(job: JobLife, clock: Clock) -> tuple[str, str]:
     seen = job.waits or {}
     attempts, due = seen.get("attempts", 0), seen.get("due_in", 0.0)
-    rest = "It has not taken effect."
+    rest = REPLAY_WARNING if is_tracked(job.consumer) else "It has not taken effect."
     if attempts:
         rest += f" {many(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"
         rest += f": {seen['error_message']}" if seen.get("error_message") else "."

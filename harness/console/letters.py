@@ -28,7 +28,7 @@ from harness.console.view import ROWS, Act, Shown, View
 from harness.core.errors import UsageError
 from harness.core.failure import Reason, own_frames
 from harness.core.message import attached_in
-from harness.core.reasons import ADVICE, LOOK_FIRST, NOT_TO_EDIT, ONE_BY_ONE
+from harness.core.reasons import ADVICE, LOOK_FIRST, NOT_TO_EDIT, ONE_BY_ONE, REPLAY_WARNING, advice_for, is_tracked
 from harness.store.bulk import BulkAct
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter
@@ -125,6 +125,7 @@ def letters(view: View, asked: Sequence[int] = ()) -> Shown:
         "lead": f"{first}. Choose some to settle them together." if page.rows else "",
         "letters": [build_row(view, row, by_error=True) for row in page.rows],
         "asked": asked,
+        "warning": REPLAY_WARNING if any(is_tracked(row.consumer) for row in page.rows) else "",
         "errors": view.reader.distinct_errors(asked) if asked else [],
         "second": "Error",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
@@ -176,7 +177,7 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
         "id": cause.id,
         "href": f"/causes/{cause.id}",
         "title": title_of(cause),
-        "said": ADVICE[cause.reason].said,
+        "said": advice_for(cause.reason, cause.consumer).said,
         "standing": _brief(standing_of_cause(cause, view.clock, bars), cause),
         "urgent": cause.state in URGENT,
         "bars": bars,
@@ -204,7 +205,9 @@ def first_line(error: str | None) -> str:
 def build_row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
     error = first_line(row.error_message) or row.error_type
     standing = None
-    if row.resolved_at is not None:
+    if row.status == "replayed" and is_tracked(row.consumer):
+        standing = Standing("Replayed", "")
+    elif row.resolved_at is not None:
         standing = Standing("Discarded", "") if row.status == "discarded" else Standing("Succeeded", "green")
     elif row.status == "replayed":
         standing = Standing("Replaying", "")
@@ -339,7 +342,13 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
     which = replace(which, without=ONE_BY_ONE if action == "replay" else ())
     ids = [letter_id for letter_id, _ in scope.chosen(which, MOST_OF_ACT)]
     errors = scope.distinct_errors(ids) if action else []
-    return {"count": len(ids), "errors": errors, "fields": {"seen": len(ids), "newest": max(ids, default=0)}}
+    warning = REPLAY_WARNING if action == "replay" and scope.has_tracked(ids) else ""
+    return {
+        "count": len(ids),
+        "errors": errors,
+        "warning": warning,
+        "fields": {"seen": len(ids), "newest": max(ids, default=0)},
+    }
 
 
 def under_way(view: View) -> BulkAct | None:
@@ -392,7 +401,7 @@ def _history_of_cause(found: Cause) -> list[dict[str, Any]]:
         at = datetime.fromisoformat(note["at"])
         history.append({"at": at, "what": f"{note['by']}: “{note['text']}”", "kind": ""})
     if found.succeeded_at:
-        history.append({"at": found.succeeded_at, "what": f"{many(found.resolved, 'job')} succeeded", "kind": "good"})
+        history.append({"at": found.succeeded_at, "what": f"{many(found.resolved, 'job')} resolved", "kind": "good"})
     return sorted(history, key=lambda each: each["at"])
 
 
@@ -491,7 +500,7 @@ def _history_of_letter(found: Details) -> list[dict[str, Any]]:
     for event in found.lineage:
         if event.get("event") in ("failed_again", "resolved", "superseded"):
             good = event["event"] == "resolved"
-            what = {"failed_again": "Its replay failed", "resolved": "Succeeded"}.get(event["event"], "Superseded")
+            what = {"failed_again": "Its replay failed", "resolved": "Resolved"}.get(event["event"], "Superseded")
             kind = "good" if good else "bad"
             told.append({"at": datetime.fromisoformat(event["at"]), "what": what, "kind": kind})
     for act in found.audit:

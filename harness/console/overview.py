@@ -10,6 +10,7 @@ from typing import Any
 
 from markupsafe import Markup
 
+from harness.console.activity import build_activity
 from harness.console.answers import URGENT, Standing, answers_of_cause, standing_of_cause
 from harness.console.format import cut, many, span
 from harness.console.letters import first_line, title_of
@@ -52,17 +53,28 @@ def overview(view: View) -> Shown:
     now += _blocked(view)
     now += [_silent(view, process) for process in heard if process.silent]
     now += [*_overdue(view), *_of_alerts(view)]
+    activity = build_activity(view)
+    now += _queue_problems(activity)
     kept = [cause for cause in causes if not _is_now(cause) and cause.state is not State.blocked]
     doubtful = [cause for cause in kept if cause.state is not State.quiet][:MOST]
     later = [_of_cause(view, cause, bars.get(cause.id, [])) for cause in doubtful]
     later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars)
     verdict, lead = _verdict(view, now, later)
     model: dict[str, Any] = {"verdict": verdict, "lead": lead, "now": now, "later": later, "heard": heard}
+    model["activity"] = activity
     recent = [act for act in view.reader.acts(limit=10) if view.clock.age(act.created_at) < DAY]
     model["replays"] = replays = [act for act in recent if act.action == "replay"]
     named = {act.cause_id for act in replays} - {None}
     model["causes"] = {each.id: title_of(each) for each in view.causes.find(ids=named)} if named else {}
     return Shown("overview.html", model, "overview")
+
+
+def _queue_problems(activity: dict[str, Any]) -> list[Item]:
+    queues = activity["queues"] or []
+    if queues and all(queue["depth"] is None for queue in queues):
+        title, do = "The broker is not responding", "Check the broker, and the console’s connection to it."
+        return [Item("broker", Standing("Unavailable", "red"), title, "/system", do=do)]
+    return []
 
 
 def _is_now(cause: Cause) -> bool:
@@ -92,7 +104,7 @@ def _verdict(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[st
 def _of_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
     standing = standing_of_cause(cause, view.clock, bars)
     urgent = cause.state in URGENT
-    do = answers_of_cause(cause).do if urgent else ""
+    do = answers_of_cause(cause).do if cause.pending else ""
     title = title_of(cause)
     return Item(
         f"cause-{cause.id}", standing, title, f"/causes/{cause.id}", standing.rest, do, bars, cause.open, urgent

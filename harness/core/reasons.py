@@ -114,6 +114,8 @@ ADVICE = {
     ),
 }
 
+#: Failures that usually end with an outage, without a change to code or data.
+TRANSIENT = (Reason.exhausted, Reason.timed_out, Reason.not_ready)
 #: Whether these jobs took effect, nobody can tell: a person must look before they are replayed.
 LOOK_FIRST = (Reason.outcome_unknown, Reason.too_old)
 #: A replay of these may take effect a second time. A replay of many leaves them out, unless a person names them.
@@ -160,8 +162,10 @@ def happened(reason: Reason, count: int) -> str:
     return f"{ADVICE[reason].said}." if count == 1 else f"{count:,} jobs {ADVICE[reason].many}."
 
 
-def means(reason: Reason, count: int) -> str:
+def means(reason: Reason, count: int, consumer: str = "") -> str:
     """What it means that so many jobs are dead, as sentences."""
+    if is_tracked(consumer):
+        return REPLAY_WARNING
     if reason in LOOK_FIRST:
         return f"Nothing here can tell whether {'it' if count == 1 else 'they'} took effect. It does no harm to wait."
     if reason is Reason.conflict:

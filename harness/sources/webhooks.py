@@ -20,6 +20,7 @@ from harness.brokers.compression import TooLarge, unpack
 from harness.brokers.messages import BrokerMessage
 from harness.core.errors import UsageError
 from harness.core.message import Message
+from harness.core.redaction import CREDENTIAL_HEADER
 from harness.core.text import bounded
 from harness.runtime import Runtime
 from harness.sources.intake import is_logged
@@ -320,6 +321,8 @@ class Webhooks:
         if isinstance(content, NotReadYet):
             log.warning("receive: source %s: a request was not taken in: %s", source.name, content.why)
             raise _not_now()
+        # The reader may check a token header, but it must not be stored.
+        received = replace(received, message=_without_credentials(source, origin, received.message))
         self._subscription.waiting.put(HeldMessage(source, (loop, stored), received, content))
         try:
             async with asyncio.timeout(STORED_WITHIN):
@@ -356,6 +359,13 @@ def _check_type(origin: Http, headers: Mapping[str, str]) -> None:
         raise Refused(415, f"Send it as {' or '.join(origin.content_types)}.")
     if headers.get("content-encoding", "identity").lower() != "identity":
         raise Refused(415, "Send it without a Content-Encoding.")
+
+
+def _without_credentials(source: Source, origin: Http, message: Message) -> Message:
+    """Drop token headers, except those that the source maps by path: a replay reads the stored message again."""
+    paths = f"{origin.id} {source.read!r}".lower()
+    private = {name for name in message.headers if CREDENTIAL_HEADER.search(name) and f"headers.{name}" not in paths}
+    return replace(message, headers={name: value for name, value in message.headers.items() if name not in private})
 
 
 def _message(source: Source, origin: Http, headers: Mapping[str, str], body: bytes) -> BrokerMessage:

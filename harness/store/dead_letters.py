@@ -198,7 +198,7 @@ class Filter:
         if self.error:
             terms.append(or_(*(_contains(column, self.error) for column in (t.error_message, t.error_type))))
         if self.id_prefix:
-            terms.append(t.job_id.like(_escape_like(self.id_prefix) + "%"))
+            terms.append(_has_prefix(table, service, self.tenants, self.id_prefix))
         if self.any_argument:
             terms.append(_has_value(table, service, *self.any_argument))
         terms += [argument.term(table, service) for argument in self.arguments]
@@ -218,8 +218,19 @@ def _escape_like(words: str) -> str:
 def _contains(column: ColumnElement[str], words: str) -> ColumnElement[bool]:
     """Match a substring in any case. ASCII needs no locale, whose case folding would dominate a scan."""
     if words.isascii():
-        return func.lower(column.collate("C")).like(f"%{_escape_like(words.lower())}%")
+        # Cheap tests first: the length, and the longest run of digits, which has no case.
+        terms = [func.octet_length(column) >= len(words)]
+        terms += [column.like(f"%{digits}%") for digits in sorted(re.findall("[0-9]+", words), key=len)[-1:]]
+        return and_(*terms, func.lower(column.collate("C")).like(f"%{_escape_like(words.lower())}%"))
     return column.icontains(words, autoescape=True)
+
+
+def _has_prefix(table: Table, service: str, tenants: Tenants, prefix: str) -> ColumnElement[bool]:
+    """Match the first 1,000 job IDs with a prefix. Reading them in index order keeps the planner off a full scan."""
+    t: Any = table.alias().c
+    terms = (t.service == service, t.job_id.like(_escape_like(prefix) + "%"), *tenants.terms(t.tenant))
+    found = select(t.id).where(*terms).order_by(literal_column("job_id USING ~<~")).limit(1000).scalar_subquery()
+    return table.c.id == any_(func.array(found, type_=ARRAY(BigInteger)))
 
 
 def _has_value(table: Table, service: str, names: Sequence[str], words: str) -> ColumnElement[bool]:

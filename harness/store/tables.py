@@ -121,6 +121,8 @@ class Tables:
     received: Table
     bulk_acts: Table
     bulk_dead_letters: Table
+    workers: Table
+    job_counts: Table
     tracked_runs: Table
     task_profiles: Table
     maintenance: Table
@@ -155,6 +157,8 @@ def tables_of(schema: str) -> Tables:
         received(metadata),
         bulk_acts(metadata),
         bulk_dead_letters(metadata),
+        workers(metadata),
+        job_counts(metadata),
         tracked_runs(metadata),
         task_profiles(metadata),
         maintenance(metadata),
@@ -300,6 +304,7 @@ def dead_letters(metadata: MetaData) -> Table:
         postgresql_ops={"payload": "jsonb_path_ops"},
     )
     Index("dead_letters_job_idx", table.c.service, table.c.job_id)
+    Index("dead_letters_prefix_idx", table.c.service, table.c.job_id, postgresql_ops={"job_id": "text_pattern_ops"})
     Index("dead_letters_error_idx", table.c.service, table.c.fingerprint, table.c.id)
     Index("dead_letters_correlation_idx", table.c.service, table.c.correlation_id)
     Index("dead_letters_tenant_idx", table.c.service, table.c.tenant, table.c.status, table.c.id)
@@ -383,6 +388,32 @@ def presence(metadata: MetaData) -> Table:
         Column("name", Text),
         time_column("seen_at"),
         PrimaryKeyConstraint("service", "role", "name"),
+    )
+
+
+def workers(metadata: MetaData) -> Table:
+    """The latest status that each worker reported."""
+    return Table(
+        "workers",
+        metadata,
+        Column("service", Text),
+        Column("run", Text),
+        Column("status", JSONB, nullable=False),
+        time_column("seen_at"),
+        PrimaryKeyConstraint("service", "run"),
+    )
+
+
+def job_counts(metadata: MetaData) -> Table:
+    """Completed and retried jobs per five minutes."""
+    return Table(
+        "job_counts",
+        metadata,
+        Column("service", Text),
+        Column("slot", DateTime(timezone=True)),
+        Column("completed", BigInteger, nullable=False),
+        Column("retried", BigInteger, nullable=False),
+        PrimaryKeyConstraint("service", "slot"),
     )
 
 
@@ -515,6 +546,7 @@ def cause_deaths(metadata: MetaData) -> Table:
         Column("tenant", Text),
         Column("deaths", BigInteger, nullable=False),
         PrimaryKeyConstraint("cause_id", "slot", "tenant"),
+        Index("cause_deaths_slot_idx", "slot"),
     )
 
 
@@ -548,6 +580,8 @@ def alerts(metadata: MetaData) -> Table:
         Column("count", BigInteger, nullable=False),
         time_column("opened_at"),
         Column("closed_at", DateTime(timezone=True)),
+        Column("peak", BigInteger),
+        Column("peak_title", Text),
         PrimaryKeyConstraint("id"),
     )
     still_open = text("closed_at IS NULL")

@@ -27,7 +27,7 @@ from sqlalchemy.orm import Session
 from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
 from harness.core.quoting import escape, quote
-from harness.core.reasons import ADVICE
+from harness.core.reasons import TRANSIENT, advice_for
 from harness.core.text import bounded, with_app
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
@@ -301,9 +301,9 @@ def _of_causes(session: Session, harness: Runtime) -> Iterator[Alert]:
 
 
 def _of_cause(cause: Cause, settings: Settings) -> Alert:
-    advice = ADVICE[cause.reason]
+    advice = advice_for(cause.reason, cause.consumer)
     safe = advice.safe
-    if cause.state is State.still_failing and safe.startswith("Yes"):
+    if cause.state is State.still_failing and cause.reason in TRANSIENT and safe.startswith("Yes"):
         safe = "Yes, but too early: it is likely to fail again"
     return Alert(
         f"cause:{cause.id}",

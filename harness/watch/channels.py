@@ -20,6 +20,7 @@ from typing import Any
 from urllib.parse import parse_qsl, quote, urlencode
 
 from harness.core.errors import HarnessError
+from harness.core.quoting import defuse_markup
 from harness.core.text import bounded, masked
 from harness.settings import AlertChannel
 from harness.store.alerts import CLOSED, OPENED, UPDATED, Delivery
@@ -55,8 +56,8 @@ class NotSent(HarnessError):
 
 
 def events_of(channel: AlertChannel) -> tuple[str, ...]:
-    """What a channel is told. People get no message each minute, and Better Stack can't change an incident's text."""
-    return (OPENED, UPDATED, CLOSED) if channel.type == "webhook" else (OPENED, CLOSED)
+    """Return the events that a channel receives. Better Stack cannot change an incident's text."""
+    return (OPENED, CLOSED) if channel.type == "betterstack" else (OPENED, UPDATED, CLOSED)
 
 
 def send(channel: AlertChannel, delivery: Delivery) -> str | None:
@@ -212,7 +213,7 @@ def _apprise(url: str, delivery: Delivery) -> None:
             to.add(plugin)
     if not to:
         return
-    content = delivery.content
+    content = {name: defuse_markup(delivery.content[name]) for name in ("title", "text")}
     kind = apprise.NotifyType.SUCCESS if delivery.event == CLOSED else apprise.NotifyType.FAILURE
     capture: Any = apprise.LogCapture
     with capture(level=logging.WARNING) as said:

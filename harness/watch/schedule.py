@@ -17,6 +17,8 @@ from celery import Task
 from harness.admin.prune import prune, prune_received
 from harness.admin.replay import discard_many, replay_many, sweep
 from harness.brokers.messages import arguments_of, unpacked_body
+from harness.core.durations import coerce_duration
+from harness.core.errors import ConfigError
 from harness.core.failure import Reason
 from harness.db.errors import DatabaseUnavailable
 from harness.deprecated.names import PRUNE_COUNTS, with_old_keys
@@ -160,6 +162,10 @@ def _schedule(harness: Runtime, sender: Any, **_: Any) -> None:
     written = project_keys(sender.conf)
     for name, key, default in _EVERY:
         every = harness.overrides.get(key, sender.conf.get(written.get(f"harness_{key}", ""), default))
+        try:
+            every = coerce_duration(every)
+        except ValueError as error:
+            raise ConfigError(f"harness_{key}: {error}") from None
         if every is not None:
             # A run that no worker has taken before the next one is due is not worth running.
             options = {"expires": float(every), "ignore_result": True}

@@ -21,6 +21,7 @@ from harness.runtime import Runtime
 from harness.store.heartbeats import EVERY, WATCH, HeartbeatSender
 from harness.tracking.reaper import Reaper
 from harness.watch import alerts, audit_seals, maintenance
+from harness.watch.activity import ACTIVITY
 
 log = logging.getLogger("harness")
 
@@ -38,6 +39,7 @@ CHORES = (
     Chore("bulk", 1.0, lambda it: bulk.drive(it.database, it.store, it.settings.service, it.events)),
     Chore("tracked", 1.0, Reaper()),
     Chore("alerts", 1.0, alerts.watch_alerts),
+    Chore("activity", 5.0, ACTIVITY.report),
     Chore("seal", 60.0, audit_seals.Sealer()),
     Chore("audit", 900.0, alerts.check_audit),
 )

@@ -19,6 +19,7 @@ from harness.brokers.messages import is_redis
 from harness.runtime import Runtime
 from harness.settings import project_keys
 from harness.sources.receiver import run_receiver
+from harness.watch.activity import ACTIVITY
 from harness.watch.counters import EventCounter, WorkerCounts
 from harness.watch.watch import run_watch
 from harness.worker import monitoring
@@ -120,6 +121,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if self._receives:
             self._start("receiver")
         if self.harness.settings.watch != "off":
+            ACTIVITY.open()
             self._start("watch")
         self.timer_entries = [
             worker.timer.call_repeatedly(CHECK_EVERY, self._look_after),
@@ -147,6 +149,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
             if not is_alive(pid):
                 log.warning("the %s has ended; starting another one", name)
                 self._start(name)
+        ACTIVITY.publish(self.worker, tuple(worker_state.active_requests))
 
     def _follow_pauses(self) -> None:
         consumer, before = self.worker.consumer, KNOWN.queues

@@ -31,6 +31,7 @@ from harness.core.failure import Failure, Kind
 from harness.core.text import safe_repr, safe_str
 from harness.delivery.types import Claim
 from harness.runtime import Runtime
+from harness.watch.activity import ACTIVITY
 from harness.worker.child import JobCall, Reply, record_message, trace_job
 from harness.worker.guard import run_guarded
 from harness.worker.pauses import KNOWN
@@ -142,6 +143,7 @@ class JobRequest(Request):  # type: ignore[misc]
             log.debug("Could not send the %s event of job %s: %r", type, self.id, error)
 
     def _count(self, reply: Reply) -> None:
+        ACTIVITY.count(reply.outcome, self.message, reply.delay)
         if (counts := Runtime.of(self._app).counts) is not None:
             counts.job(
                 self.task.spec.consumer,

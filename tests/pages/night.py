@@ -21,6 +21,7 @@ from harness import Harness, Permanent
 from harness.admin.bulk import drive
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message
+from harness.store.activity import Activity
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
 from harness.store.ordering import Position
@@ -313,7 +314,24 @@ def fill(place: Place) -> Night:
                              "FROM core.dead_letters d WHERE d.id = c.letter_id"))  # fmt: skip
     succeed(place, accounts[:10], "Ann", night.now - timedelta(minutes=12))
     count(place)
+    report_activity(night)
     return night
+
+
+def report_activity(night: Night) -> None:
+    """Add three busy workers, and counters in which retries rise with the storm."""
+    night.place.run("""
+        INSERT INTO core.job_counts
+        SELECT 'billing', date_bin('5 min', now(), '2000-01-01') - n * interval '5 min',
+            CASE WHEN n < 9 THEN 900 ELSE 2100 END + n * 7919 % 600,
+            CASE WHEN n < 9 THEN 70 + n * 31 % 40 ELSE n % 4 END
+        FROM generate_series(0, 35) n""")
+    with night.place.database.begin() as session:
+        for number in (1, 2, 3):
+            job = {"task": STORM.task, "job_id": f"credit-order-8830{number}", "tenant": "acme"}
+            status = {"run": str(number), "name": f"billing-{number}", "concurrency": 4, "busy": 1}
+            status |= {"running": [job | {"started": night.now.timestamp() - 3 * number}], "completed": 0, "retried": 0}
+            Activity("core").report(session, SERVICE, status | {"queues": {"billing": 0.2, "celery": None}})
 
 
 def succeed(place: Place, letter_ids: Iterable[int], actor: str, at: datetime) -> None:

@@ -34,7 +34,7 @@ from harness.console.letters import first_line
 from harness.console.live import changed
 from harness.console.system import when_text
 from harness.core.failure import Reason
-from harness.core.reasons import ADVICE
+from harness.core.reasons import ADVICE, tracked_consumer
 from harness.store.causes import Cause, State
 from tests.worker.running import until
 
@@ -170,7 +170,11 @@ def test_each_state_of_a_cause_has_its_words() -> None:
 def test_a_cause_that_still_fails_is_left_alone_and_a_probe_that_worked_is_followed() -> None:
     early = answers_of_cause(replace(CAUSE, state=State.still_failing))
     assert (early.safe, early.is_safe) == ("Yes, but too early", False)
-    assert early.do.startswith("Leave them until the cause is over. Then replay 10 as a probe")
+    assert early.do.endswith("Start with 10 as a probe.")
+    invalid = answers_of_cause(replace(CAUSE, state=State.still_failing, reason=Reason.invalid_payload))
+    assert (invalid.do, invalid.safe) == (ADVICE[Reason.invalid_payload].do, "Yes")
+    tracked = answers_of_cause(replace(CAUSE, consumer=tracked_consumer("billing", "pay")))
+    assert ("may repeat" in tracked.means, tracked.is_safe) == (True, False)
     worked = answers_of_cause(replace(CAUSE, state=State.probe_worked, pending=36))
     assert (worked.do, worked.is_safe) == ("Replay the other 36.", True)
     doubt = answers_of_cause(replace(CAUSE, state=State.still_failing, reason=Reason.outcome_unknown))

@@ -146,7 +146,12 @@ def test_set_up_is_answered_and_stored_is_what_cannot_be_read(harness: Harness, 
         async with living(harness.webhooks("github")) as app:
             return [
                 await post(app, [b"{}"], signed(b"{}", event="ping")),
-                await post(app, [b"<a/>"], signed(b"<a/>", event="push", delivery="d1") | {"authorization": "Basic x"}),
+                await post(
+                    app,
+                    [b"<a/>"],
+                    signed(b"<a/>", event="push", delivery="d1")
+                    | {"authorization": "Basic x", "x-gitlab-token": "Basic y"},
+                ),
                 await post(app, [b"{}"], signed(b"{}", event="push", delivery="d2")),
                 await post(app, [b'{"b": 1}'], signed(b'{"b": 1}', event="push", delivery="d2")),
             ]

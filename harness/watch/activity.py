@@ -1,0 +1,101 @@
+"""Report a worker's running jobs and totals to the console.
+
+The worker's main process counts in memory and copies a snapshot into shared memory every two seconds. Its watch process
+writes the snapshot to PostgreSQL, so a job never waits for a report and a success still writes only its fence.
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import threading
+import time
+import uuid
+import zlib
+from collections import Counter
+from collections.abc import Collection
+from typing import Any
+
+from harness.admin.queues import get_wait
+from harness.brokers.messages import TENANT
+from harness.core.text import bounded
+from harness.runtime import Runtime
+from harness.store.activity import Activity
+from harness.store.heartbeats import EVERY
+
+#: Maximum number of running jobs, and of queues, in one snapshot.
+MAX_LISTED = 50
+#: Seconds for which an observed queue wait is reported.
+WAIT_TTL = 60.0
+
+
+class WorkerActivity:
+    """The activity of this process's worker. Create it before forking the watch process."""
+
+    def __init__(self) -> None:
+        self._shared: mmap.mmap | None = None
+        self._totals: Counter[str] = Counter()
+        self._waits: dict[str, tuple[float, float]] = {}
+        self._lock = threading.Lock()
+        self._run, self._reported, self._reported_at = "", b"", 0.0
+
+    def open(self) -> None:
+        """Start a new run with zero totals."""
+        self._shared, self._run = mmap.mmap(-1, 1 << 17), uuid.uuid4().hex
+        self._totals.clear()
+
+    def count(self, outcome: str, message: Any, wait: float | None) -> None:
+        """Count a finished delivery. `wait` is the number of seconds that `message` spent in its queue."""
+        with self._lock:
+            self._totals[outcome] += 1
+        self._observe(message, wait)
+
+    def _observe(self, message: Any, wait: float | None) -> None:
+        if wait is not None:
+            self._waits[(message.delivery_info or {}).get("routing_key") or ""] = (wait, time.time())
+
+    def publish(self, worker: Any, active: Collection[Any]) -> None:
+        """Copy a snapshot to shared memory. `active` holds Celery's active requests."""
+        if self._shared is None:
+            return
+        now, running = time.time(), []
+        for request in sorted(active, key=lambda each: getattr(each, "time_start", None) or now)[:MAX_LISTED]:
+            headers, started = request.message.headers or {}, getattr(request, "time_start", None) or now
+            texts = {"job_id": request.id, "task": request.name, "tenant": headers.get(TENANT)}
+            running.append(
+                {name: value and bounded(str(value), 255) for name, value in texts.items()} | {"started": started}
+            )
+            if now - started < 5:
+                self._observe(request.message, get_wait(headers, started))
+        self._waits = {queue: seen for queue, seen in self._waits.copy().items() if now - seen[1] < WAIT_TTL}
+        queues = [*worker.app.amqp.queues.consume_from.values()][:MAX_LISTED]
+        waits = {each.name: self._waits.get(each.name) or self._waits.get(each.routing_key) for each in queues}
+        status = {
+            "run": self._run,
+            "name": worker.hostname,
+            "concurrency": getattr(worker.pool, "num_processes", None) or worker.concurrency,
+            "busy": len(active),
+            "running": running,
+            "queues": {name: seen and seen[0] for name, seen in waits.items()},
+            "completed": self._totals["completed"],
+            "retried": self._totals["deferred"],
+        }
+        data = zlib.compress(json.dumps(status).encode(), 1)  # its checksum detects a torn read
+        self._shared[: len(data)] = data
+
+    def report(self, harness: Runtime) -> None:
+        """Write the latest snapshot if it has changed or a heartbeat is due. Does nothing outside a worker."""
+        try:
+            data = zlib.decompress(self._shared[:] if self._shared else b"")
+        except zlib.error:
+            return
+        if data == self._reported and time.monotonic() - self._reported_at < EVERY:
+            return
+        activity = Activity(harness.settings.schema_name)
+        with harness.database.begin("activity") as session:
+            if activity.exists(session):
+                activity.report(session, harness.settings.service, json.loads(data))
+        self._reported, self._reported_at = data, time.monotonic()
+
+
+ACTIVITY = WorkerActivity()

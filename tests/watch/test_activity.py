@@ -1,0 +1,52 @@
+"""A real worker reports its running jobs and totals, and the console reads queue depth from the broker."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from celery import Celery
+
+from harness import Harness
+from harness.admin.identity import Identity, Permission
+from harness.admin.service import Admin
+from harness.store.activity import Activity
+from tests.worker.running import ForkedWorker, State, until
+
+
+@pytest.fixture
+def admin(database, redis_url):
+    harness = Harness(Celery("tests", broker=redis_url, set_as_current=False), database_url=database, sentry=False)
+    yield Admin(harness, Identity.superuser("ops"))
+    harness.app.close()
+    harness.close()
+
+
+def test_worker_reports_throughput_and_running_jobs(admin, database, redis_url, tmp_path, request):
+    send = admin.harness.app.send_task
+    sent_at = (datetime.now(UTC) - timedelta(minutes=5)).isoformat()
+    for _ in range(40):
+        send("credit", queue="jobs", headers={"harness_sent_at": sent_at})
+    queue = next(each for each in admin.queues(["jobs"]) if each.name == "jobs")
+    assert queue.depth == 40
+    assert 300 <= queue.oldest < 600
+    send("later", queue="jobs")
+    send("permanent", queue="jobs")
+    State(database).close()  # creates the table that the jobs write to
+    worker = ForkedWorker(redis_url, database, tmp_path / "log", harness_watch="worker")
+    worker.launch()
+    request.addfinalizer(worker.kill)
+    expected = {"completed": 41, "retried": 1, "failed": 1}
+    until(lambda: {name: sum(counts) for name, counts in admin.throughput(36).items()} == expected, 90, "the totals")
+    send("credit", kwargs={"pause": 120}, task_id="slow", queue="jobs", headers={"harness_tenant": "acme"})
+    until(lambda: any(job["job_id"] == "slow" for each in admin.workers() for job in each["running"]), 90, "the job")
+    for tenant, visible in (("acme", ["credit"]), ("globex", [])):
+        [status] = Admin(admin.harness, Identity("ops", frozenset({Permission.view}), frozenset({tenant}))).workers()
+        assert [job["task"] for job in status["running"] if job["job_id"] is None] == visible
+
+
+def test_repeated_report_counts_once(admin):
+    for run, completed in (("a", 5), ("a", 5), ("a", 7), ("restarted", 1)):
+        with admin.begin() as session:
+            status = {"run": run, "name": "w", "completed": completed, "retried": 0, "running": []}
+            Activity("core").report(session, "tests", status)
+    assert sum(admin.throughput(36)["completed"]) == 8
+    assert [worker["run"] for worker in admin.workers()] == ["restarted"]
