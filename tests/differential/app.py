@@ -17,12 +17,14 @@ if TYPE_CHECKING:
 class Mode(NamedTuple):
     #: Arguments of `Harness`, or None for plain Celery.
     harness: dict | None
-    #: Whether tasks are jobs with an injected session. Otherwise they open and commit their own.
     jobs: bool
+    #: Whether jobs keep the plain task's body, which opens and commits its own session.
+    own_sessions: bool = False
 
 
 MODES = {
     "plain": Mode(None, jobs=False),
+    "sessions": Mode({}, jobs=True, own_sessions=True),
     "single": Mode({"bundle": 1}, jobs=True),
     "bundled": Mode({}, jobs=True),
 }
@@ -34,11 +36,15 @@ def make_app(mode, profile, broker, database):
     app.conf.update(task_default_queue="jobs", task_acks_late=True, worker_prefetch_multiplier=32)
     if profile == "production":
         app.conf.update(result_backend=broker, worker_send_task_events=True, worker_max_tasks_per_child=10_000)
+    sessions = sessionmaker(create_engine(make_url(database).set(drivername="postgresql+psycopg2")))
+    if mode.own_sessions:
+        app.conf.harness_sessions = sessions
     if mode.harness is not None:
         Harness(app, service="differential", database_url=database, relay_poll=0.1, **mode.harness)
-    sessions = sessionmaker(create_engine(make_url(database).set(drivername="postgresql+psycopg2")))
     for case in CASES:
-        register(app, case, mode, build_job(case) if mode.jobs else build_task(case, sessions))
+        register(
+            app, case, mode, build_job(case) if mode.jobs and not mode.own_sessions else build_task(case, sessions)
+        )
 
     def inner_job(session: Session, key):
         session.add(Row(key=key, note="inner"))
@@ -92,6 +98,7 @@ def register(app, case, mode, function):
     if mode.jobs:
         base = JobTask if base is Task else type(base.__name__, (base, JobTask), {})
         options |= {"retry": (), **job_options}  # by default, a job also retries errors that Celery would not
+        options["defer_commits"] = mode.own_sessions
     if case.style == "class":
         app.register_task(type(case.name, (base,), {"run": function, **options})())
     else:

@@ -10,11 +10,12 @@ from contextvars import ContextVar
 
 import pytest
 from asgiref.sync import async_to_sync
-from celery import Task
+from celery import Celery, Task
 from celery.contrib.django.task import DjangoTask
+from sqlalchemy import create_engine, make_url
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from harness import Batch, Job, JobTask
+from harness import Batch, Harness, Job, JobTask
 from harness.core.errors import InvalidPayload, UsageError
 
 with warnings.catch_warnings(action="ignore"):  # it has invalid escape sequences
@@ -284,3 +285,26 @@ def test_base_class_may_run_coroutine(job, notes):
 
     job(base=Async)(add_note_async).delay("a")
     assert notes() == {"a": "acme"}
+
+
+@pytest.mark.parametrize(("end", "expected"), [("commit", {"a": "default"}), ("rollback", {})])
+def test_decorator_supplies_and_ends_the_applications_session(shared_database, notes, end, expected):
+    engine = create_engine(make_url(shared_database).set(drivername="postgresql+psycopg2"))
+    harness = Harness(Celery("own", broker="memory://", set_as_current=False), sessions=engine)
+
+    def with_session(function, *args):
+        with Session(engine) as db:
+            function(db, *args)
+            getattr(db, end)()
+
+    @harness.job(shared=False, defer_commits=True)
+    @around(with_session)
+    def handler(db, key: str):
+        add_note(db, key)
+
+    try:
+        handler.apply(["a"], throw=True)
+    finally:
+        harness.close()
+        engine.dispose()
+    assert notes() == expected
