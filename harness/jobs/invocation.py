@@ -92,25 +92,26 @@ class Invocation:
         finally:
             self.running = False
 
-    def finish(self, result: Any) -> Any:
+    def finish(self, result: Any, flush: bool = True) -> Any:
         """Flush after the handler has returned `result`. For a coroutine, flush when it has been awaited."""
         self._returned = True
         if result is None or not isinstance(result, _LAZY):
-            self._flush()
+            if flush:
+                self._flush()
         elif isinstance(result, CoroutineType):
             self._unfinished.append(result)
-            result = self._finish_later(result)
+            result = self._finish_later(result, flush)
             self._unfinished.append(result)
         elif isinstance(result, GeneratorType):
             self._unfinished.append(result)
         return result
 
-    async def _finish_later(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    async def _finish_later(self, coroutine: Coroutine[Any, Any, Any], flush: bool) -> Any:
         was_running, self.running = self.running, True
         try:
             result = await coroutine
-            if self.transaction is None or not self.transaction.is_async:
-                return self.finish(result)
+            if not flush or self.transaction is None or not self.transaction.is_async:
+                return self.finish(result, flush)
             await self.transaction.invoke(self._flush)
             return result
         finally:
@@ -206,7 +207,10 @@ class _InterceptedHandler(Proxy):  # type: ignore[misc]
         result = function(*args, **kwargs)
         if invocation is None or inspect.unwrap(type(invocation.task).run) is not function:
             return result
-        return invocation.finish(result)
+        # With deferred commits on its own session, the application's decorator decides whether to commit or roll back.
+        spec = invocation.task.spec
+        owns_commit = spec.defer_commits and spec.session_type is None and spec.external is None
+        return invocation.finish(result, flush=not owns_commit)
 
 
 def intercept_decorated(function: Any) -> None:
