@@ -62,7 +62,6 @@ def create_app(harness: Runtime) -> FastAPI:
         openapi_url=f"{API}/openapi.json",
         docs_url=None,
         redoc_url=None,
-        max_body_size=LARGEST,
     )
     app.state.harness = harness
     app.state.access = access.Access(harness)
@@ -104,7 +103,22 @@ class Guard:
             refusal = answer(Request(scope), 403, "Another site has sent this", "Nothing was done.")
             await refusal(scope, receive, send_with_headers)
         else:
-            await self.app(scope, receive, send_with_headers)
+            await self.app(scope, _limit_body(receive), send_with_headers)
+
+
+def _limit_body(receive: Receive) -> Receive:
+    """Reject an oversized request body. Older FastAPI releases silently ignore their `max_body_size` argument."""
+    size = 0
+
+    async def limited() -> Message:
+        nonlocal size
+        message = await receive()
+        size += len(message.get("body", b""))
+        if size > LARGEST:
+            raise HTTPException(413)
+        return message
+
+    return limited
 
 
 def is_forged(method: str, headers: Headers) -> bool:

@@ -96,8 +96,8 @@ def test_what_was_frozen_has_its_ids_for_one_sending(name: str) -> None:
     frozen = ids_in(json.loads(celerys_json.dumps(canvas)))
     first, second, third = (send(canvas) for _ in range(3))
     assert frozen & first
-    assert len(first) == len(second) == len(third)
-    assert len(first | second | third) == 3 * len(first)
+    assert len(first) >= len(second) == len(third) > 0  # before Celery 5.7, freezing also gives a nested chain an ID
+    assert len(first | second | third) == len(first) + 2 * len(second)
 
 
 def test_what_was_frozen_is_sent_in_two_canvases() -> None:
