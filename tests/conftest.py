@@ -35,7 +35,17 @@ from tests.browser import Browser, chromium_missing
 from tests.browser import running as browser_running
 from tests.letters import Place
 from tests.pgbouncer import PgBouncer
-from tests.services import Databases, Postgres, RabbitMQ, Servers, Service, Valkey, pgbouncer_missing, rabbitmq_missing
+from tests.services import (
+    Databases,
+    Postgres,
+    RabbitMQ,
+    Servers,
+    Service,
+    Valkey,
+    pgbouncer_missing,
+    prometheus_missing,
+    rabbitmq_missing,
+)
 
 # On a busy machine any example may take long.
 settings.register_profile("tests", deadline=None)
@@ -107,6 +117,7 @@ NEEDED: dict[str, tuple[set[str], str, Callable[[], str | None]]] = {
     "rabbitmq": ({"rabbitmq_url", "own_rabbitmq"}, "RabbitMQ", rabbitmq_missing),
     "browser": ({"browser"}, "browser", chromium_missing),
     "pgbouncer": ({"pgbouncer"}, "pgbouncer", pgbouncer_missing),
+    "prometheus": (set(), "Prometheus", prometheus_missing),
 }
 
 
@@ -115,6 +126,7 @@ def pytest_configure(config: pytest.Config) -> None:
         gc.disable()  # until all is imported and collected: a fifth of that time
     config.addinivalue_line("markers", "rabbitmq: needs RabbitMQ (marked by the fixtures)")
     config.addinivalue_line("markers", "pgbouncer: needs pgbouncer (marked by the fixture)")
+    config.addinivalue_line("markers", "prometheus: needs prometheus and promtool")
     config.addinivalue_line("markers", "browser: needs chromium (marked by the fixture)")
     config.addinivalue_line("markers", "redis: runs on a Redis-protocol broker (marked by the fixtures)")
     config.addinivalue_line("markers", "process: starts a process itself, not through a fixture of conftest")

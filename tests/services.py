@@ -56,6 +56,18 @@ def pgbouncer_missing() -> str | None:
     return None if pgbouncer.find_pgbouncer() else pgbouncer.HOW_TO_GET
 
 
+def prometheus_missing() -> str | None:
+    """Return how to install Prometheus, or None if it is installed."""
+    installed = shutil.which("prometheus") and shutil.which("promtool")
+    return None if installed else "prometheus is not installed (apt-get install prometheus)"
+
+
+def skip_if_missing(reason: str | None) -> None:
+    """Skip a test that needs a missing server without going through a marked fixture. CI skips nothing."""
+    if reason and "PYTEST_CURRENT_TEST" in os.environ and os.environ.get("CI") != "true":
+        sys.modules["pytest"].skip(f"not run: {reason}")
+
+
 def with_database(url: str, name: str) -> str:
     """The same server's URL for another database (or virtual host)."""
     return urlunsplit(urlsplit(url)._replace(path=f"/{name}"))
@@ -236,10 +248,12 @@ class Servers:
 
     def own_rabbitmq(self, settings: str = "") -> RabbitMQ:
         """A started RabbitMQ for one test alone; `settings`: its application's environment, as Erlang terms."""
+        skip_if_missing(None if find_server() else HOW_TO_GET)
         return self._start(lambda folder: RabbitMQ(folder, settings))
 
     def own_pgbouncer(self, url: str) -> pgbouncer.PgBouncer:
         """A started pgbouncer in front of the database `url`, for one test alone."""
+        skip_if_missing(pgbouncer_missing())
         return self._start(lambda folder: pgbouncer.PgBouncer(folder, url))
 
     def discard(self, service: Service) -> None:
@@ -279,6 +293,7 @@ class Servers:
     def rabbitmq(self) -> RabbitMQ:
         """The shared RabbitMQ. Only its virtual hosts may be changed: other sessions use it as well."""
         if self._rabbitmq is None:
+            skip_if_missing(None if find_server() else HOW_TO_GET)
             self._rabbitmq = SharedRabbitMQ(self._together, self.own_rabbitmq)
         return self._rabbitmq.server
 

@@ -8,6 +8,8 @@ import re
 from pathlib import Path
 from urllib.parse import urlencode
 
+import pytest
+
 from harness.watch import metrics, metrics_port
 from tests.browser import SCREENSHOTS, running
 from tests.services import Servers
@@ -16,6 +18,7 @@ from tests.watch.run import PENDING, Place, Watched
 from tests.worker.running import ROOT, until
 
 
+@pytest.mark.prometheus
 def test_a_death_is_seen_everywhere_until_its_replay(servers: Servers, redis_url: str, tmp_path: Path) -> None:
     watched = Watched(rounds=1)
     place = Place(servers, redis_url, tmp_path)

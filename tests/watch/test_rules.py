@@ -42,6 +42,7 @@ CASES = {
 
 
 @pytest.mark.process
+@pytest.mark.prometheus
 def test_each_rule_fires_and_clears(tmp_path: Path) -> None:
     """With promtool: all is well for ten minutes, then it is not for twenty, then it is well again."""
     assert [rule["alert"] for rule in RULES] == list(CASES)
