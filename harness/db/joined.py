@@ -30,7 +30,7 @@ class _Savepoint:
     owner: "JoinedConnection"
     name: str
     #: The connections that have written since this savepoint and before the next one.
-    writers: set["JoinedConnection"] = field(default_factory=set)
+    writers: set[object] = field(default_factory=set)
 
 
 class JoinState:

@@ -54,7 +54,8 @@ class SessionsTransaction(JobTransaction):
 
     def _borrow(self, cleanup: ExitStack) -> BorrowedConnection:
         if isinstance(self.outer, SessionsTransaction) and self.outer.engine.pool is self.engine.pool:
-            self.outer.flush()
+            for savepoint in self.outer.state.savepoints[-1:]:
+                savepoint.writers.add(self)
             self.outer.raw.ensure_begun()
             self.enclosing = self.outer
             return SavepointConnection(self.outer.state.root.raw, check_constraints=False)
@@ -79,9 +80,13 @@ class SessionsTransaction(JobTransaction):
             connection.invalidate()
 
     def _set_scoped_session_aside(self, cleanup: ExitStack) -> None:
-        """A scoped session that is already in a transaction has a connection of its own, so the job needs another."""
+        """Give the job a new scoped session if the current one has its own connection or belongs to a caller."""
         registry = self.source.registry
-        if registry is None or not registry.has() or not (previous := registry()).in_transaction():
+        if (
+            registry is None
+            or not registry.has()
+            or not ((previous := registry()).in_transaction() or self.options.eager)
+        ):
             return
         registry.clear()
         registry().info.update(previous.info)

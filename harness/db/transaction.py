@@ -124,6 +124,8 @@ class JobTransaction(ABC):
     def run(self, body: Callable[[], T]) -> T:
         """Connect, call `body`, and roll back whatever it has not committed. Raises DatabaseUnavailable."""
         self.outer = current_transaction()
+        if self.outer is not None and self.outer.strict:
+            self.outer.flush()  # this job becomes a savepoint in it
         token, cleanup = CURRENT.set(None), ExitStack()
         try:
             self._open(cleanup)

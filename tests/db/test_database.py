@@ -1,0 +1,143 @@
+"""The harness's own connections: how they are opened, reset and replaced."""
+
+import threading
+from contextlib import closing, suppress
+
+import pytest
+from celery import Celery
+from sqlalchemy import event, make_url, text
+from sqlalchemy.orm import Session
+
+from harness import Harness
+from harness.core.outcome import Completed, Deferred, Duplicate
+from harness.db.database import Database
+from harness.delivery.types import Delivery, Limits
+from harness.relay import WakeUp
+from harness.store.store import Store
+from harness.watch import health
+from tests.delivery.running import deliver, spec_for
+from tests.letters import arrival
+from tests.services import run_sql
+from tests.worker.running import until
+
+
+@pytest.fixture(params=["psycopg2", "psycopg"])
+def connect(request):
+    opened = []
+
+    def connect(url):
+        opened.append(Database(url.replace("postgresql://", f"postgresql+{request.param}://")))
+        return opened[-1]
+
+    yield connect
+    for database in opened:
+        database.dispose()
+
+
+def run(db, job_id, sql, limits=None, **options):
+    def call(args, kwargs, session, job):
+        return session.scalar(text(sql))
+
+    delivery = Delivery(arrival(job_id))
+    return deliver(db, Store.of("core"), delivery, spec_for(delivery), (), {}, call, limits or Limits(), **options)
+
+
+@pytest.mark.parametrize("ending", ["1", "1 / 0"])
+def test_session_state_set_by_a_function_ends_with_the_job(connect, database, ending):
+    run_sql(
+        database,
+        "CREATE FUNCTION leak() RETURNS int LANGUAGE plpgsql AS $$ BEGIN CREATE TEMP TABLE scratch (n int); "
+        "PERFORM pg_advisory_lock(1); LISTEN news; PREPARE p AS SELECT 1; SET search_path = other; "
+        f"SET app.region = 'leaked'; SET ROLE pg_monitor; RETURN {ending}; END $$",
+    )
+    db = connect(database)
+    event.listen(db.engine, "connect", lambda raw, _: raw.cursor().execute("SET app.region = %s", ["eu"]))
+    state = (
+        "SELECT concat_ws(' ', current_setting('app.region'), pg_backend_pid(), current_user, to_regclass('scratch'), "
+        "current_setting('search_path'), (SELECT count(*) FROM pg_listening_channels()), "
+        "(SELECT count(*) FROM pg_prepared_statements), "
+        "(SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()))"
+    )
+    before = run(db, "before", state).result
+    assert before.startswith("eu ")
+    assert isinstance(run(db, "leaks", "SELECT leak()"), Completed if ending == "1" else Deferred)
+    assert run(db, "after", state).result == before
+
+
+def test_global_listener_fails_the_attempt_but_not_its_record(connect, database):
+    def audit(session):
+        with suppress(Exception):
+            session.execute(text("SELECT 1 / 0"))
+
+    event.listen(Session, "before_commit", audit)
+    try:
+        outcome = run(connect(database), "a", "SELECT 1")
+    finally:
+        event.remove(Session, "before_commit", audit)
+    assert "DivisionByZero" in outcome.failure.message
+    assert run_sql(database, "SELECT attempts FROM core.inbox") == [(1,)]
+
+
+def test_idle_timeout_follows_the_time_limit_and_never_undercuts_the_server(connect, database):
+    name, show = make_url(database).database, "SHOW idle_in_transaction_session_timeout"
+    run_sql(database, f"ALTER DATABASE {name} SET idle_in_transaction_session_timeout = '50s'")
+    db = connect(database)
+    assert run(db, "limited", show, time_limit=20).result == "21s"
+    assert run(db, "unlimited", show).result == "1d"
+    assert run(db, "configured", show, Limits(idle_timeout=1)).result == "50s"
+
+
+def test_connection_to_a_read_only_server_is_replaced(connect, database):
+    db, connects = connect(database), []
+
+    @event.listens_for(db.engine, "do_connect")
+    def reach_reader_twice(dialect, record, args, parameters):
+        connects.append(1)
+        parameters["options"] = f"-c default_transaction_read_only={len(connects) <= 2}"
+
+    with pytest.raises(Exception, match="read-only"), db.begin("test") as session:
+        session.execute(text("DELETE FROM core.inbox"))
+    assert (run(db, "a", "SELECT 1"), len(connects)) == (Completed(1, attempt=1), 3)
+
+
+def test_unreplicated_commit_is_not_acknowledged(connect, own_database):
+    def set_standby(name):
+        run_sql(own_database, f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
+        run_sql(own_database, "SELECT pg_reload_conf()")
+
+    def commit_was_cancelled():
+        return run_sql(own_database, "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+
+    set_standby("absent")
+    run_sql(own_database, "CHECKPOINT")  # the checkpointer publishes the setting
+    db, outcomes = connect(f"{own_database}?options=-c%20synchronous_commit%3Don"), []
+    thread = threading.Thread(target=lambda: outcomes.append(run(db, "a", "SELECT 1")))
+    thread.start()
+    try:
+        for _ in range(3):  # the job's COMMIT, then those that find its fence
+            until(commit_was_cancelled)
+        assert outcomes == []
+    finally:
+        set_standby("")
+        thread.join()
+    assert outcomes == [Duplicate()]
+
+
+def test_host_list_and_connect_timeout_apply_to_listen(connect, database):
+    db = connect(database.replace("@", "@127.0.0.1:1,") + "?connect_timeout=30")
+    with closing(db.open_unpooled()) as raw:
+        assert "connect_timeout=30" in (getattr(raw, "dsn", None) or raw.info.dsn)
+    with closing(WakeUp(db, "core", "billing")) as listener:
+        assert listener.listen()
+        run_sql(database, "SELECT pg_notify(%s, 'billing')", listener.channel)
+        assert listener.wait(30)
+
+
+@pytest.mark.parametrize("driver", ["psycopg2", "psycopg"])
+def test_do_connect_listener_applies_to_migrate_and_health(empty_database, driver):
+    url = make_url(empty_database).set(drivername=f"postgresql+{driver}")
+    wrong = url.set(username="expired").render_as_string(hide_password=False)
+    with closing(Harness(Celery(broker="memory://", set_as_current=False), database_url=wrong)) as harness:
+        event.listen(harness.database.engine, "do_connect", lambda *call: call[-1].update(user=url.username))
+        harness.migrate()
+        assert [part.well for part in health.look(harness)[:2]] == [True, True]
