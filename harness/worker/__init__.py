@@ -1,1 +1,1 @@
-"""Inside a Celery worker. A job's message passes `consumer`, `request`, then `child` in a process of the pool."""
+"""The harness inside a Celery worker: the parent, the pool processes and the sidecars."""

@@ -1,8 +1,6 @@
-"""Every bootstep and signal of a worker, and of beat. `install` adds them to an app.
+"""The worker's bootstep and signal receivers. `install` adds them to an app."""
 
-`RelayStep` keeps a relay, a receiver and a watch process running alongside the worker.
-"""
-
+import gc
 import logging
 import signal
 from collections.abc import Callable
@@ -23,7 +21,7 @@ from harness.watch.activity import ACTIVITY
 from harness.watch.counters import EventCounter, WorkerCounts
 from harness.watch.watch import run_watch
 from harness.worker import monitoring
-from harness.worker.pauses import EVERY, KNOWN, run_teller
+from harness.worker.pauses import EVERY, KNOWN, run_pause_poller
 from harness.worker.recycling import QUOTA
 from harness.worker.sidecars import (
     end_child,
@@ -38,52 +36,52 @@ from harness.worker.sidecars import (
 log = logging.getLogger("harness")
 
 CONSUMER = "harness.worker.consumer:Consumer"
-#: What runs beside a worker.
+#: The sidecar processes, by name.
 CHILDREN: dict[str, Callable[..., None]] = {
-    "relay": partial(run_relay, tell=KNOWN.tell),
-    # Without a relay somebody else tells the worker what is paused.
-    "teller": run_teller,
+    "relay": partial(run_relay, tell=KNOWN.send),
+    # Reports pauses when the worker has no relay.
+    "pause poller": run_pause_poller,
     "receiver": run_receiver,
     "watch": run_watch,
 }
-#: Seconds after which a child that has ended is noticed, at the latest, and the counts are passed on.
+#: Seconds between checks for dead sidecars, and between metric updates.
 CHECK_EVERY = 2.0
 
 
 def install(harness: Runtime) -> None:
-    """Add the harness to its app; nothing is read from the configuration yet."""
+    """Add the harness to its app without reading the configuration."""
     harness.app.steps["worker"].add(RelayStep)
     signals.worker_process_init.connect(_pool_process_starts)
     signals.beat_embedded_init.connect(_beat_starts_in_worker)
     harness.app.on_after_configure.connect(_configure, sender=harness.app, weak=False)
     if harness.app.configured:
-        # Somebody has read the configuration before, so the signal does not come any more.
+        # The configuration was already loaded, so the signal will not be sent.
         _configure(harness.app)
 
 
 def _configure(sender: Any, source: Any = None, **_: Any) -> None:
     if sender.conf.worker_consumer == DEFAULTS["worker_consumer"]:
-        # One of the project's own is left to the check `consumer-class`.
+        # A custom consumer is left in place and reported by the `consumer-class` check.
         sender.conf.worker_consumer = CONSUMER
     if is_redis(sender.conf):
-        # kombu looks for unacknowledged messages every 10 reads and 60 s only: a redelivery took 90 s instead of 15.
+        # With kombu's defaults, restoring an unacknowledged message takes up to 90 seconds instead of 15.
         options = dict(sender.conf.broker_transport_options or {})
         options.setdefault("unacked_restore_interval", 5)
         options.setdefault("unacked_restore_throttle", 5)
-        # A worker that is killed while it looks keeps all others from looking, for 300 s by kombu's default. Nobody
-        # gets the jobs of a dead worker meanwhile. It takes milliseconds, and two at once put no message back twice.
+        # A worker killed while holding this mutex blocks all restoring until it expires, by default after 300 seconds.
+        # Restoring takes milliseconds and is safe to run concurrently.
         options.setdefault("unacked_mutex_expire", 10)
         sender.conf.broker_transport_options = options
         if "broker_channel_error_retry" not in project_keys(sender.conf):
-            # What the server refuses (READONLY in a fail-over, OOM) would end the worker: it connects again instead.
+            # Reconnect instead of exiting on errors such as READONLY during a failover, or OOM.
             sender.conf.broker_channel_error_retry = True
 
 
 class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Keeps one relay running beside the worker, unless `harness_relay = "off"`.
+    """Keep the relay, receiver and watch processes running alongside the worker.
 
-    Likewise a receiver, where the app declares sources, unless `harness_receive = "off"`, and a watch process, unless
-    `harness_watch = "off"`. They start before the pool, while the worker has no threads.
+    `harness_relay`, `harness_receive` and `harness_watch` disable them. They are forked before the pool starts, while
+    the worker has no threads.
     """
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
@@ -93,7 +91,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         super().__init__(worker, **kwargs)
 
     def include(self, parent: Any) -> Any:
-        """Celery's hook, in an order that is another one each time: the pool may have come first."""
+        """Place this step before the pool. Celery's order of independent steps varies between runs."""
         included = super().include(parent)
         pool = next((at for at, step in enumerate(parent.steps) if isinstance(step, Pool)), None)
         if pool is not None:
@@ -116,15 +114,17 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def start(self, worker: Any) -> None:
         self.worker = worker
         KNOWN.open()
-        remember_worker()  # again: other steps may have opened connections that all processes shall have
-        self._start("relay" if self.harness.settings.relay != "off" else "teller")
+        remember_worker()  # other steps may have opened connections that children should inherit
+        # A collection in a forked process writes to every object it visits, which copies the shared memory pages.
+        gc.freeze()
+        self._start("relay" if self.harness.settings.relay != "off" else "pause poller")
         if self._receives:
             self._start("receiver")
         if self.harness.settings.watch != "off":
             ACTIVITY.open()
             self._start("watch")
         self.timer_entries = [
-            worker.timer.call_repeatedly(CHECK_EVERY, self._look_after),
+            worker.timer.call_repeatedly(CHECK_EVERY, self._supervise),
             worker.timer.call_repeatedly(EVERY, self._follow_pauses),
         ]
 
@@ -140,7 +140,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
                 self.harness.counts.send_all_again()
         self.pids[name] = start_child(self.harness, main, name)
 
-    def _look_after(self) -> None:
+    def _supervise(self) -> None:
         if self.harness.counts is not None:
             size = getattr(self.worker.pool, "num_processes", None) or self.worker.concurrency
             works_itself = isinstance(self.worker.pool, SoloPool)
@@ -153,7 +153,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def _follow_pauses(self) -> None:
         consumer, before = self.worker.consumer, KNOWN.queues
-        KNOWN.hear()
+        KNOWN.receive()
         if KNOWN.queues != before and consumer is not None:
             consumer.call_soon(consumer.follow_pauses)
 
@@ -167,16 +167,17 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         KNOWN.close()
         self.harness.counts = None
         forget_worker()
+        gc.unfreeze()
 
     terminate = stop
 
 
 def _pool_process_starts(sender: Any = None, **_: Any) -> None:
-    """In every process of the pool: end with the worker."""
+    """Prepare a new pool process."""
     end_with_worker(signal.SIGKILL)
     QUOTA.install()
 
 
 def _beat_starts_in_worker(sender: Any = None, **_: Any) -> None:
-    """End with the worker. Else this beat would send everything a second time, beside that of the next worker."""
+    """Stop embedded beat when the worker dies, so that it does not run alongside its replacement."""
     end_with_worker()

@@ -1,7 +1,6 @@
-"""In the worker's parent: the consumer. What Celery would drop with a log line is recorded as a dead letter.
+"""The worker's consumer. Messages that Celery would log and drop become dead letters.
 
-`Consumer` is installed through `worker_consumer`; its `on_…` methods are Celery's hooks. `job_strategy` makes the
-request of each job's message.
+`Consumer` is installed through `worker_consumer`. `job_strategy` builds the request for each job message.
 """
 
 from __future__ import annotations
@@ -42,16 +41,16 @@ from harness.worker.request import Recorder, is_requested
 log = logging.getLogger("harness")
 strategy_log = logging.getLogger("celery.worker.strategy")
 
-#: What is no header where a message of protocol 1 is made one of protocol 2, nor where its body is new.
-_OF_BODY = frozenset(("args", "kwargs", "callbacks", "errbacks", "chord", "headers", "compression"))
-#: Seconds that an event for monitors may wait for others, and how many go together.
-EVENTS_WAIT, EVENTS_TOGETHER = 0.02, 240
-#: Seconds for the pool's processes to say that they have accepted what was written to them.
-ACCEPTED_WITHIN = 2.0
+#: Keys that describe the body, and so are removed from the headers when the body is rewritten.
+_BODY_KEYS = frozenset(("args", "kwargs", "callbacks", "errbacks", "chord", "headers", "compression"))
+#: Maximum seconds for which monitoring events are buffered, and the maximum number per message.
+EVENTS_WAIT, EVENTS_PER_MESSAGE = 0.1, 240
+#: Seconds to wait at shutdown for pool processes to accept the tasks already sent to them.
+ACCEPT_TIMEOUT = 2.0
 
 
 class Consumer(backports.Consumer):  # type: ignore[misc]
-    """Celery's consumer, which loses no message and does not end the worker because of one."""
+    """A Celery consumer that neither drops a bad message nor exits because of one."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -68,10 +67,10 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
     def on_unknown_task(self, body: Any, message: Any, exc: BaseException) -> None:
         name = _protocol_1_head(message).get("task", message.headers.get("task"))
         if not isinstance(name, str):
-            self.record(message, Kind.undecodable, InvalidTaskError(f"its task is no text: {name!r}"))
+            self.record(message, Kind.undecodable, InvalidTaskError(f"The task name must be a string, got {name!r}."))
             return
         signals.task_unknown.send(sender=self, message=message, exc=exc, name=name, id=message.headers.get("id"))
-        text = f"this worker knows no task {name!r}; is its module imported (`imports`, `include`)?"
+        text = f"Task {name!r} is not registered on this worker. Add its module to `imports` or `include`."
         self.record(message, Kind.unknown_task, LookupError(text))
 
     def on_decode_error(self, message: Any, exc: BaseException) -> None:
@@ -83,13 +82,13 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
 
     def on_unknown_message(self, body: Any, message: Any) -> None:
         signals.task_rejected.send(sender=self, message=message, exc=None)
-        error = ValueError("no Celery message: neither its headers nor its body name a task")
+        error = ValueError("Not a Celery message: neither its headers nor its body name a task.")
         self.record(message, Kind.undecodable, error)
 
     def update_strategies(self) -> None:
-        """Celery's hook before it consumes, also after a lost connection."""
-        if not KNOWN.told:
-            KNOWN.hear(FIRST)
+        """Apply queue pauses and install the strategies. Celery calls this on every connect."""
+        if not KNOWN.received:
+            KNOWN.receive(FIRST)
         for name in KNOWN.queues & self.app.amqp.queues.consume_from.keys():
             self.app.amqp.queues.deselect(name)
             self._paused_queues.add(name)
@@ -98,15 +97,15 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
             self.strategies[name] = map_strategy(self, self.strategies[name])
 
     def on_send_event_buffered(self) -> None:
-        """Celery's, which writes the events of each turn of its loop: with many short jobs one message for each job."""
+        """Flush events on a timer. Celery flushes in every loop iteration, which costs a message per job."""
         now = time.monotonic()
-        if self.hub and now >= self._events_due:  # the timer of a connection that was lost never strikes
+        if self.hub and now >= self._events_due:  # a timer may be dropped on reconnect
             self._events_due = now + EVENTS_WAIT
-            self.event_dispatcher.buffer_limit = EVENTS_TOGETHER
+            self.event_dispatcher.buffer_limit = EVENTS_PER_MESSAGE
             self.hub.call_later(EVENTS_WAIT, self._flush_events)
 
     def follow_pauses(self) -> None:
-        """In the event loop: leave the messages of paused queues to the broker, and take those of others again."""
+        """Stop consuming paused queues and resume the others. Runs in the event loop."""
         if self.task_consumer is None:
             return
         for name in KNOWN.queues & self.app.amqp.queues.consume_from.keys():
@@ -125,7 +124,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         def on_task_received(message: Any) -> None:
             try:
                 if not isinstance(message.headers, dict):
-                    error = TypeError(f"headers are no table: {message.headers!r}")
+                    error = TypeError(f"Headers must be a mapping, got {message.headers!r}.")
                     self.record(message, Kind.undecodable, error)
                     return
                 before = self.prefetch.received
@@ -135,7 +134,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
             except broker_errors:
                 raise
             except Exception as error:
-                # Celery lets these through to its event loop, which ends the worker, again after each restart.
+                # In Celery's event loop this would stop the worker, and again after every restart.
                 self.record(message, Kind.undecodable, error)
 
         return on_task_received
@@ -145,7 +144,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         received = broker_message(message, self.queue_of(message), self.hostname, head=_protocol_1_head(message))
         task = received.header("task")
         failure = Failure(kind, type(error).__name__, f"{error}")
-        # The error's text may quote the message. It stands in the dead letter only.
+        # The error's message may quote the payload, so only the dead letter has it.
         log.warning("message on queue %s can't be run (%s): %s", received.message.queue, kind, failure.error_type)
 
         def done(reply: Reply) -> None:
@@ -164,7 +163,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         ).submit()
 
     def queue_of(self, message: Any) -> str:
-        """The queue that a message came from; where that was not noted, what its consumer tag or routing key says."""
+        """Return the queue a message came from, falling back on its consumer tag and routing key."""
         if (queue := noted_queue(message)) is not None:
             return queue
         info = message.delivery_info if isinstance(message.delivery_info, dict) else {}
@@ -181,7 +180,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
     # -- the connection to the broker ------------------------------------------------------------------------------
 
     def connection_for_read(self, heartbeat: float | None = None) -> Any:
-        """The connection to consume over. It loses no message, not even after a fail-over."""
+        """Return a connection that uses the harness's transport, also after a failover."""
         connection = to_consume(self.app.connection_for_read(heartbeat=heartbeat))
         connection.works_itself = not isinstance(self.pool, PreforkPool)
         if (counts := Runtime.of(self.app).counts) is not None:
@@ -189,9 +188,9 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         return self.ensure_connected(connection)
 
     def call_soon_ack(self, p: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Celery's way to acknowledge or hand back. A channel that is gone must not end the worker.
+        """Schedule an acknowledgement or rejection, tolerating a closed channel.
 
-        The broker delivers the message again, and it will be a duplicate.
+        The broker then redelivers the message, and the fence deduplicates it.
         """
         return super().call_soon_ack(_IfChannelIsOpen(p), *args, **kwargs)
 
@@ -200,12 +199,12 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         super().on_connection_error_after_connected(exc)
 
     def register_with_event_loop(self, hub: Any) -> None:
-        """Celery's hook before each run of the event loop; the pool has registered before."""
+        """Register with the event loop. The pool has already done so."""
         notice_deaths(self.pool, hub)
         super().register_with_event_loop(hub)
 
     def on_close(self) -> None:
-        """Celery's hook at a lost connection and at the worker's end: forget what was received and does not run."""
+        """Drop the requests that have not started, after a lost connection or at shutdown."""
         if is_requested(worker_state.should_stop):
             _wait_until_accepted(self.pool)
         self.bundler.close()
@@ -213,9 +212,9 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         super().on_close()
 
     def _reconnecting(self, loop: Callable[..., Any]) -> Callable[..., Any]:
-        """Treat a channel that the broker has closed as a lost connection. Celery would end the worker.
+        """Treat a channel closed by the broker as a lost connection. Celery would exit.
 
-        RabbitMQ closes it when a job takes longer than its consumer time-out, 30 minutes by default.
+        RabbitMQ closes the channel when a job exceeds its consumer timeout, 30 minutes by default.
         """
 
         def run(*args: Any) -> Any:
@@ -230,11 +229,11 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
 
 
 class _IfChannelIsOpen:
-    """Calls `method`, which acknowledges a message or hands it back."""
+    """Wrap a message's `ack` or `reject` method to ignore a closed channel."""
 
     def __init__(self, method: Callable[..., Any]) -> None:
         self.method = method
-        # At shutdown Celery's pool looks at name and owner, to tell which callbacks still have to run.
+        # At shutdown, Celery's pool selects the callbacks it still has to run by these attributes.
         self.__name__ = getattr(method, "__name__", "")
         self.__self__ = getattr(method, "__self__", None)
 
@@ -242,14 +241,14 @@ class _IfChannelIsOpen:
         try:
             return self.method(*args, **kwargs)
         except AttributeError as error:  # what kombu's Redis transport raises for a closed channel
-            log.warning("a message could not be acknowledged, its connection is gone; it comes again: %r", error)
+            log.warning("Could not acknowledge a message on a closed connection; it will be redelivered: %r", error)
 
 
 def notice_deaths(pool: Any, hub: Any) -> None:
-    """Have a prefork pool notice at once that a child has died.
+    """Make a prefork pool detect a dead process promptly.
 
-    Celery's pool looks when the child's pipe closes. Often the system says only a moment later that the child is dead,
-    and the pool looks again after up to 5 s.
+    The pool checks when the process's pipe closes. The exit status is often not available yet, and the next check is up
+    to 5 seconds later.
     """
     inner: Any = getattr(pool, "_pool", None)
     usual = getattr(inner, "maintain_pool", None)
@@ -266,16 +265,16 @@ def notice_deaths(pool: Any, hub: Any) -> None:
 
 
 def _wait_until_accepted(pool: Any) -> None:
-    """Wait until the processes of a prefork pool have accepted what was written to them. Returns at once for others.
+    """Wait until prefork processes have accepted the tasks already sent to them.
 
-    At the worker's end the pool forgets every job that no process has accepted, as the broker delivers it again. But a
-    process that has been given such a job runs it all the same, then waits for 30 s to be heard.
+    At shutdown the pool forgets unaccepted tasks. A process that has received one still runs it, and then waits 30
+    seconds for the parent to read the result.
     """
     inner: Any = getattr(pool, "_pool", None)
     hear, pipes = getattr(inner, "handle_result_event", None), getattr(inner, "_fileno_to_outq", None)
     if hear is None or pipes is None:
         return
-    end = time.monotonic() + ACCEPTED_WITHIN
+    end = time.monotonic() + ACCEPT_TIMEOUT
     while any(job._write_to is not None and not job._accepted for job in [*inner._cache.values()]):
         if time.monotonic() > end:
             return
@@ -287,14 +286,14 @@ def _wait_until_accepted(pool: Any) -> None:
 
 
 def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
-    """Celery's `Task.Strategy` of a job: what happens to its message between the broker and the pool.
+    """Return the function that takes a job's message from the broker to the pool (`Task.Strategy`).
 
-    Celery's own keeps messages with an ETA unacknowledged while they wait, and drops expired ones. Here both go to a
-    child, which decides behind the fence.
+    Celery's default holds ETA messages unacknowledged and drops expired ones. Here both go to a pool process, which
+    decides while holding the fence.
     """
     make_request = symbol_by_name(task.Request)
     eventer = consumer.event_dispatcher
-    looks_for_expiration = not is_redis(app.conf)  # Redis drops no message
+    warn_of_expiration = not is_redis(app.conf)  # Redis drops no message
 
     def request_of(message: Any, body: Any, ack: Any, reject: Any) -> Any:
         body, headers, decoded, utc = _protocol_2(message, body, app)
@@ -316,9 +315,9 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
         )
 
     def on_message(message: Any, body: Any, ack: Any, reject: Any, callbacks: Any) -> None:
-        nonlocal looks_for_expiration
-        if looks_for_expiration and message.properties.get("expiration"):
-            looks_for_expiration = False
+        nonlocal warn_of_expiration
+        if warn_of_expiration and message.properties.get("expiration"):
+            warn_of_expiration = False
             log.warning(
                 "%s is sent with expires= by a producer without the harness: RabbitMQ drops such a job without a trace "
                 "if it expires in the queue. See 'What a sender is told' in docs/howto/adopt.md",
@@ -348,7 +347,7 @@ def _log_received(job_id: str, name: str) -> None:
 
 
 def map_strategy(consumer: Any, usual: Callable[..., None]) -> Callable[..., None]:
-    """The strategy of Celery's tasks behind `map` and `starmap`: `usual` for plain tasks, else `harness.map`'s."""
+    """Return a strategy for `map` and `starmap` that redirects jobs to `harness.map` and leaves plain tasks alone."""
 
     def on_message(message: Any, body: Any, *rest: Any) -> None:
         payload, headers, decoded, _ = _protocol_2(message, body, consumer.app)
@@ -358,7 +357,7 @@ def map_strategy(consumer: Any, usual: Callable[..., None]) -> Callable[..., Non
             usual(message, body, *rest)
             return
         headers, payload = made
-        message.headers = {name: value for name, value in headers.items() if name not in _OF_BODY}
+        message.headers = {name: value for name, value in headers.items() if name not in _BODY_KEYS}
         serializer = registry.type_to_name.get(message.content_type)
         message.content_type, message.content_encoding, message.body = dumps(payload, serializer)
         message.raw_body, message._decoded_cache = as_bytes(message.body), None
@@ -368,7 +367,7 @@ def map_strategy(consumer: Any, usual: Callable[..., None]) -> Callable[..., Non
 
 
 def _protocol_2(message: Any, body: Any, app: Any) -> tuple[Any, Any, bool, bool]:
-    """`(body, headers, is the body decoded, is its time UTC)` of a message in either of Celery's protocols."""
+    """Return `(body, headers, decoded, utc)` for a message in either Celery protocol."""
     payload = message.payload
     if body is None and not (isinstance(payload, dict) and "args" in payload):
         return message.body, message.headers, False, app.uses_utc_timezone()
@@ -377,7 +376,7 @@ def _protocol_2(message: Any, body: Any, app: Any) -> tuple[Any, Any, bool, bool
 
 
 def _protocol_1_head(message: Any) -> dict[str, Any]:
-    """The body of a protocol 1 message, which names the task; empty for others, and where Celery could not decode."""
+    """Return the decoded body of a protocol 1 message, or an empty dict."""
     payload = getattr(message, "_decoded_cache", None)
     return payload if isinstance(payload, dict) and "task" in payload and "task" not in message.headers else {}
 
@@ -385,20 +384,20 @@ def _protocol_1_head(message: Any) -> dict[str, Any]:
 def _check_headers(headers: Any) -> None:
     """Raise InvalidTaskError for headers that Celery's request class, or the pool, would fail on."""
     if not isinstance(headers.get("task"), str):
-        raise InvalidTaskError(f"the header 'task' is no text: {headers.get('task')!r}")
+        raise InvalidTaskError(f"Header 'task' must be a string, got {headers.get('task')!r}")
     if not isinstance(headers.get("id"), str) or not headers["id"]:
-        raise InvalidTaskError(f"the header 'id' is no text: {headers.get('id')!r}")
+        raise InvalidTaskError(f"Header 'id' must be a non-empty string, got {headers.get('id')!r}")
     limit = headers.get("timelimit")
     if limit is not None and not (
         isinstance(limit, (list, tuple))
         and len(limit) == 2
         and all(part is None or (isinstance(part, (int, float)) and part >= 0) for part in limit)
     ):
-        raise InvalidTaskError(f"the header 'timelimit' is no pair of numbers: {limit!r}")
+        raise InvalidTaskError(f"Header 'timelimit' must be a pair of numbers, got {limit!r}")
     for name in ("eta", "expires"):
         if headers.get(name) is not None and moment(headers[name]) is None:
-            # To run the job at once may be as wrong as not to run it: an operator decides.
-            raise InvalidTaskError(f"the header {name!r} is no time: {headers[name]!r}")
+            # Running the job now may be as wrong as dropping it, so an operator decides.
+            raise InvalidTaskError(f"Header {name!r} must be an ISO 8601 time, got {headers[name]!r}")
     for name, kind in (("stamped_headers", (list, tuple)), ("stamps", dict)):
         if headers.get(name) is not None and not isinstance(headers[name], kind):
-            raise InvalidTaskError(f"the header {name!r} is of the wrong type: {headers[name]!r}")
+            raise InvalidTaskError(f"Header {name!r} has the wrong type: {headers[name]!r}")

@@ -1,15 +1,11 @@
-"""What Celery's monitors (Flower, `celery events`) and Celery's own log lines say of a job.
-
-`monitor_event` names the event of each outcome. `install_log_filters` keeps payloads out of Celery's log lines.
-"""
+"""Build the events that Celery monitors such as Flower receive, and keep payloads out of Celery's log lines."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from billiard.util import LOGGER_NAME as billiard_logger
 from celery.app.trace import LOG_SUCCESS
@@ -21,33 +17,32 @@ from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, 
 from harness.core.text import bounded
 from harness.delivery.types import CURRENT_DELIVERY
 
-#: Bytes of a result or an exception in an event.
+#: Maximum bytes of a result or an exception in an event.
 LONGEST = 1024
 
 
-@dataclass(frozen=True, slots=True)
-class MonitorEvent:
-    """An event without what the parent adds (the job's id): `type` as Celery names it, `fields` plain values."""
+class MonitorEvent(NamedTuple):
+    """A Celery event without the job ID, which the parent adds."""
 
     type: str
-    fields: dict[str, Any] = field(default_factory=dict)
+    fields: Mapping[str, Any] = {}
 
 
-#: The job waits, or is replayed. There is no exception in it, so a monitor goes on showing the last one.
+#: For a waiting or replayed job. It carries no exception, so a monitor keeps showing the previous one.
 RETRIED = MonitorEvent("task-retried")
 
 
 def monitor_event(outcome: Outcome, error: BaseException | None, result: str, seconds: float) -> MonitorEvent | None:
-    """Celery's event for `outcome`; None for a conflict, whose id is another job's.
+    """Return the event for an outcome, or None for a conflict, whose ID belongs to another job.
 
-    `error` is what the handler raised; `result` is a text, empty where none is known.
+    `error` is the handler's exception. `result` is the result's repr, or empty if unknown.
 
-    A monitor keeps the highest state that it has heard of: SUCCESS, FAILURE, REVOKED, STARTED, RECEIVED. Only
-    `task-retried` takes a job back from there. `task-rejected` is never sent: the job would stay STARTED.
+    A monitor keeps the highest state it has seen, and only `task-retried` resets it. `task-rejected` is never used,
+    because the job would remain STARTED.
     """
     match outcome:
         case Completed() | Duplicate():
-            # Most fences keep no result: the monitor then goes on showing that of the first run.
+            # Without a result, the monitor keeps showing that of the first run.
             return MonitorEvent("task-succeeded", ({"result": result} if result else {}) | {"runtime": seconds})
         case Deferred(_, delay, failure):
             return MonitorEvent("task-retried", _error_fields(error, failure) | {"eta": _time_in(delay)})
@@ -67,12 +62,12 @@ def monitor_event(outcome: Outcome, error: BaseException | None, result: str, se
 
 
 def watches_tasks(eventer: Any, task: Any) -> bool:
-    """Does anybody watch what the worker's tasks do? Celery's dispatcher is on by default, but not for these."""
+    """Return whether task events are enabled. The dispatcher can be enabled for worker events only."""
     return bool(eventer and eventer.enabled and task.send_events and (not eventer.groups or "task" in eventer.groups))
 
 
 def send_received(eventer: Any, headers: Mapping[str, Any]) -> None:
-    """Tell Celery's monitors that the worker has a job's message with these headers."""
+    """Send the `task-received` event for a message's headers."""
     if REPLAY in headers:
         eventer.send(RETRIED.type, uuid=headers["id"])
     eventer.send(
@@ -90,7 +85,7 @@ def send_received(eventer: Any, headers: Mapping[str, Any]) -> None:
 
 
 def events_of_message(received: BrokerMessage, event: MonitorEvent | None) -> Iterator[MonitorEvent]:
-    """The events of a message that never became a request, under the id that its dead letter has."""
+    """Yield the events for a message that never became a request, under its dead letter's job ID."""
     uuid = {"uuid": job_key(received.header("id"), received.message.body)}
     task = received.header("task")
     headers = received.message.headers
@@ -102,7 +97,7 @@ def events_of_message(received: BrokerMessage, event: MonitorEvent | None) -> It
     }
     yield MonitorEvent("task-received", uuid | about | {"eta": None, "expires": None})
     if event is not None:
-        yield MonitorEvent(event.type, uuid | event.fields)
+        yield MonitorEvent(event.type, {**uuid, **event.fields})
 
 
 def _text(value: Any) -> str | None:
@@ -128,7 +123,7 @@ def _time_in(seconds: float) -> str | None:
 
 
 def install_log_filters() -> None:
-    """Put filters on the loggers of Celery's tracer and pool. Lines about plain tasks stay as they are."""
+    """Add filters to the loggers of Celery's tracer and pool."""
     for name, made in (("celery.app.trace", _NoPayload()), (billiard_logger, _DeathIsAWarning())):
         logger = logging.getLogger(name)
         if not any(isinstance(present, type(made)) for present in logger.filters):
@@ -136,7 +131,7 @@ def install_log_filters() -> None:
 
 
 class _NoPayload(logging.Filter):
-    """Celery's lines say that a job ended and how, without its result or error: both may quote the payload."""
+    """Redact results, arguments and errors from the tracer's log lines about jobs."""
 
     QUOTES = ("return_value", "exc", "traceback", "args", "kwargs")
 
@@ -145,7 +140,7 @@ class _NoPayload(logging.Filter):
         if current is None or not isinstance(record.args, dict):
             return True
         if record.msg is LOG_SUCCESS:
-            return False  # the harness's own line says as much, and each line costs every job
+            return False  # the harness logs its own `completed` line
         shown = dict.fromkeys(self.QUOTES, "…")
         if isinstance(current.outcome, (Deferred, Dead)):
             shown["exc"] = current.outcome.failure.error_type
@@ -157,7 +152,7 @@ class _NoPayload(logging.Filter):
 
 
 class _DeathIsAWarning(logging.Filter):
-    """The pool logs a child's death as an error. The harness names the job and reports the dead letter, if any."""
+    """Log a pool process's death as a warning. The harness reports the affected job itself."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         if record.levelno == logging.ERROR and "exited with" in str(record.msg):

@@ -1,8 +1,7 @@
-"""Which jobs are paused, as the worker's parent knows it, without a statement more for any job.
+"""Keep the worker's parent informed of pauses, without an extra query per job.
 
-The parent never touches the database. A child that does, the relay or `run_teller`, reads the pauses each second and
-sends them over a socket. The parent then leaves paused queues to the broker, and marks the messages that it gives to
-the pool: a process of the pool lets such a job wait in the inbox.
+The relay or `run_pause_poller` reads the pauses every second and sends them over a socket. The parent stops consuming
+paused queues and marks other paused messages, which a pool process then moves to the inbox.
 """
 
 from __future__ import annotations
@@ -22,38 +21,38 @@ from harness.store.pauses import Pause, What
 
 log = logging.getLogger("harness")
 
-#: Seconds between two looks at the pauses.
+#: Seconds between queries for pauses.
 EVERY = 1.0
-#: Seconds for which a worker that starts waits for the first news. Without PostgreSQL no job runs anyway.
+#: Seconds that a starting worker waits for the first update.
 FIRST = 3.0
 
 
 class KnownPauses:
-    """The pauses that this worker knows."""
+    """The latest pauses reported to this worker."""
 
     def __init__(self) -> None:
         self._sockets: tuple[socket.socket, socket.socket] | None = None
-        #: Has a child told anything yet?
-        self.told = False
-        #: For each kind the names, and whether the job is only slowed: then what the relay sends may run.
+        #: Whether any update has arrived.
+        self.received = False
+        #: Paused names by kind. True means throttled, in which case relayed messages may run.
         self._names: dict[str, dict[str, bool]] = {}
 
     def open(self) -> None:
-        """In the parent, before it forks who will tell."""
+        """Create the socket pair. Call before forking the sender."""
         self.close()
-        # Each message arrives whole, or not at all: the next one says the same.
+        # Each datagram holds the complete state, so losing one is harmless.
         self._sockets = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         for each in self._sockets:
             each.setblocking(False)
 
     def close(self) -> None:
-        """When the worker has ended."""
+        """Close the sockets and forget the pauses."""
         for each in self._sockets or ():
             each.close()
-        self._sockets, self.told, self._names = None, False, {}
+        self._sockets, self.received, self._names = None, False, {}
 
-    def tell(self, pauses: Sequence[Pause]) -> None:
-        """In the child: tell the parent which pauses are in force. Never raises."""
+    def send(self, pauses: Sequence[Pause]) -> None:
+        """Send the active pauses from a sidecar to the parent."""
         names: dict[str, dict[str, bool]] = {}
         for pause in pauses:
             names.setdefault(pause.what, {})[pause.name] = pause.rate is not None
@@ -63,17 +62,17 @@ class KnownPauses:
         except BlockingIOError:
             pass  # the parent has not read the last ones yet
         except OSError as error:
-            log.error("the worker can't be told of %d pauses: %s", len(pauses), error)
+            log.error("Could not send %d pauses to the worker: %s", len(pauses), error)
 
-    def hear(self, timeout: float = 0.0) -> None:
-        """In the parent: take what the child has told last. Waits for up to `timeout` seconds."""
+    def receive(self, timeout: float = 0.0) -> None:
+        """Read the latest update in the parent, waiting up to `timeout` seconds."""
         if self._sockets is None:
             return
         if timeout:
             select.select([self._sockets[0]], [], [], timeout)
         try:
             while data := self._sockets[0].recv(1_000_000):
-                self._names, self.told = json.loads(data), True
+                self._names, self.received = json.loads(data), True
         except BlockingIOError:
             pass
 
@@ -83,7 +82,7 @@ class KnownPauses:
         return frozenset(self._names.get(What.queue, ()))
 
     def marked(self, received: BrokerMessage) -> BrokerMessage:
-        """The message, with a mark if its job must wait."""
+        """Return the message, marked if its job is paused."""
         if not self._names:
             return received
         headers = received.message.headers
@@ -99,20 +98,20 @@ class KnownPauses:
         return replace(received, marks=received.marks | {PAUSED: "yes"})
 
 
-#: Of this process, if it is a worker's parent, or was forked from one.
+#: Shared by the worker's parent and the processes it forks.
 KNOWN = KnownPauses()
 
 
-def run_teller(harness: Runtime) -> None:
-    """Beside a worker without a relay: tell it of the pauses, until SIGTERM."""
+def run_pause_poller(harness: Runtime) -> None:
+    """Report pauses to a worker that has no relay, until SIGTERM."""
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     while True:
         try:
             with harness.database.begin("pauses") as session:
                 pauses = harness.store.pauses.in_force(session, harness.settings.service)
-            KNOWN.tell(pauses)
+            KNOWN.send(pauses)
         except Exception as error:
-            log.debug("the pauses can't be read now: %s", error)
+            log.debug("Could not read the pauses: %s", error)
         if stop.wait(EVERY):
             return

@@ -1,7 +1,6 @@
-"""In the worker's parent: how many messages it takes ahead of its work.
+"""Raise the prefetch count while jobs are short, so that bundles can fill.
 
-Celery takes a fixed number, `worker_prefetch_multiplier` for each process. That is right for long jobs: what one worker
-holds no other can do. Of short ones it is too few: a process that becomes free shall get as many as fit into a bundle.
+Celery's fixed count suits long jobs, because other workers cannot take a prefetched message.
 """
 
 from __future__ import annotations
@@ -10,34 +9,34 @@ from typing import Any
 
 #: Seconds of work that may wait for each process.
 AHEAD = 0.1
-#: Of a message that goes alone it is not known how long it takes.
+#: Seconds assumed for a message that cannot be bundled.
 UNKNOWN = 1.0
-#: So many messages are received between two looks.
+#: Messages between adjustments.
 EVERY = 32
 
 
 class Prefetch:
-    """Takes more while the messages that come are short jobs; never fewer than Celery's setting says."""
+    """Adjust the consumer's prefetch count, never below the configured one."""
 
     def __init__(self, consumer: Any) -> None:
         self.consumer = consumer
-        #: Seconds that a message takes: up at once, and down slowly.
+        #: Expected seconds per message. Rises immediately and decays slowly.
         self.work = UNKNOWN
         self.received = self.extra = 0
 
-    def note(self, seconds: float, most: int) -> None:
-        """A message has come that takes so long, and may go with `most - 1` others."""
+    def note(self, seconds: float, bundle_size: int) -> None:
+        """Account for a received message, given its expected duration and its maximum bundle size."""
         self.work = max(seconds, self.work + (seconds - self.work) / 16)
         self.received += 1
         if self.received % EVERY == 0:
-            self._adjust(most)
+            self._adjust(bundle_size)
 
-    def _adjust(self, most: int) -> None:
+    def _adjust(self, bundle_size: int) -> None:
         consumer = self.consumer
         usual, processes = consumer.initial_prefetch_count, consumer.pool.num_processes
         if not usual or not self._can_change():
             return
-        wanted = max(0, min(2 * most * processes, int(AHEAD * processes / self.work)) - usual)
+        wanted = max(0, min(2 * bundle_size * processes, int(AHEAD * processes / self.work)) - usual)
         qos, before = consumer.qos, consumer.qos.value
         if wanted > 1.5 * self.extra:
             qos.increment_eventually(wanted - self.extra)
@@ -49,6 +48,6 @@ class Prefetch:
         self.extra += qos.value - before
 
     def _can_change(self) -> bool:
-        """RabbitMQ's quorum queues keep the number that their consumer has begun with."""
+        """Return whether the count can change. A quorum queue's consumer keeps its initial count."""
         fixed = self.consumer.qos_global is False and self.consumer.connection.transport.driver_type == "amqp"
         return not fixed and not self.consumer.app.conf.get("worker_disable_prefetch")

@@ -1,7 +1,7 @@
-"""In the worker's parent: the request of one job. It acknowledges the message when the job's outcome is committed.
+"""A job's request in the worker's parent, which acknowledges the message once the outcome is committed.
 
-Begin with `JobRequest`. The parent decides nothing and never touches the database: a child runs the job and replies
-with the outcome. When that child has died, `Recorder` has a healthy one record the failure.
+The parent never touches the database. A pool process runs the job and replies with the outcome. If that process dies,
+`Recorder` has another one record the failure.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ from harness.worker.pauses import KNOWN
 
 log = logging.getLogger("harness")
 
-#: Seconds until a message without an outcome is given to a child again.
+#: Seconds before a message without an outcome is submitted again.
 RETRY_AFTER = 2.0
-#: Seconds for a child that records an outcome. It also calls the project's hooks, which must not hold it for good.
-LONGEST_RECORD = 300.0
-#: After so many dead children the headers are recorded as text, and nobody looks into the body any more.
+#: Time limit in seconds for recording a failure, which includes the application's hooks.
+RECORD_TIME_LIMIT = 300.0
+#: After this many failed recordings, the headers are stored as one string and the body is not decoded.
 PLAIN_AFTER = 3
 
 
 class JobRequest(Request):  # type: ignore[misc]
-    """Celery's request of one job, with an acknowledgement that needs a committed outcome."""
+    """A Celery request that is acknowledged only after its outcome is committed."""
 
     def __init__(self, message: Any, *, consumer: Any, headers: Any = None, **options: Any) -> None:
         headers = dict(headers if headers is not None else message.headers)
@@ -57,7 +57,7 @@ class JobRequest(Request):  # type: ignore[misc]
         super().__init__(message, headers=headers, **options)
         self._consumer = consumer
         self._decoded_body = self.body if options.get("decoded") else None
-        #: How it was terminated by remote control.
+        #: The dead letter's message if the job was terminated by remote control.
         self._terminated: str | None = None
         self._accepting = False
         self._held_since: float | None = None
@@ -66,11 +66,11 @@ class JobRequest(Request):  # type: ignore[misc]
         self.on_terminate: Callable[[JobRequest, Any], None] | None = None
 
     def exact_message(self, revoked: str | None = None) -> BrokerMessage:
-        """The exact message, for a child."""
+        """Return the message as received, in a form that can be pickled."""
         head = self._head if self._decoded_body is not None else None
         queue = self._consumer.queue_of(self.message)
         received = broker_message(self.message, queue, self.hostname, revoked=revoked, head=head)
-        # A job that is given out again may have caused the outage itself: its delivery is counted before it runs.
+        # A resubmitted job may have caused the outage itself, so it counts as a redelivery.
         return received if self._held_since is None else replace(received, redelivered=True)
 
     # -- a child gets the job --------------------------------------------------------------------------------------
@@ -89,9 +89,11 @@ class JobRequest(Request):  # type: ignore[misc]
 
     def build_call(self) -> JobCall:
         """Return the arguments of `trace_job`, with the revocations and pauses known at this moment."""
-        received = KNOWN.marked(self.exact_message(self._terminated or _why_revoked(self.id, self.stamps)))
+        received = KNOWN.marked(self.exact_message(self._terminated or _describe_revocation(self.id, self.stamps)))
         self._redelivered = received.redelivered
-        return self.type, self.id, self.request_dict, received, self._decoded_body
+        # A process gets a copy of the decoded body. A thread decodes its own, because the handler may modify it.
+        decoded = self._payload if has_slots(self._consumer) else self._decoded_body
+        return self.type, self.id, self.request_dict, received, decoded
 
     def _submit(self, pool: Any) -> Any:
         hard, soft = self.time_limits
@@ -110,13 +112,13 @@ class JobRequest(Request):  # type: ignore[misc]
         return result
 
     def revoked(self) -> bool:
-        """Celery asks before it runs a job. A revoked one goes to the child all the same, which records it."""
+        """Return False, so that a revoked job still reaches the pool and becomes a dead letter."""
         return False
 
     # -- the child has replied: the acknowledgement ----------------------------------------------------------------
 
     def on_success(self, failed__retval__runtime: Any, **_: Any) -> None:
-        """The child has replied. A reply without an outcome is a crash."""
+        """Handle the pool's result: a `Reply`, or a `Failure` that still has to be recorded."""
         _failed, reply, seconds = failed__retval__runtime
         if isinstance(reply, Failure):
             self.record(replace(reply, fingerprint=f"{self.type}:crash"))
@@ -125,7 +127,7 @@ class JobRequest(Request):  # type: ignore[misc]
             self.settled(reply)
 
     def settled(self, reply: Reply) -> None:
-        """Acknowledge a message whose outcome is committed, hand back any other. Then tell Celery's monitors."""
+        """Acknowledge the message and notify monitors if the outcome is committed. Otherwise requeue it."""
         task_ready(self, successful=reply.outcome in ("completed", "duplicate"))
         self._count(reply)
         if reply.outcome == "unrecorded":
@@ -163,7 +165,7 @@ class JobRequest(Request):  # type: ignore[misc]
             failpoint("after_ack", self.id)
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
-        """Celery acknowledges here where `acks_late` is off. A job's message stays unacknowledged."""
+        """Mark the job as started, without the early acknowledgement that `acks_late=False` implies."""
         self._accepting = True
         try:
             super().on_accepted(pid, time_accepted)
@@ -171,10 +173,9 @@ class JobRequest(Request):  # type: ignore[misc]
             self._accepting = False
 
     def _hold(self, seconds: float) -> bool:
-        """Keep the message and give it to a child again soon. False after `harness_outage_hold` seconds.
+        """Schedule another submission. Return False after `harness_outage_hold` seconds.
 
-        It is not handed back at once: it would come again at once, and a quorum queue counts each time against its
-        delivery limit.
+        A requeued message would come straight back, and a quorum queue counts each return against its delivery limit.
         """
         now = time.monotonic()
         if self._held_since is None:
@@ -183,29 +184,29 @@ class JobRequest(Request):  # type: ignore[misc]
         if now - self._held_since + RETRY_AFTER >= longest or is_requested(worker_state.should_stop):
             return False
         task_ready(self)
-        self._consumer.timer.call_after(RETRY_AFTER, self._give_out_again)
+        self._consumer.timer.call_after(RETRY_AFTER, self._resubmit)
         return True
 
-    def _give_out_again(self) -> None:
+    def _resubmit(self) -> None:
         task_reserved(self)
         self._consumer.on_task_request(self)
 
     # -- the child died --------------------------------------------------------------------------------------------
 
     def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> None:
-        """The child died, was killed at the hard limit, was terminated, or sent what could not be read."""
+        """Record a crash, hard timeout or termination of the job's process."""
         error = exc_info.exception
         if isinstance(error, ExceptionWithTraceback):
             error = error.exc
         if isinstance(error, TimeLimitExceeded) and (code := self._exit_code()) is not None:
             # The child had died before its time was up, and the pool had not noticed yet.
-            error = Terminated(-code) if self._terminated else WorkerLostError(_exited(code))
+            error = Terminated(-code) if self._terminated else WorkerLostError(_describe_exit(code))
         if self._already_cancelled:
             task_ready(self)
         elif isinstance(error, Terminated):
             self.record(Failure(Kind.revoked, "Terminated", self._terminated or f"terminated: {error}"))
         elif isinstance(error, TimeLimitExceeded):
-            # Celery reports the time-out before it kills the child, whose open transaction holds the fence.
+            # Celery reports the timeout before it kills the child, whose open transaction holds the fence.
             self._kill_child()
             limit = f"the hard time limit of {error.args[0] if error.args else '?'} s was exceeded"
             self.record(Failure(Kind.timed_out, "TimeLimitExceeded", limit, fingerprint=f"{self.type}:hard-limit"))
@@ -220,7 +221,7 @@ class JobRequest(Request):  # type: ignore[misc]
         Recorder(self._consumer, self.exact_message(), failure, self.type, self.settled, self.id).submit()
 
     def _exit_code(self) -> int | None:
-        """How the child of this job has ended; None while it runs. Only a prefork pool has time limits."""
+        """Return the exit code of the job's prefork process, or None if it is alive."""
         children = self._consumer.pool._pool._pool
         return next((child.exitcode for child in children if child.pid == self.worker_pid), None)
 
@@ -229,12 +230,12 @@ class JobRequest(Request):  # type: ignore[misc]
             kill(self.worker_pid)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
-        """The soft limit is raised in the child; the hard one is handled by `on_failure`."""
+        """Log a soft timeout. `on_failure` handles the hard one."""
         if soft:
             log.warning("soft time limit (%ss) exceeded for %s[%s]", timeout, self.name, self.id)
 
     def terminate(self, pool: Any, signal: Any = None) -> None:
-        """`revoke(terminate=True)`: the child is killed. The signal will stand in the dead letter."""
+        """Handle `revoke(terminate=True)`. The dead letter names the signal."""
         self._terminated = f"terminated while it ran (signal {signal or 'TERM'})"
         if self.on_terminate is not None:
             self.on_terminate(self, signal)
@@ -242,14 +243,13 @@ class JobRequest(Request):  # type: ignore[misc]
             super().terminate(pool, signal)
 
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
-        """Celery's hook would acknowledge here, before anything is recorded."""
+        """Do nothing. Celery would acknowledge the message here, before anything is recorded."""
 
 
 class ExternalRequest(JobRequest):
     """The request of a job with external effects.
 
-    The parent chooses the number of the claim. So when the child has died, it can tell whether this delivery had
-    claimed the job.
+    The parent generates the claim, so that after a crash it is known whether this delivery held it.
     """
 
     def __init__(self, message: Any, **options: Any) -> None:
@@ -265,10 +265,10 @@ class ExternalRequest(JobRequest):
 
 @dataclass(eq=False)
 class Recorder:
-    """Has a healthy child record the failure of one message, and tries again until that is committed.
+    """Record a message's failure in a pool process, retrying until it is committed.
 
-    `done` is then called with the child's reply, in the event loop. The reply is "unrecorded" where PostgreSQL stayed
-    away for `harness_outage_hold` seconds.
+    `done` receives the reply. Its outcome is "unrecorded" if PostgreSQL was unavailable for `harness_outage_hold`
+    seconds.
     """
 
     consumer: Any
@@ -281,16 +281,16 @@ class Recorder:
     since: float = field(default_factory=time.monotonic)
 
     def submit(self, after: float = 0.0) -> None:
-        """Give it to the pool, always from the event loop: the caller may be inside a callback of the pool itself."""
+        """Submit from the event loop, because the caller may be inside one of the pool's callbacks."""
         self.consumer.timer.call_after(after, self._acquire_slot)
 
     def _acquire_slot(self) -> None:
         if has_slots(self.consumer):
-            self.consumer.controller._quick_acquire(self._give_to, self.consumer.pool)
+            self.consumer.controller._quick_acquire(self._apply, self.consumer.pool)
         else:
-            self._give_to(self.consumer.pool)
+            self._apply(self.consumer.pool)
 
-    def _give_to(self, pool: Any) -> None:
+    def _apply(self, pool: Any) -> None:
         failpoint("before_record", self.id)
         try:
             pool.apply_async(
@@ -299,7 +299,7 @@ class Recorder:
                 callback=self._on_reply,
                 error_callback=self._on_death,
                 correlation_id=self.id,
-                timeout=LONGEST_RECORD,
+                timeout=RECORD_TIME_LIMIT,
             )
         except Exception as error:
             _free_slot(self.consumer)
@@ -319,46 +319,45 @@ class Recorder:
 
     def _on_death(self, exc_info: Any, **_: Any) -> None:
         log.error(
-            "recording the outcome of %s failed (%s); the message is held and it is tried again",
+            "recording the outcome of %s failed (%s); holding the message and retrying",
             self.id,
-            _type_and_place(exc_info),
+            _describe_error(exc_info),
         )
         self.deaths += 1
         if self.deaths == PLAIN_AFTER:
-            # Most likely a header can't be written. As text it can, and the body stays exact.
+            # The likely cause is a header that cannot be stored. The body is kept unchanged.
             self.received = self.received.with_plain_headers()
         self.submit(RETRY_AFTER)
 
 
 def is_requested(exit_code: Any) -> bool:
-    """Of `should_stop` and `should_terminate` in `celery.worker.state`: an exit code, which may be 0, is a request."""
+    """Return whether Celery's `should_stop` or `should_terminate` is set. Their value may be exit code 0."""
     return exit_code is not None and exit_code is not False
 
 
 def kill(pid: int) -> None:
-    """SIGKILL, if the process is still there."""
+    """Send SIGKILL to a process if it still exists."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
 
 
 def drop_late_soft_limit(result: Any) -> None:
-    """Let the hard limit strike when its time has come: the pool begins to count it when the soft one is over.
+    """Remove a soft limit that is not below the hard one, since the pool starts the hard timer after the soft one.
 
-    Only here are both known: the pool puts in those of the configuration and of the command line. It reads them again
-    when a process accepts the job.
+    Only the pool's result object has the effective limits, including those from settings and the command line.
     """
     soft, hard = getattr(result, "_soft_timeout", None), getattr(result, "_timeout", None)
     if soft and hard and soft >= hard:
         result._soft_timeout = None
 
 
-def _exited(code: int) -> str:
-    """As the pool says it."""
+def _describe_exit(code: int) -> str:
+    """Describe an exit code in the pool's wording."""
     return f"Worker exited prematurely: {human_status(code)}."
 
 
 def _free_slot(consumer: Any) -> None:
-    """Free the slot of a prefork pool that has not taken what the slot was acquired for."""
+    """Release the semaphore after a submission that the pool rejected."""
     if has_slots(consumer):
         consumer.controller._quick_release()
 
@@ -371,8 +370,8 @@ def has_slots(consumer: Any) -> bool:
     return isinstance(consumer.pool, PreforkPool) and hasattr(consumer.controller, "_quick_acquire")
 
 
-def _type_and_place(failed: Any) -> str:
-    """The type of an error and where it was raised. Its text may quote the message and is left out."""
+def _describe_error(failed: Any) -> str:
+    """Return an error's type and location. Its message is omitted because it may quote the payload."""
     if isinstance(failed, Failure):
         return failed.error_type
     error = getattr(failed, "exception", failed)
@@ -381,8 +380,8 @@ def _type_and_place(failed: Any) -> str:
     return f"{kind}, {frames[-1]}" if frames else kind
 
 
-def _why_revoked(job_id: str, stamps: dict[str, Any]) -> str | None:
-    """How a job was revoked that has not run yet; None where it was not. Each worker keeps this in its memory."""
+def _describe_revocation(job_id: str, stamps: dict[str, Any]) -> str | None:
+    """Describe how a waiting job was revoked, or return None if it was not."""
     if job_id in revoked_ids:
         return "revoked by its id before it ran"
     return "revoked by a stamp before it ran" if _has_revoked_stamp(stamps) else None

@@ -1,8 +1,4 @@
-"""Sidecars, the processes beside a worker's pool: relay, receiver, watch. They end with their worker.
-
-`run_relay` is the relay in the foreground, as `celery -A app harness relay` runs it. `start_child` forks it, or the
-receiver, from a worker.
-"""
+"""Start and stop the worker's sidecar processes: relay, receiver and watch. They exit with the worker."""
 
 from __future__ import annotations
 
@@ -31,12 +27,12 @@ from harness.store.pauses import Pause
 
 log = logging.getLogger("harness")
 
-#: Of Linux' prctl(2): the signal that a process gets when its parent dies.
+#: The prctl(2) option that sets the signal a process receives when its parent dies.
 PR_SET_PDEATHSIG = 1
 
 
 def run_relay(harness: Runtime, tell: Callable[[Sequence[Pause]], None] | None = None) -> None:
-    """Relay in the foreground until SIGTERM or SIGINT. `tell`: told each second which pauses are in force."""
+    """Run the relay until SIGTERM or SIGINT. `tell` receives the active pauses every second."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
@@ -46,7 +42,7 @@ def run_relay(harness: Runtime, tell: Callable[[Sequence[Pause]], None] | None =
 
 
 def relay_of(harness: Runtime) -> Relay:
-    """The relay of the harness's own service, with its settings."""
+    """Build the relay for the harness's service."""
     settings, publisher = harness.settings, Publisher(harness.app)
     return Relay(
         harness.database,
@@ -68,7 +64,7 @@ def relay_of(harness: Runtime) -> Relay:
 
 
 def _caps(harness: Runtime) -> Caps:
-    """The most rows that may be in flight: by job where it has a limit of its own, and for all others."""
+    """Return the `max_in_flight` limits, per job and by default."""
     jobs = harness.jobs().values()
     return Caps(
         {job.consumer: job.max_in_flight for job in jobs if job.max_in_flight is not None},
@@ -77,10 +73,9 @@ def _caps(harness: Runtime) -> Caps:
 
 
 def _is_plain_task(harness: Runtime, row: InboxRow) -> bool:
-    """Was the row written by a worker that did not know its task, which is now known and is no job?
+    """Return whether the row is for a plain task that was unknown to the worker that stored it.
 
-    That the task is no job here does not suffice. In a roll-out this relay may be of the release before the task became
-    a job, and the row that of a job which has been tried.
+    Being a plain task here is not enough: during a rollout, newer workers may already run it as a job.
     """
     task = harness.app.tasks.get(row.task)
     if task is None or getattr(task, "is_job", False) or row.consumer != f"{row.service}/{row.task}":
@@ -98,7 +93,7 @@ def _is_plain_task(harness: Runtime, row: InboxRow) -> bool:
 
 
 def start_child(harness: Runtime, main: Callable[[Runtime], None], name: str) -> int:
-    """Fork a process that runs `main` and ends with this one; returns its pid. The caller has no threads yet."""
+    """Fork a sidecar that runs `main`, and return its process ID."""
     pid = os.fork()
     if pid:
         return pid
@@ -131,7 +126,7 @@ def _abandon_greenlets() -> None:
 
 
 def is_alive(pid: int) -> bool:
-    """Is the child running? Reaps it when it is not."""
+    """Return whether a child is running, reaping it if not."""
     try:
         return os.waitpid(pid, os.WNOHANG) == (0, 0)
     except ChildProcessError:
@@ -139,7 +134,7 @@ def is_alive(pid: int) -> bool:
 
 
 def end_child(pid: int) -> None:
-    """End the child and wait for it: SIGTERM, and SIGKILL after 5 s."""
+    """Stop a child with SIGTERM, or with SIGKILL after 5 seconds, and wait for it."""
     if not is_alive(pid):
         return
     os.kill(pid, signal.SIGTERM)
@@ -157,26 +152,26 @@ class _Worker:
     pid: int | None = None
     #: The connections that it had before it forked anything. Its children may keep these.
     connections: frozenset[tuple[int, int]] = frozenset()
-    #: Was this process forked by the worker's main thread?
+    #: Whether the worker's main thread forked this process.
     forked_by_main = True
 
 
 def remember_worker() -> None:
-    """In the worker, before it forks for the first time and before it consumes."""
+    """Record the worker's process ID and open connections. Call before forking and before consuming."""
     _Worker.pid = os.getpid()
     _Worker.connections = frozenset(open_connections().values())
 
 
 def forget_worker() -> None:
-    """In the worker, when it has ended: its process may go on, and is free to fork what it wants."""
+    """Stop treating this process as a worker, so that its later forks are left alone."""
     _Worker.pid = None
 
 
 def end_with_worker(number: signal.Signals = signal.SIGTERM) -> None:
-    """In a child of the worker: get the signal `number` when the worker dies. Ends at once if it is dead already.
+    """Arrange for this child to receive a signal when the worker dies, or exit if it already has.
 
-    Does nothing in the worker itself, where Celery's pool `solo` calls it, too. The signal comes on Linux only, and
-    only to a process that the worker's main thread has forked: the system takes the thread for the parent.
+    Does nothing in the worker itself (the solo pool). The signal needs Linux and a fork from the main thread, because
+    the kernel treats the forking thread as the parent.
     """
     if _Worker.pid in (None, os.getpid()):
         return
@@ -191,10 +186,9 @@ def _before_fork() -> None:
 
 
 def _close_inherited() -> None:
-    """In a child that was forked late: close the connections that the worker has opened since it began.
+    """Close the connections that a child inherited from the running worker.
 
-    With the worker's connection to the broker still open here, the broker would not notice the worker's death, and
-    nobody else would get its messages.
+    An inherited broker connection would hide the worker's death from the broker and delay redelivery.
     """
     if _Worker.pid is not None and _Worker.pid == os.getppid():
         detach(descriptor for descriptor, what in open_connections().items() if what not in _Worker.connections)

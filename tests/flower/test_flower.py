@@ -27,7 +27,7 @@ SHOWN = {
     "invalid": ("FAILURE", "harness.core.errors.InvalidPayload("),
     "revoked": ("REVOKED", "Revoked('revoked by its id before it ran')"),
     "expired": ("REVOKED", "Expired('expired at "),
-    "foreign": ("FAILURE", "ValueError('no Celery message: "),
+    "foreign": ("FAILURE", "ValueError('Not a Celery message: "),
     "waits for its eta": ("RETRY", "Eta('waits until "),
     "secret": ("SUCCESS", ""),
     "plain": ("SUCCESS", ""),
