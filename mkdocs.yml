@@ -59,6 +59,7 @@ nav:
       - Receive what a broker gave up: howto/receive-dead-letters.md
       - Large arguments: howto/attached.md
       - Order per key: howto/ordering.md
+      - Batching: howto/batching.md
       - Effects outside of the database: howto/external-effects.md
       - How often a job is tried again: howto/retries.md
       - Wait for what is not there yet: howto/not-ready.md

@@ -185,6 +185,11 @@ class Settings(BaseModel):
         description="The most short jobs that a process of the pool gets at once, each with its own transaction. "
         "1: always one.",
     )
+    passive_receivers: tuple[str, ...] = Field(
+        (),
+        description="Modules or dotted names of `task_prerun` and `task_postrun` receivers and task hooks that only "
+        "observe. Any other keeps `together=` and `Batch` jobs from sharing a transaction.",
+    )
     lease: PositiveFloat = Field(300.0, description="When a dispatched row may be sent again; doubles each time.")
     lease_longest: PositiveFloat = Field(6 * 3600.0, description="The longest lease.")
     receive: Literal["worker", "off"] = Field(

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from sqlalchemy.exc import DBAPIError
 
+from harness.core.admission import Step, Stored, admit, removes_row
 from harness.core.failpoints import failpoint
 from harness.core.outcome import Times
 from harness.core.text import type_name
@@ -19,7 +20,8 @@ from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.db.transaction import Committed, TransactionOptions
 from harness.delivery.attempt import explain_error
 from harness.delivery.context import Context, Failed, Handler
-from harness.delivery.types import Delivery, build_job
+from harness.delivery.types import Delivery, JobSpec, Limits, build_job
+from harness.store.shared import delete_rows, keep_results, lock_new_rows
 
 log = logging.getLogger("harness")
 
@@ -30,10 +32,23 @@ MAX_BACKOFF = 10.0
 
 
 class Member(NamedTuple):
-    """A first delivery with valid arguments, which `handler` is bound to."""
+    """A first delivery with valid arguments, which `handler` is bound to.
+
+    `keep` returns the serialised result after the handler has run, if a duplicate may need it.
+    """
 
     delivery: Delivery
     handler: Handler
+    keep: Callable[[], bytes] | None = None
+
+
+def can_share(delivery: Delivery, spec: JobSpec, limits: Limits) -> bool:
+    """Return whether a delivery needs nothing from the executor except its fence and inbox row."""
+    return (
+        admit(delivery.get_ticket(spec)).step is Step.RUN
+        and not (spec.lock or delivery.expires or delivery.capped or delivery.arrival.ordering_key)
+        and (delivery.sent_at is None or time.time() - delivery.sent_at.timestamp() < limits.too_old / 2)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,13 +56,13 @@ class BundleCallbacks:
     """The worker's part in a shared transaction. Integers are positions in the bundle.
 
     Attributes:
-        running: Called before the handler of a single member.
+        running: Called before the handler of a single member, and with None before the commit.
         interrupts: Returns whether an exception is the pool ending the process.
         stop: Called between handlers. True commits the jobs that have run and leaves the rest untouched.
         batch: Returns one handler for all the given members.
     """
 
-    running: Callable[[int], None] = lambda position: None
+    running: Callable[[int | None], None] = lambda position: None
     interrupts: Callable[[BaseException], bool] = lambda error: False
     stop: Callable[[], bool] = lambda: False
     batch: Callable[[Sequence[int]], Handler] | None = None
@@ -71,6 +86,7 @@ class SharedAttempt:
         options = TransactionOptions(context.spec.task, context.spec.defer_commits)
         self.transaction = context.spec.transaction(context.database, options)
         self.result = BundleResult()
+        self._fenced: dict[int, Delivery] = {}
 
     def run(self, time_limit: float | None = None) -> BundleResult:
         """Run the transaction. Members that are neither done nor failed afterwards have left nothing behind."""
@@ -88,7 +104,7 @@ class SharedAttempt:
         fenced = time.perf_counter()
         durations = self._execute(admitted) if admitted else {}
         executed = time.perf_counter()
-        if durations and self._confirm(admitted, list(durations)):
+        if durations and self._confirm(list(durations)):
             fence, commit = (fenced - began) / len(durations), (time.perf_counter() - executed) / len(durations)
             self.result.done = {position: Times(fence, seconds, commit) for position, seconds in durations.items()}
 
@@ -103,7 +119,14 @@ class SharedAttempt:
         timeouts = context.limits.get_timeouts(session, time_limit)._replace(lock_ms=MAX_LOCK_WAIT_MS)
         consumer = context.delivery.key.consumer
         taken = context.store.fence.take_all(session, consumer, digests, timeouts, context.limits.remember)
-        return [position for job_id, position in first.items() if job_id in taken]
+        self._fenced = {n: self.members[n].delivery for job_id, n in first.items() if job_id in taken}
+        relayed = [delivery.arrival.job_id for delivery in self._fenced.values() if delivery.relayed]
+        rows = lock_new_rows(session, context.store, consumer, relayed) if relayed else {}
+        return [
+            position
+            for position, delivery in self._fenced.items()
+            if admit(delivery.get_ticket(), Stored(None, rows.get(delivery.arrival.job_id))).step is Step.RUN
+        ]
 
     def _execute(self, admitted: list[int]) -> dict[int, float]:
         """Call the handlers, and return the seconds that each member took. Empty after a failure."""
@@ -138,9 +161,20 @@ class SharedAttempt:
         elif isinstance(failed := explain_error(self.context, self.transaction, error), Failed):
             self.result.failed[positions[0]] = failed
 
-    def _confirm(self, admitted: list[int], executed: list[int]) -> bool:
-        if skipped := [self.members[position].delivery.key for position in admitted[len(executed) :]]:
-            self.context.store.fence.forget(self.transaction.session, *skipped)
+    def _write_done(self, executed: list[int]) -> None:
+        session, store, consumer = self.transaction.session, self.context.store, self.context.delivery.key.consumer
+        if skipped := self._fenced.keys() - executed:
+            store.fence.forget(session, *(self._fenced[position].key for position in skipped))
+        members = {self._fenced[position].arrival.job_id: self.members[position] for position in executed}
+        if results := {job_id: member.keep() for job_id, member in members.items() if member.keep}:
+            keep_results(session, store, consumer, results)
+        relayed = (member.delivery for member in members.values() if member.delivery.relayed)
+        if finished := [delivery.arrival.job_id for delivery in relayed if removes_row(delivery.get_ticket())]:
+            delete_rows(session, store, consumer, finished)
+
+    def _confirm(self, executed: list[int]) -> bool:
+        self.callbacks.running(None)
+        self._write_done(executed)
         self._reach("work written", executed)
         if not isinstance(self.transaction.commit(), Committed):
             self.result.backoff = MAX_BACKOFF

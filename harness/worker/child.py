@@ -1,7 +1,7 @@
-"""In a process of the pool: a message becomes a delivery, and its outcome becomes the reply to the worker's parent.
+"""Run one delivery in a pool process, and turn its outcome into a reply to the worker's parent.
 
-Begin with `trace_job`. The parent acknowledges on the reply alone. So nothing that Celery does around the handler
-(result backend, signals, hooks) can change an outcome: it is committed before they see it.
+The parent acknowledges on the reply alone. The outcome is committed before the result backend, signals and hooks see
+it, so they cannot change it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from harness.jobs.task import JobTask
 from harness.observe import event_of
 from harness.runtime import Runtime
 from harness.worker import monitoring
-from harness.worker.hooks import pool_is_ending, tell, tracer_of
+from harness.worker.hooks import call_hooks, pool_is_ending, tracer_of
 
 log = logging.getLogger("harness")
 
@@ -46,14 +46,13 @@ JobCall = tuple[str, str, dict[str, Any], BrokerMessage, Any]
 
 
 class Reply(NamedTuple):
-    """What the parent acts on. `event` is for Celery's monitors, all behind it for the counts.
+    """A delivery's outcome, as sent to the parent.
 
-    `outcome` is completed, duplicate, stale, deferred or dead: that is committed. Or it is unrecorded: nothing is
-    committed, or a next step is not sent. Then the message must not be acknowledged, and `text` says why.
+    `outcome` is completed, duplicate, stale, deferred or dead, all of which are committed. Otherwise it is unrecorded:
+    the message must not be acknowledged, and `text` gives the reason. `event` is for Celery's monitors.
 
-    `cause`: why the job is deferred or dead. `times`: the `Times` of a completed one, as a plain tuple: that is pickled
-    in half the time. `delay`: seconds from the sending of a first delivery to its start.
-    `held`: PostgreSQL was away meanwhile.
+    The rest feeds the metrics. `cause` is why the job is deferred or dead, `times` is a completed job's `Times`,
+    `delay` is the seconds from sending to start, and `held` means that PostgreSQL was unavailable for a while.
     """
 
     outcome: str
@@ -68,10 +67,7 @@ class Reply(NamedTuple):
 def trace_job(
     name: str, uuid: str, request: dict[str, Any], received: BrokerMessage, decoded: Any
 ) -> tuple[int, Reply, float]:
-    """Run one delivery of a job; returns `(0, Reply, seconds)`, as Celery's pool wants it.
-
-    The parent submits this to the pool. Raises only when the pool ends this process.
-    """
+    """Run one delivery. Return `(0, reply, seconds)`, the shape Celery's pool expects."""
     started = time.monotonic()
     current = load_job(name, uuid, request, received, decoded)
     if isinstance(current, Failure):
@@ -101,7 +97,7 @@ def load_job(
     args = with_failure(task, args, received.message.headers)
     ask_result = asks_result(task, request, embed)
     request.update(embed, id=uuid, args=args, kwargs=kwargs, hostname=received.worker, is_eager=False)
-    _tell_of_delivery(request, received)
+    _restore_request(request, received)
     return CurrentDelivery(harness, task, delivery, ask_result, request)
 
 
@@ -110,44 +106,38 @@ def record_message(
     failure: Failure,
     name: str | None,
     follow: bool = True,
-    *,
-    digest: bytes | None = None,
-    payload: Any = None,
-    error: BaseException | None = None,
 ) -> tuple[int, Reply, float]:
-    """Record the failure of a message whose child died, or that no handler can run. Returns what `trace_job` does.
+    """Record the failure of a message that cannot run or whose process died. Returns the same as `trace_job`.
 
-    `digest` and `payload`: of the arguments, where somebody has read them. `error`: what the handler raised.
-
-    Without `follow` no next steps are sent: the parent has seen that nobody can even look at the body.
+    With `follow=False` the body is not decoded, so no errbacks are sent.
     """
     app = current_app._get_current_object()
     harness = Runtime.of(app)
     task = app.tasks.get(name) if name else None
     spec = task.spec if task is not None and getattr(task, "is_job", False) else None
-    delivery = delivery_of(received, harness.settings.service, spec.consumer if spec else None, digest)
-    if follow:  # it may have next steps: the body is read behind the commit only
+    delivery = delivery_of(received, harness.settings.service, spec.consumer if spec else None)
+    if follow:  # it may have callbacks, but the body is decoded only after the commit
         delivery = replace(delivery, has_next_steps=True)
     try:
-        outcome = Executor(harness.build_context(delivery, spec, payload), failure).run()
-    except Unrecorded as away:
-        log.error("%s", away)
-        return 0, Reply("unrecorded", str(away)), 0.0
+        outcome = Executor(harness.build_context(delivery, spec), failure).run()
+    except Unrecorded as error:
+        log.error("%s", error)
+        return 0, Reply("unrecorded", str(error)), 0.0
     harness.report(event_of(delivery.arrival, outcome))
     request = request_of(received, harness.accepts) if follow else None
-    reply = _reply(outcome, error, 0.0)
+    reply = _reply(outcome, None, 0.0)
     if request is not None:
         try:
             NextSteps(harness, task, delivery, request).follow(outcome)
         except Unpublished as unsent:
             reply = Reply("unrecorded", str(unsent))
     if spec is not None:
-        tell(task, request or Context(id=delivery.arrival.job_id, args=(), kwargs={}), outcome)
+        call_hooks(task, request or Context(id=delivery.arrival.job_id, args=(), kwargs={}), outcome)
     return 0, reply, 0.0
 
 
 class CurrentDelivery:
-    """The delivery that this process works on, from the message to the reply."""
+    """The state of the running delivery, shared by the executor and Celery's tracer."""
 
     def __init__(
         self,
@@ -161,19 +151,26 @@ class CurrentDelivery:
         self.harness, self.task, self.delivery, self.ask_result = harness, task, delivery, ask_result
         #: None until it is committed.
         self.outcome: Outcome | None = None
-        #: What the handler raised.
+        #: The handler's exception.
         self.error: BaseException | None = None
         self.unrecorded: Unrecorded | Unpublished | None = None
         self.followed = False
-        #: Was PostgreSQL away meanwhile?
+        #: Whether PostgreSQL was unavailable for a while.
         self.held = False
-        #: Are the hooks called that stand for the outcome?
-        self._told = False
+        #: Whether the failure or retry hooks have run.
+        self._hooks_called = False
         self._begun = False
+        self._attempted: Completed | Failure | None = None
 
-    def trace(self) -> Reply:
-        """Run the delivery inside Celery's tracer. An `outcome` that is already committed is only reported."""
+    def trace(self, attempted: Completed | Failure | None = None) -> Reply:
+        """Run the delivery inside Celery's tracer.
+
+        `attempted` is its result in a shared transaction, in which case the handler is not called again.
+        """
         started, delivery, request = time.monotonic(), self.delivery, self.request
+        self._attempted = attempted
+        if isinstance(attempted, Completed):
+            started -= sum(attempted.times or ())
         args, kwargs, delay = request["args"], request["kwargs"], None
         if delivery.sent_at is not None and delivery.eta is None and not (delivery.relayed or delivery.redelivered):
             delay = max(0.0, time.time() - delivery.sent_at.timestamp())  # the sender's clock may be ahead
@@ -187,7 +184,7 @@ class CurrentDelivery:
             if not self.followed:
                 self.follow(Context(request))
             if isinstance(self.outcome, (Dead, Deferred)):
-                self.tell(Context(request), None, traced=False)
+                self.call_hooks(Context(request), None, traced=False)
             if self.outcome is None or self.unrecorded is not None:
                 return Reply("unrecorded", str(self.unrecorded), held=self.held)
             return _reply(self.outcome, self.error, time.monotonic() - started)._replace(delay=delay, held=self.held)
@@ -195,11 +192,11 @@ class CurrentDelivery:
             CURRENT_DELIVERY.reset(token)
 
     def begins(self, task: Any) -> bool:
-        """Is this call of `task` the delivery's own run, not a nested call of the handler?"""
+        """Return whether this call of `task` starts the delivery, as opposed to being a nested call."""
         return self.task is task and not self._begun
 
     def run(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Bring the delivery to its outcome and tell Celery's tracer of it: a value, Retry, Ignore or an exception."""
+        """Decide the delivery, and pass the outcome to the tracer as a return value or an exception."""
         self.decide(args, kwargs)
         self.follow(self.task.request)
         match self.outcome:
@@ -218,17 +215,19 @@ class CurrentDelivery:
         raise AssertionError("a delivery that was decided has an outcome")
 
     def decide(self, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
-        """Deliver the job; `outcome` is then what was committed. Raises Unrecorded."""
+        """Run the executor and set `outcome`. Raises Unrecorded."""
         self._begun = True
-        if self.outcome is not None:
+        if isinstance(self._attempted, Completed):
+            self.outcome = self._attempted
+            self.harness.report(event_of(self.delivery.arrival, self.outcome, sum(self.outcome.times or ())))
             return
         started = time.perf_counter()
         harness, delivery = self.harness, self.delivery
-        context = harness.build_context(delivery, self.task.spec)
+        context = harness.build_context(delivery, self.task.spec, {"args": args, "kwargs": kwargs})
         keep, limit = step.keep_result if self.ask_result else None, get_enforced_limit(self.task, self.request)
-        call = Call(args, kwargs, self._call, keep, pool_is_ending, lambda: self._patience(started), limit)
+        call = Call(args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit)
         try:
-            self.outcome = Executor(context, call).run()
+            self.outcome = Executor(context, self._attempted or call).run()
         except Unrecorded as error:
             self.unrecorded = error
             raise
@@ -240,7 +239,7 @@ class CurrentDelivery:
         harness.report(event_of(delivery.arrival, self.outcome, time.perf_counter() - started))
 
     def follow(self, request: Any) -> None:
-        """Send the next steps. Called once for a delivery, whatever Celery's tracer does around it."""
+        """Send the callbacks and store the result. Called once per delivery."""
         self.followed = True
         if self.outcome is None or (isinstance(self.outcome, Completed) and not self.ask_result):
             return
@@ -249,16 +248,16 @@ class CurrentDelivery:
         except Unpublished as error:
             self.unrecorded = error
 
-    def tell(self, request: Any, raised: Exception | None, *, traced: bool = True) -> bool:
-        if self._told or self.outcome is None:
+    def call_hooks(self, request: Any, raised: Exception | None, *, traced: bool = True) -> bool:
+        if self._hooks_called or self.outcome is None:
             return False
-        self._told = tell(self.task, request, self.outcome, raised or self.error, traced=traced)
-        return self._told
+        self._hooks_called = call_hooks(self.task, request, self.outcome, raised or self.error, traced=traced)
+        return self._hooks_called
 
-    def _patience(self, started: float) -> float:
-        """Seconds to hold the message while PostgreSQL is away.
+    def _get_hold_timeout(self, started: float) -> float:
+        """Return the seconds to hold the message while PostgreSQL is unavailable.
 
-        At most half of what is left of the time limits: one that is hit meanwhile would count as a failed attempt.
+        This is at most half the remaining time limit, because reaching the limit would use up an attempt.
         """
         self.held = True
         hold = self.harness.settings.limits.outage_hold
@@ -267,12 +266,16 @@ class CurrentDelivery:
         left = min(limits, default=float("inf")) - (time.perf_counter() - started)
         return max(0.0, min(hold, left / 2))
 
-    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Any, job: Any) -> Any:
+    def prepare_result(self, result: Any) -> Any:
+        """Convert a handler's return value to JSON types if a result backend or a callback needs that."""
+        as_json = self.ask_result and self.harness.app.conf.result_serializer == "json"
+        return self.task.signature_of_handler.write_result(result) if as_json else result
+
+    def invoke(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Any, job: Any) -> Any:
+        """Call the handler with validated arguments, and remember what it raises."""
         self.error = None
         try:
-            result = self.task.invoke(args, kwargs, session, job)
-            as_json = self.ask_result and self.harness.app.conf.result_serializer == "json"
-            return self.task.signature_of_handler.write_result(result) if as_json else result
+            return self.prepare_result(self.task.invoke(args, kwargs, session, job))
         except BaseException as error:
             self.error = error
             raise
@@ -287,7 +290,7 @@ def get_enforced_limit(task: JobTask, request: dict[str, Any]) -> float | None:
 def _read(
     received: BrokerMessage, decoded: Any, accepts: Any
 ) -> tuple[list[Any], dict[str, Any], dict[str, Any]] | Failure:
-    """The message's arguments, and what Celery embeds beside them; or why no handler can run for it."""
+    """Return the message's `(args, kwargs, embed)`, or the reason they are unusable."""
     try:
         args, kwargs, embed = decoded or payload_of(received.message, accepts)
         if (problem := wrong_shape(args, kwargs, ())) is not None:
@@ -300,8 +303,8 @@ def _read(
         return Failure(Kind.undecodable, type(error).__name__, str(error))
 
 
-def _tell_of_delivery(request: dict[str, Any], received: BrokerMessage) -> None:
-    """Give the request of the handler what the parent has hidden from Celery, and the relay from other workers."""
+def _restore_request(request: dict[str, Any], received: BrokerMessage) -> None:
+    """Restore the request fields that the parent and the relay hid from Celery."""
     request["eta"] = received.marks.get(ETA) or received.header("eta")
     request["expires"] = received.header("expires")
     if HANDED_BACK in received.marks:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from harness.worker.child import JobCall, Reply, trace_job
 from harness.worker.progress import Progress
@@ -29,27 +29,23 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
     """
     started, progress = time.monotonic(), Progress(slot)
     calls, deadline = calls[: QUOTA.remaining + 1], started + START_WINDOW
-    replies: list[bytes] = []
+    replies: dict[int, bytes] = {}
 
     def publish(position: int, reply: Reply, seconds: float) -> bool:
-        replies.append(pickle.dumps((position, reply, seconds)))
-        return reply.outcome != "unrecorded" and progress.publish(replies[-1])
+        """Return False if the parent can only learn of this reply from the bundle's result."""
+        replies[position] = pickle.dumps((position, reply, seconds))
+        return reply.outcome != "unrecorded" and progress.publish(replies[position])
 
-    if shared:
-        for result in run_shared(calls, progress, deadline):
-            publish(*result)
-    if not replies:
-        for result in _run_each(calls, progress, deadline):
-            if not publish(*result):
-                break
-    QUOTA.remaining -= max(0, len(replies) - 1)
-    return 0, replies, time.monotonic() - started
-
-
-def _run_each(calls: Sequence[JobCall], progress: Progress, deadline: float) -> Iterator[tuple[int, Reply, float]]:
+    published = True
+    for result in run_shared(calls, progress, deadline) if shared else ():
+        published &= publish(*result)
     for position, call in enumerate(calls):
-        if time.monotonic() > deadline or not progress.claim(position + 1):
-            return
+        if position in replies:
+            continue
+        if not published or time.monotonic() > deadline or not progress.claim(position + 1):
+            break
         progress.set_running(position)
         _, reply, seconds = trace_job(*call)
-        yield position, reply, seconds
+        published = publish(position, reply, seconds)
+    QUOTA.remaining -= max(0, len(replies) - 1)
+    return 0, [*replies.values()], time.monotonic() - started

@@ -1,13 +1,13 @@
-"""Celery's hooks and signals around a job: who is told what, and when. The table in docs/howto/adopt.md says it.
+"""Call Celery's hooks and signals according to a job's committed outcome.
 
-Celery takes any exception around a task for the task's failure: also that of another hook or of the result backend, or
-that PostgreSQL is away. For a job the committed outcome counts. `tracer_of` is Celery's tracer with that rule, and
-`tell` calls the hooks, also where no handler could run or its process has died.
+Celery treats any exception around a task as its failure, including one from a hook or the result backend. For a job,
+only the committed outcome counts. The hooks also run when no handler could, or its process died.
 """
 
 from __future__ import annotations
 
 import logging
+import threading
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -29,66 +29,73 @@ from harness.delivery.types import CURRENT_DELIVERY
 
 log = logging.getLogger("harness")
 
+_BUILD_LOCK = threading.Lock()
+
 
 def tracer_of(job: Any) -> Callable[..., Any]:
-    """Celery's tracer of a job, in place of the one that each start of a worker makes.
+    """Return the job's Celery tracer. It is built on first use, after Sentry has wrapped `build_tracer`."""
+    tracer: Any = job.__trace__
+    if not hasattr(tracer, "is_job_tracer"):
+        # The tracer decides now whether it logs successes. A job's would be formatted only to be filtered out.
+        with _BUILD_LOCK:
+            disabled, trace.logger.disabled = trace.logger.disabled, True
+            try:
+                tracer = trace.build_tracer(job.name, job, job.app.loader, Info=_JobTraceInfo, app=job.app)
+            finally:
+                trace.logger.disabled = disabled
+        tracer.is_job_tracer = True
+        job.__trace__ = tracer
+    return cast(Callable[..., Any], tracer)
 
-    It is made at the first delivery in a process: by then Sentry has wrapped `build_tracer`.
-    """
-    made: Any = job.__trace__
-    if not hasattr(made, "is_of_job"):
-        made = trace.build_tracer(job.name, job, job.app.loader, Info=_Exceptional, app=job.app)
-        made.is_of_job = True
-        job.__trace__ = made
-    return cast(Callable[..., Any], made)
 
-
-class _Exceptional(trace.TraceInfo):  # type: ignore[misc]
-    """What the tracer does after an exception."""
+class _JobTraceInfo(trace.TraceInfo):  # type: ignore[misc]
+    """The tracer's handling of a retry or failure."""
 
     def handle_retry(self, task: Any, req: Any, store_errors: bool = True, **_: Any) -> None:
-        at_work = CURRENT_DELIVERY.get()
-        if at_work is not None:
-            at_work.tell(req, None)
+        current = CURRENT_DELIVERY.get()
+        if current is not None:
+            current.call_hooks(req, None)
         if store_errors:
-            with _harmless("the result backend", req):
+            with _log_errors("the result backend", req):
                 task.backend.mark_as_retry(req.id, self.retval.exc, ExceptionInfo().traceback, request=req)
         trace.info(trace.LOG_RETRY, {"id": req.id, "name": task.name, "exc": str(self.retval)})
 
     def handle_failure(self, task: Any, req: Any, **_: Any) -> None:
-        at_work = CURRENT_DELIVERY.get()
-        if at_work is None or not at_work.tell(req, self.retval):
+        current = CURRENT_DELIVERY.get()
+        if current is None or not current.call_hooks(req, self.retval):
             self.state = states.IGNORED  # for another state Celery calls `after_return`
         self._log_error(task, req, ExceptionInfo())
 
 
-def tell(job: Any, request: Any, outcome: Outcome, error: BaseException | None = None, *, traced: bool = False) -> bool:
-    """Tell the project that a job is dead, or that an attempt has failed and another follows. False for all else.
+def call_hooks(
+    job: Any, request: Any, outcome: Outcome, error: BaseException | None = None, *, traced: bool = False
+) -> bool:
+    """Call the failure or retry hooks for an outcome. Return False if it is neither.
 
-    `error` is what the handler raised. `traced`: Celery's tracer will call `after_return`.
+    `error` is the handler's exception. `traced` means that Celery's tracer will call `after_return`.
     """
     raised = error if isinstance(error, Exception) else None
     match outcome:
         case Dead(reason, _, failure, _, job_id):
-            if job_id is not None:  # a conflict: the message's own id stands for another job
+            if job_id is not None:  # a conflict: the message's ID belongs to another job
                 request = Context(request.__dict__, id=job_id)
-            with _telling(job, request):
-                _tell_of_death(job, request, raised or error_of(reason, failure), state_of(reason), traced)
+            with _hook_context(job, request):
+                _notify_failure(job, request, raised or error_of(reason, failure), state_of(reason), traced)
                 if reason in (Reason.revoked, Reason.expired):
-                    _tell_of_revoke(job, request, reason, failure)
+                    _notify_revoked(job, request, reason, failure)
         case Deferred(attempt, delay, failure) if attempt:
-            with _telling(job, request):
-                _tell_of_retry(job, request, raised or _lost(failure), delay)
+            with _hook_context(job, request):
+                _notify_retry(job, request, raised or _lost(failure), delay)
         case _:
             return False
     return True
 
 
-def _tell_of_death(job: Any, request: Any, error: Exception, state: str, traced: bool) -> None:
+def _notify_failure(job: Any, request: Any, error: Exception, state: str, traced: bool) -> None:
     about, einfo = (request.id, request.args, request.kwargs), _einfo(error)
-    with _harmless("on_failure", request):
+    with _log_errors("on_failure", request):
         job.on_failure(error, *about, einfo)
-    with _harmless("task_failure", request):
+    with _log_errors("task_failure", request):
         signals.task_failure.send(
             sender=job,
             task_id=request.id,
@@ -99,27 +106,27 @@ def _tell_of_death(job: Any, request: Any, error: Exception, state: str, traced:
             einfo=einfo,
         )
     if not traced:
-        with _harmless("after_return", request):
+        with _log_errors("after_return", request):
             job.after_return(state, error, *about, einfo)
 
 
-def _tell_of_revoke(job: Any, request: Any, reason: Reason, failure: Failure) -> None:
+def _notify_revoked(job: Any, request: Any, reason: Reason, failure: Failure) -> None:
     terminated, expired = failure.error_type == "Terminated", reason is Reason.expired
-    with _harmless("task_revoked", request):
+    with _log_errors("task_revoked", request):
         signals.task_revoked.send(sender=job, request=request, terminated=terminated, signum=None, expired=expired)
 
 
-def _tell_of_retry(job: Any, request: Any, error: Exception, delay: float) -> None:
+def _notify_retry(job: Any, request: Any, error: Exception, delay: float) -> None:
     einfo = _einfo(error)
-    with _harmless("on_retry", request):
+    with _log_errors("on_retry", request):
         job.on_retry(error, request.id, request.args, request.kwargs, einfo)
-    with _harmless("task_retry", request):
+    with _log_errors("task_retry", request):
         reason = Retry(exc=error, when=round(delay, 1))
         signals.task_retry.send(sender=job, request=request, reason=reason, einfo=einfo)
 
 
 def _lost(failure: Failure) -> Exception:
-    """The error of an attempt that was cut off, as Celery names it."""
+    """Return Celery's exception for an attempt that was cut off."""
     kinds: dict[Kind, type[Exception]] = {Kind.crashed: WorkerLostError, Kind.timed_out: TimeLimitExceeded}
     return kinds.get(failure.kind, JobError)(f"{failure.error_type}: {failure.message}")
 
@@ -134,8 +141,8 @@ def _einfo(error: Exception) -> ExceptionInfo:
 
 
 @contextmanager
-def _telling(job: Any, request: Any) -> Iterator[None]:
-    """`self.request` is the job's, also in a process that did not run it. The delivery is over."""
+def _hook_context(job: Any, request: Any) -> Iterator[None]:
+    """Set `self.request` for hooks, which run outside the delivery and possibly in another process."""
     token = CURRENT_DELIVERY.set(None)
     job.request_stack.push(request)
     try:
@@ -146,11 +153,8 @@ def _telling(job: Any, request: Any) -> Iterator[None]:
 
 
 @contextmanager
-def _harmless(what: str, request: Any) -> Iterator[None]:
-    """Log what the project's code raises: the outcome is committed, and the next hook is to be called, too.
-
-    The error's text may quote the payload, and is left out.
-    """
+def _log_errors(what: str, request: Any) -> Iterator[None]:
+    """Log and suppress an exception from application code, omitting its message, which may quote the payload."""
     try:
         yield
     except BaseException as error:
@@ -162,5 +166,5 @@ def _harmless(what: str, request: Any) -> Iterator[None]:
 
 
 def pool_is_ending(error: BaseException) -> bool:
-    """Has the pool's own signal handler begun to end this process? Then the job is cut off, it has not failed."""
+    """Return whether the pool's signal handler raised this exception to stop the process."""
     return isinstance(error, SystemExit) and billiard_common._should_have_exited[0]

@@ -83,7 +83,12 @@ class Progress:
     def claim(self, count: int) -> bool:
         """Claim the first `count` jobs. Return False if the parent has stopped the bundle."""
         _memory[self._start + _CLAIMED] = count
-        return not _memory[self._start + _STOPPED]
+        return not self.is_stopped
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the parent has stopped the bundle."""
+        return bool(_memory[self._start + _STOPPED])
 
     def set_running(self, position: int | None) -> None:
         """Name the job that a crash would be attributed to."""

@@ -2,118 +2,164 @@
 
 from __future__ import annotations
 
+import logging
 import math
+import pickle
+import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
-from celery import current_app, signals
+from celery import current_app
 from celery._state import _task_stack
-from celery.app import trace
 from celery.app.task import Context
 from sqlalchemy.orm import Session
 
+from harness.canvas.step import keep_result
 from harness.core.failure import Failure
 from harness.core.outcome import Completed
-from harness.delivery.bundle import BundleCallbacks, Member, SharedAttempt
+from harness.delivery.bundle import BundleCallbacks, BundleResult, Member, SharedAttempt, can_share
 from harness.delivery.context import Handler
 from harness.delivery.types import Batch, Job, build_job
-from harness.observe import event_of
+from harness.jobs.task import JobTask
 from harness.runtime import Runtime
-from harness.worker.child import CurrentDelivery, JobCall, Reply, get_enforced_limit, load_job, record_message
+from harness.worker.child import CurrentDelivery, JobCall, Reply, get_enforced_limit, load_job
 from harness.worker.hooks import pool_is_ending
 from harness.worker.progress import Progress
+from harness.worker.receivers import find_active_receiver
 
-#: Per task: the time until which its jobs do not share transactions, and the length of that period.
-_apart: dict[str, tuple[float, float]] = {}
+log = logging.getLogger("harness")
+
 #: Seconds without sharing after the first lock conflict. Doubles with each further one.
 FIRST_BACKOFF = 0.5
 
 
 @dataclass(slots=True)
-class _Member:
-    """A first delivery with valid arguments."""
+class Backoff:
+    """The period during which a task's jobs do not share transactions."""
+
+    until: float = 0.0
+    seconds: float = 0.0
+
+    def update(self, limit: float) -> None:
+        """Double the period, up to `limit` seconds. Zero means that sharing worked; infinity ends it for good."""
+        seconds = limit if limit == math.inf else min(limit, max(FIRST_BACKOFF, 2 * self.seconds))
+        self.until, self.seconds = time.monotonic() + seconds, seconds or self.seconds / 2
+
+
+_backoffs: defaultdict[str, Backoff] = defaultdict(Backoff)
+
+
+@dataclass(slots=True)
+class _SharedJob:
+    """A first delivery with its validated arguments."""
 
     current: CurrentDelivery
-    job: Job
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
     result: Any = None
 
-    def __call__(self, session: Session, job: Job) -> Any:
-        task = self.current.task
-        task.request_stack.push(Context(self.current.request, called_directly=False))
-        try:
-            self.result = task.invoke(self.args, self.kwargs, session, job)
-        finally:
-            task.request_stack.pop()
-        return self.result
+    def invoke(self, session: Session, job: Job) -> None:
+        with _task_context(self.current.task, self.current.request):
+            self.result = self.current.invoke(self.args, self.kwargs, session, job)
+
+    def as_member(self) -> Member:
+        keep = (lambda: keep_result(self.result)) if self.current.ask_result else None
+        return Member(self.current.delivery, self.invoke, keep)
 
 
 def run_shared(calls: Sequence[JobCall], progress: Progress, deadline: float) -> Iterator[tuple[int, Reply, float]]:
     """Yield `(position, reply, seconds)` for each job that gets an outcome. The jobs have one task and one tenant."""
-    task, started = current_app.tasks[calls[0][0]], time.monotonic()
-    until, span = _apart.get(task.name, (0.0, 0.0))
-    if started < until or signals.task_prerun.receivers or trace.task_has_custom(task, "before_start"):
+    task = current_app.tasks[calls[0][0]]
+    if not _may_share(task):
         return
     first = {call[1]: position for position, call in reversed([*enumerate(calls)])}  # of each job ID
-    members = {position: member for position in sorted(first.values()) if (member := _load(calls[position]))}
-    if len(members) < 2 or started > deadline or not progress.claim(len(calls)):
+    jobs = {position: job for position in sorted(first.values()) if (job := _load(calls[position]))}
+    if len(jobs) < 2 or time.monotonic() > deadline or not progress.claim(len(calls)):
         return
-    harness, spec = Runtime.of(task.app), task.spec
-    ready = {position: Member(member.current.delivery, member) for position, member in members.items()}
+    callbacks = BundleCallbacks(
+        running=progress.set_running,
+        interrupts=pool_is_ending,
+        stop=lambda: progress.is_stopped or time.monotonic() > deadline,
+        batch=(lambda positions: _bind_batch([jobs[n] for n in positions])) if task.spec.signature.several else None,
+    )
+    started, result = time.monotonic(), _attempt(jobs, callbacks)
+    _backoffs[task.name].update(result.backoff)
+    for position, times in result.done.items():
+        progress.set_running(position)
+        reporting, job = time.monotonic(), jobs[position]
+        reply = job.current.trace(Completed(job.result, times=times))
+        yield position, reply, sum(times) + time.monotonic() - reporting
+    for position, failed in result.failed.items():
+        current = jobs[position].current
+        current.error = failed.error
+        yield position, current.trace(failed.failure), time.monotonic() - started
 
-    def call_once(positions: Sequence[int]) -> Handler:
-        chosen = [members[position] for position in positions]
-        batch = Batch([v for m in chosen for v in (*m.args, *m.kwargs.values())], [m.job for m in chosen])
-        return lambda session, _: task.invoke_once(batch, session)
 
-    once = call_once if spec.signature.several else None
-    callbacks = BundleCallbacks(progress.set_running, pool_is_ending, lambda: time.monotonic() > deadline, once)
-    context = harness.build_context(next(iter(ready.values())).delivery, spec)
-    _task_stack.push(task)
-    task.request_stack.push(Context(called_directly=False, hostname=calls[0][3].worker, delivery_info={}))
+def _may_share(task: JobTask) -> bool:
+    backoff = _backoffs[task.name]
+    if time.monotonic() < backoff.until:
+        return False
+    if receiver := find_active_receiver(task, Runtime.of(task.app).settings.passive_receivers):
+        log.warning(
+            "Jobs of %s do not share transactions, because %s runs around each handler. If it only observes jobs, add "
+            "it to harness_passive_receivers.",
+            task.name,
+            receiver,
+        )
+        backoff.update(math.inf)
+    return receiver is None
+
+
+def _load(call: JobCall) -> _SharedJob | None:
+    """Return None for a message that needs its own transaction."""
+    # A handler may modify its arguments, and the job may run again after a rollback, so it gets a copy.
+    name, uuid, request, received, decoded = call
+    current = load_job(name, uuid, dict(request), received, pickle.loads(pickle.dumps(decoded)))
+    if isinstance(current, Failure):
+        return None
+    spec = current.task.spec
+    if not can_share(current.delivery, spec, current.harness.settings.limits_of(spec)):
+        return None
     try:
-        result = SharedAttempt(context, ready, callbacks).run(get_enforced_limit(task, calls[0][2]))
+        return _SharedJob(current, *spec.signature.validate(current.request["args"], current.request["kwargs"]))
+    except Exception:
+        return None
+
+
+def _attempt(jobs: Mapping[int, _SharedJob], callbacks: BundleCallbacks) -> BundleResult:
+    first = next(iter(jobs.values())).current
+    context = first.harness.build_context(first.delivery, first.task.spec)
+    members = {position: job.as_member() for position, job in jobs.items()}
+    # Without a scope, Sentry tags set by these handlers would stick to every later job in this process.
+    with getattr(sys.modules.get("sentry_sdk"), "isolation_scope", nullcontext)():
+        return SharedAttempt(context, members, callbacks).run(get_enforced_limit(first.task, first.request))
+
+
+def _bind_batch(jobs: Sequence[_SharedJob]) -> Handler:
+    first = jobs[0].current
+    items = [item for job in jobs for item in (*job.args, *job.kwargs.values())]
+    batch = Batch(items, [build_job(job.current.delivery, None) for job in jobs])
+
+    def invoke(session: Session, _: Job) -> None:
+        with _task_context(first.task, {"hostname": first.delivery.worker, "delivery_info": {}}):
+            result = first.task.invoke_once(batch, session)
+        for job in jobs:
+            job.result = job.current.prepare_result(result)
+
+    return invoke
+
+
+@contextmanager
+def _task_context(task: JobTask, request: Mapping[str, Any]) -> Iterator[None]:
+    """Set `current_task` and `self.request`, as the tracer would."""
+    _task_stack.push(task)
+    task.request_stack.push(Context(request, called_directly=False))
+    try:
+        yield
     finally:
         task.request_stack.pop()
         _task_stack.pop()
-    if (apart := result.backoff) < math.inf:
-        apart = min(apart, max(FIRST_BACKOFF, 2 * span))
-    _apart[task.name] = (started + apart, apart or span / 2)
-    for position, times in result.done.items():
-        current = members[position].current
-        current.outcome = Completed(members[position].result, times=times)
-        harness.report(event_of(current.delivery.arrival, current.outcome, sum(times)))
-        progress.set_running(position)
-        yield position, current.trace(), sum(times)
-    for position, failed in result.failed.items():
-        current = members[position].current
-        _, reply, _ = record_message(
-            calls[position][3],
-            failed.failure,
-            task.name,
-            digest=current.delivery.arrival.digest,
-            payload={"args": current.request["args"], "kwargs": current.request["kwargs"]},
-            error=failed.error,
-        )
-        yield position, reply, time.monotonic() - started
-
-
-def _load(call: JobCall) -> _Member | None:
-    """Return None for a message that needs its own transaction."""
-    current = load_job(*call)
-    if isinstance(current, Failure) or current.ask_result:
-        return None
-    delivery, arrival, spec = current.delivery, current.delivery.arrival, current.task.spec
-    if call[3].marks or delivery.redelivered or delivery.revoked or delivery.eta or delivery.expires:
-        return None
-    too_old = current.harness.settings.limits_of(spec).too_old
-    if arrival.ordering_key or (delivery.sent_at and time.time() - delivery.sent_at.timestamp() > too_old / 2):
-        return None
-    try:
-        args, kwargs = spec.signature.validate(current.request["args"], current.request["kwargs"])
-    except Exception:
-        return None
-    return _Member(current, build_job(delivery, None), args, kwargs)

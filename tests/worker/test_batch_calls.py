@@ -7,6 +7,7 @@ import pickle
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -19,10 +20,9 @@ from harness.brokers.messages import BrokerMessage
 from harness.core.errors import SignatureError
 from harness.core.message import Message
 from harness.db.database import Database
-from harness.delivery.bundle import MAX_BACKOFF, BundleResult
 from harness.testing import Jobs
-from harness.worker import shared
-from harness.worker.child_bundles import START_WINDOW, run_bundle
+from harness.worker import child_bundles, shared
+from harness.worker.child_bundles import run_bundle
 from harness.worker.progress import Progress
 
 
@@ -32,7 +32,8 @@ class Credit:
 
 
 @pytest.fixture
-def app(database: str) -> Iterator[Celery]:
+def app(database: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celery]:
+    monkeypatch.setattr(child_bundles, "START_WINDOW", 60.0)
     made = Celery("batches", broker="memory://", set_as_current=True)
     made.conf.harness_database_url = database
     yield made
@@ -45,7 +46,7 @@ def run(name, accounts, **headers):
     for account in accounts:
         body, own = json.dumps([[{"account": account}], {}, {}]).encode(), {"id": uuid4().hex, "task": name, **headers}
         received = BrokerMessage(Message(body, "application/json", "utf-8", own, {}, "q"), redelivered=False)
-        calls.append((name, own["id"], {**own, "delivery_info": {}}, received, None))
+        calls.append((name, own["id"], {**own, "delivery_info": {}}, received, json.loads(body)))
     _, replies, _ = run_bundle(calls, Progress.allocate().slot, True)
     return {position: reply.outcome for position, reply, _ in map(pickle.loads, replies)}
 
@@ -61,7 +62,10 @@ def test_one_call_for_each_tenant(app: Celery) -> None:
 
     harness = Harness(app)
     harness.job(name="credit_each_tenant", shared=False)(credit)
-    assert run("credit_each_tenant", [0, 2, 4, "seven"], harness_tenant="a") == dict.fromkeys(range(3), "completed")
+    assert run("credit_each_tenant", [0, 2, 4, "seven"], harness_tenant="a") == {
+        **dict.fromkeys(range(3), "completed"),
+        3: "dead",
+    }
     assert (tenants, calls) == (["a"], [([0, 2, 4], 3)])
 
 
@@ -86,27 +90,31 @@ def test_external_effects_are_not_for_many_at_once(app: Celery) -> None:
         def charge(session: Session, credits: Batch[Credit]) -> None: ...
 
 
-def test_who_is_left_after_a_slow_call_has_whole_time_limits(app: Celery) -> None:
-    """The limits of the process began with the call: nobody may run on what is left of them."""
+def test_no_job_starts_after_a_slow_failed_batch(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(child_bundles, "START_WINDOW", 1.0)
     sizes: list[int] = []
 
     def credit(session: Session, credits: Batch[Credit]) -> None:
         sizes.append(len(credits))
-        time.sleep(2 * START_WINDOW)
+        time.sleep(1.1)
         raise ValueError
 
     Harness(app).job(name="credit_slowly", shared=False)(credit)
     assert (run("credit_slowly", range(3)), sizes) == ({}, [3])
 
 
-def test_who_meets_others_again_and_again_parts_for_longer(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
-    def credit(session: Session, credits: Batch[Credit]) -> None: ...
+def test_backoff_doubles_with_each_lock_conflict() -> None:
+    backoff, periods = shared.Backoff(), []
+    for limit in (*[10] * 7, 0):
+        backoff.update(limit)
+        periods.append(backoff.seconds)
+    assert periods == [0.5, 1, 2, 4, 8, 10, 10, 5]
 
-    Harness(app).job(name="credit_hot_rows", shared=False)(credit)
-    monkeypatch.setattr(shared.SharedAttempt, "run", lambda *_: BundleResult(backoff=MAX_BACKOFF))
-    spans = []
-    for _ in range(7):
-        run("credit_hot_rows", [1, 2])
-        spans.append(shared._apart["credit_hot_rows"][1])
-        shared._apart["credit_hot_rows"] = (0.0, spans[-1])  # as if that time were over
-    assert spans == [0.5, 1, 2, 4, 8, 10, 10]
+
+def test_job_rerun_after_rollback_gets_unmodified_arguments(app: Celery) -> None:
+    def credit(session: Session, credits: Batch[Any]) -> None:
+        if [item.pop("account") for item in credits] != [1]:
+            raise ValueError
+
+    Harness(app).job(name="credit_and_modify", shared=False)(credit)
+    assert run("credit_and_modify", [1, 1]) == {0: "completed", 1: "completed"}

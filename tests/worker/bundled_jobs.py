@@ -1,0 +1,45 @@
+"""Worker module: one handler as single, `together=` and `Batch` jobs, which journal their calls and successes."""
+
+import os
+import signal
+import time
+import traceback
+
+from celery import signals
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from harness import Batch, Job, Permanent
+from tests.worker.app import effect, harness, once
+from tests.worker.production import note
+
+
+def work(session: Session, job: Job, action: str) -> str:
+    note(job.id, "handler")
+    bundled = any(frame.name == "run_bundle" for frame in traceback.extract_stack())
+    effect(session, job, f"{os.getpid()} {session.scalar(text('SELECT pg_current_xact_id()'))} {bundled}")
+    if action == "fail":
+        raise Permanent("failed")
+    if action == "crash":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if action == "slow":
+        time.sleep(0.4)
+    return action
+
+
+def work_batch(session: Session, actions: Batch[str]) -> str:
+    return [work(session, job, action) for job, action in zip(actions.jobs, actions, strict=True)][-1]
+
+
+harness.job(name="first", policy=once)(work)
+harness.job(name="second", policy=once)(work)
+harness.job(name="together", policy=once, together=20)(work)
+harness.job(name="limited", policy=once, together=20, soft_time_limit=2)(work)
+harness.job(name="batch", policy=once)(work_batch)
+
+
+@signals.task_success.connect
+def on_success(sender, **_):
+    with harness.database.engine.connect() as connection:
+        rows = connection.scalar(text("SELECT count(*) FROM ledger WHERE job_id = :id"), {"id": sender.request.id})
+    note(sender.request.id, f"success with {rows} committed")
