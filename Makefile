@@ -61,11 +61,11 @@ screenshots: $(READY) ## The pictures of Flower, the console and Prometheus in d
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/pages/test_week.py
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/watch/test_end_to_end.py
 
-bench: $(READY) $(READY_FOR_PEERS) ## What a job costs against plain Celery and a fence by hand, on both brokers; eight minutes
-	$(BIN)/python -m benchmarks
+bench: $(READY) $(READY_FOR_PEERS) ## Compare jobs with plain Celery in each profile; about ten minutes. ARGS="--profile bare"
+	$(BIN)/python -m benchmarks $(ARGS)
 
-bench-peers: $(READY) $(READY_FOR_PEERS) ## The same job in dramatiq, PgQueuer, Procrastinate, celery-batches; ten minutes
-	$(BIN)/python -m benchmarks.peers
+bench-peers: $(READY) $(READY_FOR_PEERS) ## Compare with other job queues and a hand-written fence; about six minutes
+	$(BIN)/python -m benchmarks.peers $(ARGS)
 	$(BIN)/python docs/make/peers.py
 
 bench-relay: $(READY) ## How fast the relay is: latency, rows a second, keys, a million rows; about five minutes a broker
