@@ -21,6 +21,7 @@ from harness.core import outcome
 from harness.core.failpoints import failpoint
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Event, Events, JobDead, Outcome, Stale
 from harness.core.quoting import quote_positional
+from harness.core.reasons import is_tracked
 from harness.core.text import with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
@@ -234,6 +235,8 @@ def send_to_sentry(event: Event) -> None:
     if not sentry_sdk.get_client().is_active():
         return
     ignore_logger("harness.events")
+    if is_tracked(event.consumer) and event.error_type not in ("WorkerVanished", "Cancelled"):
+        return  # Celery has handled this failure, so Sentry's own integrations have seen it
     with sentry_sdk.new_scope() as scope:
         scope.fingerprint = ["harness", event.consumer, str(event.reason), event.fingerprint]
         for key, value in (

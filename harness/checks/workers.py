@@ -8,12 +8,14 @@ from kombu.utils.imports import symbol_by_name
 from harness.checks.facts import Facts
 from harness.checks.finding import NOTE, Answer, Found, Start, Verdict, check
 from harness.jobs.task import JobTask
-from harness.store.heartbeats import BEAT, RECEIVER, RELAY, receiver_of
+from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, receiver_of
 from harness.worker.consumer import Consumer
 
 _PICKLE = "application/x-python-serialize"
 #: Seconds after the last heartbeat. They leave one every 15 s.
 FRESH = 60.0
+#: The revision from which watch processes can cover for beat.
+MAINTENANCE_REVISION = "0024"
 NO_TABLE: Found = (
     Answer(Verdict.unknown, "", ""),
     "The schema has no table presence. It is of an older release, or the role may not read it.",
@@ -117,8 +119,7 @@ def cancel_on_connection_loss(facts: Facts) -> Iterator[Found]:
     "beat, `harness_prune_every`, `harness_replay_every`",
     Answer(
         Verdict.warning,
-        means="Without beat, old fences and closed dead letters are not pruned, and jobs with a gate are not replayed. "
-        "Retries go on.",
+        means="Without beat or a watch process, nothing is pruned and `can_replay` is never called. Retries continue.",
         do="Run one, beside workers, which run its tasks: celery -A yourapp beat",
     ),
     start=Start.no,
@@ -132,7 +133,10 @@ def beat_seen(facts: Facts) -> Iterator[Found]:
         yield NO_TABLE
         return
     ages = [sign.age for sign in facts.server.heartbeats if sign.role == BEAT]
-    if not ages:
+    is_watched = any(sign.role == WATCH and sign.age <= FRESH for sign in facts.server.heartbeats)
+    if not ages and is_watched and (facts.server.revision or "") >= MAINTENANCE_REVISION:
+        yield NOTE, "No beat was seen. Watch processes run the maintenance tasks."
+    elif not ages:
         yield "No beat was ever seen."
     elif min(ages) > 3 * min(every) + 60:
         yield f"No beat was seen for {min(ages):.0f} s. Its tasks should run every {min(every):g} s."

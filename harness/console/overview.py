@@ -237,7 +237,7 @@ def _kind(sign: Heartbeat) -> tuple[str, str]:
 MEANS = {
     RELAY: ("Retries and replays are not sent.", "Start a worker, or a relay."),
     RECEIVER: ("The messages of its source stay in their queue.", "Start a worker, or a receiver."),
-    BEAT: ("Jobs of the schedule are not sent, and nothing is replayed by itself. Retries go on.", "Start beat again."),
+    BEAT: ("Scheduled jobs are not sent. Retries and maintenance continue.", "Start beat again."),
 }
 
 

@@ -351,7 +351,7 @@ def _of_heartbeats(session: Session, harness: Runtime) -> Iterator[Alert]:
     means = {
         RELAY: "Retries, replays and enqueued jobs are not sent. Start a worker, or a relay.",
         RECEIVER: "The messages of its source are not taken in. Start a worker, or a receiver.",
-        BEAT: "Nothing is pruned, and nothing replayed by a gate. Start beat.",
+        BEAT: "Scheduled tasks are not running; watch processes cover only maintenance. Start beat.",
     }
     for (role, name), age in ages.items():
         usual = every.get(name) if role == BEAT else 0.0

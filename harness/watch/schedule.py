@@ -1,7 +1,4 @@
-"""The harness's own tasks that beat sends: `harness.prune`, `harness.replay`, `harness.alert`, `harness.seal`.
-
-Begin with `install_tasks`.
-"""
+"""Define the harness's maintenance tasks and add them to beat's schedule."""
 
 import logging
 from collections.abc import Callable
@@ -45,31 +42,28 @@ _EVERY = (
 
 
 def install_tasks(harness: Runtime) -> None:
-    """Register the tasks with the app, and put those into its schedule that need no person.
-
-    Each may run any number of times at once and be delivered more than once: two beats do no harm.
-    """
+    """Register the tasks and schedule the periodic ones. All are idempotent and safe to run concurrently."""
     app = harness.app
     options: dict[str, Any] = {"base": Task, "acks_late": True, "shared": False}
 
     @app.task(name=PRUNE, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def prune() -> dict[str, int]:
-        """Delete fences and dead letters that nothing can need any more."""
+        """Delete expired fences and closed dead letters."""
         _send_heartbeat(harness, PRUNE)
-        return _patiently(harness, partial(run_prune, harness))
+        return _retry_during_outage(harness, partial(run_prune, harness))
 
     @app.task(name=REPLAY, **options)  # type: ignore[untyped-decorator]
     def replay(letter_ids: list[int] | None = None, actor: str = REPLAY, reason: str | None = None) -> dict[str, int]:
-        """Replay these dead letters. Without any, those that the `can_replay` of their jobs allows."""
+        """Replay the given dead letters, or by default those that their job's `can_replay` accepts."""
         if letter_ids is None:
             _send_heartbeat(harness, REPLAY)
-            return _patiently(harness, partial(run_sweep, harness, actor))
+            return _retry_during_outage(harness, partial(run_sweep, harness, actor))
         service = harness.settings.service
         return replay_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason=reason)
 
     @app.task(name=DISCARD, **options)  # type: ignore[untyped-decorator]
     def discard(letter_ids: list[int], reason: str, actor: str = DISCARD) -> dict[str, int]:
-        """Close these dead letters for good; their jobs will not run. Not in the schedule: a person decides."""
+        """Close the given dead letters without running their jobs. Never scheduled."""
         service = harness.settings.service
         return discard_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason)
 
@@ -77,17 +71,17 @@ def install_tasks(harness: Runtime) -> None:
 
     @app.task(name=ALERT, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def alert() -> dict[str, int]:
-        """Send alerts, also where no `harness watch` runs. Report the dead letters whose own process has died."""
+        """Record lost tracked tasks and send alerts, even if no watch process is running."""
         with suppress(DatabaseUnavailable):
             reaper(harness)
-        return _patiently(harness, partial(run_alert, harness))
+        return _retry_during_outage(harness, partial(run_alert, harness))
 
     sealer = audit_seals.Sealer()
 
     @app.task(name=SEAL, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def seal() -> dict[str, int]:
         """Seal the new rows of the audit log."""
-        return _patiently(harness, lambda: {"sealed": sealer(harness)})
+        return _retry_during_outage(harness, lambda: {"sealed": sealer(harness)})
 
     schedule = partial(_schedule, harness)
     app.on_after_configure.connect(schedule, sender=app, weak=False)
@@ -99,7 +93,7 @@ def install_tasks(harness: Runtime) -> None:
 def run_prune(
     harness: Runtime, progress: Callable[[str, int], None] | None = None, actor: str = PRUNE
 ) -> dict[str, int]:
-    """Prune by the app's settings; see `harness.prune`."""
+    """Prune with the app's retention settings, and return the counts."""
     settings = harness.settings
     kept = None if settings.keep_received is None else timedelta(days=settings.keep_received)
     prune_received(harness.database, harness.store, settings.service, kept)
@@ -116,14 +110,14 @@ def run_prune(
     )
     try:
         harness.attachments.sweep(harness.database, harness.store, settings.service, settings.attach_ttl, unpacked_body)
-    except OSError as error:  # and what other file systems make of theirs
+    except OSError as error:  # fsspec drivers raise subclasses
         log.error("prune: old attached contents can't be removed: %s", error)
         counts["failed"] += 1
     return with_old_keys(counts, PRUNE_COUNTS)
 
 
 def run_sweep(harness: Runtime, actor: str) -> dict[str, int]:
-    """Sweep the dead letters of the app's jobs; see `harness.replay`."""
+    """Replay the dead letters that `can_replay` accepts, and return the counts."""
     decode = partial(arguments_of, harness.app)
     counts = sweep(harness.database, harness.store, harness.jobs(), actor, harness.events, decode)
     for source in harness.sources.values():  # messages drained from a broker's dead-letter queue belong to a source
@@ -134,19 +128,19 @@ def run_sweep(harness: Runtime, actor: str) -> dict[str, int]:
 
 
 def run_alert(harness: Runtime) -> dict[str, int]:
-    """Report forgotten dead letters (see `harness.observe`), and do what `harness watch` does for alerts."""
+    """Report dead letters whose worker died before reporting them, and send pending alerts."""
     settings = harness.settings  # read first: it subscribes the log and Sentry
     reported = report_forgotten(harness.database, harness.store, settings.service, harness.events)
     return {"reported": reported, **watch_alerts(harness, patience=LEASE / 2)}
 
 
 def _send_heartbeat(harness: Runtime, task: str) -> None:
-    """A sweep that runs shows that a beat is at work: `harness check` looks for that."""
+    """Record that beat's task reached a worker. `harness check` and the watch process read this."""
     HeartbeatSender(harness.database, harness.store.heartbeats, harness.settings.service, BEAT, task).send()
 
 
-def _patiently(harness: Runtime, run: Callable[[], dict[str, int]]) -> dict[str, int]:
-    """Wait for a database that is away for a moment, as a job does."""
+def _retry_during_outage(harness: Runtime, run: Callable[[], dict[str, int]]) -> dict[str, int]:
+    """Call `run`, retrying during a short database outage."""
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
         wait=tenacity.wait_random_exponential(multiplier=0.5, max=10),
@@ -157,7 +151,7 @@ def _patiently(harness: Runtime, run: Callable[[], dict[str, int]]) -> dict[str,
 
 
 def _schedule(harness: Runtime, sender: Any, **_: Any) -> None:
-    """Add our entries to `beat_schedule`; one of the project's own with the same name stays in place of ours."""
+    """Add the periodic tasks to `beat_schedule`. An application's entry with the same name takes precedence."""
     ours: dict[str, Any] = {}
     written = project_keys(sender.conf)
     for name, key, default in _EVERY:
@@ -167,7 +161,7 @@ def _schedule(harness: Runtime, sender: Any, **_: Any) -> None:
         except ValueError as error:
             raise ConfigError(f"harness_{key}: {error}") from None
         if every is not None:
-            # A run that no worker has taken before the next one is due is not worth running.
+            # Expire each message when the next one is due.
             options = {"expires": float(every), "ignore_result": True}
             ours[name] = {"task": name, "schedule": float(every), "options": options}
     theirs = dict(sender.conf.beat_schedule or {})

@@ -1,7 +1,6 @@
-"""The process that does what can wait: `celery -A app harness watch`, which each worker also starts as its child.
+"""The watch process: alerts, bulk operations, audit sealing, lost tracked tasks and overdue maintenance.
 
-It counts causes, sends alerts and seals the audit log. No job waits for any of that. Any number may run at once: each
-chore sees to it by itself that nothing is done twice.
+Each worker starts one, and `harness watch` runs one in the foreground. Every chore is safe to run concurrently.
 """
 
 import logging
@@ -28,7 +27,7 @@ log = logging.getLogger("harness")
 
 @dataclass(frozen=True, slots=True)
 class Chore:
-    """Something that is done every so many seconds. `run` may raise: the error is logged, and the next run follows."""
+    """A function that runs at an interval of `every` seconds. Its errors are logged."""
 
     name: str
     every: float
@@ -46,7 +45,7 @@ CHORES = (
 
 
 def run_watch(harness: Runtime, worker: str = "") -> None:
-    """Watch in the foreground until SIGTERM or SIGINT. As the child of a `worker` that counts, answer its port."""
+    """Run until SIGTERM or SIGINT. As the child of `worker`, also serve that worker's metrics."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
@@ -54,7 +53,7 @@ def run_watch(harness: Runtime, worker: str = "") -> None:
         if find_spec("prometheus_client") is None:
             log.error("harness_metrics_port needs an extra: pip install 'celery-job-harness[metrics]'")
         else:
-            from harness.watch.metrics_port import Port  # what the extra brings
+            from harness.watch.metrics_port import Port  # needs the metrics extra
 
             Port(harness, harness.counts.outward).open()
     start_maintenance(harness, stop)
@@ -72,7 +71,7 @@ def start_maintenance(harness: Runtime, stop: threading.Event) -> None:
 
 
 def watch(harness: Runtime, stop: threading.Event, chores: tuple[Chore, ...] = CHORES, name: str = "") -> None:
-    """Do the chores, each in its time, until `stop` is set. The heartbeat has the `name`, or the host's."""
+    """Run the chores until `stop` is set, with a heartbeat under `name` or the host name."""
     name = name or platform.node() or "?"
     heartbeat = HeartbeatSender(harness.database, harness.store.heartbeats, harness.settings.service, WATCH, name)
     _run_chores(harness, stop, (Chore("heartbeat", EVERY, lambda _: heartbeat.send()), *chores))
@@ -95,7 +94,7 @@ def _run_chores(harness: Runtime, stop: threading.Event, chores: tuple[Chore, ..
 
 
 def _log(chore: Chore, error: Exception, failures: int) -> None:
-    """Log the first failure in a row, and then ever fewer: an outage is no news each second."""
+    """Log the 1st, 10th and every 100th consecutive failure."""
     if failures not in (1, 10) and failures % 100:
         return
     if isinstance(error, DatabaseUnavailable):
