@@ -47,7 +47,8 @@ nav:
   - Tutorial: tutorial.md
   - How to:
       - Adopt it in a project: howto/adopt.md
-      - From plain Celery: howto/from-plain-celery.md
+      - Migrating from Celery: howto/from-plain-celery.md
+      - Tracked tasks: howto/tracking.md
       - FastAPI: howto/fastapi.md
       - Flask: howto/flask.md
       - Django: howto/django.md

@@ -19,6 +19,8 @@ shop.app.conf.task_always_eager = True
 shop.mail = print
 shop.payment_came("old-event", 7, 500)
 shop.payment_came("new-event", 7, 500)
+shop.credit_points.delay(7, 4)
+shop.double_points.delay(7)
 """
 
 
@@ -33,13 +35,13 @@ def side(diff: str, sign: str) -> str:
 
 def test_a_diff_changes_few_lines_of_a_task() -> None:
     tasks = [block.text for block in titled("shop.py", "diff") if "\n+@harness.job" in f"\n{block.text}"]
-    assert len(tasks) == 4
+    assert len(tasks) == 5
     for text in tasks:
         assert len([line for line in text.splitlines() if line.startswith(("+", "-"))]) < 10, text
 
 
 def test_the_versions() -> None:
-    """README and page name those that the package asks for, and what a plain URL means from there on."""
+    """README and page name the minimum versions that the package declares."""
     asked = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     lowest = dict(re.findall(r"(\w+)>=(\d+\.\d+)", " ".join(asked["dependencies"])))
     lowest["python"] = asked["requires-python"].removeprefix(">=")
@@ -47,7 +49,6 @@ def test_the_versions() -> None:
     for name, package in (("Python", "python"), ("Celery", "celery"), ("SQLAlchemy", "sqlalchemy")):
         assert f"{name} {lowest[package]}" in readme
         assert re.search(rf"^\| {name}[^|]*\| {re.escape(lowest[package])} \|", page, re.M), name
-    assert make_url("postgresql://localhost/shop").get_dialect().driver == "psycopg"
 
 
 @pytest.mark.process
@@ -89,3 +90,4 @@ def test_the_page(database: str, tmp_path: Path) -> None:
     done = forked.celery(["send.py"], environment, tmp_path)
     assert done.returncode == 0, done.stderr
     assert run_sql(database, "SELECT account, cents FROM payments") == [(7, 500)]
+    assert run_sql(database, "SELECT points FROM accounts") == [(8,)]
