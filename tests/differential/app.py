@@ -25,6 +25,7 @@ class Mode(NamedTuple):
 MODES = {
     "plain": Mode(None, jobs=False),
     "sessions": Mode({}, jobs=True, own_sessions=True),
+    "tracked": Mode({"track": ["*"]}, jobs=False),
     "single": Mode({"bundle": 1}, jobs=True),
     "bundled": Mode({}, jobs=True),
 }

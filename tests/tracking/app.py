@@ -1,0 +1,131 @@
+"""An ordinary Celery application. With TRACK set in the environment, it also tracks its tasks."""
+
+import json
+import os
+import signal
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from celery import Celery, Task, shared_task, signals
+from celery.exceptions import Ignore, Reject
+from celery.worker.request import Request
+from sqlalchemy import create_engine, make_url, text
+
+FOLDER = Path(os.environ["FOLDER"])
+engine = create_engine(make_url(os.environ["HARNESS_DATABASE_URL"]).set(drivername="postgresql+psycopg2"))
+
+app = Celery("shop", broker=os.environ["BROKER_URL"], backend=f"file://{FOLDER}")
+app.conf.update(task_default_queue="jobs", worker_lost_wait=0.5)
+app.conf.update(json.loads(os.environ["TEST_SETTINGS"]))
+if os.environ["TRACK"]:
+    from harness import Harness
+
+    Harness(app, track=["*", "!untracked"])
+
+
+def note(task_id, *event):
+    with (FOLDER / "events").open("a") as file:
+        file.write(json.dumps([task_id, *map(str, event)]) + "\n")
+
+
+def note_signal(signal, sender, task_id=None, request=None, state=None, **_):
+    note(task_id or (request or sender.request).id, signal.name, state)
+
+
+for name in ("prerun", "postrun", "success", "failure", "retry", "revoked"):
+    getattr(signals, f"task_{name}").connect(note_signal)
+
+
+class ShopRequest(Request):
+    def on_failure(self, *args, **kwargs):
+        super().on_failure(*args, **kwargs)
+        note(self.id, "Request.on_failure")
+
+
+class ShopTask(Task):
+    Request = ShopRequest
+
+    def __call__(self, *args, tenant=None, **kwargs):
+        note(self.request.id, "tenant", tenant)
+        return super().__call__(*args, **kwargs)
+
+    def on_failure(self, exc, task_id, *_):
+        note(task_id, "Task.on_failure", type(exc).__name__)
+
+
+class Unpicklable(Exception):
+    def __init__(self, code, *, detail):
+        super().__init__(code)
+
+
+def is_first_time(task):
+    marker = FOLDER / f"seen-{task.request.id}"
+    existed = marker.exists()
+    marker.touch()
+    return not existed
+
+
+def perform(self, *steps, **kwargs):
+    """Take the named steps in order. A step that ends in `_once` is skipped on later runs."""
+    note(self.request.id, "call", steps, kwargs, self.request.retries)
+    for step in steps:
+        if step.endswith("_once") and not is_first_time(self):
+            continue
+        match step.removesuffix("_once"):
+            case "write":
+                with engine.begin() as connection:
+                    connection.execute(text("INSERT INTO ledger (job_id) VALUES (:id)"), {"id": self.request.id})
+            case "send":
+                app.send_task("early", task_id=f"{self.request.id}-child")
+            case "wait":
+                while not (FOLDER / f"go-{self.request.id}").exists():
+                    time.sleep(0.05)
+            case "raise":
+                raise ValueError("declined")
+            case "unpicklable":
+                raise Unpicklable(7, detail="")
+            case "retry":
+                raise self.retry(countdown=0, max_retries=2)
+            case "ignore":
+                raise Ignore
+            case "reject" | "requeue":
+                raise Reject("no", requeue=step.startswith("requeue"))
+            case "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            case "exit":
+                sys.exit(3)
+            case "memory":
+                raise MemoryError
+    return len(steps)
+
+
+app.task(name="early", bind=True)(perform)
+app.task(name="untracked", bind=True)(perform)
+app.task(name="late", bind=True, acks_late=True)(perform)
+app.task(name="requeued", bind=True, acks_late=True, reject_on_worker_lost=True)(perform)
+app.task(name="custom", bind=True, base=ShopTask)(perform)
+shared_task(name="auto", bind=True, autoretry_for=(ValueError,), max_retries=1, default_retry_delay=0)(perform)
+
+if "WITH_DJANGO" in os.environ:
+    from django.conf import settings
+    from django.db import DatabaseError, connection, connections, transaction
+
+    alias = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": dict(engine.url.query)}
+    alias |= engine.url.translate_connect_args(
+        host="HOST", database="NAME", username="USER", password="PASSWORD", port="PORT"
+    )
+    settings.configure(DATABASES={"default": alias, "replica": dict(alias)})
+
+    @app.task(name="django")
+    def commit_twice():
+        insert = "INSERT INTO ledger DEFAULT VALUES"
+        connection.cursor().execute(insert)
+        with transaction.atomic():
+            connection.cursor().execute(insert)
+            connection.cursor().execute(insert)
+        with suppress(DatabaseError), transaction.atomic():
+            connection.cursor().execute(insert)
+            connection.cursor().execute("SELECT 1 / 0")
+        connections["replica"].cursor().execute("SELECT 1")
