@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Generator, Iterable, Iterator
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import pytest
 from pydantic import BaseModel, Field, PositiveInt
@@ -44,7 +44,7 @@ def echo(job):
 @pytest.mark.parametrize(
     ("hint", "value"),
     [
-        (Iterable, [1, 2]),
+        (Iterable[Any], [1, 2]),
         (Iterable[int], [1, 2]),
         (Iterable[int] | None, [1, 2]),
         (Iterable[uuid.UUID], [ID]),
