@@ -49,8 +49,8 @@ nav:
       - Adopt it in a project: howto/adopt.md
       - Migrating from Celery: howto/from-plain-celery.md
       - Tracked tasks: howto/tracking.md
-      - FastAPI: howto/fastapi.md
-      - Flask: howto/flask.md
+      - SQLAlchemy, Flask and FastAPI: howto/sqlalchemy.md
+      - Locks, commits and checkpoints: howto/transactions.md
       - Django: howto/django.md
       - Enqueue in a transaction: howto/enqueue.md
       - Receive messages of others: howto/receive.md
