@@ -81,11 +81,14 @@ def confirmed_commit(connection: Any, guard: Guard, send: Callable[[], object]) 
 
 
 def _collect_notices(driver: Any, send: Callable[[], object]) -> list[str]:
-    if hasattr(driver, "notices"):
-        driver.notices.clear()
-        send()
-        return list(driver.notices)
     notices: list[str] = []
+    if hasattr(driver, "notices"):
+        own, driver.notices = driver.notices, notices
+        try:
+            send()
+        finally:
+            driver.notices = own
+        return notices
 
     def collect(*args: Any) -> None:
         notices.append(getattr(args[-1], "message_primary", None) or str(args[-1]))

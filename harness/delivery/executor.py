@@ -57,7 +57,7 @@ class Executor:
     """
 
     def __init__(self, context: Context, work: Call | Failure) -> None:
-        self.context, self.work = context, work
+        self.context, self.work, self._received = context, work, context.delivery
         if isinstance(work, Call):
             context.payload = {"args": list(work.args), "kwargs": dict(work.kwargs)}
         #: Survives an outage, so that a handler with external effects is not called twice.
@@ -78,6 +78,8 @@ class Executor:
         return outcome
 
     def _decide(self) -> Outcome:
+        if isinstance(self.work, Failure):  # nothing has run, so after an outage it starts from the message again
+            self.context.delivery = self._received
         try:
             result = self._start()
             while not isinstance(result, Outcome):
@@ -197,7 +199,7 @@ class Executor:
             case UnknownRow():
                 consumer = context.spec.consumer if context.spec else context.delivery.key.consumer
                 context.delivery = context.delivery.as_from_producer(consumer)
-                return self._start()
+                return self._start() if isinstance(self.work, Call) else Failed(self.work)
             case Abandoned(claim):
                 failpoint("before_give_up", context.delivery.key.job_id)
                 return Failed(build_abandoned_failure(self.work), claim=claim)

@@ -4,7 +4,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.failure import Failure, Kind
 from harness.delivery.conflicts import evict_other_content, find_conflict, utc_now
-from harness.delivery.context import Context, Held, NotOwner
+from harness.delivery.context import Context, Held, NotOwner, Rollback
 from harness.delivery.protocol import take_ownership
 from harness.store.fence import FenceRow, FenceState
 
@@ -38,9 +38,9 @@ def adopt_checkpoint_row(context: Context) -> None:
     if context.delivery.relayed:
         return
     with context.begin("find_checkpoint") as session:
-        fence = _find_waiting_fence(context, session)
-    if fence is not None and fence.result:
-        context.delivery = context.delivery.after_count()
+        if (fence := _find_waiting_fence(context, session)) and fence.result:
+            context.delivery = context.delivery.after_count()
+        raise Rollback  # nothing was written
 
 
 def _find_waiting_fence(context: Context, session: Session) -> FenceRow | None:

@@ -6,11 +6,17 @@ import sys
 import time
 from typing import Any
 
-from . import contents, key_locks, order, outside
+from . import checkpoints, contents, key_locks, order, outside
 from .search import search
 from .worlds import BAD, DEEP, DESIGN
 
-SMALL: dict[str, Any] = {"order": order, "outside": outside, "contents": contents, "key locks": key_locks}
+SMALL: dict[str, Any] = {
+    "order": order,
+    "outside": outside,
+    "contents": contents,
+    "key locks": key_locks,
+    "checkpoints": checkpoints,
+}
 
 
 def main() -> int:

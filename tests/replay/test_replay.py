@@ -1,7 +1,6 @@
 """One letter: replayed, resolved, refused, discarded."""
 
 import threading
-from contextlib import ExitStack
 
 import pytest
 from sqlalchemy.exc import DBAPIError
@@ -208,10 +207,8 @@ class AtWork:
         self.thread = threading.Thread(target=self._run)
 
     def _run(self) -> None:
-        with ExitStack() as stack:
-            if self.fail:
-                stack.enter_context(pytest.raises(Exception, match="boom"))
-            work(self.place.database, self.place.store, self.copy, self._handler, Limits())
+        result = work(self.place.database, self.place.store, self.copy, self._handler, Limits())
+        assert ("boom" in repr(result)) == self.fail
 
     def _handler(self, session: object, job: object) -> None:
         self.inside.set()
