@@ -17,6 +17,7 @@ start, and one that brought Celery and SQLAlchemy along would slow down every te
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -39,6 +40,22 @@ _LINES = 100
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("harness_app", "The Celery app of the project, as in `celery -A`: for the fixtures harness_*.")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Any:
+    """Mark tests for pytest-django, which creates a test database only for the tests that ask for one."""
+    if _has_django():
+        for item in items:
+            names = set(getattr(item, "fixturenames", ()))
+            if "harness_database_url" in names and not item.get_closest_marker("django_db"):
+                item.add_marker(pytest.mark.django_db(transaction="harness_start_worker" in names))
+    return (yield)
+
+
+def _has_django() -> bool:
+    conf = sys.modules.get("django.conf")
+    return "pytest_django.plugin" in sys.modules and conf is not None and bool(conf.settings.configured)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -74,8 +91,12 @@ def harness_servers() -> Iterator[Servers]:
 
 
 @pytest.fixture(scope="session")
-def harness_database_url(harness_app: str | Celery | Harness, harness_servers: Servers) -> str:
+def harness_database_url(
+    request: pytest.FixtureRequest, harness_app: str | Celery | Harness, harness_servers: Servers
+) -> str:
     """Where the test database is. One of your own must have been migrated."""
+    if _has_django():
+        request.getfixturevalue("django_db_setup")
     return harness_servers.database_url(harness_app)
 
 
@@ -86,14 +107,20 @@ def harness_broker_url(harness_app: str | Celery | Harness, harness_servers: Ser
 
 
 @pytest.fixture
-def harness_connection(harness_database_url: str) -> Iterator[Connection]:
+def harness_connection(harness_app: str | Celery | Harness, harness_database_url: str) -> Iterator[Connection]:
     """A connection in a transaction that is rolled back after the test."""
     from sqlalchemy import create_engine
     from sqlalchemy.pool import NullPool
 
     from harness.db.database import with_driver
+    from harness.dev.environment import harness_of
+    from harness.testing.application import django_connection, uses_django
+    from harness.testing.transaction import SavepointDatabase
 
-    engine = create_engine(with_driver(harness_database_url), poolclass=NullPool)
+    if uses_django(harness := harness_of(harness_app)):
+        engine = SavepointDatabase(django_connection(harness)).engine
+    else:
+        engine = create_engine(with_driver(harness_database_url), poolclass=NullPool)
     with engine.connect() as connection:
         transaction = connection.begin()
         yield connection
@@ -101,20 +128,23 @@ def harness_connection(harness_database_url: str) -> Iterator[Connection]:
 
 
 @pytest.fixture
-def harness_session(harness_connection: Connection) -> Iterator[Session]:
+def harness_session(harness_app: str | Celery | Harness, harness_connection: Connection) -> Iterator[Session]:
     """A session in that transaction: its `commit()` ends a savepoint, so that the code under test may call it."""
-    from sqlalchemy.orm import Session
+    from harness.dev.environment import harness_of
+    from harness.testing.application import create_session
 
-    with Session(harness_connection, join_transaction_mode="create_savepoint") as session:
+    with create_session(harness_of(harness_app), harness_connection) as session:
         yield session
 
 
 @pytest.fixture
 def harness_jobs(harness_app: str | Celery | Harness, harness_session: Session) -> Iterator[Jobs]:
     """Runs jobs in the transaction of `harness_session`, and catches what is sent."""
+    from harness.dev.environment import harness_of
+    from harness.testing.application import uses_django
     from harness.testing.jobs import Jobs
 
-    with Jobs(harness_app, harness_session) as jobs:
+    with Jobs(harness_app, None if uses_django(harness_of(harness_app)) else harness_session) as jobs:
         yield jobs
 
 

@@ -1,6 +1,7 @@
 """`Harness`, which a project makes once per Celery app."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal, overload
 
 from celery import Celery, Task
@@ -15,6 +16,7 @@ from harness.jobs.activation import activate
 from harness.jobs.bases import combine
 from harness.jobs.enqueue import Enqueues
 from harness.jobs.options import check_function, refuse_taken_name
+from harness.jobs.sending import current_sink
 from harness.jobs.task import JobTask
 from harness.jobs.typed import BoundDecorator, Decorator, F, TypedJob
 from harness.sources.source import Receives
@@ -40,7 +42,7 @@ class Harness(Enqueues, Receives):
 
     def __init__(self, app: Celery, **settings: Any) -> None:
         super().__init__(app, **settings)
-        sending.install(app)
+        sending.install(app, partial(current_sink, self))
         activate(app)
         app.steps["worker"].add(CheckStep)
         app.steps["worker"].add(TrackingStep)

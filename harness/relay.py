@@ -29,6 +29,7 @@ from harness.store.fence import FenceState
 from harness.store.heartbeats import RELAY, HeartbeatSender
 from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps, Cursor
+from harness.store.notify import NOTIFY_INTERVAL
 from harness.store.ordering import notify_channel
 from harness.store.pauses import Pause
 from harness.store.store import Store
@@ -70,6 +71,7 @@ class Relay:
         wake: WakeUp | None = None,
         outside: Callable[[InboxRow], bool] = is_outside,
         connect: Callable[[], None] | None = None,
+        forward: Callable[[], int] = lambda: 0,
     ) -> None:
         self.database, self.store, self.service = database, store, service
         self.publish, self.events = publish, events
@@ -80,6 +82,9 @@ class Relay:
         #: Opens the connection to the broker, if there is none; raises the broker's error.
         self.connect = connect
         self._connected = connect is None
+        #: Publishes one batch of the outbox and returns its size.
+        self.forward = forward
+        self._woken = False
         self.cursor = Cursor()
         self._mended, self._mend_next = "", 0.0
         #: Called each second with the pauses that are in force.
@@ -119,7 +124,8 @@ class Relay:
         if self.wake is None:
             stop.wait(seconds)
         elif not stop.is_set():
-            self.wake.wait(seconds)
+            # Producers skip a notification that closely follows another, so poll again soon after each one.
+            self._woken = self.wake.wait(min(seconds, NOTIFY_INTERVAL) if self._woken else seconds)
 
     def step(self) -> int:
         """Send what is due, one batch; returns how many rows it looked at, also of those whose turn it is not.
@@ -134,7 +140,7 @@ class Relay:
             away = self._connect()
             rows = self._lease(True)
         self._publish(rows, away)
-        return max(len(rows), self.cursor.looked)
+        return max(len(rows), self.cursor.looked, self.forward())
 
     def _connect(self) -> Exception | None:
         """Connect to the broker. Returns its error: the rows are to say why they wait."""

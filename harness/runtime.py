@@ -5,6 +5,7 @@
 
 import contextlib
 import json
+import sys
 import threading
 from functools import cached_property, partial
 from typing import Any, Self, cast
@@ -28,6 +29,7 @@ from harness.delivery.context import Context
 from harness.delivery.types import Delivery, JobSpec
 from harness.settings import DAY, Settings, read_settings
 from harness.store.dead_letters import Argument, Destination
+from harness.store.django_tests import isolate
 from harness.store.store import Store
 
 #: Instantiated for an app that uses `JobTask` without declaring a harness.
@@ -64,6 +66,11 @@ class Runtime:
                 found = _by_app.get(app) or symbol_by_name(HARNESS_CLASS)(app)
         return cast(Self, found)
 
+    @classmethod
+    def instances(cls) -> list[Self]:
+        """Return every harness in this process."""
+        return [harness for harness in _by_app.values() if isinstance(harness, cls)]
+
     @cached_property
     def settings(self) -> Settings:
         """The app's settings. Raises ConfigError for any that can't be."""
@@ -75,7 +82,11 @@ class Runtime:
     @cached_property
     def database(self) -> Database:
         """This process's connections; a process that is forked from it opens its own."""
-        return self.adapters.create_database(self.settings.pool_size)
+        settings = self.settings
+        database = self.adapters.create_database(settings.pool_size)
+        if "django" in sys.modules and settings.sessions is None:
+            isolate(database.engine, settings.django_alias or "default", settings.schema_name)
+        return database
 
     @cached_property
     def adapters(self) -> Adapters:

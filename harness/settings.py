@@ -148,6 +148,11 @@ class Settings(BaseModel):
         description="Run jobs on the application's SQLAlchemy engine: a sessionmaker, scoped_session, "
         "async_sessionmaker, Engine, Flask-SQLAlchemy's `db`, or a callable that returns one.",
     )
+    send_on_commit: bool | None = Field(
+        None,
+        description="Send the tasks that a handler publishes only if its job commits. None enables this with "
+        "`harness_database` or `harness_sessions`, and disables it otherwise.",
+    )
     idle_timeout: PositiveFloat = Field(
         DAY,
         description="Seconds for which the transaction of a job without a hard time limit may be idle. A longer "
@@ -342,6 +347,13 @@ class Settings(BaseModel):
             return check_schema_name(name)
         except ConfigError as error:
             raise ValueError(str(error)) from None
+
+    @property
+    def sends_on_commit(self) -> bool:
+        """`send_on_commit` with its default resolved."""
+        if self.send_on_commit is None:
+            return self.database is not None or self.sessions is not None
+        return self.send_on_commit
 
     @property
     def django_alias(self) -> str | None:

@@ -28,9 +28,9 @@ from harness.jobs.beat import due_time
 from harness.jobs.enqueue import Enqueues
 from harness.runtime import Runtime
 from harness.store.audit import Action
-from harness.store.enqueue import hint_after_commit
 from harness.store.heartbeats import BEAT
 from harness.store.inbox import InboxRow
+from harness.store.notify import hint_after_commit
 from harness.store.pauses import RATE, Pause, What
 from harness.store.tables import EVERY_ROW, Tenants
 

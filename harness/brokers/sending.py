@@ -25,6 +25,7 @@ from kombu.utils.collections import HashedSeq
 from kombu.utils.imports import symbol_by_name
 
 from harness.brokers.arguments import no_form, signature_of, written
+from harness.brokers.capture import CapturingProducer, Sink, task_name
 from harness.core.errors import NoRoute
 
 #: Seconds in which RabbitMQ has to confirm a message; `apply_async(confirm_timeout=…)` says otherwise for one.
@@ -39,8 +40,9 @@ NO_ROUTE, NOT_FOUND = 312, 404
 BLOCKED_FOR: ContextVar[float] = ContextVar("harness_blocked_for", default=0.0)
 
 
-def install(app: Celery) -> None:
-    """Have `app` send in this way, also if it has sent something before."""
+def install(app: Celery, find_sink: Callable[[], Sink | None] = lambda: None) -> None:
+    """Make `app` send through this module. Whenever `find_sink` returns a sink, it gets the message instead."""
+    app.harness_find_sink = find_sink
     app.amqp_cls = amqp_class(symbol_by_name(app.amqp_cls))
     made = vars(app).get("amqp")
     if made is not None:
@@ -247,9 +249,11 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
             if (options.get("serializer") or self.app.conf.task_serializer) != "pickle":  # which keeps all objects
                 message = message._replace(body=written(self.app, name, message.body))
-            # What only looks like a producer, to keep or to hold messages, calls `publish` itself if it sends them.
-            known = isinstance(producer, kombu.Producer)
-            return send(_Producer(self.app, producer) if known else producer, name, message, **options)
+            # Stand-ins that capture or hold messages are not wrapped: they call `publish` themselves.
+            if isinstance(producer, kombu.Producer):
+                sink = self.app.harness_find_sink()
+                producer = CapturingProducer(sink, producer.connection) if sink else _Producer(self.app, producer)
+            return send(producer, name, message, **options)
 
         return send_task_message
 
@@ -277,7 +281,7 @@ class _Producer:
 
 def publish(app: Celery, producer: kombu.Producer, body: Any, options: dict[str, Any]) -> Any:
     """Publish the message of a task with kombu's `options`. Raises NoRoute if no queue takes it."""
-    task = _task_of(body, options)
+    task = task_name(body, options.get("headers"))
     if task is None:  # Celery's event `task-sent`
         return producer.publish(body, **options)
     known = app._tasks.get(task)
@@ -320,13 +324,6 @@ def _no_route(task: str, exchange: str, options: dict[str, Any], said: str) -> N
         f"{task} was not sent: there is no way over {way} {options.get('routing_key')!r} ({said}). Correct queue=, "
         "exchange=, routing_key= or task_routes, or start a worker that declares its queue first."
     )
-
-
-def _task_of(body: Any, options: dict[str, Any]) -> str | None:
-    """The name of the task whose message it is, in either of Celery's protocols; None for anything else."""
-    headers = options.get("headers") or {}
-    found = headers.get("task") or (body.get("task") if isinstance(body, dict) else None)
-    return found if isinstance(found, str) else None
 
 
 def _is_fanout(app: Celery, exchange: Any) -> bool:

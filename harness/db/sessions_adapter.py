@@ -169,6 +169,9 @@ class SessionsTransaction(JobTransaction):
         self.state.savepoints.clear()
         self.state.settings = LocalSettings(self.state.root.run)
 
+    def find_nested_session(self) -> Session | None:
+        return next((session for session in reversed(self._sessions) if session.in_nested_transaction()), None)
+
     def _in_savepoint(self) -> bool:
         return any(session.in_nested_transaction() for session in self._sessions)
 

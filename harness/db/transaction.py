@@ -305,6 +305,10 @@ class JobTransaction(ABC):
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # leaves the thread's own loop in place
             return runner.run(wait())
 
+    def find_nested_session(self) -> Session | None:
+        """Return an application session that is inside `begin_nested()`, whose SAVEPOINT may not have been sent yet."""
+        return None
+
     def write(self, statements: Callable[[], object]) -> None:
         """Run statements on `session` now or, if a coroutine is the caller, before the handler's next statement."""
         statements()

@@ -5,22 +5,24 @@ Begin with `entry_of`, which takes `job.s(…)`, or `entry_of_call`, which takes
 
 import difflib
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any
 
 from celery.canvas import Signature, maybe_signature
-from kombu import Queue, compression
+from celery.local import Proxy
+from kombu import Queue
 from kombu.common import Broadcast
-from kombu.exceptions import EncodeError, SerializerNotInstalled
-from kombu.serialization import dumps
+from kombu.exceptions import EncodeError
 from pydantic import AfterValidator, AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
 from harness.brokers.arguments import no_form
+from harness.brokers.capture import Captured, CapturingProducer
 from harness.brokers.messages import CORRELATION, ORDERING_KEY, TENANT, arguments_of
 from harness.canvas.callbacks import WrongStep, check_steps
 from harness.core.errors import UsageError
 from harness.core.message import Message, digest, job_key
-from harness.core.text import safe_repr, uuid7
+from harness.core.text import uuid7
 from harness.jobs.options import printable, wrong_option
 from harness.jobs.task import JobTask
 from harness.store.enqueue import Entry
@@ -85,10 +87,7 @@ def entry_of(app: Any, call: Signature, options: EnqueueOptions) -> Entry:
     """The row of `job.s(…)`; `options` win over those of the signature."""
     call = maybe_signature(call, app=app)
     if type(call) is not Signature:
-        raise UsageError(
-            f"{type(call).__name__} cannot be enqueued: a row of the inbox is one job. Enqueue the first job and have "
-            "its handler enqueue the next ones in its own transaction."
-        )
+        raise UsageError(f"enqueue_many() takes single jobs, got a {call.subtask_type}. Pass it to harness.enqueue().")
     task = app.tasks.get(call.task)
     if not (isinstance(task, JobTask) and task.is_job):
         raise not_a_job(call.task)
@@ -108,7 +107,7 @@ def entry_of_call(
     app: Any, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Entry:
     """The row of a job with its arguments. UsageError for what is no job, and for what looks like a slip."""
-    task = job._get_current_object() if hasattr(job, "_get_current_object") else job  # a shared task is a proxy
+    task = resolve_task(app, job)
     if isinstance(task, str):
         is_one = "is the name of a job" if getattr(app.tasks.get(task), "is_job", False) else "is a text"
         raise UsageError(
@@ -130,6 +129,16 @@ def entry_of_call(
             f"harness.enqueue(session, {task.__name__}.s(…), {both[0]}=…)."
         )
     return make_entry(task, args, kwargs, EnqueueOptions(**options))
+
+
+def resolve_task(app: Any, task: Any) -> Any:
+    """Return the task behind a proxy.
+
+    A shared task resolves through the current app, which in a new thread is Celery's default app. Use `app` instead.
+    """
+    if type(task) is Proxy:
+        return app.tasks.get(task.name, task._get_current_object())
+    return task._get_current_object() if isinstance(task, Proxy) else task
 
 
 def refuse_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
@@ -177,34 +186,7 @@ def make_entry(
         priority=priority if type(priority) is int else 0,
         correlation_id=headers.get(CORRELATION) or job_id,
     )
-    return Entry(arrival, options.delay or 0.0, options.eta, expires)
-
-
-# The message is made by Celery's own code, and captured where it would be published.
-
-
-#: What Celery's sender adds about the publishing; it is no part of the message.
-_OF_PUBLISHING = ("expiration", "mandatory", "immediate", "retry", "retry_policy", "timeout", "confirm_timeout")
-
-
-class _Capture:
-    """Stands where Celery's sender has its producer, and keeps what it would publish."""
-
-    def publish(
-        self,
-        body: Any,
-        *,
-        exchange: Any = None,
-        routing_key: Any = None,
-        serializer: Any = None,
-        compression: Any = None,
-        headers: Any = None,
-        declare: Any = None,
-        **properties: Any,
-    ) -> None:
-        self.body, self.serializer, self.compression = body, serializer, compression
-        self.headers, self.properties = headers, properties
-        self.exchange, self.routing_key = getattr(exchange, "name", exchange), routing_key
+    return Entry(arrival, options.delay or 0.0, options.eta, expires, generated_id=options.job_id is None)
 
 
 def _message_of(
@@ -214,7 +196,7 @@ def _message_of(
     app = task.app
     passed: dict[str, Any] = dict(task._get_exec_options()) | options.passed
     time_limit, soft_time_limit = passed.pop("time_limit", None), passed.pop("soft_time_limit", None)
-    expires = _expires(options, passed.pop("expires", None))
+    expires = resolve_expiry(options, passed.pop("expires", None))
     headers = _headers(task, options, passed.pop("headers", None))
     shadow = passed.pop("shadow", None) or task.shadow_name(args, kwargs, passed)
     links, errbacks = _as_list(passed.pop("link", None)), _as_list(passed.pop("link_error", None))
@@ -245,24 +227,16 @@ def _message_of(
         shadow=shadow,
         ignore_result=task.ignore_result,
     )
-    captured = _Capture()
-    app.amqp.send_task_message(captured, task.name, made, headers=headers, **routed)
+    messages: list[Captured] = []
     try:
-        content_type, encoding, body = _encoded(captured)
+        app.amqp.send_task_message(CapturingProducer(messages.append), task.name, made, headers=headers, **routed)
     except EncodeError as error:
         raise no_form(task.name, error) from error
-    message = Message(
-        body=body.encode("utf-8") if isinstance(body, str) else bytes(body),
-        content_type=content_type,
-        content_encoding=encoding,
-        headers=captured.headers,
-        properties={k: v for k, v in captured.properties.items() if k not in _OF_PUBLISHING and v is not None},
-        queue=_queue_name(task, queue, captured),
-    )
-    return message, expires
+    message, name = messages[0].message, _queue_name(task, queue, messages[0])
+    return message if message.queue == name else replace(message, queue=name), expires
 
 
-def _expires(options: EnqueueOptions, of_task: Any) -> datetime | None:
+def resolve_expiry(options: EnqueueOptions, of_task: Any = None) -> datetime | None:
     """As Celery counts: seconds from now, or a time. The database's clock says later whether it has passed."""
     expires = options.expires
     if expires is None and of_task is not None:
@@ -288,33 +262,17 @@ def _root_and_parent(app: Any, options: dict[str, Any]) -> tuple[Any, Any]:
     return request.root_id or request.id, request.id
 
 
-def _encoded(captured: _Capture) -> tuple[Any, Any, Any]:
-    no_serializer = f"serializer={safe_repr(captured.serializer)}: no such serializer is installed."
-    if not isinstance(captured.serializer, str | None):
-        raise UsageError(no_serializer)
-    try:
-        content_type, encoding, body = dumps(captured.body, serializer=captured.serializer)
-    except SerializerNotInstalled as error:
-        raise UsageError(no_serializer) from error
-    if method := captured.compression:
-        try:
-            body, captured.headers["compression"] = compression.compress(body, method)
-        except (KeyError, TypeError) as error:
-            raise UsageError(f"compression={safe_repr(method)}: no such compression is installed.") from error
-    return content_type, encoding, body
-
-
-def _queue_name(task: JobTask, queue: Any, captured: _Capture) -> str:
+def _queue_name(task: JobTask, queue: Any, captured: Captured) -> str:
     """The relay sends to the default exchange, where the routing key is the name of a queue."""
     if isinstance(queue, Broadcast):
         raise UsageError(f"{task.name} is routed to a broadcast, but a job runs once. Route it to a plain queue.")
     if queue is not None:
         return str(getattr(queue, "name", queue))
-    if not captured.exchange and captured.routing_key:
+    if not captured.exchange_name and captured.routing_key:
         return str(captured.routing_key)
     raise UsageError(
-        f"{task.name} is routed to the exchange {captured.exchange!r} and no queue is named. The relay sends to one "
-        "queue, so that the job arrives once: name a queue in task_routes."
+        f"{task.name} is routed to the exchange {captured.exchange_name!r} without a queue. An enqueued job goes to "
+        "exactly one queue: name a queue in task_routes."
     )
 
 

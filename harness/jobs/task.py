@@ -38,6 +38,7 @@ from harness.jobs.options import (
     check_names,
     is_builtin_task,
 )
+from harness.jobs.sending import is_dual_write
 from harness.jobs.transactions import check_transaction_options
 from harness.runtime import Runtime
 
@@ -443,7 +444,7 @@ _warned: set[str] = set()
 
 def _warn_of_dual_write(task: JobTask) -> None:
     """Once per task and process: the handler's transaction may still be rolled back, or may commit unsent."""
-    if IN_HANDLER.get() is None or task.name in _warned or task.app.conf.task_always_eager:
+    if task.name in _warned or not is_dual_write(task.harness) or task.app.conf.task_always_eager:
         return
     _warned.add(task.name)
     warnings.warn(

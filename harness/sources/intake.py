@@ -28,7 +28,7 @@ from harness.delivery.conflicts import conflict_failure
 from harness.delivery.context import Call, Context
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
-from harness.jobs.enqueue import run_steps
+from harness.jobs.caller import run_steps
 from harness.observe import event_of
 from harness.runtime import Runtime
 from harness.sources.incoming import Received, ReceiveState, known_state, receive_steps

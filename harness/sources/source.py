@@ -17,7 +17,7 @@ from kombu.transport import get_transport_cls
 from harness.brokers.messages import is_redis, is_redis_url
 from harness.core.errors import ConfigError, UsageError
 from harness.core.text import masked
-from harness.jobs.enqueue import is_async, run_async, run_steps
+from harness.jobs.caller import is_async, run_async, run_steps
 from harness.jobs.entry import not_a_job
 from harness.jobs.task import JobTask
 from harness.jobs.typed import TypedJob

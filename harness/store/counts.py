@@ -10,6 +10,7 @@ from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
 from harness.store.ordering import HELD_BY_TRANSACTION, MOST_COUNTED, WAITS_ITS_TURN
+from harness.store.outbox import WITH_OUTBOX
 from harness.store.pauses import PAUSED
 from harness.store.tables import Tenants, tables_of
 
@@ -44,7 +45,7 @@ def inbox(session: Session, schema: str, service: str) -> Sequence[Row[Any]]:
             FROM (
                 SELECT *, CASE WHEN relay_error IS NULL THEN coalesce(leased_until, available_at)
                     ELSE available_at END AS due
-                FROM {tables_of(schema).inbox.fullname} WHERE service = :service
+                FROM {tables_of(schema).inbox.fullname} WHERE {WITH_OUTBOX}
             ) i
         ) job GROUP BY consumer, state"""
     return session.execute(text(query), {"service": service}).all()
@@ -72,7 +73,7 @@ def waits(session: Session, schema: str, service: str, tenants: Tenants) -> Sequ
             FROM (
                 SELECT *, CASE WHEN relay_error IS NULL THEN coalesce(leased_until, available_at)
                     ELSE available_at END AS due
-                FROM {tables_of(schema).inbox.fullname} WHERE service = :service {tenants.sql("tenant")}
+                FROM {tables_of(schema).inbox.fullname} WHERE {WITH_OUTBOX} {tenants.sql("tenant")}
                 LIMIT {MOST_WAITING}
             ) i
         ) job GROUP BY kind"""

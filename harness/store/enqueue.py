@@ -2,21 +2,19 @@
 
 `put_in` has the steps of an enqueue. It yields statements instead of executing them, so that synchronous and
 asynchronous callers share them. Each statement takes its rows as one JSON text, which every driver can send and which
-no limit on the number of parameters applies to. `hint_after_commit` notifies the relays.
+no limit on the number of parameters applies to.
 """
 
 import base64
 import json
-import logging
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
+from functools import lru_cache
 from typing import Any
 
-from psycopg2.extensions import connection as PgConnection
-from sqlalchemy import Connection, Row, Text, TextClause, bindparam, event, text
-from sqlalchemy.orm import Session
+from sqlalchemy import Row, Text, TextClause, bindparam, text
 
 from harness.core.digest import Forms
 from harness.core.errors import ConflictingJob
@@ -25,8 +23,6 @@ from harness.core.message import Message, view_of
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival, dumps, message_of
 from harness.store.key_locks import KeyLocks
-
-log = logging.getLogger("harness")
 
 
 class EnqueueState(StrEnum):
@@ -63,6 +59,8 @@ class Entry:
     delay: float = 0.0
     eta: datetime | None = None
     expires: datetime | None = None
+    #: The job ID was just generated, so it cannot be a duplicate.
+    generated_id: bool = False
 
     @property
     def key(self) -> Key:
@@ -74,7 +72,7 @@ class Statement:
     """A statement that the caller executes on its own connection; it sends back the rows."""
 
     sql: TextClause
-    values: dict[str, str]
+    values: dict[str, Any]
 
 
 #: Returns the digest of a stored message's arguments. May raise anything.
@@ -92,6 +90,9 @@ def put_in(sql: "Enqueueing", service: str, entries: Sequence[Entry], read: Read
     One statement if every job is new. Raises ConflictingJob where an id was used with other arguments. The caller must
     then roll back, since other jobs may have been written.
     """
+    if len(entries) == 1 and entries[0].generated_id and entries[0].arrival.ordering_key is None:
+        yield sql.insert_new(entries[0])
+        return [Enqueued(entries[0].key.job_id)]
     wanted = _distinct(entries, same)
     found: dict[Key, EnqueueState] = {}
     for _ in range(_ROUNDS):
@@ -159,6 +160,7 @@ class Enqueueing:
     """The two statements of an enqueue for one schema."""
 
     def __init__(self, inbox: str, fences: str, locks: KeyLocks) -> None:
+        self._inbox, self._fences = inbox, fences
         jobs = f"json_to_recordset(CAST(:rows AS json)) AS r({', '.join(f'{n} {t}' for n, t in _COLUMNS.items())})"
         plain = f"new AS (SELECT r.*, NULL::bigint AS sequence FROM {jobs})"
         self._insert = self._insert_statement(inbox, fences, plain)
@@ -223,16 +225,48 @@ class Enqueueing:
             "service",
         )
 
-    def insert(self, service: str, entries: Iterable[Entry]) -> Statement:
+    def insert(self, service: str, entries: Collection[Entry]) -> Statement:
         """Insert the jobs that are new; returns their keys."""
+        ordered = any(entry.arrival.ordering_key is not None for entry in entries)
+        if len(entries) == 1 and not ordered:
+            values = _values(*entries) | {"service": service}
+            return Statement(_insert_one(self._inbox, self._fences, tuple(values)), values)
         rows = [_row(entry) for entry in entries]
-        ordered = any(row["ordering_key"] is not None for row in rows)
         sql = self._insert_ordered if ordered else self._insert
         return Statement(sql, {"rows": json.dumps(rows), "service": service})
+
+    def insert_new(self, entry: Entry) -> Statement:
+        """Insert one unordered row whose ID is known to be unused. Returns no rows."""
+        values = _values(entry)
+        return Statement(_insert_one(self._inbox, None, tuple(values)), values)
 
     def look(self, keys: Iterable[Key]) -> Statement:
         """Read the fences and inbox rows of these jobs."""
         return Statement(self._look, {"keys": json.dumps([key._asdict() for key in keys])})
+
+
+def _values(entry: Entry) -> dict[str, Any]:
+    """Return the parameters for `_insert_one`, without those that are NULL."""
+    times = {"available_at": entry.eta, "delay": entry.delay or None, "expires_at": entry.expires}
+    values = entry.arrival.columns() | times | {"sequence": None}
+    return {name: value for name, value in values.items() if value is not None}
+
+
+@lru_cache(maxsize=1024)
+def _insert_one(inbox: str, fences: str | None, names: tuple[str, ...]) -> TextClause:
+    """Build a single-row INSERT, which is much cheaper to plan than the JSON form. `fences` adds deduplication."""
+    values = {name: f":{name}" for name in names}
+    if values.pop("delay", None):
+        values["available_at"] = "clock_timestamp() + make_interval(secs => :delay)"
+    insert = f"INSERT INTO {inbox} ({', '.join(values)}) SELECT {', '.join(values.values())}"
+    if fences is None:
+        return text(insert)
+    same_job = "consumer = :consumer AND job_id = :job_id"
+    return text(
+        f"{insert} WHERE NOT EXISTS (SELECT FROM {inbox} WHERE {same_job}) "
+        f"AND NOT EXISTS (SELECT FROM {fences} WHERE {same_job} AND state IN ('done', 'dead')) "
+        "ON CONFLICT (consumer, job_id) DO NOTHING RETURNING job_id, consumer"
+    )
 
 
 #: The types with which PostgreSQL reads a job from JSON.
@@ -371,47 +405,3 @@ class Conflicts:
 def with_texts(sql: str, *names: str) -> TextClause:
     """The statement, with text parameters of these names."""
     return text(sql).bindparams(*(bindparam(name, type_=Text) for name in names))
-
-
-_PENDING = "harness_hints"
-
-
-def hint_after_commit(session: Session, connection: Connection, channel: str, service: str) -> None:
-    """Notify the relays on `channel` when this transaction of `session`, on `connection`, has committed.
-
-    A hint, which may be lost: the relay's next poll finds the jobs anyway. It is not part of the transaction, because a
-    NOTIFY makes all commits of the database wait for one another. A caller that has only a Connection gives no moment
-    after the commit, and so no hint.
-    """
-    if _PENDING not in session.info:
-        session.info[_PENDING] = {}
-        event.listen(session, "after_commit", _committed)
-    pending: dict[tuple[str, str], Connection] = session.info[_PENDING]
-    pending[channel, service] = connection
-
-
-def _committed(session: Session) -> None:
-    pending: dict[tuple[str, str], Connection] = session.info[_PENDING]
-    if any(connection.in_transaction() for connection in pending.values()):
-        return  # only a savepoint was released, or the session is part of a larger transaction
-    while pending:
-        (channel, service), connection = pending.popitem()
-        try:
-            _notify(connection, {"channel": channel, "service": service})
-        except Exception as error:
-            log.debug("the relay was not notified (%s): its next poll finds the job", error)
-
-
-def _notify(connection: Connection, values: dict[str, str]) -> None:
-    raw: Any = connection.connection.dbapi_connection
-    if not isinstance(raw, PgConnection):
-        with connection.begin():
-            connection.execute(text("SELECT pg_notify(:channel, :service)"), values)
-        return
-    # In autocommit: one round trip, without BEGIN and COMMIT.
-    before, raw.autocommit = raw.autocommit, True
-    try:
-        with raw.cursor() as cursor:
-            cursor.execute("SELECT pg_notify(%(channel)s, %(service)s)", values)
-    finally:
-        raw.autocommit = before

@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 from harness.db.database import Database
 from harness.store.heartbeats import Heartbeat
 from harness.store.key_locks import HeldKey
+from harness.store.outbox import WITH_OUTBOX
 from harness.store.pauses import Pause
 from harness.store.revisions import VERSION_TABLE
 from harness.store.store import Store
@@ -136,9 +137,9 @@ _TABLES = """
     WHERE c.relnamespace = to_regnamespace(:schema) AND c.relkind IN ('r', 'p')
 """
 _MAY_READ = "SELECT has_table_privilege(:table, 'SELECT')"
-_OVERDUE = """
+_OVERDUE = f"""
     SELECT count(*), coalesce(extract(epoch FROM max(now() - coalesce(leased_until, available_at))), 0)
-    FROM {inbox} WHERE service = :service AND coalesce(leased_until, available_at) < now()
+    FROM {{inbox}} WHERE {WITH_OUTBOX} AND coalesce(leased_until, available_at) < now()
 """
 
 

@@ -16,6 +16,7 @@ from harness.admin.replay import arguments_of as gate_arguments
 from harness.admin.replay import ask_gate, gate_session, replay
 from harness.app import Harness
 from harness.brokers.messages import BrokerMessage, arguments_of, delivery_of
+from harness.brokers.outbox import EVENT
 from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.outcome import Outcome
@@ -23,7 +24,10 @@ from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.dev.environment import harness_of, names_a_database
 from harness.store.dead_letters import DeadLetter
-from harness.store.inbox import InboxRow
+from harness.store.inbox import InboxRow, message_of
+from harness.store.outbox import outbox_service
+from harness.store.tables import tables_of
+from harness.testing.application import django_connection, joined_sessions
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
 from harness.testing.clock import Clock
 from harness.testing.sent import WORKER, Sent, attribute, captured, dispatched, sent_of
@@ -49,25 +53,33 @@ class Ran:
 
 
 class Jobs(Assertions):
-    """The jobs of `app` in the transaction of `bind`, a Session or Connection (psycopg2) that the test rolls back.
+    """Run an app's jobs inside a test's transaction. The `harness_jobs` fixture provides one.
 
         with Jobs(app, session) as jobs:
             outcome = jobs.run(credit_points, job_id="order-1", account_id=7, points=50)
             assert outcome == Completed()
 
-    Inside the block nothing of the app reaches the broker: what is sent is in `sent`, and `drain` runs it. The
-    harness's own connection is that of the test, so that its commits are savepoints and its rows go with the test.
-    The fixture `harness_jobs` is this block. Raises UsageError where `bind` can't be used.
+    Inside the block nothing reaches the broker: `sent` lists the messages and `drain` runs them. The harness, and with
+    `sessions=` the application's sessions, use the test's connection, so their commits become savepoints.
+
+    Args:
+        app: The Celery app, its harness, or its name as given to `celery -A`.
+        bind: A SQLAlchemy Session or Connection in a transaction. Omit it in a Django test.
+
+    Raises:
+        UsageError: `bind` is missing or is not in a transaction.
     """
 
-    def __init__(self, app: str | Celery | Harness, bind: Session | Connection) -> None:
+    def __init__(self, app: str | Celery | Harness, bind: Session | Connection | None = None) -> None:
         self.harness = harness_of(app)
+        bind = django_connection(self.harness) if bind is None else bind
         self.app, self.bind = self.harness.app, bind
         self.database = SavepointDatabase(bind)
         self.settings: Any = None
         self._caught: list[Sent] = []
         self._not_run: list[Sent] = []
         self._enqueued: dict[int, Sent] = {}
+        self._forwarded: set[int] = set()
         self._began: Any = None
 
     def __enter__(self) -> Self:
@@ -81,6 +93,7 @@ class Jobs(Assertions):
             stack.enter_context(attribute(self.harness, "settings", self.settings))
             stack.enter_context(attribute(self.harness, "database", self.database))
             stack.enter_context(captured(self.app, self._take))
+            stack.enter_context(joined_sessions(self.harness, self.database))
             self._until_exit = stack.pop_all()
         return self
 
@@ -99,7 +112,7 @@ class Jobs(Assertions):
         """
         found: list[Sent] = []
         options = {} if job_id is None else {"task_id": job_id}
-        with captured(self.app, found.append):
+        with captured(self.app, found.append), self.harness.send_immediately():
             job.apply_async(args, kwargs, **options)
         if not found:
             raise UsageError("Nothing was sent: task_always_eager is on. Switch it off; this helper needs no broker.")
@@ -127,6 +140,7 @@ class Jobs(Assertions):
 
     def _next(self, left: float) -> tuple[BrokerMessage, float] | None:
         """The next message to run, and the seconds until its time came; None when nothing is due within `left`."""
+        self._not_run += self._take_outbox()
         while self._not_run:
             sent = self._not_run.pop(0)
             if getattr(self.app.tasks.get(sent.task), "is_job", False):
@@ -195,7 +209,20 @@ class Jobs(Assertions):
         for job in self.rows():
             if job.row is not None:
                 self._note(job.row)
-        return [*self._caught, *self._enqueued.values()]
+        return [*self._caught, *self._enqueued.values(), *self._outbox().values()]
+
+    def _outbox(self) -> dict[int, Sent]:
+        """Return the tasks that this transaction has written to the outbox, by row ID."""
+        inbox = tables_of(self.settings.schema_name).inbox
+        mine = (inbox.c.service == outbox_service(self.settings.service), inbox.c.xid == func.pg_current_xact_id())
+        with self._transaction() as session:
+            rows = session.execute(select(inbox).where(*mine, inbox.c.task != EVENT).order_by(inbox.c.id)).all()
+        return {row.id: sent_of(self.app, BrokerMessage(message_of(row), False, WORKER), "inbox") for row in rows}
+
+    def _take_outbox(self) -> list[Sent]:
+        new = {row_id: sent for row_id, sent in self._outbox().items() if row_id not in self._forwarded}
+        self._forwarded.update(new)
+        return list(new.values())
 
     def rows(self) -> list[JobRows]:
         """What the tables know of the jobs that this test's transaction has touched."""

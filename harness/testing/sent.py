@@ -80,7 +80,8 @@ def captured(app: Celery, take: Callable[[Sent], None]) -> Iterator[None]:
     """Call `take` with whatever `app` sends inside the block; nothing goes to the broker, no connection is opened."""
 
     def keep(received: BrokerMessage) -> None:
-        take(sent_of(app, received, "celery"))
+        if received.message.queue != "task.sent":  # Celery's monitoring event
+            take(sent_of(app, received, "celery"))
 
     recorder = _Recorder(app, keep)
     # The project's own would connect: to wait for an answer that never comes, to count the parts of a chord.

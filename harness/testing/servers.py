@@ -14,6 +14,7 @@ from harness.db.database import with_driver
 from harness.dev.environment import harness_of, names_a_database, one_url
 from harness.dev.postgres import Postgres
 from harness.dev.valkey import Valkey
+from harness.store.django_tests import TEMPORARY_SERVERS, is_testing, resolve_test_url
 from harness.store.migrations import current_revision as revision_of
 from harness.store.revisions import SchemaStatus, status_of
 
@@ -29,10 +30,15 @@ class Servers(ExitStack):
         harness = harness_of(app)
         if not names_a_database(harness):
             url = with_driver(self._start(Postgres)).render_as_string(hide_password=False)
+            TEMPORARY_SERVERS.add((with_driver(url).host, with_driver(url).port))
             harness.app.conf.update(harness_database_url=url)
             harness.migrate()
             return url
         settings = harness.settings
+        if is_testing() and settings.sessions is None:
+            test_url = resolve_test_url(harness.database.url, settings.django_alias or "default", settings.schema_name)
+            if test_url is not harness.database.url:
+                return test_url.render_as_string(hide_password=False)
         try:
             current = revision_of(harness.database, settings.schema_name)
         except DBAPIError as error:

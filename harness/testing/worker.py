@@ -21,6 +21,7 @@ from harness.core.policy import Retry
 from harness.db.database import with_driver
 from harness.dev.process import ProcessTree, ServiceError, end_of
 from harness.store.dead_letters import DeadLetter
+from harness.store.django_tests import is_test_database, is_testing
 from harness.store.inbox import InboxRow
 from harness.testing import failpoints
 from harness.testing.assertions import Assertions, Error, JobRows, job_rows
@@ -82,6 +83,7 @@ class Worker:
                     "path": [entry or os.getcwd() for entry in sys.path],
                     "settings": {"harness_relay_poll": 0.1, "harness_watch": "off"} | dict(settings or {}),
                     "longest_wait": longest_wait,
+                    "django_databases": _django_database_names(),
                 }
             ),
             failpoints.VARIABLE: str(self.points),
@@ -214,6 +216,20 @@ def _said(rows: list[JobRows]) -> str:
     return "\n".join(str(one) for one in rows) or "There is no row of it in the tables."
 
 
+def _django_database_names() -> dict[str, str]:
+    """Return the names of Django's test databases, which the worker must use instead of the configured ones."""
+    if not is_testing():
+        return {}
+    from django.db import connections
+
+    names = {}
+    for alias in connections:
+        source = connections[connections[alias].settings_dict["TEST"]["MIRROR"] or alias]
+        name = source.settings_dict["NAME"] if is_test_database(source) else source.creation._get_test_db_name()
+        names[alias] = str(name)
+    return names
+
+
 def main() -> Any:
     """Celery's command in a process that a `Worker` has started: with what the test wants of it."""
     wanted = json.loads(os.environ.pop(_WANTED))
@@ -227,6 +243,12 @@ def main() -> Any:
     @signals.worker_ready.connect(weak=False)  # type: ignore[untyped-decorator]
     def ready(**_: Any) -> None:
         Path(wanted["ready"]).touch()
+
+    if wanted["django_databases"]:
+        from django.conf import settings
+
+        for alias, name in wanted["django_databases"].items():
+            settings.DATABASES[alias]["NAME"] = name
 
     # On Celery's own object, so that what the app's module sets is overruled as well.
     find_app(sys.argv[sys.argv.index("-A") + 1]).conf.update(wanted["settings"])

@@ -36,6 +36,7 @@ from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Delivery
 from harness.store.audit import Action
 from harness.store.causes import Cause, State
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, receiver_of
+from harness.store.outbox import WITH_OUTBOX
 from harness.store.store import Store
 from harness.store.tables import tables_of
 from harness.watch.audit_seals import verify
@@ -326,7 +327,7 @@ def _of_inbox(session: Session, harness: Runtime) -> Iterator[Alert]:
     query = f"""
         SELECT extract(epoch FROM now() - min(CASE attempts
             WHEN 0 THEN greatest(created_at, available_at) ELSE created_at END))::float8
-        FROM {tables_of(settings.schema_name).inbox.fullname} WHERE service = :service"""
+        FROM {tables_of(settings.schema_name).inbox.fullname} WHERE {WITH_OUTBOX}"""
     age = session.scalar(text(query), {"service": settings.service}) or 0.0
     if age > settings.alert_age:
         yield Alert(

@@ -24,6 +24,7 @@ from harness.runtime import Runtime
 from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps
 from harness.store.pauses import Pause
+from harness.worker.forwarder import Forwarder
 
 log = logging.getLogger("harness")
 
@@ -60,6 +61,7 @@ def relay_of(harness: Runtime) -> Relay:
         outside=lambda row: is_outside(row) or _is_plain_task(harness, row),
         wake=WakeUp(harness.database, settings.schema_name, settings.service) if settings.notify else None,
         connect=publisher.open,
+        forward=Forwarder(harness),
     )
 
 

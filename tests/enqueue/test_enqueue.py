@@ -123,7 +123,7 @@ def test_routes_are_honoured(database: str) -> None:
         (lambda h, s, j: h.enqueue(s, j.credit.s(), tenant=""), UsageError, "tenant"),
         (lambda h, s, j: h.enqueue(s, j.credit.s(), ordering_key="\x00"), UsageError, "ordering_key"),
         (lambda h, s, j: h.enqueue(s, j.credit.s(), points=1), UsageError, "signature"),
-        (lambda h, s, j: h.enqueue(s, chain(j.credit.s(), j.credit.s())), UsageError, "one job"),
+        (lambda h, s, j: h.enqueue_many(s, [chain(j.credit.s(), j.credit.s())]), UsageError, "single jobs"),
         (lambda h, s, j: h.enqueue(s, j.plain.s()), UsageError, "no job"),
         (lambda h, s, j: h.enqueue(s, j.plain), UsageError, "no job"),
         (lambda h, s, j: h.enqueue(s, "credit"), UsageError, "the name of a job"),

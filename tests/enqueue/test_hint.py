@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,7 +20,8 @@ HEARD, NOT_HEARD = 30.0, 0.1
 
 
 @pytest.fixture
-def ear(shop: Shop) -> Iterator[WakeUp]:
+def ear(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> Iterator[WakeUp]:
+    monkeypatch.setattr("harness.store.notify._last_sent", {})
     made = WakeUp(shop.harness.database, "core", "tests")
     assert made.listen()
     yield made
@@ -40,6 +42,14 @@ def test_after_the_commit_and_once(shop: Shop, ear: WakeUp) -> None:
         shop.harness.enqueue(session, shop.credit, job_id="c")
         session.commit()
         assert ear.wait(HEARD)
+
+
+def test_notifications_are_coalesced(shop: Shop, ear: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("harness.store.notify.time", SimpleNamespace(monotonic=lambda: 1.0))
+    for timeout, heard in ((HEARD, True), (NOT_HEARD, False)):
+        with shop.begin() as session:
+            shop.harness.enqueue(session, shop.credit)
+        assert ear.wait(timeout) is heard
 
 
 def test_not_after_a_rollback_or_a_savepoint(shop: Shop, ear: WakeUp) -> None:
@@ -105,7 +115,7 @@ def test_a_hint_that_fails_changes_nothing(shop: Shop, monkeypatch: pytest.Monke
     def fail(*_: Any) -> None:
         raise RuntimeError("no")
 
-    monkeypatch.setattr("harness.store.enqueue._notify", fail)
+    monkeypatch.setattr("harness.store.notify._execute", fail)
     with shop.session() as session:
         shop.harness.enqueue(session, shop.credit, job_id="a")
         session.commit()

@@ -106,7 +106,7 @@ def test_another_database_system(shop: Shop) -> None:
     engine = create_engine("sqlite://")
     for make in (lambda: Session(engine), lambda: scoped_session(sessionmaker(engine)), engine.connect):
         made: Any = make()
-        with pytest.raises(UsageError, match="The session is one of sqlite"):
+        with pytest.raises(UsageError, match="The session uses sqlite"):
             shop.harness.enqueue(made, shop.echo, card=SECRET)
         made.close()
     engine.dispose()

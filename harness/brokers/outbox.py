@@ -1,0 +1,59 @@
+"""Store a captured message together with its route, and publish it later exactly as Celery would have."""
+
+from dataclasses import replace
+from typing import Any
+
+from celery import Celery
+from kombu import Exchange, Producer, Queue, binding
+
+from harness.brokers.capture import Captured
+from harness.brokers.sending import publish
+from harness.core.message import Message
+
+#: The stored property that holds the route. It is not published.
+ROUTE = "harness_route"
+#: The task name stored for a monitoring event.
+EVENT = "(event)"
+
+
+def with_route(captured: Captured) -> Message:
+    """Return the message to store in the outbox."""
+    route = {
+        "exchange": _dump(captured.exchange),
+        "routing_key": captured.routing_key,
+        "declare": [_dump(entity) for entity in captured.declare],
+        "expiration": captured.expiration,
+    }
+    return replace(captured.message, properties=captured.message.properties | {ROUTE: route})
+
+
+def publish_stored(app: Celery, producer: Producer, message: Message) -> None:
+    """Publish a message that `with_route` returned. Raises NoRoute or the transport's error."""
+    options = dict(message.properties)
+    route = options.pop(ROUTE)
+    options |= route | {
+        "exchange": _load(route["exchange"]),
+        "declare": [_load(entity) for entity in route["declare"]],
+        "content_type": message.content_type,
+        "content_encoding": message.content_encoding,
+        "headers": message.headers,
+    }
+    publish(app, producer, message.body, options)
+
+
+_ENTITIES = {"queue": Queue, "exchange": Exchange, "binding": binding}
+
+
+def _dump(entity: Any) -> Any:
+    """Convert a kombu entity to plain data. The relay's app may not know the sender's queues."""
+    for kind, cls in _ENTITIES.items():
+        if isinstance(entity, cls):
+            fields = {name: _dump(value) for name, _ in cls.attrs if (value := getattr(entity, name)) is not None}
+            return {"entity": kind, **fields}
+    return [_dump(item) for item in entity] if isinstance(entity, set | list | tuple) else entity
+
+
+def _load(data: Any) -> Any:
+    if isinstance(data, dict) and data.get("entity") in _ENTITIES:
+        return _ENTITIES[data["entity"]](**{name: _load(value) for name, value in data.items() if name != "entity"})
+    return [_load(item) for item in data] if isinstance(data, list) else data

@@ -1,0 +1,1 @@
+"""The Django app. Add `"harness.contrib.django"` to `INSTALLED_APPS`."""

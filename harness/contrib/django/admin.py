@@ -1,0 +1,124 @@
+"""Dead letters in Django's admin. Every read and action goes through `Admin`, as in the console."""
+
+import json
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.http import Http404
+from django.shortcuts import redirect
+from django.template.response import TemplateResponse
+from django.urls import path, re_path
+from django.views.decorators.http import require_POST
+
+from harness.admin.errors import Forbidden, NotFound, QueryTimeout
+from harness.admin.identity import HIGHEST, Identity, Permission
+from harness.admin.service import Admin
+from harness.contrib.django.forms import ActionForm, FilterForm
+from harness.contrib.django.models import DeadLetter
+from harness.contrib.django.project import get_harness
+from harness.core.errors import HarnessError
+from harness.core.reasons import REPLAY_WARNING, is_tracked
+from harness.db.errors import DatabaseUnavailable
+
+_PERMISSIONS = (Permission.view, Permission.view_payload, Permission.replay, Permission.discard)
+
+
+class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
+    """List, show, replay and discard dead letters. Override `get_identity` to restrict users to their tenants."""
+
+    list_per_page = 50
+
+    def get_identity(self, request: Any) -> Identity:
+        """Map the user's Django permissions to an identity for all tenants. Only superusers have a clearance."""
+        user = request.user
+        granted = {permission for permission in _PERMISSIONS if user.has_perm(f"harness.{permission}_deadletter")}
+        clearance = HIGHEST if getattr(user, "is_superuser", False) else 0
+        return Identity(str(user.get_username()), frozenset({*granted, Permission.platform}), None, clearance)
+
+    def has_view_permission(self, request: Any, obj: Any = None) -> bool:
+        return bool(request.user.is_authenticated) and self.get_identity(request).may(Permission.view)
+
+    def has_add_permission(self, request: Any, obj: Any = None) -> bool:
+        return False
+
+    has_change_permission = has_delete_permission = has_add_permission
+    has_module_permission = has_view_permission
+
+    def get_urls(self) -> list[Any]:
+        return [
+            path("", self._wrap(self._list), name="harness_deadletter_changelist"),
+            path("action/", require_POST(self._wrap(self._action)), name="harness_deadletter_action"),
+            re_path(r"^([0-9]{1,18})/change/$", self._wrap(self._detail), name="harness_deadletter_change"),
+        ]
+
+    def _wrap(self, view: Callable[..., Any]) -> Any:
+        """Require an admin login, pass the user's `Admin` to `view`, and translate its errors."""
+
+        @wraps(view)
+        def wrapper(request: Any, *args: str) -> Any:
+            try:
+                service = Admin(get_harness(), self.get_identity(request))
+                service.need(Permission.view)
+                return view(request, service, *args)
+            except Forbidden as error:
+                raise PermissionDenied(str(error)) from error
+            except NotFound as error:
+                raise Http404(str(error)) from error
+            except (DatabaseUnavailable, QueryTimeout) as error:
+                messages.error(request, str(error))
+                return self._render(request, "base", "Dead letters are unavailable", status=503)
+
+        return self.admin_site.admin_view(wrapper)
+
+    def _list(self, request: Any, service: Admin) -> Any:
+        query = request.GET.copy()
+        query.setdefault("status", "pending_review")
+        form, page = FilterForm(query.copy()), None
+        if form.is_valid():
+            page = service.dead_letters(form.to_filter(), limit=self.list_per_page, before=form.cleaned_data["before"])
+        query.pop("before", None)
+        return self._render(request, "list", "Dead letters", form=form, page=page, query=query.urlencode())
+
+    def _detail(self, request: Any, service: Admin, letter_id: str) -> Any:
+        details = service.dead_letter(int(letter_id))
+        arguments = details.row.arguments and json.dumps(details.row.arguments, indent=2, ensure_ascii=False)
+        return self._render(request, "detail", f"Dead letter {letter_id}", details=details, arguments=arguments)
+
+    def _action(self, request: Any, service: Admin) -> Any:
+        """Ask for confirmation, then replay or discard each selected dead letter."""
+        form = ActionForm(request.POST)
+        back = redirect(f"{self.admin_site.name}:harness_deadletter_changelist")
+        if not form.is_valid():
+            messages.error(request, " ".join(error for errors in form.errors.values() for error in errors))
+            return back
+        action, selected, reason = (form.cleaned_data[name] for name in ("action", "selected", "reason"))
+        service.need(Permission(action))
+        letters = [service.dead_letter(letter_id, look=False) for letter_id in selected]
+        if "confirm" not in request.POST:
+            repeats = action == "replay" and any(is_tracked(letter.row.consumer) for letter in letters)
+            context = {"form": form, "action": action, "letters": letters, "warning": repeats and REPLAY_WARNING}
+            return self._render(request, "confirm", f"{action.title()} these dead letters?", **context)
+        run: Callable[..., object] = service.replay if action == "replay" else service.discard
+        for letter_id, seen in selected.items():
+            try:
+                result = run(letter_id, reason if action == "discard" else reason or None, seen=seen)
+            except DatabaseUnavailable:
+                raise
+            except HarnessError as error:
+                messages.error(request, f"Dead letter {letter_id}: {error}")
+            else:
+                messages.success(request, f"Dead letter {letter_id}: {str(result).replace('_', ' ')}.")
+        return back
+
+    def _render(self, request: Any, template: str, title: str, status: int = 200, **context: Any) -> Any:
+        request.current_app = self.admin_site.name
+        identity = self.get_identity(request)
+        actions = [action for action in ("replay", "discard") if identity.may(Permission(action))]
+        context |= self.admin_site.each_context(request) | {"title": title, "opts": self.opts, "actions": actions}
+        return TemplateResponse(request, f"admin/harness/{template}.html", context, status=status)
+
+
+admin.site.register(DeadLetter, DeadLetterAdmin)

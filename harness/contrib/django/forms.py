@@ -1,0 +1,47 @@
+"""Forms of the dead letter admin."""
+
+from typing import Any
+
+from django import forms
+
+from harness.core.failure import Reason
+from harness.store.dead_letters import Filter
+from harness.store.tables import DEAD_LETTER_STATUSES
+
+MAX_ID = 2**63 - 1
+
+
+class FilterForm(forms.Form):  # type: ignore[misc]
+    """The filters of the list, and its page cursor."""
+
+    status = forms.ChoiceField(
+        required=False, choices=[*((status, status.replace("_", " ")) for status in DEAD_LETTER_STATUSES), ("", "any")]
+    )
+    reason = forms.TypedChoiceField(
+        required=False, coerce=Reason, choices=[("", "any"), *((str(reason), str(reason)) for reason in Reason)]
+    )
+    task = forms.CharField(required=False)
+    tenant = forms.CharField(required=False)
+    job_id = forms.CharField(required=False, label="Job ID")
+    before = forms.IntegerField(required=False, min_value=1, max_value=MAX_ID, widget=forms.HiddenInput)
+
+    def to_filter(self) -> Filter:
+        return Filter(**{name: value for name, value in self.cleaned_data.items() if value and name != "before"})
+
+
+class SelectionField(forms.Field):  # type: ignore[misc]
+    """Dead letters as `id:replays`. The replay count lets an action detect that the page was out of date."""
+
+    widget = forms.MultipleHiddenInput
+
+    def to_python(self, value: Any) -> dict[int, int]:
+        number = forms.IntegerField(min_value=0, max_value=MAX_ID).clean
+        return {number(key): number(seen) for key, _, seen in (item.partition(":") for item in value or ())}
+
+
+class ActionForm(forms.Form):  # type: ignore[misc]
+    """A replay or discard of the selected dead letters."""
+
+    action = forms.ChoiceField(choices=[("replay", "Replay"), ("discard", "Discard")], widget=forms.HiddenInput)
+    selected = SelectionField(error_messages={"required": "Select at least one dead letter."})
+    reason = forms.CharField(required=False)

@@ -1,0 +1,140 @@
+"""Run inbox statements in the caller's transaction: SQLAlchemy (synchronous or asynchronous) or Django."""
+
+import inspect
+from collections.abc import Callable, Generator, Sequence
+from functools import lru_cache, partial
+from types import SimpleNamespace
+from typing import Any, TypeVar
+
+from sqlalchemy import Connection, TextClause
+from sqlalchemy.dialects.postgresql.psycopg2 import PGDialect_psycopg2
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.errors import TablesUnusable, UsageError
+from harness.core.text import masked
+from harness.runtime import Runtime
+from harness.store.enqueue import Statement
+from harness.store.notify import hint_after_commit, hint_after_django_commit
+from harness.store.server import explain
+
+T = TypeVar("T")
+#: Yields statements, receives their rows, and returns results that have an `is_new` attribute.
+Steps = Generator[Statement, Any, list[T]]
+
+
+def is_django(session: Any) -> bool:
+    """Return whether `session` is a Django database connection."""
+    return hasattr(session, "in_atomic_block")
+
+
+def is_async(session: Any) -> bool:
+    """Return whether `session` is asynchronous. Raises UsageError unless it is a PostgreSQL session or connection."""
+    if is_django(session):
+        vendor = session.vendor
+    elif hasattr(session, "execute"):
+        vendor = getattr(getattr(_find_engine(session), "dialect", None), "name", "postgresql")
+    else:
+        raise UsageError(
+            f"{session!r} cannot execute SQL. Pass the Session, Connection, AsyncSession or AsyncConnection of your "
+            "transaction, or django.db.connection."
+        )
+    if vendor != "postgresql":
+        raise UsageError(
+            f"The session uses {vendor}, but the inbox is in PostgreSQL. Pass a session of that database, or send the "
+            "job with .delay() after the commit."
+        )
+    return inspect.iscoroutinefunction(getattr(session, "execute", None))
+
+
+def unscoped(session: Any) -> Any:
+    """Return the current session of a scoped session, and any other object unchanged."""
+    return session.registry() if hasattr(session, "registry") else session
+
+
+def run_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: bool = True) -> list[T]:
+    """Execute `steps` on a synchronous session or connection, and wake the relays when it commits."""
+    session = unscoped(session)
+    execute: Callable[[Statement], Sequence[Any]]
+    if is_django(session):
+        execute = partial(_execute_django, harness, session)
+    else:
+        target = session.connection() if isinstance(session, Session) and not autoflush else session
+        execute = partial(_execute, harness, target)
+    try:
+        statement = next(steps)
+        while True:
+            statement = steps.send(execute(statement))
+    except StopIteration as end:
+        results = list(end.value)
+    if harness.settings.notify and any(result.is_new for result in results):
+        channel, service = harness.store.wake.channel, harness.settings.service
+        if isinstance(session, Session):
+            hint_after_commit(session, session.connection(), channel, service)
+        elif is_django(session):
+            hint_after_django_commit(session, channel, service)
+    return results
+
+
+async def run_async(harness: Runtime, session: Any, steps: Steps[T]) -> list[T]:
+    """Execute `steps` on an asynchronous session or connection."""
+    return list(await unscoped(session).run_sync(lambda sync: run_steps(harness, sync, steps)))
+
+
+def _execute(harness: Runtime, session: Session | Connection, statement: Statement) -> Sequence[Any]:
+    try:
+        result: Any = session.execute(statement.sql, statement.values)
+    except DBAPIError as error:
+        if f"{harness.settings.schema_name}." in (error.statement or ""):  # otherwise the caller's autoflush failed
+            error.hide_parameters = True  # they contain the job's arguments
+            url = getattr(_find_engine(session), "url", None)
+            _raise_if_unusable(harness, error, url and masked(url.render_as_string(hide_password=True)))
+        raise
+    return list(result) if result.returns_rows else ()
+
+
+def _execute_django(harness: Runtime, connection: Any, statement: Statement) -> Sequence[Any]:
+    from django.db import Error
+
+    connection.validate_no_broken_transaction()
+    # Django's own cursor rejects calls from a coroutine, where .delay() must keep working.
+    source = connection.connection if connection.in_atomic_block and connection.connection else connection
+    try:
+        with connection.wrap_database_errors, source.cursor() as cursor:
+            cursor.execute(_pyformat(statement.sql), statement.values)
+            if cursor.description is None:
+                return ()
+            names = [column.name for column in cursor.description]
+            return [SimpleNamespace(**dict(zip(names, row, strict=True))) for row in cursor.fetchall()]
+    except Error as error:
+        if connection.in_atomic_block:
+            connection.set_rollback(True)
+        wrapped = DBAPIError(statement.sql.text, None, error.__cause__ or error)
+        _raise_if_unusable(harness, wrapped, f"Django's {connection.alias!r} database")
+        raise
+
+
+@lru_cache
+def _pyformat(sql: TextClause) -> str:
+    return str(sql.compile(dialect=PGDialect_psycopg2()))  # type: ignore[no-untyped-call]
+
+
+def _raise_if_unusable(harness: Runtime, error: DBAPIError, database: str | None) -> None:
+    """Raise TablesUnusable if `error` means that the tables are missing or that the role lacks privileges."""
+    location = f"schema {harness.settings.schema_name!r}" + (f" of {database}" if database else "")
+    if (problem := explain(error, location)) is not None:
+        raise TablesUnusable(
+            f"{problem}. Nothing was enqueued. If the tables exist, the session belongs to another database: "
+            "the relay only reads the one in harness_database_url."
+        ) from error
+
+
+def _find_engine(session: Any) -> Any:
+    """Return the engine behind a session or connection, or None if there is no single one."""
+    try:
+        session = unscoped(session)
+        session = getattr(session, "sync_session", session)
+        bind = session.get_bind() if hasattr(session, "get_bind") else session
+        return getattr(bind, "engine", bind)
+    except Exception:
+        return None

@@ -1,0 +1,88 @@
+"""Build the rows for an enqueued chain, group or chord: the messages that `apply_async` would publish first."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from celery.canvas import Signature, _chain, _chord, group, maybe_signature
+
+from harness.brokers.capture import Captured
+from harness.brokers.messages import ORDERING_KEY, TENANT, arguments_of
+from harness.core.errors import UsageError
+from harness.jobs.entry import EnqueueOptions, resolve_expiry
+from harness.jobs.sending import build_job_entry, build_outbox_entry, redirect
+from harness.runtime import Runtime
+from harness.store.enqueue import Entry
+
+
+def build_canvas_entries(
+    harness: Runtime, canvas: Signature, options: EnqueueOptions
+) -> tuple[str, list[Entry], list[Entry]]:
+    """Return the ID of the canvas's result, the rows of its first jobs, and the outbox rows of its other first tasks.
+
+    Raises InvalidPayload or UsageError.
+    """
+    app = harness.app
+    if app.conf.task_always_eager:
+        raise UsageError("A chain, group or chord cannot be enqueued with task_always_eager, which would run it now.")
+    canvas = _copy(app, canvas)
+    _apply_options(canvas, options)
+    messages: list[Captured] = []
+    with redirect(harness, messages.append):
+        result = canvas.apply_async()
+    jobs, others = [], []
+    for captured in messages:
+        task = app.tasks.get(captured.task)
+        if getattr(task, "is_job", False):
+            task.spec.signature.validate(*arguments_of(app, captured.message))
+        if entry := build_job_entry(harness, captured):
+            jobs.append(entry)
+        elif captured.task is not None:
+            others.append(build_outbox_entry(harness, captured))
+    if result is None:
+        raise UsageError("An empty chain cannot be enqueued.")
+    return result.id, jobs, others
+
+
+def _apply_options(canvas: Signature, options: EnqueueOptions) -> None:
+    """Set `tenant` and `priority` on every task, and the other options on the tasks that run first."""
+    for task in _tasks(canvas, first_only=False):
+        _set(task, {TENANT: options.tenant}, priority=options.priority)
+    first = list(_tasks(canvas, first_only=True))
+    for index, task in enumerate(first):
+        if (options.job_id or options.ordering_key) and not getattr(task.app.tasks.get(task.task), "is_job", False):
+            raise UsageError(f"job_id and ordering_key require a canvas that starts with jobs, got {task.task!r}.")
+        job_id = f"{options.job_id}:{index}" if options.job_id and len(first) > 1 else options.job_id
+        times = {"countdown": options.delay, "eta": options.eta, "expires": resolve_expiry(options)}
+        _set(task, {ORDERING_KEY: options.ordering_key}, task_id=job_id, **times)
+
+
+def _set(task: Signature, headers: dict[str, str | None], **options: Any) -> None:
+    if any(headers.values()):
+        options["headers"] = {**(task.options.get("headers") or {}), **headers}
+    task.set(**{name: value for name, value in options.items() if value is not None})
+
+
+def _tasks(canvas: Any, *, first_only: bool) -> Iterator[Signature]:
+    if not isinstance(canvas, _chain | _chord | group):
+        yield canvas
+        return
+    parts = canvas.tasks if isinstance(canvas.tasks, list) else [canvas.tasks]
+    if first_only and isinstance(canvas, _chain):
+        parts = parts[:1]
+    elif not first_only and isinstance(canvas, _chord) and canvas.body:
+        parts = [*parts, canvas.body]
+    for part in parts:
+        yield from _tasks(part, first_only=first_only)
+
+
+def _copy(app: Any, canvas: Any) -> Any:
+    """Copy a canvas recursively. Celery's `clone` shares a group's members with the original."""
+    if not isinstance(canvas, dict):
+        return [_copy(app, part) for part in canvas]
+    copy = maybe_signature(canvas, app=app).clone()
+    copy._app, copy._type = app, None  # in a thread, a shared task's signature belongs to Celery's default app
+    vars(copy).pop("app", None)
+    if isinstance(copy, _chain | _chord | group):
+        nested = {name: _copy(app, part) for name in ("tasks", "header", "body") if (part := copy.kwargs.get(name))}
+        copy.kwargs = {**copy.kwargs, **nested}
+    return copy

@@ -1,0 +1,195 @@
+"""Transactional sending: turn what Celery publishes into inbox rows in an open transaction.
+
+Each row is written as its message is sent, so PostgreSQL itself discards it when a savepoint is rolled back. A job of
+this app becomes an ordinary inbox row. Any other message goes to the outbox (see `harness.store.outbox`).
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from sqlalchemy import event
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.util.concurrency import in_greenlet
+
+from harness.brokers.capture import Captured, Sink
+from harness.brokers.messages import ETA, TENANT, BrokerMessage, arguments_of, delivery_of, text_of
+from harness.brokers.outbox import EVENT, with_route
+from harness.core.errors import UsageError
+from harness.core.message import digest
+from harness.core.text import bounded, uuid7
+from harness.db.transaction import JobTransaction, current_transaction
+from harness.jobs.caller import is_async, run_steps, unscoped
+from harness.runtime import Runtime
+from harness.store.enqueue import Enqueued, Entry, Steps
+from harness.store.inbox import Arrival, consumer_of
+from harness.store.outbox import outbox_service
+
+
+@dataclass(slots=True)
+class _Block:
+    """A `redirect` block. `transaction` belongs to the job in which it was entered, if any."""
+
+    harness: Runtime
+    sink: Sink | None
+    transaction: Any
+    #: An asyncio task that was created inside the block inherits it, and may outlive it.
+    active: bool = True
+
+
+_BLOCKS: ContextVar[tuple[_Block, ...]] = ContextVar("harness_sending", default=())
+
+
+@contextmanager
+def redirect(harness: Runtime, sink: Sink | None) -> Iterator[None]:
+    """Pass the app's messages to `sink` inside the block. With None, publish them immediately."""
+    block = _Block(harness, sink, current_transaction())
+    _BLOCKS.set((*(outer for outer in _BLOCKS.get() if outer.active), block))
+    try:
+        yield
+    finally:
+        block.active, block.sink, block.transaction = False, None, None
+
+
+def current_sink(harness: Runtime) -> Sink | None:
+    """Return the sink for a message that is sent now, or None if it goes straight to the broker."""
+    if block := _current_block(harness):
+        return block.sink
+    if (transaction := job_transaction(harness)) is None:
+        return None
+    enabled = getattr(harness.app.tasks.get(transaction.options.task), "send_on_commit", None)
+    if enabled is None:
+        enabled = harness.settings.sends_on_commit
+    return partial(_send_in_job, harness, transaction) if enabled else None
+
+
+def is_dual_write(harness: Runtime) -> bool:
+    """Return whether a message sent now would bypass a job's transaction without the handler having asked for that."""
+    return current_transaction() is not None and not (_current_block(harness) or current_sink(harness))
+
+
+def job_transaction(harness: Runtime) -> JobTransaction | None:
+    """Return the transaction of the running job, if that belongs to this harness."""
+    transaction = current_transaction()
+    return transaction if transaction and transaction.database is vars(harness).get("database") else None
+
+
+def _current_block(harness: Runtime) -> _Block | None:
+    for block in reversed(_BLOCKS.get()):
+        if block.active and block.harness is harness and block.transaction is current_transaction():
+            return block
+    return None
+
+
+def transaction_sink(harness: Runtime, session: Any) -> Sink:
+    """Return a sink that writes to the transaction of `session`. Raises UsageError if it cannot be used."""
+    if (transaction := job_transaction(harness)) and transaction.is_async:
+        return partial(_send_in_job, harness, transaction)  # the job's sessions never commit by themselves
+    if is_async(session) and not hasattr(unscoped(session), "sync_session"):
+        raise UsageError(
+            "harness.sending() cannot use an AsyncConnection. Pass an AsyncSession, or await harness.enqueue()."
+        )
+    return partial(_send, harness, session)
+
+
+def _send_in_job(harness: Runtime, transaction: JobTransaction, captured: Captured) -> None:
+    write = partial(run_steps, harness, transaction.session, _insert(harness, captured), autoflush=False)
+    if (nested := transaction.find_nested_session()) is None:
+        transaction.write(write)
+    else:
+        _Buffer.of(nested).add(nested, write)
+
+
+def _send(harness: Runtime, session: Any, captured: Captured) -> None:
+    session = unscoped(session)
+    sync = getattr(session, "sync_session", session)
+    steps = _insert(harness, captured)
+    if isinstance(sync, Session) and _has_just_committed(sync):
+        with harness.database.begin("send") as own:
+            run_steps(harness, own, steps)
+    elif sync is not session and not in_greenlet():  # listeners and run_sync() can execute SQL directly
+        _Buffer.of(sync).add(sync, partial(run_steps, harness, sync, steps, autoflush=False))
+    else:
+        run_steps(harness, sync, steps, autoflush=False)  # .delay() never flushes, and may be called in a flush
+
+
+def _has_just_committed(session: Session) -> bool:
+    """Return whether the session is running its `after_commit` listeners, where it cannot execute SQL."""
+    transaction = session.get_transaction()
+    return transaction is not None and transaction._state.name == "COMMITTED"
+
+
+def _insert(harness: Runtime, captured: Captured) -> Steps:
+    sql = harness.store.enqueueing
+    entry = build_job_entry(harness, captured)
+    # A job whose ID is already known is published verbatim. As with any .delay(), the worker then decides whether it
+    # is a duplicate or a conflict.
+    if entry is None or not (yield sql.insert(harness.settings.service, [entry])):
+        entry = build_outbox_entry(harness, captured)
+        yield sql.insert_new(entry)
+    return [Enqueued(entry.key.job_id)]
+
+
+def build_job_entry(harness: Runtime, captured: Captured) -> Entry | None:
+    """Return the inbox row for a job of this app that is routed directly to a queue, and None for other messages."""
+    task, message = harness.app.tasks.get(captured.task), captured.message
+    if not getattr(task, "is_job", False) or captured.exchange_name or "task" not in message.headers:
+        return None
+    try:
+        arguments = digest(*arguments_of(harness.app, message))
+    except Exception:
+        return None  # the worker makes a dead letter of it
+    delivery = delivery_of(BrokerMessage(message, False), task.spec.service, task.spec.consumer, arguments)
+    arrival = delivery.arrival
+    if delivery.eta is not None:  # the row does the waiting, so that operators can reschedule it
+        headers = message.headers | {"eta": None, ETA: message.headers["eta"]}
+        arrival = replace(arrival, message=replace(message, headers=headers))
+    return Entry(arrival, eta=delivery.eta, expires=delivery.expires)
+
+
+def build_outbox_entry(harness: Runtime, captured: Captured) -> Entry:
+    """Return the outbox row for a message. It has its own ID, because plain tasks are not deduplicated."""
+    service, task = harness.settings.service, bounded(captured.task or EVENT, 255)
+    tenant = text_of(captured.message.headers.get(TENANT))
+    consumer = consumer_of(service, task)
+    arrival = Arrival(outbox_service(service), consumer, task, uuid7(), with_route(captured), tenant=tenant)
+    # Any delay counts from the statement instead of the transaction, which keeps the messages in order.
+    return Entry(arrival, delay=1e-6)
+
+
+class _Buffer:
+    """Hold messages until a session's transaction or savepoint commits, because `.delay()` cannot await an INSERT."""
+
+    def __init__(self, session: Session) -> None:
+        self._pending: list[tuple[SessionTransaction, Callable[[], object]]] = []
+        event.listen(session, "before_commit", self._write)
+        event.listen(session, "after_transaction_end", self._discard)
+
+    @classmethod
+    def of(cls, session: Session) -> "_Buffer":
+        if cls not in session.info:
+            session.info[cls] = cls(session)
+        buffer: _Buffer = session.info[cls]
+        return buffer
+
+    def add(self, session: Session, write: Callable[[], object]) -> None:
+        self._pending.append((_innermost(session) or session.begin(), write))
+
+    def _write(self, session: Session) -> None:
+        """Write the messages of the transaction or savepoint that is about to commit."""
+        current = _innermost(session)
+        due = [item for item in self._pending if item[0] is current]
+        self._discard(session, current)
+        for _, write in due:
+            session.connection()  # sends the SAVEPOINTs that SQLAlchemy has put off
+            write()
+
+    def _discard(self, session: Session, ended: SessionTransaction | None) -> None:
+        self._pending = [item for item in self._pending if item[0] is not ended]
+
+
+def _innermost(session: Session) -> SessionTransaction | None:
+    return session.get_nested_transaction() or session.get_transaction()

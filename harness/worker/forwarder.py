@@ -1,0 +1,117 @@
+"""The part of the relay that publishes the outbox (see `harness.store.outbox`)."""
+
+import logging
+import time
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from amqp.exceptions import MessageNacked
+from kombu import Producer
+from sqlalchemy import Row
+
+from harness.brokers.messages import BrokerMessage, delivery_of
+from harness.brokers.outbox import EVENT, publish_stored
+from harness.canvas.publishing import GIVEN_UP, HOPELESS
+from harness.core.failure import Kind, classify
+from harness.core.outcome import Dead
+from harness.core.text import bounded
+from harness.delivery.executor import Executor
+from harness.observe import event_of
+from harness.relay import REFUSED_DELAY, UNROUTABLE_DELAY
+from harness.runtime import Runtime
+from harness.store.inbox import consumer_of, message_of
+from harness.store.outbox import Outbox
+
+log = logging.getLogger("harness")
+
+#: A message that the broker rejects this often becomes a dead letter, after about five minutes.
+MAX_REJECTIONS = 20
+#: Seconds after which a batch is cut short, so that a slow broker does not keep its transaction open.
+BATCH_TIMEOUT = 1.0
+_REJECTIONS = (*HOPELESS, *GIVEN_UP, MessageNacked)
+
+
+class Forwarder:
+    """Publish one service's outbox, at least once.
+
+    Rows stay locked while they are published. If the relay dies, another one takes them over immediately.
+    """
+
+    def __init__(self, harness: Runtime) -> None:
+        self.harness = harness
+        self._outbox = Outbox(harness.settings.schema_name, harness.settings.service)
+        self._connection: Any = None
+
+    def __call__(self) -> int:
+        """Publish one batch and return its size. Raises DatabaseUnavailable or the broker's connection error."""
+        published: list[int] = []
+        undeliverable: list[tuple[Row[Any], Exception]] = []
+        outage: Exception | None = None
+        with self.harness.database.begin("outbox") as session:
+            rows = self._outbox.lock_due(session, self.harness.settings.relay_batch)
+            deadline = time.monotonic() + BATCH_TIMEOUT
+            for row in rows:
+                try:
+                    rejection = self._publish(row)
+                except Exception as error:
+                    outage = error
+                    self.close()
+                    # Step over this row next time, in case it is what breaks the connection.
+                    self._outbox.postpone(session, row.id, REFUSED_DELAY, _describe(error), rejected=False)
+                    break
+                if rejection is None:
+                    published.append(row.id)
+                else:
+                    self._outbox.postpone(session, row.id, UNROUTABLE_DELAY, _describe(rejection), rejected=True)
+                    if row.dispatches + 1 >= MAX_REJECTIONS:
+                        undeliverable.append((row, rejection))
+                if time.monotonic() > deadline:
+                    break
+            self._outbox.delete(session, published)
+        for row, rejection in undeliverable:
+            if row.task != EVENT:
+                self._dead_letter(row, rejection)
+            with self.harness.database.begin("outbox") as session:
+                self._outbox.delete(session, [row.id])
+        if outage:
+            raise outage
+        return len(rows)
+
+    def close(self) -> None:
+        """Drop the broker connection. The next message opens a new one."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            with suppress(Exception):
+                connection.release()
+
+    def _publish(self, row: Row[Any]) -> Exception | None:
+        """Publish a row. Return the error if this message is rejected, and raise it if the broker is unavailable."""
+        if self._connection is None:
+            self._connection = self.harness.app.connection_for_write()
+            self._connection.ensure_connection(max_retries=1, interval_start=0, timeout=5)
+        producer = Producer(self._connection.default_channel, auto_declare=False)
+        try:
+            publish_stored(self.harness.app, producer, message_of(row))
+        except _REJECTIONS as error:
+            self.close()
+            log.warning("relay: the broker rejected a message for %r: %s", row.task, _describe(error))
+            return error
+        return None
+
+    def _dead_letter(self, row: Row[Any], error: Exception) -> None:
+        harness, service = self.harness, self.harness.settings.service
+        job = harness.jobs().get(row.task)
+        received = BrokerMessage(message_of(row), False, "relay", head={"task": row.task})
+        delivery = delivery_of(received, service, job.consumer if job else consumer_of(service, row.task))
+        with harness.database.begin("outbox") as session:
+            if harness.store.fence.look(session, delivery.key) is not None:  # task IDs need not be unique
+                delivery = replace(delivery, arrival=replace(delivery.arrival, job_id=row.job_id))
+        failure = replace(classify(error), kind=Kind.permanent)
+        outcome = Executor(harness.build_context(delivery), failure).run()
+        if isinstance(outcome, Dead):
+            harness.report(event_of(delivery.arrival, outcome))
+
+
+def _describe(error: Exception) -> str:
+    return bounded(f"{type(error).__name__}: {error}", 1000)

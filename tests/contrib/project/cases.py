@@ -1,0 +1,166 @@
+"""Tests that pytest-django runs in a separate process."""
+
+import io
+import json
+from contextlib import suppress
+
+import pytest
+from django.contrib.auth.models import Permission, User
+from django.core.management import CommandError, call_command
+from django.db import connection, transaction
+from django.test import Client
+from shop.celery import harness
+from shop.models import Account
+from shop.orders import place_order
+from shop.tasks import credit_points, send_receipt
+from sqlalchemy import text
+
+from harness import ConflictingJob
+from harness.admin import identity
+from harness.contrib.django.admin import DeadLetterAdmin
+from tests.contrib.project.tasks import flaky, login
+
+EMAIL = "buyer@example.com"
+LIST = "/admin/harness/deadletter/"
+
+
+def sql(query):
+    with connection.cursor() as cursor:
+        cursor.execute(query)
+        return cursor.fetchall()
+
+
+def staff(*permissions):
+    user = User.objects.create(username="-".join(["staff", *permissions]), is_staff=True)
+    user.user_permissions.set(Permission.objects.filter(codename__in=[f"{name}_deadletter" for name in permissions]))
+    client = Client()
+    client.force_login(user)
+    return client
+
+
+def act(client, action, letter, **fields):
+    return client.post(f"{LIST}action/", {"action": action, "selected": f"{letter.id}:0", **fields}, follow=True)
+
+
+@pytest.fixture
+def letter(harness_jobs):
+    harness_jobs.run(login.s("<b>someone</b>", "dummy-password").set(tenant="acme"))
+    return harness_jobs.assert_dead(login)
+
+
+def test_enqueue_joins_atomic(harness_jobs):
+    with suppress(KeyError), transaction.atomic():
+        harness.enqueue(credit_points, EMAIL, 100)
+        raise KeyError
+    assert harness.enqueue(credit_points, EMAIL, 1, job_id="100%", delay=5).is_new
+    assert not harness.enqueue(connection, credit_points.s(EMAIL, 1), job_id="100%").is_new
+    with pytest.raises(ConflictingJob):
+        harness.enqueue(credit_points, EMAIL, 2, job_id="100%")
+    harness.enqueue_many([credit_points.s(EMAIL, 2), credit_points.s(EMAIL, 4).set(ordering_key="key")])
+    Account.objects.create(email=EMAIL)
+    harness_jobs.drain()
+    assert Account.objects.get().points == 7
+
+
+def test_job_sends_only_what_it_commits(harness_jobs):
+    Account.objects.create(email=EMAIL)
+    harness_jobs.run(flaky, EMAIL)
+    harness_jobs.assert_not_enqueued()
+    harness_jobs.drain()
+    assert Account.objects.get().points == 1
+    harness_jobs.assert_enqueued(send_receipt, times=1)
+
+
+@pytest.mark.parametrize("repeat", range(2))
+@pytest.mark.parametrize(
+    "mode",
+    [pytest.param(flush, marks=pytest.mark.django_db(transaction=flush)) for flush in (False, True)],
+)
+def test_fences_do_not_outlive_a_test(mode, repeat):
+    Account.objects.create(email=EMAIL)
+    for _ in range(2):
+        credit_points.apply([EMAIL, 5], task_id="same", throw=True)
+    assert Account.objects.get().points == 5
+
+
+def test_own_connections_use_the_test_database(db):
+    with harness.database.begin() as session:
+        assert session.scalar(text("SELECT current_database()")) == connection.settings_dict["NAME"]
+
+
+def test_worker_fixture_uses_the_test_database(harness_worker):
+    place_order(EMAIL, 3)
+    harness_worker.until(lambda: Account.objects.get().points == 3, 90)
+
+
+def test_management_commands(letter):
+    output = io.StringIO()
+    call_command("harness", "dead-letters", "list", "--json", stdout=output)
+    assert letter.job_id in json.dumps(json.loads(output.getvalue()))
+    with pytest.raises(CommandError):
+        call_command("harness", "dead-letters", "show", "999999")
+    call_command("makemigrations", "--check", "--dry-run")
+    call_command("dumpdata")
+    call_command("check", "--deploy", "--tag=harness", "--database=default", "--fail-level=WARNING")
+
+
+def test_check_reports_a_wrong_app(settings):
+    settings.JOB_HARNESS_APP = "missing"
+    with pytest.raises(CommandError, match=r"harness\.E001.*'missing'"):
+        call_command("check")
+
+
+def test_admin_requires_permissions(letter, client):
+    assert client.get(LIST).status_code == 302
+    assert staff().get(LIST).status_code == 403
+    viewer = staff("view")
+    assert LIST.encode() in viewer.get("/admin/").content
+    for url in (LIST, f"{LIST}{letter.id}/change/"):
+        page = viewer.get(url).content
+        assert b"ValueError" in page
+        assert b"someone" not in page
+    for action in ("replay", "discard"):
+        assert act(viewer, action, letter, confirm="1", reason="because").status_code == 403
+
+
+def test_admin_escapes_masks_and_audits_arguments(letter):
+    page = staff("view", "view_payload").get(f"{LIST}{letter.id}/change/").content
+    assert b"&lt;b&gt;someone" in page
+    assert b"<b>" not in page
+    assert b"dummy-password" not in page
+    assert ("staff-view-view_payload", "viewed") in sql("SELECT actor, action FROM core.audit_log")
+
+
+def test_admin_replays_once_after_confirmation(letter, harness_jobs):
+    client = staff("view", "replay")
+    assert f'value="{letter.id}:0"'.encode() in act(client, "replay", letter).content
+    assert harness_jobs.drain() == []
+    for expected in (1, 0):
+        act(client, "replay", letter, confirm="1")
+        assert len(harness_jobs.drain()) == expected
+    assert sql("SELECT actor FROM core.audit_log WHERE action = 'replayed'") == [("staff-view-replay",)]
+
+
+def test_admin_discard_requires_a_reason(letter):
+    client = staff("view", "discard")
+    for reason, status in (("", "pending_review"), ("obsolete", "discarded")):
+        act(client, "discard", letter, confirm="1", reason=reason)
+        assert sql("SELECT status FROM core.dead_letters") == [(status,)]
+
+
+def test_admin_is_scoped_by_identity(letter, admin_client, monkeypatch):
+    other = identity.Identity("other", frozenset(identity.Permission) - {"platform"}, frozenset({"other"}))
+    monkeypatch.setattr(DeadLetterAdmin, "get_identity", lambda self, request: other)
+    assert b"No dead letters" in admin_client.get(LIST).content
+    assert admin_client.get(f"{LIST}{letter.id}/change/").status_code == 404
+    assert act(admin_client, "replay", letter, confirm="1").status_code == 404
+
+
+def test_admin_paginates_and_rejects_bad_input(letter, harness_jobs, admin_client, monkeypatch):
+    monkeypatch.setattr(DeadLetterAdmin, "list_per_page", 1)
+    harness_jobs.run(login, "a", "b")
+    older = admin_client.get(LIST).context["page"].older
+    assert [row.id for row in admin_client.get(LIST, {"before": older}).context["page"].rows] == [letter.id]
+    for query in ({"before": "9" * 30}, {"task": "\x00"}, {"status": "?"}):
+        assert b"errorlist" in admin_client.get(LIST, query).content
+    assert b"whole number" in act(admin_client, "replay", letter, selected="x").content

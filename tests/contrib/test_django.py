@@ -1,0 +1,123 @@
+"""`harness.contrib.django` in the example project. Each test starts its own Django process."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import closing
+
+import django
+import pytest
+from celery import Celery
+from sqlalchemy import make_url
+
+from harness.testing import Worker
+from tests.worker.running import ROOT, State
+
+EXAMPLE = ROOT / "examples/django_shop"
+PROJECT = ROOT / "tests/contrib/project"
+
+
+def environment(database, variant="", broker="memory://"):
+    url = make_url(database)
+    return {
+        "PGHOST": url.host,
+        "PGPORT": str(url.port),
+        "PGUSER": url.username,
+        "PGPASSWORD": url.password or "",
+        "PGDATABASE": url.database,
+        "CELERY_BROKER_URL": broker,
+        "HARNESS_DATABASE_URL": "",
+        "DJANGO_SETTINGS_MODULE": "tests.contrib.project.settings",
+        "PYTHONPATH": os.pathsep.join([str(EXAMPLE), str(ROOT), os.environ.get("PYTHONPATH", "")]),
+        "VARIANT": variant,
+    }
+
+
+def python(env, *arguments):
+    command = [sys.executable, *arguments]
+    done = subprocess.run(command, env=os.environ | env, cwd=EXAMPLE, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.fixture
+def real_database(empty_database):
+    """A database that must still be empty after the test."""
+    yield empty_database
+    with closing(State(empty_database)) as state:
+        assert state.sql("SELECT relname FROM pg_stat_user_tables WHERE relname <> 'ledger'") == []
+
+
+def test_example_passes_djangos_test_runner(real_database):
+    assert "Ran 3 tests" in python(environment(real_database), "manage.py", "test", "--settings=shop.settings")
+
+
+@pytest.mark.parametrize("variant", ["bound", "psycopg2"])
+def test_pytest_django(real_database, redis_url, variant):
+    env = environment(real_database, variant, redis_url) | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    options = [
+        "-q",
+        "--tb=short",
+        "--noconftest",
+        "-p",
+        "pytest_django.plugin",
+        "-p",
+        "pytest_job_harness",
+        "-p",
+        "no:cacheprovider",
+    ]
+    if variant == "psycopg2":
+        env["HARNESS_DATABASE_URL"] = real_database
+    python(env, "-m", "pytest", *options, "-c", os.devnull, "-o", "harness_app=shop", PROJECT / "cases.py")
+
+
+@pytest.mark.parametrize(("naming", "prefix"), [("default", "test_"), ("custom", "scratch_")])
+def test_database_url_is_redirected_to_the_test_database(real_database, naming, prefix):
+    env = environment(real_database) | {"HARNESS_DATABASE_URL": real_database, "DJANGO_SETTINGS_MODULE": ""}
+    before, during = python(env, PROJECT / "standalone.py", naming).splitlines()
+    assert "no PostgreSQL test database" in before
+    assert during == prefix + env["PGDATABASE"]
+
+
+def test_manage_commands(empty_database):
+    env = environment(empty_database, "router")
+    report = python(env, "manage.py", "check", "--deploy", "--tag=harness", "--database=default")
+    assert "(harness.W003) The harness's tables are missing" in report
+    assert "written elsewhere: sessions.Session." in report
+    assert "Harness tables" not in python(env, "manage.py", "migrate", "--database=replica")
+    python(env, "manage.py", "migrate")
+    arguments = ["--args", '["buyer@example.com", 1]', "--job-id", "one", "--json", "--settings=shop.settings"]
+    output = python(env, "manage.py", "harness", "enqueue", "shop.tasks.credit_points", *arguments)
+    assert json.loads(output)["job_id"] == "one"
+
+
+@pytest.mark.parametrize(
+    "variant",
+    [
+        "psycopg2 persistent router",
+        pytest.param("pool", marks=pytest.mark.skipif(django.VERSION < (5, 1), reason="needs Django 5.1")),
+        pytest.param("pgbouncer", marks=pytest.mark.pgbouncer),
+    ],
+)
+def test_worker_applies_each_job_once(request, database, redis_url, tmp_path, variant):
+    url = request.getfixturevalue("pgbouncer").url if variant == "pgbouncer" else database
+    env = environment(url, f"{variant} results", redis_url)
+    python(env, "manage.py", "migrate")
+    worker = Worker("shop", tmp_path, broker_url=redis_url, database_url=database, service="shop", environment=env)
+    with closing(State(database)) as state, Celery(broker=redis_url, set_as_current=False) as client, worker:
+        state.sql("INSERT INTO shop_account (email, points) VALUES ('buyer@example.com', 0)")
+        faults = [
+            worker.fail("before_commit", "kill_process", job_id="killed"),
+            worker.fail("before_commit", "lose_database", job_id="disconnected"),
+        ]
+        for job_id in ("killed", "disconnected") * 2:
+            client.send_task("shop.tasks.credit_points", ["buyer@example.com", 10], task_id=job_id)
+        client.send_task("flaky", ["buyer@example.com"], task_id="flaky")
+        results = "SELECT task_id, result FROM django_celery_results_taskresult WHERE status = 'SUCCESS'"
+        worker.until(lambda: len(state.sql(results)) == 7 and not state.sql("SELECT FROM core.inbox"), 90)
+        assert [fault.fired for fault in faults] == [1, 1]
+        assert state.sql("SELECT points FROM shop_account") == [(21,)]
+        assert ("flaky", '"sent"') in state.sql(results)
+        assert worker.text().count("You earned") == 3
+        assert state.letters() == []
