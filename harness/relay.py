@@ -72,6 +72,7 @@ class Relay:
         outside: Callable[[InboxRow], bool] = is_outside,
         connect: Callable[[], None] | None = None,
         forward: Callable[[], int] = lambda: 0,
+        dead_letter: Callable[[InboxRow, Rejected], bool] = lambda row, error: False,
     ) -> None:
         self.database, self.store, self.service = database, store, service
         self.publish, self.events = publish, events
@@ -85,6 +86,10 @@ class Relay:
         #: Publishes one batch of the outbox and returns its size.
         self.forward = forward
         self._woken = False
+        #: Records a row that the broker will never accept, and returns whether it did.
+        self.dead_letter = dead_letter
+        #: Rows that may be leased but were not published, because PostgreSQL became unavailable.
+        self._stranded: list[InboxRow] = []
         self.cursor = Cursor()
         self._mended, self._mend_next = "", 0.0
         #: Called each second with the pauses that are in force.
@@ -95,7 +100,7 @@ class Relay:
 
     def run(self, stop: threading.Event) -> None:
         """Send until `stop` is set; backs off while PostgreSQL or the broker is away, and goes on by itself."""
-        wait = tenacity.wait_random_exponential(multiplier=0.2, max=10)
+        wait = tenacity.wait_random_exponential(multiplier=0.2, max=3)
         failures = 0
         heartbeat = HeartbeatSender(self.database, self.store.heartbeats, self.service, RELAY, platform.node() or "?")
         while not stop.is_set():
@@ -132,6 +137,10 @@ class Relay:
 
         Raises DatabaseUnavailable or the broker's error.
         """
+        if self._stranded:
+            with self.database.begin("release", self._stranded[0].job_id) as session:
+                self.store.inbox.release(session, self._stranded)
+            self._stranded = []
         away: Exception | None = None
         try:
             rows = self._lease(self._connected)
@@ -170,7 +179,8 @@ class Relay:
                 raise _NotConnected
             for row in rows:
                 failpoint("relay_lease_written", row.job_id)
-        self.cursor = cursor
+            self._stranded = rows  # the commit may take effect without being confirmed
+        self.cursor, self._stranded = cursor, []
         return rows
 
     def _publish(self, rows: list[InboxRow], away: Exception | None = None) -> None:
@@ -192,7 +202,8 @@ class Relay:
             for row in chunk:
                 if (refusal := sent.refused.get(row.id)) is not None:
                     log.warning("relay: %s", refusal)
-                    self._release([row], delay=UNROUTABLE_DELAY, error=str(refusal))
+                    if not (isinstance(refusal, Rejected) and self.dead_letter(row, refusal)):
+                        self._release([row], delay=UNROUTABLE_DELAY, error=str(refusal))
             if sent.refused:
                 self._connected = self.connect is None  # the publisher may have closed its connection over it
             if sent.error is not None:
@@ -222,7 +233,8 @@ class Relay:
             with self.database.begin("release", rows[0].job_id) as session:
                 self.store.inbox.release(session, rows, delay=delay, error=error)
         except DatabaseUnavailable as away:
-            log.warning("relay: could not take back %d leases (%s); they expire by themselves", len(rows), away)
+            self._stranded += rows
+            log.warning("relay: could not release %d leases yet: %s", len(rows), away)
 
     def _remove_outside(self, rows: list[InboxRow]) -> None:
         """Remove the rows of tasks that are no jobs of the service, and close their dead letters. Nobody else would.
@@ -271,6 +283,10 @@ class _NotConnected(Exception):
 
 class Unroutable(HarnessError):
     """The broker has no queue of that name: the row stays in the inbox and says so."""
+
+
+class Rejected(Unroutable):
+    """The broker will never accept this message, so its job becomes a dead letter."""
 
 
 @dataclass

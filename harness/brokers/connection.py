@@ -10,7 +10,7 @@ from kombu.exceptions import ChannelError
 from kombu.transport import pyamqp, virtual
 from kombu.transport import redis as kombu_redis
 
-from harness.brokers import rabbitmq, redis
+from harness.brokers import rabbitmq, redis, sentinel, sqs
 from harness.brokers.messages import ExactMessage, NotesQueue
 
 log = logging.getLogger("harness")
@@ -54,12 +54,13 @@ def to_consume(connection: Any) -> Connection:
 def consuming(usual: Any) -> Any:
     """The transport class that consumes in the place of kombu's `usual`."""
     if issubclass(usual, kombu_redis.Transport):  # Sentinel's, too
-        channel = type("Channel", (redis.Channel, usual.Channel), {})
+        channel = type("Channel", (redis.Channel, usual.Channel), sentinel.channel_attributes(usual.Channel))
         return type("Transport", (redis.Transport, usual), {"Channel": channel})
     if issubclass(usual, pyamqp.Transport):  # with TLS, too
         return type("Transport", (rabbitmq.Transport, usual), {})
     if issubclass(usual, virtual.Transport):
-        message = type("Message", (ExactMessage, usual.Channel.Message), {})
+        mixins = (sqs.MarksRedelivery, ExactMessage) if usual.driver_type == "sqs" else (ExactMessage,)
+        message = type("Message", (*mixins, usual.Channel.Message), {})
         channel = type("Channel", (NotesQueue, usual.Channel), {"Message": message})
         return type("Transport", (usual,), {"Channel": channel})
     return usual

@@ -182,6 +182,7 @@ def delivery_of(
         worker=received.worker,
         claim=marks.get(CLAIM) if marks else None,
         paused=PAUSED in marks,
+        relay_consumer=marks.get(CONSUMER),
     )
 
 
@@ -239,7 +240,7 @@ def is_redis(conf: Any) -> bool:
 
 def is_redis_url(url: Any) -> bool:
     """Does a broker of the Redis protocol have this URL?"""
-    return _scheme(url) in ("redis", "rediss", "valkey", "valkeys")
+    return _scheme(url) in ("redis", "rediss", "valkey", "valkeys", "sentinel")
 
 
 def is_amqp(conf: Any) -> bool:

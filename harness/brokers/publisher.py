@@ -9,12 +9,14 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 import amqp
-from amqp.exceptions import FrameSyntaxError
+from amqp.exceptions import ContentTooLarge, FrameError, FrameSyntaxError, PreconditionFailed
 from celery import Celery
 from celery.exceptions import Reject
 from kombu import Producer
 from kombu.transport import redis as kombu_redis
+from redis.exceptions import ResponseError
 
+from harness.brokers import quorum, sqs
 from harness.brokers.messages import (
     CAPPED,
     CONSUMER,
@@ -32,7 +34,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Kind
 from harness.core.message import job_key
 from harness.core.text import type_name
-from harness.relay import Sent, Unroutable
+from harness.relay import Rejected, Sent, Unroutable
 from harness.store.inbox import InboxRow
 
 #: Seconds in which RabbitMQ has to confirm something of what was published; without memory it says nothing.
@@ -60,15 +62,33 @@ class Publisher:
         """Send rows, in their order; returns what became of each. Raises nothing: `Sent.error` has what went wrong."""
         sent = Sent()
         try:
-            while rows:
-                sender = self._open()
-                rows = sender.send(rows, sent)
-                if sender.spoilt:
-                    self.close()
+            self._send(rows, sent)
         except Exception as error:
-            self.close()
             sent.error = error
         return sent
+
+    def _send(self, rows: Sequence[InboxRow], sent: Sent) -> None:
+        while rows:
+            self.open()
+            sender = self._open()
+            try:
+                rows = sender.send(rows, sent)
+            except Exception as error:
+                self.close()
+                if not is_rejection(error):
+                    raise
+                self._find_rejected(rows, sent, error)
+                return
+            if sender.spoilt:
+                self.close()
+
+    def _find_rejected(self, rows: Sequence[InboxRow], sent: Sent, error: Exception) -> None:
+        """Resend the unconfirmed rows one at a time, because the error does not name its message."""
+        if len(rows) == 1:
+            sent.refused[rows[0].id] = Rejected(f"the broker rejected the message of job {rows[0].job_id}: {error}")
+        for row in rows:
+            if row.id not in sent.confirmed and row.id not in sent.refused:
+                self._send([row], sent)
 
     def open(self) -> None:
         """Connect to the broker, if there is no connection. Raises the broker's error."""
@@ -98,6 +118,15 @@ class Publisher:
         return self._sender
 
 
+def is_rejection(error: BaseException) -> bool:
+    """Return whether the broker will never accept the message that was just published, usually because of its size."""
+    if isinstance(error, ContentTooLarge | PreconditionFailed) or sqs.is_rejection(error):
+        return True
+    if isinstance(error, FrameError | ResponseError):
+        return "frame_too_large" in str(error) or "invalid bulk length" in str(error)
+    return error.__cause__ is not None and is_rejection(error.__cause__)
+
+
 def _transport_options(connection: Any) -> dict[str, Any]:
     """The project's own, and what the relay needs beside them."""
     options = dict(connection.transport_options or {})
@@ -120,7 +149,8 @@ def publish_row(producer: Producer, row: InboxRow) -> None:
     """
     failpoint("relay_leased", row.job_id)
     message = row.message
-    kept = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id")
+    # Not SQS's MessageDeduplicationId: a FIFO queue would drop the retry as a duplicate.
+    kept = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id", "MessageGroupId")
     properties = {name: value for name, value in message.properties.items() if name in kept and value is not None}
     producer.publish(
         message.body,
@@ -140,7 +170,7 @@ def headers_of(row: InboxRow) -> dict[str, Any]:
     """The headers under which a row goes out: its message's own, and those of this dispatch."""
     message = row.message
     past = past_times(row)
-    dropped = ("redelivered", "harness_raw", *past)  # the first two belong to an earlier delivery
+    dropped = ("redelivered", "harness_raw", *quorum.COUNTERS, *past)  # these belong to an earlier delivery
     headers = {name: value for name, value in message.headers.items() if name not in dropped}
     headers |= {
         CONSUMER: row.consumer,
@@ -173,10 +203,8 @@ def past_times(row: InboxRow) -> list[str]:
     return [name for name, is_past in (("eta", row.generation > 0), ("expires", has_run)) if is_past]
 
 
-def _no_form(row: InboxRow, error: Exception) -> Unroutable:
-    return Unroutable(
-        f"this broker's protocol has no form for the message of job {row.job_id} ({type(error).__name__})"
-    )
+def _no_form(row: InboxRow, error: Exception) -> Rejected:
+    return Rejected(f"this broker's protocol has no form for the message of job {row.job_id} ({type(error).__name__})")
 
 
 # -- three ways to send ------------------------------------------------------------------------------------------------

@@ -11,14 +11,15 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
+from celery.exceptions import WorkerShutdown
 from kombu.transport import redis as kombu_redis
 from kombu.transport import virtual
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.json import dumps, loads
 from redis import Redis
-from redis.exceptions import NoPermissionError, RedisError, ResponseError
+from redis.exceptions import ClusterCrossSlotError, MovedError, NoPermissionError, RedisError, ResponseError
 
-from harness.brokers import redis_backports
+from harness.brokers import redis_backports, sentinel
 from harness.brokers.messages import ExactMessage, NotesQueue
 from harness.brokers.redis_fetch import Fetch, is_readable, noted_item, wrapped
 
@@ -311,6 +312,7 @@ class Poller(redis_backports.Poller):  # type: ignore[misc]
     def maybe_refresh_binding_expiry(self) -> None:
         """Send heartbeats, too: kombu calls this once a second, or at each read where there is no event loop."""
         for channel in tuple(self._channels):
+            sentinel.check_master(channel)
             if channel.fetch is not None:
                 channel.fetch.heartbeat.check()
         super().maybe_refresh_binding_expiry()
@@ -349,7 +351,10 @@ class Refusals:
         self._count, self._last = 0, 0.0
 
     def wait(self, error: BaseException) -> None:
-        """If `error` is a refusal: wait, longer each time, and log what is wrong."""
+        """Back off if the server denied a command. Shut the worker down if it is a Redis Cluster."""
+        if is_cluster_error(error):
+            log.critical("The broker is a Redis Cluster, which is not supported. Use a single primary or Sentinel.")
+            raise WorkerShutdown(1)
         if not _is_refusal(error):
             return
         self._count = self._count + 1 if time.monotonic() - self._last < SAME_ROW else 0
@@ -361,6 +366,14 @@ class Refusals:
             )
         time.sleep(min(0.1 * 2**self._count, LONGEST_WAIT))
         self._last = time.monotonic()
+
+
+def is_cluster_error(error: BaseException | None) -> bool:
+    """Return whether the error, or its cause, is Redis Cluster rejecting keys from another slot."""
+    if error is None:
+        return False
+    is_cluster = isinstance(error, ClusterCrossSlotError | MovedError) or "CROSSSLOT" in str(error)
+    return is_cluster or is_cluster_error(error.__cause__)
 
 
 def _is_refusal(error: BaseException | None) -> bool:

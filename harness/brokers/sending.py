@@ -24,6 +24,7 @@ from kombu.transport.virtual import Channel as VirtualChannel
 from kombu.utils.collections import HashedSeq
 from kombu.utils.imports import symbol_by_name
 
+from harness.brokers import sentinel
 from harness.brokers.arguments import no_form, signature_of, written
 from harness.brokers.capture import CapturingProducer, Sink, task_name
 from harness.core.errors import NoRoute
@@ -228,6 +229,7 @@ def transport_class(usual: Any) -> Any:
     if issubclass(usual, kombu_redis.Transport):
         # Else a sender waits for ever for a server that is gone. The project's own transport options win.
         limits = {"socket_timeout": ANSWERED_WITHIN, "socket_connect_timeout": REACHED_WITHIN}
+        limits |= sentinel.channel_attributes(usual.Channel)
         return type("Transport", (usual,), {"Channel": type("Channel", (usual.Channel,), limits)})
     if not issubclass(usual, pyamqp.Transport):
         return usual

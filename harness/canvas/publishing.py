@@ -33,6 +33,7 @@ from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import OperationalError, SerializationError, SerializerNotInstalled
 from redis.exceptions import DataError, ResponseError
 
+from harness.brokers import sqs
 from harness.brokers.sending import BLOCKED_FOR, publish
 from harness.core.errors import NoRoute
 
@@ -150,6 +151,8 @@ class _StepAtFault(tenacity.stop.stop_base):
 def _may_be_at_fault(error: BaseException | None) -> bool:
     """Is the error one of the step's own? kombu wraps some, such as a KeyError on a Redis-protocol broker."""
     wrapped = unwrapped(error)
+    if wrapped is not None and sqs.is_rejection(wrapped):
+        return True
     return isinstance(wrapped, GIVEN_UP) or (wrapped is not error and isinstance(wrapped, HOPELESS))
 
 

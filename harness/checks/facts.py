@@ -133,6 +133,7 @@ class Redis:
     no_rights: str = ""
     no_tracking: str = ""
     no_heartbeats: str = ""
+    cross_slot: bool = False
     unread: tuple[Unread, ...] = ()
 
 

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from harness.checks.facts import Facts
 from harness.checks.finding import NOTE, Answer, Found, Start, Verdict, check
 
-#: kombu's default for Redis, in seconds.
-VISIBILITY_TIMEOUT = 3600.0
+#: kombu's defaults, in seconds.
+VISIBILITY_TIMEOUTS = {"redis": 3600.0, "sqs": 1800.0}
 #: RabbitMQ's default (consumer_timeout), in seconds.
 CONSUMER_TIMEOUT = 1800.0
 _MOST = 5
@@ -38,7 +38,7 @@ def time_limit(facts: Facts) -> Iterator[Found]:
 
 
 @check(
-    "`broker_transport_options['visibility_timeout']` (Redis)",
+    "`broker_transport_options['visibility_timeout']` (Redis, SQS)",
     Answer(
         Verdict.warning,
         means="The broker delivers a job again while it still runs. The second delivery finds the fence taken and "
@@ -47,8 +47,8 @@ def time_limit(facts: Facts) -> Iterator[Found]:
     ),
 )
 def visibility_timeout(facts: Facts) -> Iterator[Found]:
-    if facts.transport == "redis" and (jobs := _longer(facts, redelivered_after(facts))):
-        yield f"Redis delivers again after {redelivered_after(facts):g} s, but jobs may take longer: {jobs}."
+    if facts.transport in VISIBILITY_TIMEOUTS and (jobs := _longer(facts, redelivered_after(facts))):
+        yield f"The broker delivers again after {redelivered_after(facts):g} s, but jobs may take longer: {jobs}."
 
 
 @check(
@@ -105,8 +105,8 @@ def consumer_timeout(facts: Facts) -> Iterator[Found]:
 
 def redelivered_after(facts: Facts) -> float:
     """Seconds after which the broker delivers again what a worker still holds."""
-    if facts.transport == "redis":
-        return float(facts.transport_options.get("visibility_timeout", VISIBILITY_TIMEOUT))
+    if facts.transport in VISIBILITY_TIMEOUTS:
+        return float(facts.transport_options.get("visibility_timeout", VISIBILITY_TIMEOUTS[facts.transport]))
     return CONSUMER_TIMEOUT
 
 

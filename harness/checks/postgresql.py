@@ -323,3 +323,43 @@ def order_restored(facts: Facts) -> Iterator[Found]:
     if ahead := facts.server.positions_ahead:
         jobs = "1 job has a position" if ahead == 1 else f"{ahead} jobs have positions"
         yield f"{jobs} that this server has not given yet."
+
+
+@check(
+    "the ID sequences of the tables",
+    Answer(
+        Verdict.broken,
+        means="Enqueueing and dead letters fail with duplicate keys. Logical replication does not copy sequences.",
+        do="Stop workers and producers, then as the tables' owner: celery -A yourapp harness reorder --yes",
+    ),
+    UNREADABLE := Answer(
+        Verdict.unknown,
+        means="They may be behind if the tables were moved by logical replication.",
+        do="Have the tables' owner run the GRANTs from: celery -A yourapp harness migrate --grants ROLE",
+    ),
+    start=Start.no,
+    part="database",
+)
+def sequences(facts: Facts) -> Iterator[Found]:
+    server = facts.server
+    if behind := [sequence.table for sequence in server.sequences if sequence.behind]:
+        yield f"These tables have IDs beyond their sequence: {', '.join(behind)}."
+    elif any(sequence.behind is None for sequence in server.sequences):
+        yield UNREADABLE.about("ROLE", server.role), f"The role {server.role!r} cannot read the ID sequences."
+
+
+@check(
+    "`synchronous_standby_names`, if the server has standbys",
+    Answer(
+        Verdict.warning,
+        means="A failover to an asynchronous standby loses the latest commits: acknowledged jobs disappear, and "
+        "external calls can repeat.",
+        do="ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'; SELECT pg_reload_conf(); Commits then wait for a "
+        "standby. If yours are never promoted: --accept asynchronous-standby.",
+    ),
+    start=Start.no,
+    part="database",
+)
+def asynchronous_standby(facts: Facts) -> Iterator[Found]:
+    if facts.server.has_standby and not facts.server.setting("synchronous_standby_names"):
+        yield "All standbys of this server are asynchronous."

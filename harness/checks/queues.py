@@ -27,11 +27,11 @@ def broker(facts: Facts) -> Iterator[Found]:
     Answer(
         Verdict.warning,
         means="It was not proven that this kind delivers again what was not acknowledged.",
-        do="Use RabbitMQ, or a Redis-protocol broker (Redis, Valkey).",
+        do="Use RabbitMQ, Redis, Valkey or SQS.",
     ),
 )
 def broker_transport(facts: Facts) -> Iterator[Found]:
-    if facts.transport not in ("amqp", "redis"):
+    if facts.transport not in ("amqp", "redis", "sqs"):
         yield f"The broker is of the kind {facts.transport!r}."
 
 
@@ -120,10 +120,11 @@ def queue_dead_letter_exchange(facts: Facts) -> Iterator[Found]:
     "`x-delivery-limit` of a quorum queue or its policy, `harness_outage_hold`",
     Answer(
         Verdict.broken,
-        means="While PostgreSQL is away, a message goes back to the broker every harness_outage_hold seconds. The "
-        "queue counts that. Above the limit it drops the message without a trace.",
-        do="Set a policy with delivery-limit: -1 (RabbitMQ 4), or a limit of some thousands. The harness itself limits "
-        "the deliveries of a job (harness_max_deliveries).",
+        means="The queue drops a message that is returned too often, as during a database outage. Workers reset the "
+        "count by republishing the job, but cannot if the queue is full or the limit is below 2. At startup, a worker "
+        "sees only limits in task_queues, not policies or RabbitMQ 4's default.",
+        do="Remove x-delivery-limit and set a policy with delivery-limit: -1 (RabbitMQ 4), or use a limit of some "
+        "thousands. harness_max_deliveries already bounds crash loops.",
     ),
 )
 def delivery_limit(facts: Facts) -> Iterator[Found]:
@@ -138,7 +139,7 @@ def delivery_limit(facts: Facts) -> Iterator[Found]:
             own = queue.arguments.get("x-delivery-limit") is not None
             yield (
                 f"The {queue} is a quorum queue that delivers a message {limit} times "
-                f"({'x-delivery-limit' if own else 'the default of RabbitMQ 4'}). That is enough for an outage of "
+                f"({'x-delivery-limit' if own else 'the default of RabbitMQ 4'}). Unless reset, that covers an outage of "
                 f"{lasts / 60:.0f} min."
             )
 

@@ -97,8 +97,10 @@ def _of_server(queue: QueueFacts, seen: Mapping[str, Any]) -> QueueFacts:
     for name, value in (dict(policy) if policy else {}).items():
         key = f"x-{name}"
         both = key in arguments and isinstance(value, int) and isinstance(arguments[key], int)
-        # The lower of two limits counts. Of two texts the one of the declaration counts.
-        arguments[key] = min(value, arguments[key]) if both else arguments.get(key, value)
+        if both:  # the stricter limit applies, and a negative one means none
+            arguments[key] = min((limit for limit in (value, arguments[key]) if limit >= 0), default=-1)
+        else:
+            arguments.setdefault(key, value)
     return replace(
         queue,
         arguments=arguments,

@@ -11,6 +11,7 @@ from kombu import Connection
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError, ResponseError
 
+from harness.brokers.redis import is_cluster_error
 from harness.brokers.redis_heartbeats import refusal, timeout_of
 from harness.checks.facts import Facts, Redis, Unread
 from harness.checks.finding import NOTE, Answer, Found, Start, Verdict, check
@@ -39,6 +40,7 @@ def read(connection: Connection, app: Celery) -> Redis:
         append_fsync=config.get("appendfsync"),
         saves=bool(config["save"]) if "save" in config else None,
         problem=problem,
+        cross_slot=_spans_slots(connection.default_channel, app),
         no_rights=missing(connection, app),
         no_tracking=_error(client, "CLIENT", "TRACKING", "OFF")[:120],
         no_heartbeats=refusal(connection.default_channel)[:200],
@@ -73,6 +75,16 @@ def _lists(channel: Any) -> Iterator[tuple[str, int, str]]:
                 with contextlib.suppress(RedisError, ValueError, TypeError, KeyError, AttributeError):  # no message
                     oldest = json.loads(client.lindex(name, -1))
                     yield name.removeprefix(prefix), client.llen(name.removeprefix(prefix)), oldest["headers"]["task"]
+
+
+def _spans_slots(channel: Any, app: Celery) -> bool:
+    """Try the keys of a fetch in one script. Unlike INFO, this also detects a cluster behind a proxy."""
+    keys = [f"{channel.global_keyprefix}{key}" for key in _keys(channel, app)]
+    try:
+        channel.client.execute_command("EVAL", "return 1", len(keys), *keys)
+    except ResponseError as error:
+        return is_cluster_error(error)
+    return False
 
 
 def _error(client: Any, *command: Any) -> str:
@@ -279,3 +291,18 @@ def redis_heartbeats(facts: Facts) -> Iterator[Found]:
 def unread_lists(facts: Facts) -> Iterator[Found]:
     for one in _server(facts).unread:
         yield f"No worker reads the queue {one.queue!r}. Messages in it: {one.messages}, the oldest of {one.task}."
+
+
+@check(
+    "Redis' cluster mode",
+    Answer(
+        Verdict.broken,
+        means="kombu does not support Redis Cluster. Workers exit when they try to fetch a message.",
+        do="Use a server with cluster mode disabled, with Sentinel for failover.",
+    ),
+    start=Start.no,
+    part="redis",
+)
+def redis_cluster(facts: Facts) -> Iterator[Found]:
+    if _server(facts).cross_slot:
+        yield "The broker is a Redis Cluster."

@@ -8,7 +8,7 @@ from typing import Any
 import click
 from sqlalchemy import func, select
 
-from harness.admin.steer import NotInInbox
+from harness.admin.steer import NotInInbox, resend
 from harness.app import Harness
 from harness.cli.terminal import (
     EXIT_CODES,
@@ -32,6 +32,7 @@ from harness.cli.terminal import (
 from harness.core.quoting import quote_positional
 from harness.store.key_locks import HeldKey
 from harness.store.ordering import MOST_COUNTED
+from harness.store.sequences import advance, read_sequences
 
 #: More ids than this are not named on the terminal.
 MOST_NAMED = 20
@@ -110,6 +111,25 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
             + (f"; what became of it: celery -A yourapp harness job {quote_positional(job_ids[0])}" if job_ids else "")
         )
     ctx.exit(OK if due else NOTHING)
+
+
+@inbox.command("resend", epilog=EXIT_CODES)
+@click.option("--queue", help="Only jobs of this queue.")
+@actor_option
+@json_option
+@click.pass_context
+def resend_(ctx: click.Context, queue: str | None, actor: str, as_json: bool) -> None:
+    """Publish sent jobs again after the broker lost its messages.
+
+    Without this, they are resent when their lease expires (harness_lease). It is safe if the broker still has the
+    messages: the fence deduplicates them. Running, scheduled and paused jobs are not affected.
+    """
+    job_ids = resend(current_harness(), actor, queue=queue)
+    if as_json:
+        write_json({"due": job_ids})
+    else:
+        write_line(f"{many(len(job_ids), 'job')} due now" if job_ids else "no inbox job is waiting in the broker")
+    ctx.exit(OK if job_ids else NOTHING)
 
 
 @inbox.command("cancel", epilog=EXIT_CODES)
@@ -283,24 +303,32 @@ def _held(key: HeldKey) -> dict[str, Any]:
 @json_option
 @click.pass_context
 def reorder(ctx: click.Context, yes: bool, as_json: bool) -> None:
-    """Put the jobs with an ordering key in order after logical replication has copied them to another server.
+    """Repair sequences and job order after logical replication.
 
-    A position in the order is a number of a sequence, which logical replication does not copy. The new server begins
-    anew: until it has got there these jobs would wait, and newer ones would go first. This command puts them first, in
-    their old order. Stop workers, relays and producers before. It is not needed after pg_upgrade, a failover to a
-    physical standby, or the restore of a backup or a dump.
+    Logical replication copies tables but not sequences, so inserts fail with duplicate IDs and new jobs overtake
+    waiting ones. Run this as the tables' owner, with workers, relays and producers stopped. It is not needed after
+    pg_upgrade, a failover to a physical standby or a restore.
     """
     harness = current_harness()
     order, service = harness.store.order, harness.settings.service
     with harness.database.begin("cli") as session:
         ahead = order.ahead(session, service)
         changed = order.renumber(session, service) if yes and ahead else 0
+        sequences = [*read_sequences(session, harness.settings.schema_name)]
+        behind = [sequence for sequence in sequences if sequence.behind]
+        for sequence in behind if yes else ():
+            advance(session, sequence)
+    if any(sequence.behind is None for sequence in sequences):
+        click.echo("This role cannot read the ID sequences. Run the command as the tables' owner.", err=True)
+    tables = [sequence.table for sequence in behind]
+    if tables and not as_json:
+        write_line(f"ID sequences {'advanced' if yes else 'to advance with --yes'}: {', '.join(tables)}")
     if as_json:
-        write_json({"matched": ahead, "dry_run": not yes, "changed": changed})
+        write_json({"matched": ahead, "dry_run": not yes, "changed": changed, "sequences": tables})
     elif not ahead:
-        write_line("all positions are of this server; nothing to do")
+        write_line("no ordering positions need repair")
     elif yes:
         write_line(f"{many(changed, 'position')} numbered anew, in the old order")
     else:
         write_line(f"{many(ahead, 'position')} of another server found; nothing was done without --yes")
-    ctx.exit(OK if ahead else NOTHING)
+    ctx.exit(OK if ahead or behind else NOTHING)

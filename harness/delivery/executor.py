@@ -47,6 +47,15 @@ from harness.delivery.verdict import record_failure
 
 log = logging.getLogger("harness")
 
+_ROW_LOST = Failure(
+    Kind.permanent,
+    "InboxRowLost",
+    "This service's relay sent the job, but the database has neither its inbox row nor its fence. A failover or "
+    "restore probably lost the transaction that enqueued it. Before a replay, check that the job is still wanted, and "
+    "that it has not run or been enqueued again under another ID.",
+    fingerprint="inbox-row-lost",
+)
+
 
 class Executor:
     """Runs one delivery.
@@ -199,6 +208,8 @@ class Executor:
             case UnknownRow():
                 consumer = context.spec.consumer if context.spec else context.delivery.key.consumer
                 context.delivery = context.delivery.as_from_producer(consumer)
+                if context.spec and context.delivery.relay_consumer == consumer:
+                    return Failed(_ROW_LOST, final=Reason.outcome_unknown)
                 return self._start() if isinstance(self.work, Call) else Failed(self.work)
             case Abandoned(claim):
                 failpoint("before_give_up", context.delivery.key.job_id)

@@ -39,6 +39,7 @@ class Delivery:
         claim: The `Claim` that the worker's main process chose for a job with external effects.
         capped: The job has a `max_in_flight` limit.
         lost: How the connection broke in this delivery's last run, until that has been counted.
+        relay_consumer: The consumer of the inbox row from which a relay sent it, possibly in another service.
     """
 
     arrival: Arrival
@@ -56,6 +57,7 @@ class Delivery:
     capped: bool = False
     paused: bool = False
     lost: Failure | None = None
+    relay_consumer: str | None = None
 
     @property
     def key(self) -> Key:

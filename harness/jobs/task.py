@@ -14,7 +14,7 @@ from celery.app.task import Context
 from celery.exceptions import Reject, Retry
 from sqlalchemy.orm import Session
 
-from harness.brokers.messages import CORRELATION, SENT_AT
+from harness.brokers.messages import CORRELATION, RELAY_HEADERS, SENT_AT
 from harness.canvas.correlation import IN_HANDLER
 from harness.canvas.errbacks import headers_of_errback
 from harness.core.errors import DualWrite, HarnessError, SignatureError, UsageError
@@ -340,7 +340,8 @@ class JobTask(Task):  # type: ignore[misc]
     @staticmethod
     def job_headers(headers: Mapping[str, Any] | None) -> dict[str, Any]:
         """Return `headers` plus the send time and, inside a handler, the correlation ID."""
-        merged = dict(headers or {})
+        # A handler may pass on its request's headers, but the relay's describe only that delivery.
+        merged = {name: value for name, value in (headers or {}).items() if name not in RELAY_HEADERS}
         merged.setdefault(SENT_AT, datetime.now(UTC).isoformat(timespec="milliseconds"))
         if correlation := IN_HANDLER.get():
             merged.setdefault(CORRELATION, correlation)

@@ -112,7 +112,7 @@ class Receives(Runtime):
         check_alone(made, self.sources.values())
         self.sources[name] = made
         if origin is not None and origin.resend_window:
-            vars(task).pop("spec", None)  # cached, and its fence retention depends on the job's sources
+            task.__dict__.pop("spec", None)  # cached, and its fence retention depends on the job's sources
         return made
 
 

@@ -513,6 +513,28 @@ class Inbox:
         change = change.values(available_at=at, leased_until=None, relay_error=None)
         return list(session.execute(change.returning(t.c.job_id, t.c.consumer, t.c.tenant, t.c.available_at)))
 
+    def expire_leases(self, session: Session, service: str, queue: str | None = None) -> list[Any]:
+        """Make published rows due again without counting a delivery. Return `job_id`, `consumer` and `tenant` of each.
+
+        Running jobs are skipped.
+        """
+        t = self.table
+        sent = select(t.c.id).where(
+            t.c.service == service,
+            *([] if queue is None else [t.c.queue == queue]),
+            t.c.leased_until > func.now(),
+            t.c.relay_error.is_(None),
+            t.c.dispatches > 0,
+            ~self._is_claimed,
+        )
+        change = update(t).where(t.c.id.in_(sent.with_for_update(skip_locked=True).scalar_subquery()))
+        change = change.values(
+            leased_until=None,
+            dispatches=t.c.dispatches - 1,
+            deliveries=func.greatest(t.c.deliveries - case((t.c.dispatches == 1, 1), else_=0), 0),
+        )
+        return list(session.execute(change.returning(t.c.job_id, t.c.consumer, t.c.tenant)))
+
     def seconds_until_due(self, session: Session, service: str) -> float | None:
         """Seconds until the next row is due (0 or less: now), None when the inbox is empty."""
         t = self.table

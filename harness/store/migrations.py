@@ -132,6 +132,7 @@ def grants(schema: str, role: str) -> list[str]:
     for table in tables.metadata.sorted_tables:
         statements.append(f"GRANT {_APPEND_ONLY.get(table.name, _ALL)} ON {table.fullname} TO {to}")
     statements.append(f"GRANT USAGE ON SEQUENCE {schema}.{tables.inbox.info['generation'].name} TO {to}")
+    statements.append(f"GRANT SELECT ON ALL SEQUENCES IN SCHEMA {schema} TO {to}")
     statements.append(f"GRANT SELECT ON {schema}.{VERSION_TABLE} TO {to}")
     return statements
 

@@ -18,6 +18,7 @@ from harness.store.key_locks import HeldKey
 from harness.store.outbox import WITH_OUTBOX
 from harness.store.pauses import Pause
 from harness.store.revisions import VERSION_TABLE
+from harness.store.sequences import IdentitySequence, read_sequences
 from harness.store.store import Store
 from harness.store.tables import tables_of
 
@@ -59,6 +60,8 @@ class Server:
     overdue_by: float = 0.0
     held_keys: tuple[HeldKey, ...] = ()
     positions_ahead: int = 0
+    sequences: tuple[IdentitySequence, ...] = ()
+    has_standby: bool = False
     has_remember: bool = True
     pauses: tuple[Pause, ...] = ()
     undelivered_alerts: tuple[tuple[str, int, str], ...] = ()
@@ -83,7 +86,12 @@ def read_server(
             if thorough and server.revision is not None and not server.missing_rights:
                 session, store = Session(connection), Store.of(schema)
                 held = tuple(store.key_locks.held(session, service))
-                return replace(server, held_keys=held, positions_ahead=store.order.ahead(session, service))
+                return replace(
+                    server,
+                    held_keys=held,
+                    positions_ahead=store.order.ahead(session, service),
+                    sequences=tuple(read_sequences(session, schema)),
+                )
             return server
     finally:
         database.dispose()
@@ -128,6 +136,13 @@ _ABOUT = """
                    AND NOT has_schema_privilege(n.oid, 'USAGE')) AS closed
     FROM pg_roles r, pg_database d WHERE r.rolname = current_user AND d.datname = current_database()
 """
+#: Uses only columns that every role can see.
+_HAS_STANDBY = """
+    SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary)
+        OR EXISTS (SELECT FROM pg_stat_replication r WHERE r.application_name <> 'pg_basebackup'
+                   AND NOT EXISTS (SELECT FROM pg_replication_slots s
+                                   WHERE s.active_pid = r.pid AND s.slot_type = 'logical'))
+"""
 _TABLES = """
     SELECT c.relname::text, c.relpersistence::text, refused.verb
     FROM pg_class c LEFT JOIN LATERAL (
@@ -168,6 +183,7 @@ def _read(connection: Connection, schema: str, service: str, clock: Callable[[],
         pooled=connection.connection.driver_connection.info.backend_pid != about["pid"],  # type: ignore[union-attr]
         skew=skew,
         skew_error=skew_error,
+        has_standby=thorough and bool(connection.scalar(text(_HAS_STANDBY))),
         **tables,
     )
 

@@ -25,6 +25,7 @@ from kombu.utils.imports import symbol_by_name
 from harness.brokers.arguments import CALLS
 from harness.brokers.connection import to_consume
 from harness.brokers.messages import as_bytes, broker_message, is_redis, moment, noted_queue
+from harness.brokers.quorum import Renewer
 from harness.brokers.redis import Refusals
 from harness.canvas import map as canvas
 from harness.core.failure import Failure, Kind
@@ -120,12 +121,15 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
         handle = super().create_task_handler(*args, **kwargs)
         broker_errors = self.connection_errors + self.channel_errors
+        renewer = Renewer(self.app)
 
         def on_task_received(message: Any) -> None:
             try:
                 if not isinstance(message.headers, dict):
                     error = TypeError(f"Headers must be a mapping, got {message.headers!r}.")
                     self.record(message, Kind.undecodable, error)
+                    return
+                if renewer.renew(message):
                     return
                 before = self.prefetch.received
                 handle(message)

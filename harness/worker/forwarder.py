@@ -12,6 +12,7 @@ from sqlalchemy import Row
 
 from harness.brokers.messages import BrokerMessage, delivery_of
 from harness.brokers.outbox import EVENT, publish_stored
+from harness.brokers.publisher import is_rejection
 from harness.canvas.publishing import GIVEN_UP, HOPELESS
 from harness.core.failure import Kind, classify
 from harness.core.outcome import Dead
@@ -93,7 +94,9 @@ class Forwarder:
         producer = Producer(self._connection.default_channel, auto_declare=False)
         try:
             publish_stored(self.harness.app, producer, message_of(row))
-        except _REJECTIONS as error:
+        except Exception as error:
+            if not (isinstance(error, _REJECTIONS) or is_rejection(error)):
+                raise
             self.close()
             log.warning("relay: the broker rejected a message for %r: %s", row.task, _describe(error))
             return error

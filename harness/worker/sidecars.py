@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 
 from kombu.utils.compat import detect_environment
@@ -25,6 +25,7 @@ from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps
 from harness.store.pauses import Pause
 from harness.worker.forwarder import Forwarder
+from harness.worker.rejections import record_rejection
 
 log = logging.getLogger("harness")
 
@@ -62,6 +63,7 @@ def relay_of(harness: Runtime) -> Relay:
         wake=WakeUp(harness.database, settings.schema_name, settings.service) if settings.notify else None,
         connect=publisher.open,
         forward=Forwarder(harness),
+        dead_letter=partial(record_rejection, harness),
     )
 
 

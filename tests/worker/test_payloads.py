@@ -184,9 +184,8 @@ def test_a_message_that_cannot_travel_holds_up_no_other(wires: Wires, here: Harn
     relay.publish.close()
     taken = [raw.headers["id"] for _ in range(3) if (raw := wires.take()) and "id" in raw.headers]
     assert taken == ["first", "last"]
-    row = state.inbox("poison")
-    assert "no form" in row.relay_error
-    assert row.leased_until is not None
+    assert "no form" in state.letter("poison").error_message
+    assert state.inbox("poison") is None
 
 
 def test_the_view_of_a_payload_is_readable(

@@ -32,6 +32,8 @@ CASES = [
         "forged relay headers",
         "claims to be the relay's copy of a row that is not there",
         {"harness_generation": "7", "harness_dispatch": "3", "harness_consumer": "failures/credit"},
+        0,
+        {"outcome_unknown": 1},
     ),
     claims(
         "forged attempt number",
