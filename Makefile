@@ -19,7 +19,7 @@ READY_FOR_PEERS := $(PEERS)/.ready
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-webhooks check style types units test compat lock model crash-sweep soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-peers bench-relay bench-scale celery-suite docs docs-serve screenshots
+.PHONY: help setup demo demo-webhooks check style types units test compat lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-peers bench-relay bench-scale celery-suite docs docs-serve screenshots
 
 help: ## What can be made
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -83,6 +83,10 @@ model: $(READY) ## Search the model of the protocol for a broken promise, over a
 
 crash-sweep: $(READY) ## Every fail point × four faults, on both brokers, with real processes; about a quarter of an hour
 	$(BIN)/python -m tests.sweep
+
+COUNT ?= 1000
+failover: $(READY) ## PostgreSQL and broker failovers: make failover RABBITMQ4_PREFIX=DIR [K=sentinel] [COUNT=100]
+	$(BIN)/python -m tests.failover --jobs $(COUNT) $(K)
 
 MINUTES ?= 5
 soak: $(READY) ## Load while workers, servers and connections die; then each job is accounted for: make soak MINUTES=5

@@ -79,6 +79,8 @@ class RabbitMQ(Service):
         super().__init__(folder)
         self.settings = settings
         self.http_port = 0
+        self.script = find_server()
+        self.environment: dict[str, str] = {}
         self._epmd: ProcessTree | None = None
 
     @property
@@ -123,7 +125,7 @@ class RabbitMQ(Service):
             self._epmd = None
 
     def _launch(self) -> ProcessTree:
-        script = find_server()
+        script = self.script
         if script is None:
             raise ServiceError(HOW_TO_GET)
         self.http_port = self.http_port or free_port()
@@ -158,6 +160,7 @@ class RabbitMQ(Service):
             "RABBITMQ_PID_FILE": str(self.folder / "pid"),
             "RABBITMQ_GENERATED_CONFIG_DIR": str(self.folder / "generated"),
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": _ERL_ARGS,
+            **self.environment,
         }
         script = with_few_plugins(script, self.folder)
         return ProcessTree([script], folder=self.folder, log=self.log, death_signal=signal.SIGKILL, env=env)
@@ -168,7 +171,13 @@ class RabbitMQ(Service):
             self._epmd.kill()
             self._epmd.wait()
         port = free_port()
-        command = [str(shutil.which("epmd")), "-address", "127.0.0.1", "-port", str(port)]
+        command = [
+            str(shutil.which("epmd", path=self.environment.get("PATH"))),
+            "-address",
+            "127.0.0.1",
+            "-port",
+            str(port),
+        ]
         self._epmd = ProcessTree(command, folder=self.folder, log=self.log, death_signal=signal.SIGKILL)
         while self._epmd.poll() is None:
             try:

@@ -139,8 +139,8 @@ def delivery_limit(facts: Facts) -> Iterator[Found]:
             own = queue.arguments.get("x-delivery-limit") is not None
             yield (
                 f"The {queue} is a quorum queue that delivers a message {limit} times "
-                f"({'x-delivery-limit' if own else 'the default of RabbitMQ 4'}). Unless reset, that covers an outage of "
-                f"{lasts / 60:.0f} min."
+                f"({'x-delivery-limit' if own else 'the default of RabbitMQ 4'}). Unless reset, that covers an "
+                f"outage of {lasts / 60:.0f} min."
             )
 
 

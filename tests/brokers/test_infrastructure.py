@@ -1,0 +1,129 @@
+"""Quorum queues, Sentinel, Redis Cluster and SQS, with real workers where they matter."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from redis.exceptions import ConnectionError as RedisConnectionError
+from sqlalchemy.orm import Session
+
+from harness.checks.facts import QueueFacts
+from harness.checks.rabbitmq import _of_server
+from harness.dev.process import free_port
+from harness.worker.sidecars import relay_of
+from tests.checks.doctor import patient
+from tests.failover.servers import RedisNode, SentinelGroup, mock_sqs, sqs_options
+from tests.services import Postgres, Servers
+from tests.worker.running import ForkedWorker, State, client, until
+from tests.worker.test_crash_loop import supervised
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as made:
+        yield made
+
+
+@pytest.fixture
+def state(database: str, stack: ExitStack) -> State:
+    made = State(database)
+    stack.callback(made.close)
+    return made
+
+
+def test_job_survives_the_delivery_limit_during_an_outage(
+    rabbitmq_url: str, own_postgres: Postgres, own_database: str, tmp_path: Path, stack: ExitStack, servers: Servers
+) -> None:
+    policy = {"pattern": "^jobs$", "definition": {"delivery-limit": 3}}
+    servers.rabbitmq().api("PUT", f"policies/{rabbitmq_url.rpartition('/')[2]}/limit", policy)
+    state, sender = State(own_database), stack.enter_context(client(rabbitmq_url))
+    stack.callback(state.close)
+    sender.conf.task_default_queue_type = "quorum"
+    worker = ForkedWorker(
+        rabbitmq_url, own_database, tmp_path / "log", task_default_queue_type="quorum", harness_outage_hold=0.01
+    )
+    stack.callback(worker.end)
+    worker.start()
+    own_postgres.stop()
+    sender.send_task("credit", task_id="held")
+    until(lambda: worker.text().count("credit[held] received") > 8, 60, "more deliveries than the limit")
+    own_postgres.start()
+    until(lambda: state.settled("held"), 60)
+    assert state.effects("held") == 1
+
+
+@pytest.mark.parametrize(("policy", "argument", "effective"), [(-1, 3, 3), (3, -1, 3), (-1, -1, -1), (5, 3, 3)])
+def test_negative_delivery_limit_does_not_override_a_finite_one(policy: int, argument: int, effective: int) -> None:
+    seen = {"arguments": {"x-delivery-limit": argument}, "effective_policy_definition": {"delivery-limit": policy}}
+    assert _of_server(QueueFacts("q"), seen).arguments["x-delivery-limit"] == effective
+
+
+def test_connection_leaves_a_frozen_master(database: str, tmp_path: Path, stack: ExitStack) -> None:
+    group = SentinelGroup(stack, tmp_path)
+    options = {"broker_transport_options": group.options | {"socket_timeout": 120}}
+    service = stack.enter_context(patient(database, group.url, options))
+    assert not relay_of(service.harness).highest_first
+    assert service.app.conf.broker_channel_error_retry
+    channel = stack.enter_context(service.app.connection_for_write()).default_channel
+    os.kill(group.master.pid, signal.SIGSTOP)
+    with pytest.raises(RedisConnectionError, match="Sentinel has replaced the master"):
+        channel.client.ping()
+    assert channel.client.info()["tcp_port"] == group.replica.port
+
+
+def test_redis_cluster_fails_the_check_and_stops_the_worker(database: str, tmp_path: Path, stack: ExitStack) -> None:
+    node = stack.enter_context(RedisNode(tmp_path / "node", f"cluster-enabled yes\ncluster-port {free_port()}"))
+    node.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+    until(lambda: "state changed: ok" in node.log.read_text())
+    with patient(database, node.url) as service:
+        assert service.findings()["redis-cluster"]["verdict"] == "broken"
+    worker = ForkedWorker(node.url, database, tmp_path / "log", concurrency=1)
+    stack.callback(worker.end)
+    assert worker.launch().wait(90) == 1
+    assert worker.has_logged("Redis Cluster, which is not supported")
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_sqs_crash_loop_becomes_a_dead_letter(database: str, state: State, tmp_path: Path, stack: ExitStack) -> None:
+    url, options = stack.enter_context(mock_sqs()), sqs_options(visibility_timeout=1)
+    sender = stack.enter_context(client(url))
+    sender.conf.broker_transport_options = options
+    sender.send_task("kills_worker", task_id="killer")
+    settings: Any = {"broker_transport_options": options, "harness_max_deliveries": 2, "harness_relay": "off"}
+    worker = ForkedWorker(url, database, tmp_path / "log", concurrency=1, environment={"ODD_JOBS": "1"}, **settings)
+    stack.callback(worker.end)
+    worker.launch()
+    with supervised(worker):
+        assert until(lambda: state.letter("killer"), 120).reason == "crashed"
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_sqs_relay_keeps_the_group_and_dead_letters_oversized_messages(
+    database: str, state: State, stack: ExitStack
+) -> None:
+    route = {"queue": "orders.fifo", "MessageGroupId": "acme", "MessageDeduplicationId": "same"}
+    conf = {"broker_transport_options": sqs_options(30), "task_routes": {"note": route}}
+    harness = stack.enter_context(patient(database, stack.enter_context(mock_sqs()), conf)).harness
+
+    @harness.job(name="note", shared=False)
+    def note(text: str) -> None: ...
+
+    with Session(harness.database.engine) as session, session.begin():
+        harness.enqueue(session, note, text="я" * 200_000, job_id="large", ordering_key="key")
+        harness.enqueue(session, note, text="behind it", ordering_key="key")
+        harness.enqueue(session, note, text="in the same batch")
+    relay: Any = relay_of(harness)
+    stack.callback(relay.publish.close)
+    relay.step()
+    relay.step()
+    assert [(letter.job_id, letter.reason) for letter in state.letters()] == [("large", "broker")]
+    sqs = stack.enter_context(harness.app.connection_for_read()).default_channel.sqs()
+    queue = sqs.get_queue_url(QueueName="orders.fifo")["QueueUrl"]
+    messages = sqs.receive_message(QueueUrl=queue, MaxNumberOfMessages=10, AttributeNames=["All"])["Messages"]
+    assert [message["Attributes"]["MessageGroupId"] for message in messages] == ["acme", "acme"]
