@@ -155,13 +155,7 @@ def test_the_limits_fit_together() -> None:
     assert any(word.startswith("--schedule=/var/lib/beat/") for word in SERVICES["beat"]["command"])
 
 
-def units() -> dict[str, str]:
-    """The units of docs/howto/deploy.md by name; each block begins with its path as a comment."""
-    page = (ROOT / "docs" / "howto" / "deploy.md").read_text()
-    return dict(re.findall(r"^```ini\n# /etc/systemd/system/([\w@.-]+)\n(.*?)^```", page, re.MULTILINE | re.DOTALL))
-
-
-UNITS = units()
+UNITS = {path.name: path.read_text() for path in sorted((ROOT / "deploy" / "systemd").glob("*.service"))}
 _SERVICE = """
     Type User EnvironmentFile WorkingDirectory ExecStart Restart RestartSec KillMode TimeoutStopSec OOMPolicy
     StateDirectory Environment NoNewPrivileges ProtectSystem PrivateTmp ProtectHome
