@@ -1,7 +1,7 @@
-"""The store of attached contents: any file system that fsspec knows, such as a folder, S3 or Google Cloud Storage.
+"""Store `Attached` arguments on an fsspec file system.
 
-What this service puts there has the name `<store>/<service>/<day>/<random>`. `sweep` removes it when it is old and
-nothing in the tables names it any more. `<store>/<service>/kept/` stays for ever. What others have put is only read.
+A service writes to `<store>/<service>/<day>/`, which `sweep` prunes, or to `<store>/<service>/kept/`, which it does
+not.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from harness.store.store import Store
 
 log = logging.getLogger("harness")
 
-#: Of a row: its message may name a content, if only in what is compressed.
+#: Matches rows that refer to an attachment, or might because they are compressed.
 _MAY_NAME = (
     f"(position(convert_to('{ATTACHED}', 'UTF8') IN body) > 0"
     " OR position(convert_to('\"compression\"', 'UTF8') IN headers) > 0)"
@@ -38,7 +38,7 @@ _NAME = re.compile(rb"[0-9a-f]{32}\.attached")
 
 
 class Attachments:
-    """The contents of one service. `url`: where it puts them, None for nowhere. `readable`: others' places."""
+    """One service's attachments. It writes to `url`, if there is one, and may also read from `readable`."""
 
     def __init__(self, service: str, url: str | None, above: int, readable: Sequence[str] = ()) -> None:
         self.url = None if url is None else url.rstrip("/")
@@ -47,7 +47,7 @@ class Attachments:
         self.readable = tuple(f"{one.rstrip('/')}/" for one in (*readable, *([url] if url is not None else [])))
 
     def put(self, content: bytes, *, keep: bool = False) -> str:
-        """Store the content; returns its URL. Raises ConfigError without a store, ContentNotStored where it is away."""
+        """Store the content and return its URL. Raises ConfigError without a store, or ContentNotStored."""
         if self.url is None:
             raise ConfigError(
                 "There is no store for attached contents: set harness_attach_store, for example to s3://bucket/attached."
@@ -59,16 +59,16 @@ class Attachments:
                 files.makedirs(path.rpartition("/")[0], exist_ok=True)
             with files.open(path, "wb") as file:
                 file.write(content)
-                if "file" in files.protocol:  # a folder: the message must not outlive it when the machine stops
+                if "file" in files.protocol:  # the file must be as durable as the message
                     file.flush()
                     os.fsync(file.fileno())
-        except Exception as error:  # each file system has its own
+        except Exception as error:  # each file system has its own errors
             why = (str(error).splitlines() or [""])[0][:200]
             raise ContentNotStored(f"{self.url} does not take a content now: {type(error).__name__}: {why}") from error
         return url
 
     def get(self, url: str, sha256: str, size: int) -> bytes:
-        """Fetch a content. Raises Permanent if it is gone, is another one, or may not be read from there."""
+        """Return an attachment. Raises Permanent if it is missing, changed or outside the allowed locations."""
         with self.open(url) as file:
             content: bytes = file.read(size + 1)
         if len(content) != size or hashlib.sha256(content).hexdigest() != sha256:
@@ -76,7 +76,7 @@ class Attachments:
         return content
 
     def open(self, url: str) -> Any:
-        """A content as a binary file. Raises Permanent if it is gone, or may not be read from there."""
+        """Open an attachment for reading. Raises Permanent if it is missing or outside the allowed locations."""
         if not url.startswith(self.readable) or "/../" in url:
             raise Permanent(
                 f"The attached content {url} is in no place that may be read. If the sender is right, add the place to "
@@ -91,14 +91,14 @@ class Attachments:
     def sweep(
         self, database: Database, store: Store, service: str, ttl: float, unpacked: Callable[[Message], bytes]
     ) -> int:
-        """Remove own contents that are older than `ttl` seconds and that no row names; returns how many.
+        """Delete this service's unreferenced attachments older than `ttl` seconds, and return their number.
 
-        `unpacked`: the body of a message, without its compression.
+        `unpacked` returns a message's decompressed body.
         """
         if self.url is None:
             return 0
         files, path = _files(self.own)
-        # A day more: the folder has the day on which its newest content came.
+        # Add a day, because a folder's date only bounds the age of its files.
         last = datetime.now(UTC).date() - timedelta(seconds=ttl) - timedelta(days=1)
         old = [one for one in _names(files, path) if (day := _day(one)) is not None and day < last]
         contents = [name for folder in old for name in _names(files, folder)]
@@ -116,7 +116,7 @@ class Attachments:
 
 
 def _named(session: Session, store: Store, service: str, unpacked: Callable[[Message], bytes]) -> set[bytes]:
-    """The names of all contents that the inbox or a dead letter needs."""
+    """Return the file names that inbox rows and dead letters refer to."""
     found: set[bytes] = set()
     for table in (store.inbox.table, store.dead_letters.table):
         query = select(table).where(table.c.service == service, text(_MAY_NAME))
@@ -126,7 +126,7 @@ def _named(session: Session, store: Store, service: str, unpacked: Callable[[Mes
 
 
 def _names(files: Any, path: str) -> Iterator[str]:
-    """What is in a folder, with its whole path; nothing if the folder is not there."""
+    """Yield the full paths in a folder, which may be missing."""
     try:
         yield from (str(one) for one in files.ls(path, detail=False))
     except FileNotFoundError:
@@ -141,9 +141,9 @@ def _day(path: str) -> date | None:
 
 
 def _files(url: str) -> tuple[Any, str]:
-    """The file system of a URL, and the path there."""
+    """Return the file system and path for a URL."""
     try:
-        from fsspec.core import url_to_fs  # what the extra brings
+        from fsspec.core import url_to_fs  # optional dependency
     except ImportError as error:
         raise ConfigError(
             "Attached contents need fsspec. It comes with an extra: pip install 'celery-job-harness[attachments]'"

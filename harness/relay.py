@@ -1,7 +1,4 @@
-"""The relay: it leases due rows of the inbox, publishes their messages, and takes back the leases of what wasn't sent.
-
-`Relay.step` is one such round, `Relay.run` the loop. `WakeUp` ends its pause early when a producer has put a job in.
-"""
+"""The relay leases due inbox rows, publishes them and releases those it could not send."""
 
 from __future__ import annotations
 
@@ -36,22 +33,22 @@ from harness.store.store import Store
 
 log = logging.getLogger("harness")
 
-#: Seconds until a row whose queue does not exist is tried again.
+#: Seconds before retrying a row whose queue is missing or full.
 UNROUTABLE_DELAY = 15.0
-#: Seconds until the row at which publishing failed is tried again; the others go on at once.
+#: Seconds before retrying the row at which publishing failed.
 REFUSED_DELAY = 2.0
-#: How often, in seconds, it looks for keys whose turn was not passed on, and in how many of them.
+#: Seconds between scans for stuck ordering keys, and the keys per scan.
 MEND_EVERY, MEND_KEYS = 1.0, 500
-#: Seconds between two looks at the pauses.
+#: Seconds between queries for pauses.
 PAUSES_EVERY = 1.0
-#: Seconds until a connection for hints that could not be opened is tried again.
+#: Seconds between attempts to open the LISTEN connection.
 RECONNECT_AFTER = 30.0
 
 
 class Relay:
-    """One relay of one service. Any number may run at once: each passes over the rows that another one has leased.
+    """Publish one service's inbox. Any number of relays may run concurrently.
 
-    A crash between the lease and the publish costs one lease, never the job: an expired lease is sent again.
+    A crash between lease and publish only delays a job until its lease expires.
     """
 
     def __init__(
@@ -78,9 +75,9 @@ class Relay:
         self.publish, self.events = publish, events
         self.batch, self.lease, self.longest_lease, self.poll = batch, lease, longest_lease, poll
         self.highest_first, self.caps, self.wake = highest_first, caps, wake
-        #: Is the row's task no job of the service? Then its message is sent once, and the row goes.
+        #: Returns whether a row is for a plain task, and so is deleted once it is published.
         self.outside = outside
-        #: Opens the connection to the broker, if there is none; raises the broker's error.
+        #: Connects to the broker if necessary, or raises.
         self.connect = connect
         self._connected = connect is None
         #: Publishes one batch of the outbox and returns its size.
@@ -92,14 +89,14 @@ class Relay:
         self._stranded: list[InboxRow] = []
         self.cursor = Cursor()
         self._mended, self._mend_next = "", 0.0
-        #: Called each second with the pauses that are in force.
+        #: Called each second with the active pauses.
         self.tell: Callable[[Sequence[Pause]], None] | None = None
         self._pauses_next = 0.0
-        #: A batch has failed: the next one goes row by row.
+        #: After a failed batch, the next one is published row by row.
         self._careful = False
 
     def run(self, stop: threading.Event) -> None:
-        """Send until `stop` is set; backs off while PostgreSQL or the broker is away, and goes on by itself."""
+        """Publish until `stop` is set, backing off during database and broker outages."""
         wait = tenacity.wait_random_exponential(multiplier=0.2, max=3)
         failures = 0
         heartbeat = HeartbeatSender(self.database, self.store.heartbeats, self.service, RELAY, platform.node() or "?")
@@ -124,7 +121,7 @@ class Relay:
             self.wake.close()
 
     def _pause(self, stop: threading.Event) -> None:
-        # What an open transaction holds up is looked at again soon: usually that one ends in milliseconds.
+        # Recheck rows that wait for an open transaction soon, since most end within milliseconds.
         seconds = self.poll if self.cursor.held is None else min(self.poll, self.cursor.held)
         if self.wake is None:
             stop.wait(seconds)
@@ -133,10 +130,7 @@ class Relay:
             self._woken = self.wake.wait(min(seconds, NOTIFY_INTERVAL) if self._woken else seconds)
 
     def step(self) -> int:
-        """Send what is due, one batch; returns how many rows it looked at, also of those whose turn it is not.
-
-        Raises DatabaseUnavailable or the broker's error.
-        """
+        """Publish one batch and return the number of rows examined. Raises DatabaseUnavailable or a broker error."""
         if self._stranded:
             with self.database.begin("release", self._stranded[0].job_id) as session:
                 self.store.inbox.release(session, self._stranded)
@@ -145,14 +139,14 @@ class Relay:
         try:
             rows = self._lease(self._connected)
         except _NotConnected:
-            # To connect takes long. A relay that was killed meanwhile would hold up leased rows for the whole lease.
+            # Connect before leasing. Connecting is slow, and a crash meanwhile would strand the rows for a whole lease.
             away = self._connect()
             rows = self._lease(True)
         self._publish(rows, away)
         return max(len(rows), self.cursor.looked, self.forward())
 
     def _connect(self) -> Exception | None:
-        """Connect to the broker. Returns its error: the rows are to say why they wait."""
+        """Connect to the broker. Return any error, so that it can be recorded on the rows."""
         try:
             if self.connect is not None:
                 self.connect()
@@ -162,7 +156,7 @@ class Relay:
         return None
 
     def _lease(self, go: bool) -> list[InboxRow]:
-        """Lease what is due. Unless `go`, only look: raises _NotConnected if something is due, with nothing leased."""
+        """Lease the due rows. Without `go`, roll back and raise _NotConnected if there are any."""
         cursor = self.cursor if go else deepcopy(self.cursor)
         with self.database.begin("lease") as session:
             rows = self.store.inbox.lease_due(
@@ -184,10 +178,7 @@ class Relay:
         return rows
 
     def _publish(self, rows: list[InboxRow], away: Exception | None = None) -> None:
-        """Publish the messages of leased rows. Raises the broker's error, after it has released the rest.
-
-        `away`: why there is no connection to the broker.
-        """
+        """Publish leased rows. On a broker error, or the connect error `away`, release the rest and raise it."""
         width = 1 if self._careful else max(len(rows), 1)
         sent, delays = Sent(), list[float]()
         for start in range(0, len(rows), width):
@@ -205,7 +196,7 @@ class Relay:
                     if not (isinstance(refusal, Rejected) and self.dead_letter(row, refusal)):
                         self._release([row], delay=UNROUTABLE_DELAY, error=str(refusal))
             if sent.refused:
-                self._connected = self.connect is None  # the publisher may have closed its connection over it
+                self._connected = self.connect is None  # the publisher may have disconnected
             if sent.error is not None:
                 unknown = [row for row in chunk if row.id not in sent.confirmed and row.id not in sent.refused]
                 self._release_failed(unknown, sent.error)
@@ -220,7 +211,7 @@ class Relay:
             raise sent.error
 
     def _release_failed(self, rows: list[InboxRow], error: Exception) -> None:
-        """Any of the rows may be the cause. The next rows go one at a time, so that the faulty one shows: it waits."""
+        """Release rows after an error. Delay one only once row-by-row publishing has singled it out."""
         if self._careful:
             self._release(rows, delay=REFUSED_DELAY, error=f"{type(error).__name__}: {error}"[:1000])
         else:
@@ -237,10 +228,9 @@ class Relay:
             log.warning("relay: could not release %d leases yet: %s", len(rows), away)
 
     def _remove_outside(self, rows: list[InboxRow]) -> None:
-        """Remove the rows of tasks that are no jobs of the service, and close their dead letters. Nobody else would.
+        """Delete the published rows of plain tasks and resolve their dead letters, since no worker will.
 
-        The broker has their messages. A relay that dies just before this sends them once more: what is no job runs at
-        least once. The fence goes, too: a worker that knows such a task as a job after all must take it for a new one.
+        A crash just before this publishes them twice. The fence is deleted too, in case the task has become a job.
         """
         if not rows:
             return
@@ -248,14 +238,14 @@ class Relay:
             for row in sorted(rows, key=lambda row: row.key):
                 fence = self.store.fence.look(session, row.key, lock=True)
                 if fence is None or fence.state is not FenceState.WAITING:
-                    continue  # somebody has made a job of it, and has claimed or decided it
+                    continue  # a worker has taken it as a job
                 if self.store.inbox.claim(session, row.key, row.generation) is None:
                     continue
                 self.store.dead_letters.resolve(session, row.key, "relay")
                 self.store.fence.forget(session, row.key)
 
     def follow_pauses(self) -> None:
-        """Each second: let go on what was paused, at its rate, and tell the worker which pauses are in force."""
+        """Once a second, release resumed rows at their rate and report the active pauses to the worker."""
         now = time.monotonic()
         if now < self._pauses_next:
             return
@@ -267,7 +257,7 @@ class Relay:
             self.tell(pauses)
 
     def mend(self) -> int:
-        """Find rows to which nobody has passed the turn, in the next part of the keys; returns how many."""
+        """Wake rows that missed their turn in the next range of ordering keys, and return their number."""
         now = time.monotonic()
         if now < self._mend_next:
             return 0
@@ -278,11 +268,11 @@ class Relay:
 
 
 class _NotConnected(Exception):
-    """Rolls back a lease: there is no connection to the broker yet."""
+    """Rolls back a lease taken before the broker is connected."""
 
 
 class Unroutable(HarnessError):
-    """The broker has no queue of that name: the row stays in the inbox and says so."""
+    """The broker cannot accept the message now. The row stays in the inbox with this error."""
 
 
 class Rejected(Unroutable):
@@ -291,25 +281,21 @@ class Rejected(Unroutable):
 
 @dataclass
 class Sent:
-    """What became of rows that were published, by their ids; of those in neither nobody knows.
-
-    `error`: the broker, or the connection to it, has failed meanwhile.
-    """
+    """The results of publishing, by row ID. After an `error`, unlisted rows may or may not have been sent."""
 
     confirmed: set[int] = field(default_factory=set)
     refused: dict[int, Unroutable] = field(default_factory=dict)
     error: Exception | None = None
 
 
-#: Sends the messages of rows and returns when the broker has confirmed them.
+#: Publishes rows and waits for the broker's confirms.
 Publish = Callable[[Sequence[InboxRow]], Sent]
 
 
 class WakeUp:
-    """Waits for the hint that something may be due: a NOTIFY for one service, heard on a connection of its own.
+    """Wait for a service's NOTIFY on a dedicated connection. Not fork-safe.
 
-    Polling is the guarantee, so whatever goes wrong here costs only time: a server that is away, or a pooler in
-    transaction mode, which gives the connection that listens to somebody else. Not to be taken through a fork.
+    This only reduces latency. If listening fails, as behind a transaction pooler, the relay still polls.
     """
 
     def __init__(self, database: Database, schema: str, service: str) -> None:
@@ -318,7 +304,7 @@ class WakeUp:
         self._not_before = 0.0
 
     def wait(self, timeout: float) -> bool:
-        """Wait until somebody wakes this service, at most `timeout` seconds. True: there may be something to do."""
+        """Wait up to `timeout` seconds and return whether a notification arrived."""
         deadline = time.monotonic() + timeout
         while (left := deadline - time.monotonic()) > 0:
             if not self.listen():
@@ -336,7 +322,7 @@ class WakeUp:
         return False
 
     def listen(self) -> bool:
-        """Open the connection, if there is none; False where it can't be had now."""
+        """Open the connection if necessary, and return whether it is listening."""
         if self._raw is not None:
             return True
         if time.monotonic() < self._not_before:

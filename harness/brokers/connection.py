@@ -1,4 +1,4 @@
-"""The connection over which a worker or a receiver consumes. Those that send are in `sending`."""
+"""Broker connections for consuming. See `sending` for publishing."""
 
 import logging
 from contextlib import AbstractContextManager, nullcontext
@@ -17,24 +17,23 @@ log = logging.getLogger("harness")
 
 
 class Connection(kombu.Connection):  # type: ignore[misc]
-    """kombu's, with the harness's transport in the place of each of kombu's own.
+    """A kombu connection that substitutes the harness's transports.
 
-    kombu takes the transport's class from the URL, and does so again at each fail-over between several URLs. A class
-    that was chosen in another way, such as Celery's setting `broker_transport`, would silently be lost then.
+    kombu derives the transport from the URL again on each failover, which would discard a `broker_transport` setting.
     """
 
-    #: Does its event loop stand still while a job runs, or the worker ends? Then a thread sends the heartbeats.
+    #: Whether jobs block the event loop, so that a thread has to send the heartbeats.
     works_itself = False
 
     def get_transport_cls(self) -> Any:
-        """The class for the URL that is in use."""
+        """Return the transport class for the current URL."""
         return consuming(super().get_transport_cls())
 
     def close(self) -> None:
-        """Close the connection, also a broken one: an error would end the worker.
+        """Close without raising, because an error here would stop the worker.
 
-        kombu's Redis transport hands back unacknowledged messages while it closes, and raises an AttributeError if the
-        connection is gone. The broker hands them back itself when their visibility time-out is over.
+        kombu's Redis transport raises AttributeError when it restores messages over a dead connection. They are
+        redelivered later anyway.
         """
         try:
             self.release()
@@ -43,20 +42,20 @@ class Connection(kombu.Connection):  # type: ignore[misc]
 
 
 def to_consume(connection: Any) -> Connection:
-    """A `Connection`, not open yet, with the options of an app's `connection`."""
+    """Return an unopened `Connection` with the options of `connection`."""
     info = connection.info()
-    # Nothing of ours is published there. A project's own consumer that answers must not wait in the event loop.
+    # An application's custom consumer that replies must not wait for confirms in the event loop.
     info["transport_options"] = {**(info.get("transport_options") or {}), "confirm_publish": False}
     return Connection(**info)
 
 
 @cache
 def consuming(usual: Any) -> Any:
-    """The transport class that consumes in the place of kombu's `usual`."""
-    if issubclass(usual, kombu_redis.Transport):  # Sentinel's, too
+    """Return the consuming subclass of the kombu transport `usual`."""
+    if issubclass(usual, kombu_redis.Transport):  # includes Sentinel
         channel = type("Channel", (redis.Channel, usual.Channel), sentinel.channel_attributes(usual.Channel))
         return type("Transport", (redis.Transport, usual), {"Channel": channel})
-    if issubclass(usual, pyamqp.Transport):  # with TLS, too
+    if issubclass(usual, pyamqp.Transport):  # includes TLS
         return type("Transport", (rabbitmq.Transport, usual), {})
     if issubclass(usual, virtual.Transport):
         mixins = (sqs.MarksRedelivery, ExactMessage) if usual.driver_type == "sqs" else (ExactMessage,)
@@ -67,13 +66,13 @@ def consuming(usual: Any) -> Any:
 
 
 def acknowledged_together(channel: Any) -> AbstractContextManager[None]:
-    """Send the acknowledgements of this block together at its end, where the broker's channel is one of ours."""
+    """Batch the acknowledgements in this block, if the channel supports it."""
     together: Any = getattr(channel, "acknowledged_together", nullcontext)
     return cast(AbstractContextManager[None], together())
 
 
 def waiting_in(channel: Any, queue: str) -> int:
-    """How many messages wait in a queue; 0 if it is not there. A Redis-protocol broker has no empty ones."""
+    """Return a queue's length, or 0 if it is missing, as empty Redis queues are."""
     try:
         return int(channel.queue_declare(queue, passive=True).message_count)
     except ChannelError as error:

@@ -1,8 +1,4 @@
-"""A Celery message as the harness sees it: its exact bytes, the headers that the relay adds, its arguments.
-
-`broker_message` reads one from kombu, `delivery_of` makes the delivery of a job of it. `ExactMessage` and `NotesQueue`
-have kombu keep what that takes: the bytes that were sent and the queue.
-"""
+"""Convert kombu messages to deliveries, preserving their exact bytes and their queue."""
 
 import base64
 import sys
@@ -27,51 +23,51 @@ CORRELATION = "harness_correlation_id"
 ORDERING_KEY = "harness_ordering_key"
 SENT_AT = "harness_sent_at"
 TENANT = "harness_tenant"
-#: The source that took the message in.
+#: The source that ingested the message.
 SOURCE = "harness_source"
 
-# Headers that the relay adds for one dispatch. They are no part of the message that is kept.
+# Headers that the relay adds to one dispatch. They are not stored.
 CONSUMER = "harness_consumer"
 GENERATION = "harness_generation"
 DISPATCH = "harness_dispatch"
-#: Which of the message's own times are over and no longer hold: "eta", "expires" or both.
+#: The message's time constraints that no longer apply: "eta", "expires" or both.
 IGNORES = "harness_ignores"
-#: The job's id, where the message itself has another one: a conflict's.
+#: The job ID if it differs from the message's, as for a conflict.
 JOB_ID = "harness_job_id"
 #: On the first attempt of a replay: the dead letter that it replays.
 REPLAY = "harness_replay"
 #: The ordering key, if the job has a position in its order.
 ORDERED = "harness_ordered"
-#: Only so many such jobs may be in flight: the end of this one makes room for another.
+#: The job has a `max_in_flight` limit, so its end frees capacity.
 CAPPED = "harness_capped"
-#: The message's own eta, which is over: other workers would wait for it, and handlers may ask for it.
+#: The original, elapsed ETA, which handlers may still read.
 ETA = "harness_eta"
-#: The last run was cut off, or its handler has handed the job back: `redelivered`, as it comes from a broker.
+#: The last run crashed or was requeued, so the handler sees `redelivered`.
 HANDED_BACK = "harness_handed_back"
 RELAY_HEADERS = (CONSUMER, GENERATION, IGNORES, DISPATCH, REPLAY, ORDERED, JOB_ID, CAPPED, ETA, HANDED_BACK)
 
-#: Never in a message: the claim that this delivery may take over, which the worker's parent tells its child.
+#: Passed only from the worker's main process to a child: the claim that this delivery may take over.
 CLAIM = "harness_claim"
-#: Never in a message either: its job is paused.
+#: Passed only to a child: the job is paused.
 PAUSED = "harness_paused"
-#: The task name of a message that has none that can be read.
+#: The placeholder for an unreadable task name.
 NO_TASK = "?"
-#: Bytes. What RabbitMQ takes of a body that is not compressed, by default (`max_message_size`, 3.8 to 3.13).
+#: The largest body that a source reads, in bytes.
 LARGEST = 128 * 1024 * 1024
 
 _DELIVERY_HEADERS = frozenset((*RELAY_HEADERS, "redelivered"))
 _DELIVERY_PROPERTIES = frozenset(("delivery_info", "delivery_tag", "body_encoding"))
-#: Of a time as `JobTask` writes it, which Python reads faster than Celery reads any other.
+#: The length of timestamps that `JobTask` writes, which have a fast parsing path.
 _TIME_LENGTH = len("2026-01-01T00:00:00.000+00:00")
-#: Every time zone can show it.
+#: The latest time that is representable in every time zone.
 _LATEST = datetime(9999, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
 class BrokerMessage:
-    """A message as it goes from the worker's parent to a child: plain values, cheap to pickle.
+    """A message in a form that is cheap to pickle for a child.
 
-    `marks` are the relay's headers. `head` is what the body of a protocol 1 message says in place of the headers.
+    `marks` are the relay's headers. `head` holds the fields that protocol 1 puts in the body.
     """
 
     message: Message
@@ -82,17 +78,17 @@ class BrokerMessage:
     head: dict[str, Any] = field(default_factory=dict)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # A dataclass with slots is pickled field by field in Python, which every job would pay for twice.
+        # The default for slotted dataclasses pickles each field in Python, which is slow.
         m = self.message
         message = (m.body, m.content_type, m.content_encoding, m.headers, m.properties, m.queue)
         return _unpickled, (message, self.redelivered, self.worker, self.revoked, self.marks, self.head)
 
     def header(self, name: str) -> Any:
-        """The value of Celery's header `name`, or None; of a protocol 1 message it is in the body."""
+        """Return a Celery header in either protocol, or None."""
         return self.head[name] if name in self.head else self.message.headers.get(name)
 
     def with_plain_headers(self) -> "BrokerMessage":
-        """The same message with headers and properties as one text, if PostgreSQL or pickle refuses their values."""
+        """Return a copy with headers and properties flattened to a string, for values that cannot be stored."""
         message = self.message
         headers = {name: message.headers[name] for name in ("task", "id") if isinstance(message.headers.get(name), str)}
         try:
@@ -109,7 +105,7 @@ def _unpickled(message: tuple[Any, ...], *rest: Any) -> BrokerMessage:
 def broker_message(
     message: Any, queue: str, worker: str, *, revoked: str | None = None, head: Mapping[str, Any] | None = None
 ) -> BrokerMessage:
-    """Read a kombu message; never raises for what is in it."""
+    """Convert a kombu message. Never raises for its content."""
     headers = message.headers if isinstance(message.headers, dict) else {"harness_raw": repr(message.headers)}
     info = message.delivery_info if isinstance(message.delivery_info, dict) else {}
     properties = message.properties if isinstance(message.properties, dict) else {}
@@ -130,7 +126,7 @@ def broker_message(
 
 
 def _without_marks(headers: dict[Any, Any]) -> dict[Any, Any]:
-    """The message's own headers. Redis-protocol transports add `redelivered: True` to what they deliver again."""
+    """Remove the relay's headers and the `redelivered` flag."""
     return {
         key: value
         for key, value in headers.items()
@@ -141,10 +137,7 @@ def _without_marks(headers: dict[Any, Any]) -> dict[Any, Any]:
 def delivery_of(
     received: BrokerMessage, service: str, consumer: str | None = None, digest: bytes | None = None
 ) -> Delivery:
-    """The delivery that a message is. `digest`: that of its arguments.
-
-    Marks that can't be read count as none: the fence decides all the same.
-    """
+    """Build the delivery for a message whose arguments have `digest`. Malformed relay headers are ignored."""
     headers, marks = received.message.headers, received.marks
     from_relay = GENERATION in marks
     task, raw_id = received.header("task"), received.header("id")
@@ -152,7 +145,7 @@ def delivery_of(
     job_id = id_of(received)
     unknown = f"{service}/{task}"
     if from_relay and marks.get(CONSUMER) == unknown:
-        # The relay's row was written by a worker that did not know the task; no other name is taken from a message.
+        # A worker that did not know the task wrote this row. No other consumer name is accepted from a message.
         consumer = unknown
     ignored = marks.get(IGNORES, "").split() if from_relay else []
     priority = received.message.properties.get("priority")
@@ -187,13 +180,13 @@ def delivery_of(
 
 
 def id_of(received: BrokerMessage) -> str:
-    """The id of a message's job: the relay's, else the message's own, else the digest of its body."""
+    """Return the job ID: the relay's, else the message's, else the digest of the body."""
     relays = received.marks.get(JOB_ID) if GENERATION in received.marks else None
     return job_key(relays or received.header("id"), received.message.body)
 
 
 def moment(value: Any) -> datetime | None:
-    """An aware time from an ISO 8601 header, None for none or nonsense; at the latest one that every zone can show."""
+    """Parse an ISO 8601 header into an aware datetime, or None if it is invalid."""
     if not isinstance(value, (str, datetime)) or not value:
         return None
     try:
@@ -205,15 +198,15 @@ def moment(value: Any) -> datetime | None:
 
 
 def as_bytes(body: Any) -> bytes:
-    """A body that a library gives as text, as bytes or not at all."""
+    """Normalise a body that may be a string, bytes or None."""
     if isinstance(body, str):
         return body.encode("utf-8", "surrogatepass")
     return b"" if body is None else bytes(body)
 
 
 def correlation_of(headers: Mapping[str, Any], properties: Mapping[str, Any], job_id: str) -> str:
-    """The correlation id that a message carries, else the job's own id."""
-    # Celery's `correlation_id` is the task's own id, which does not say what the job belongs to.
+    """Return the message's correlation ID, defaulting to the job ID."""
+    # Celery sets `correlation_id` to the task's own ID, which correlates nothing.
     for value in (headers.get(CORRELATION), properties.get("correlation_id"), headers.get("root_id")):
         text = text_of(value)
         if text and text != job_id:
@@ -222,7 +215,7 @@ def correlation_of(headers: Mapping[str, Any], properties: Mapping[str, Any], jo
 
 
 def text_of(value: Any) -> str | None:
-    """A header that is a text, of at most 1000 bytes; None for any other."""
+    """Return a string header truncated to 1,000 bytes, or None for other types."""
     return bounded(value, 1000) if isinstance(value, str) else None
 
 
@@ -230,36 +223,36 @@ def _number(value: str | None) -> int | None:
     return int(value) if value is not None and value.isascii() and value.isdigit() and len(value) < 19 else None
 
 
-# -- which broker ------------------------------------------------------------------------------------------------------
+# Broker kinds
 
 
 def is_redis(conf: Any) -> bool:
-    """Do workers read from a broker of the Redis protocol?"""
+    """Return whether workers consume from Redis or Valkey."""
     return is_redis_url(conf.broker_read_url or conf.broker_url)
 
 
 def is_redis_url(url: Any) -> bool:
-    """Does a broker of the Redis protocol have this URL?"""
+    """Return whether this is a Redis, Valkey or Sentinel URL."""
     return _scheme(url) in ("redis", "rediss", "valkey", "valkeys", "sentinel")
 
 
 def is_amqp(conf: Any) -> bool:
-    """Are messages sent to a broker of AMQP?"""
+    """Return whether messages are published over AMQP."""
     return _scheme(conf.broker_write_url or conf.broker_url) in ("amqp", "amqps", "pyamqp")
 
 
 def _scheme(url: Any) -> str:
-    """Of one URL, of several in one text, or of a list: several are those of one broker, and have the same scheme."""
+    """Return the scheme of a URL, or of the first of several failover URLs."""
     first = url[0] if isinstance(url, (list, tuple)) and url else url
-    # Without a URL Celery takes amqp://.
+    # Celery defaults to amqp://.
     return str(first or "amqp").strip().partition(":")[0].partition("+")[0].lower()
 
 
-# -- the body ----------------------------------------------------------------------------------------------------------
+# Bodies
 
 
 def arguments_of(app: Celery, message: Message) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """`(args, kwargs)` of a message in either of Celery's protocols. Raises whatever is wrong with it."""
+    """Return `(args, kwargs)` in either Celery protocol. Decoding errors propagate."""
     payload = payload_of(message, prepare_accept_content(app.conf.accept_content))
     if isinstance(payload, Mapping):
         return payload.get("args") or (), payload.get("kwargs") or {}
@@ -268,10 +261,7 @@ def arguments_of(app: Celery, message: Message) -> tuple[Sequence[Any], Mapping[
 
 
 def payload_of(message: Message, accept: Any) -> Any:
-    """The decoded body, where its content type is one of `accept` (content types, not the names of serialisers).
-
-    Raises whatever is wrong with it.
-    """
+    """Decode the body. `accept` lists content types, not serializer names. Decoding errors propagate."""
     body: Any = message.body
     if compression := message.headers.get("compression"):
         body = unpack(body, compression)
@@ -280,7 +270,7 @@ def payload_of(message: Message, accept: Any) -> Any:
 
 
 def unpacked_body(message: Message) -> bytes:
-    """The body without its compression; as it is where that can't be undone."""
+    """Return the decompressed body, or the raw one if that fails."""
     try:
         return unpack(message.body, message.headers["compression"], max(LARGEST, limits.max_decoded_bytes))
     except Exception:
@@ -288,7 +278,7 @@ def unpacked_body(message: Message) -> bytes:
 
 
 def _decoded(body: bytes, encoding: Any) -> str | bytes:
-    """The text of a body whose content encoding names one, else the body: as py-amqp reads it, for every broker."""
+    """Decode the body by its content encoding if possible, as py-amqp does."""
     if not isinstance(encoding, str):
         return body
     try:
@@ -297,14 +287,13 @@ def _decoded(body: bytes, encoding: Any) -> str | bytes:
         return body
 
 
-# -- for subclasses of kombu's -----------------------------------------------------------------------------------------
+# Mixins for kombu's classes
 
 
 class ExactMessage:
-    """Goes before one of kombu's classes of messages; `raw_body` has the bytes that were sent.
+    """Message mixin that keeps the sent bytes in `raw_body` and bounds decompression.
 
-    py-amqp turns a body into text by its content encoding, and not every encoding leads back to the same bytes. kombu
-    unpacks a compressed body to any size. Both do so while they read the message, in the worker's parent.
+    py-amqp's text decoding is not always reversible, and kombu decompresses without a limit.
     """
 
     body: Any
@@ -324,17 +313,17 @@ class ExactMessage:
                 try:
                     self.body = unpack(self.body, compression)
                 except Exception:
-                    self.errors.append(sys.exc_info())  # as kombu does with what is wrong with a message
+                    self.errors.append(sys.exc_info())  # kombu's convention for decoding errors
         if isinstance(self.body, bytes) and not self.errors:
             self.body = _decoded(self.body, self.content_encoding)
 
     def serializable(self) -> Any:
-        """What a virtual transport puts back into the queue for a message that is handed back."""
+        """Return the payload that a virtual transport requeues."""
         return self._raw | {"properties": self.properties}
 
 
 def _hide_compression(raw: Any) -> Any:
-    """Take the name of the compression out of the headers, in place, so that kombu does not unpack; returns it."""
+    """Clear and return the `compression` header, so that kombu does not decompress."""
     headers = raw.get("headers") if isinstance(raw, dict) else raw.properties.get("application_headers")
     if not isinstance(headers, dict) or not (compression := headers.get("compression")):
         return None
@@ -343,7 +332,7 @@ def _hide_compression(raw: Any) -> Any:
 
 
 def _sent_body(raw: Any) -> bytes:
-    """The body as it was sent: an AMQP message's own, or the base64 text of a virtual transport's envelope."""
+    """Extract the body from an AMQP message or a virtual transport's envelope."""
     if not isinstance(raw, dict):
         return as_bytes(raw.body)
     body = raw.get("body") or ""
@@ -353,13 +342,10 @@ def _sent_body(raw: Any) -> bytes:
 
 
 class NotesQueue:
-    """Goes before one of kombu's classes of channels: each message that it delivers has its queue noted on it.
-
-    No broker's message names it, and a routing key is no queue where an exchange copies by pattern, or to all.
-    """
+    """Channel mixin that records each message's queue, which a routing key does not identify."""
 
     def basic_consume(self, queue: str, *args: Any, **kwargs: Any) -> Any:
-        """kombu's, with the queue noted before its callback is called."""
+        """Consume, setting `harness_queue` on each message before the callback runs."""
         callback = kwargs.get("callback")
         if callback is not None:
 
@@ -373,6 +359,6 @@ class NotesQueue:
 
 
 def noted_queue(message: Any) -> str | None:
-    """The queue that the message came from, where that was noted."""
+    """Return the queue that `NotesQueue` recorded, or None."""
     queue: str | None = getattr(message, "harness_queue", None)
     return queue

@@ -1,7 +1,4 @@
-"""How the relay publishes: rows of the inbox become messages again, and the broker says what became of each.
-
-Begin with `Publisher`. It sends a batch in one of three ways, as the broker allows.
-"""
+"""Publish inbox rows in batches, and report the broker's answer for each."""
 
 import contextlib
 import struct
@@ -37,21 +34,20 @@ from harness.core.text import type_name
 from harness.relay import Rejected, Sent, Unroutable
 from harness.store.inbox import InboxRow
 
-#: Seconds in which RabbitMQ has to confirm something of what was published; without memory it says nothing.
+#: Seconds to wait for RabbitMQ's next confirm. It sends none during a memory alarm.
 CONFIRMED_WITHIN = 30.0
-#: Seconds in which a Redis-protocol server has to answer, and in which it has to be reached, unless the project says.
+#: The default read and connect timeouts for Redis, in seconds.
 ANSWERED_WITHIN, REACHED_WITHIN = 30.0, 5.0
-#: Bytes of bodies, and messages, that go to it in one round trip. What waits is in memory several times over.
+#: The maximum bytes and messages per Redis pipeline.
 MOST_BYTES, MOST = 4 << 20, 1000
-#: Raised for a message that the broker's protocol has no form for. A header that has come in by a transactional enqueue
-#: or from another broker may be such a one; the other rows go on.
+#: Errors for a message that the broker's protocol cannot encode, such as an integer header above 64 bits.
 CANNOT_TRAVEL = (TypeError, ValueError, OverflowError, struct.error, FrameSyntaxError)
-#: How the inbox names the error of a handler that hands its job back: `raise Reject(requeue=True)`.
+#: The stored error type for `raise Reject(requeue=True)`.
 _REJECTED = type_name(Reject())
 
 
 class Publisher:
-    """Publishes rows over one connection, each batch with as few round trips as the broker allows."""
+    """Publish rows over one connection, with as few round trips as the broker allows."""
 
     def __init__(self, app: Celery) -> None:
         self.app = app
@@ -59,7 +55,7 @@ class Publisher:
         self._sender: Sender | None = None
 
     def __call__(self, rows: Sequence[InboxRow]) -> Sent:
-        """Send rows, in their order; returns what became of each. Raises nothing: `Sent.error` has what went wrong."""
+        """Publish rows in order. Errors are returned in `Sent.error`, not raised."""
         sent = Sent()
         try:
             self._send(rows, sent)
@@ -91,7 +87,7 @@ class Publisher:
                 self._send([row], sent)
 
     def open(self) -> None:
-        """Connect to the broker, if there is no connection. Raises the broker's error."""
+        """Connect if necessary. Raises the broker's error."""
         try:
             self._open()
         except Exception:
@@ -128,24 +124,24 @@ def is_rejection(error: BaseException) -> bool:
 
 
 def _transport_options(connection: Any) -> dict[str, Any]:
-    """The project's own, and what the relay needs beside them."""
+    """Return the application's transport options, adjusted for the relay."""
     options = dict(connection.transport_options or {})
-    # kombu would wait for the confirm of each message. `Confirmed` waits for those of a batch together.
+    # `Confirmed` waits for a whole batch, where kombu would wait for each message.
     options["confirm_publish"] = False
     if connection.transport.driver_type == "redis":
-        # kombu would wait for ever for a server that hangs, or whose machine is gone without a word.
+        # kombu has no default timeouts.
         options.setdefault("socket_timeout", ANSWERED_WITHIN)
         options.setdefault("socket_connect_timeout", REACHED_WITHIN)
     return options
 
 
-# -- a row as a message ------------------------------------------------------------------------------------------------
+# Rows as messages
 
 
 def publish_row(producer: Producer, row: InboxRow) -> None:
-    """Publish the message of a row, to the default exchange with its queue as routing key: no binding copies it.
+    """Publish a row through the default exchange, so that no binding duplicates it.
 
-    Raises one of CANNOT_TRAVEL where the broker's protocol has no form for it; else what the transport raises.
+    Raises one of CANNOT_TRAVEL if it cannot be encoded, or the transport's error.
     """
     failpoint("relay_leased", row.job_id)
     message = row.message
@@ -167,7 +163,7 @@ def publish_row(producer: Producer, row: InboxRow) -> None:
 
 
 def headers_of(row: InboxRow) -> dict[str, Any]:
-    """The headers under which a row goes out: its message's own, and those of this dispatch."""
+    """Return the message's headers plus the relay's."""
     message = row.message
     past = past_times(row)
     dropped = ("redelivered", "harness_raw", *quorum.COUNTERS, *past)  # these belong to an earlier delivery
@@ -198,7 +194,7 @@ def headers_of(row: InboxRow) -> dict[str, Any]:
 
 
 def past_times(row: InboxRow) -> list[str]:
-    """Which of the message's own times are over: its eta once the job has waited for it, its expiry once it has run."""
+    """Return the constraints that no longer apply: `eta` once the job has waited, `expires` once it has run."""
     has_run = bool(row.attempts) or row.letter_id is not None
     return [name for name, is_past in (("eta", row.generation > 0), ("expires", has_run)) if is_past]
 
@@ -207,23 +203,23 @@ def _no_form(row: InboxRow, error: Exception) -> Rejected:
     return Rejected(f"this broker's protocol has no form for the message of job {row.job_id} ({type(error).__name__})")
 
 
-# -- three ways to send ------------------------------------------------------------------------------------------------
+# Senders
 
 
 class Sender(Protocol):
-    """A way to send rows over one connection. `spoilt`: nothing more may be sent on it."""
+    """A strategy for publishing over one connection. `spoilt` means that the connection must be replaced."""
 
     spoilt: bool
 
     def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
-        """Send rows in their order, and put into `sent` what became of them; returns those it has not begun with.
+        """Publish rows in order, record the results in `sent` and return the rows not yet attempted.
 
-        Raises what the broker or the connection raises. A row that is not in `sent` then may have gone or not.
+        After an exception, a row that is not in `sent` may or may not have been published.
         """
 
 
 class OneByOne:
-    """For any transport. A row counts as confirmed when the transport has taken it without an error."""
+    """The sender for any transport. A publish that returns counts as confirmed."""
 
     spoilt = False
 
@@ -231,7 +227,7 @@ class OneByOne:
         self.producer = producer
 
     def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
-        """Send rows in their order; see `Sender`."""
+        """See `Sender.send`."""
         for row in rows:
             try:
                 publish_row(self.producer, row)
@@ -243,10 +239,7 @@ class OneByOne:
 
 
 class Confirmed:
-    """For RabbitMQ: a batch is written, then the broker's confirms for it are awaited together.
-
-    The broker confirms each row, refuses it, or returns it if there is no such queue.
-    """
+    """The sender for RabbitMQ. It writes a batch, then waits for all acks, nacks and returns."""
 
     def __init__(self, connection: Any, producer: Producer) -> None:
         self.connection, self.producer = connection, producer
@@ -254,7 +247,7 @@ class Confirmed:
         self._confirms = _Confirms(producer.channel)
 
     def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
-        """Send rows in their order; see `Sender`. A row that has no form is the last one: it spoils the channel."""
+        """See `Sender.send`. An encoding error spoils the channel and ends the batch."""
         rest: Sequence[InboxRow] = ()
         for number, row in enumerate(rows):
             self._confirms.expect(row)
@@ -274,7 +267,7 @@ class Confirmed:
 
 
 class _Confirms:
-    """What the broker says of the messages that were published on a channel. `open`: those it has not answered yet."""
+    """Track a channel's publisher confirms. `open` holds the unconfirmed rows by sequence number."""
 
     def __init__(self, channel: amqp.Channel) -> None:
         self.open: dict[int, InboxRow] = {}
@@ -288,16 +281,16 @@ class _Confirms:
         channel.confirm_select()
 
     def expect(self, row: InboxRow) -> None:
-        """`row` is published next: the broker counts the messages of a channel from 1."""
+        """Register the row that is published next. Sequence numbers start at 1."""
         self._number += 1
         self.open[self._number] = row
 
     def forget(self, row: InboxRow) -> None:
-        """It could not be published; nothing else is, on this channel."""
+        """Unregister the last row, which could not be published."""
         self.open.pop(self._number)
 
     def move_to(self, sent: Sent) -> None:
-        """Put the answers so far into `sent`."""
+        """Move the results received so far into `sent`."""
         for row in self._confirmed:
             if self._returned and _identity(headers_of(row), row.message.body) in self._returned:
                 queue = row.message.queue
@@ -324,13 +317,13 @@ class _Confirms:
         return [self.open.pop(number) for number in tags if number in self.open]
 
     def _on_return(self, error: Any, exchange: Any, routing_key: Any, message: Any) -> None:
-        """There is no queue of that name. The broker says so before it confirms the message."""
+        """Record an unroutable message. The broker returns it before confirming it."""
         headers = message.properties.get("application_headers", {})
         self._returned.add(_identity(headers, as_bytes(message.body)))
 
 
 def _identity(headers: dict[str, Any], body: bytes) -> tuple[Any, ...]:
-    """By what a message that was returned is recognised."""
+    """Return the key that matches a returned message to its row."""
     return (headers.get(CONSUMER), headers.get(GENERATION), headers.get("id"), body)
 
 
@@ -347,7 +340,7 @@ class Pipelined:
         self.producer = producer
 
     def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
-        """Send rows in their order; see `Sender`."""
+        """See `Sender.send`."""
         channel = self.producer.channel
         queued: list[int] = []
         size = taken = 0

@@ -1,4 +1,4 @@
-"""RabbitMQ: kombu's AMQP transport for consumers. Messages keep their bytes, and none of them ends the process."""
+"""The AMQP transport for consumers. It preserves message bytes and survives malformed properties."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -14,14 +14,14 @@ from harness.brokers.messages import ExactMessage, NotesQueue, noted_queue
 
 log = logging.getLogger("harness")
 
-#: The type of an AMQP frame that has the size and the properties of a message, and how it begins.
+#: The type of a content header frame, and the format of its prefix.
 HEADER_FRAME, HEADER = 2, ">HxxQ"
 #: A frame with the method Basic.Ack: type, channel, size, class, method, delivery tag, bits, end (AMQP 0-9-1, 4.2).
 ACK = ">BHIHHQBB"
 
 
 class Message(ExactMessage, pyamqp.Message):  # type: ignore[misc]
-    """kombu's, with the bytes that were sent and the queue that it came from."""
+    """A message with its exact bytes and its queue."""
 
     def __init__(self, payload: amqp.Message, *args: Any, **kwargs: Any) -> None:
         super().__init__(payload, *args, **kwargs)
@@ -29,7 +29,7 @@ class Message(ExactMessage, pyamqp.Message):  # type: ignore[misc]
 
 
 class Channel(NotesQueue, pyamqp.Channel):  # type: ignore[misc]
-    """kombu's, without py-amqp's decoding of bodies: `ExactMessage` does that."""
+    """A channel that leaves body decoding to `ExactMessage` and can batch acknowledgements."""
 
     Message = Message
     _waiting: list[bytes] | None = None
@@ -38,7 +38,7 @@ class Channel(NotesQueue, pyamqp.Channel):  # type: ignore[misc]
         super().__init__(*args, **{"auto_decode": False, **kwargs})
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False, *args: Any, **kwargs: Any) -> Any:
-        """Acknowledge a message, at once or at the end of `acknowledged_together`."""
+        """Acknowledge immediately, or at the end of an `acknowledged_together` block."""
         if self._waiting is None or multiple:
             return super().basic_ack(delivery_tag, multiple, *args, **kwargs)
         self._waiting.append(pack(ACK, 1, self.channel_id, 13, 60, 80, delivery_tag, 0, 0xCE))
@@ -46,7 +46,7 @@ class Channel(NotesQueue, pyamqp.Channel):  # type: ignore[misc]
 
     @contextmanager
     def acknowledged_together(self) -> Iterator[None]:
-        """Send the acknowledgements of this block with one write. py-amqp would take one for each."""
+        """Send the acknowledgements in this block with a single write."""
         self._waiting = []
         try:
             yield
@@ -57,7 +57,7 @@ class Channel(NotesQueue, pyamqp.Channel):  # type: ignore[misc]
 
 
 class Connection(pyamqp.Connection):  # type: ignore[misc]
-    """kombu's, which also delivers a message whose properties py-amqp can't read."""
+    """A connection that also delivers messages whose properties py-amqp cannot parse."""
 
     Channel = Channel
 
@@ -66,17 +66,16 @@ class Connection(pyamqp.Connection):  # type: ignore[misc]
 
 
 class Transport(pyamqp.Transport):  # type: ignore[misc]
-    """kombu's, with these classes."""
+    """The transport that uses these classes."""
 
     Connection = Connection
 
 
 def patient_frame_handler(connection: Any, callback: Callable[..., Any]) -> Callable[[Any], bool]:
-    """py-amqp's reader of frames, which goes on after a message whose properties it can't read.
+    """Wrap py-amqp's frame handler to tolerate unparsable properties.
 
-    A text that is no UTF-8, a time after the year 9999: py-amqp raises in the middle of Celery's event loop. That ends
-    the worker, and then each next one to which the broker delivers the message. Here it becomes a message without
-    headers, which is recorded like any other that is none of Celery's; `harness_raw` is the frame in hexadecimal.
+    Invalid UTF-8 or a timestamp after 9999 would raise in the event loop and stop every worker in turn. Instead, the
+    message is delivered with the frame in a `harness_raw` header, and becomes a dead letter.
     """
     usual: Callable[[Any], bool] = frame_handler(connection, callback)
 
@@ -88,14 +87,14 @@ def patient_frame_handler(connection: Any, callback: Callable[..., Any]) -> Call
             if kind != HEADER_FRAME or _can_be_read(data):
                 raise
             log.warning("a message has properties that can't be read: %s", type(error).__name__)
-        # py-amqp has read no further than the size, and still waits for this frame.
+        # py-amqp has read only the size, and still expects this frame.
         return usual((kind, channel, _with_plain_properties(data)))
 
     return on_frame
 
 
 def _can_be_read(data: Any) -> bool:
-    """Can py-amqp read the properties? Then something else went wrong, such as the handling of an empty message."""
+    """Return whether the properties parse, in which case the error had another cause."""
     try:
         amqp.Message().inbound_header(data)
     except Exception:

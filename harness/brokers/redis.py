@@ -1,7 +1,7 @@
-"""Redis-protocol brokers: kombu's transport for consumers. No message is lost between its list and its outcome.
+"""The Redis transport for consumers, which loses no message between its list and its outcome.
 
-`Transport`, below, has all the classes. Each method says what kombu does in its place; `redis_fetch` has how a message
-is taken from its list, `redis_heartbeats` how it comes back from a dead worker.
+A "note" is a message's entry in kombu's `unacked` hash. See `redis_fetch` for atomic fetching and `redis_heartbeats`
+for recovery from dead workers.
 """
 
 import contextlib
@@ -25,13 +25,13 @@ from harness.brokers.redis_fetch import Fetch, is_readable, noted_item, wrapped
 
 log = logging.getLogger("harness")
 
-#: Refusals within so many seconds count as one row of them.
+#: Permission errors within this many seconds count as consecutive.
 SAME_ROW = 10.0
-#: Seconds to wait after a refusal, at most.
+#: The maximum backoff in seconds.
 LONGEST_WAIT = 5.0
-#: Puts a noted message back. KEYS: kombu's hash and index of unacknowledged messages, then the lists. ARGV: tag,
-#: message, LPUSH or RPUSH. Does nothing where the note is gone. Begins with a write that removes nothing: a full memory
-#: refuses a script that begins with one which needs more of it.
+#: Restore a message if its note still exists. KEYS: the unacked hash and index, then the lists. ARGV: tag, message,
+#: LPUSH or RPUSH. It starts with a no-op delete, because at maxmemory Redis rejects a script whose first write
+#: allocates.
 GIVE_BACK = """
 redis.call('HDEL', KEYS[1], '')
 if redis.call('HEXISTS', KEYS[1], ARGV[1]) == 1 then
@@ -43,7 +43,7 @@ redis.call('ZREM', KEYS[2], ARGV[1])
 
 
 class Message(ExactMessage, virtual.Message):  # type: ignore[misc]
-    """kombu's, acknowledged by the tag under which it was noted, not by the one that its sender gave it."""
+    """A message that is acknowledged by its fetch's tag rather than its sender's."""
 
     def __init__(self, payload: Any, channel: Any = None, **kwargs: Any) -> None:
         super().__init__(payload, channel=channel, **kwargs)
@@ -52,15 +52,14 @@ class Message(ExactMessage, virtual.Message):  # type: ignore[misc]
 
 
 class QoS(kombu_redis.QoS):  # type: ignore[misc]
-    """The notes of unacknowledged messages, as kombu keeps them: a hash, and an index by time."""
+    """Track unacknowledged messages in kombu's hash and time index."""
 
     waiting: list[Any] | None = None
 
     def append(self, message: Any, delivery_tag: Any) -> None:
-        """Note the message as unacknowledged, unless its fetch has.
+        """Write the message's note, unless the fetch already has.
 
-        kombu drops a message that it has popped and can't note: memory is full, the server has become a replica, the
-        connection breaks. Here it is put back. Where the server refuses that as well, this worker does the job.
+        kombu drops a popped message if that fails. Here it is pushed back or, failing that, processed without a note.
         """
         if self.channel.fetch is not None and self.channel.fetch.has_noted(delivery_tag):
             virtual.QoS.append(self, message, delivery_tag)
@@ -81,24 +80,20 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
         virtual.QoS.append(self, message, delivery_tag)
 
     def _remove_from_indices(self, delivery_tag: Any, pipe: Any = None) -> Any:
-        """Remove a note by plain commands, in one round trip.
-
-        kombu does it in a transaction. Redis 7.0 refuses whatever is in one while its memory is full, so that nothing
-        would ever be removed.
-        """
+        """Remove a note without MULTI, whose commands Redis 7.0 rejects at maxmemory."""
         if pipe is not None:
             return super()._remove_from_indices(delivery_tag, pipe)
         return self._remove(delivery_tag)
 
     def _remove(self, *tags: Any) -> Any:
         with self.channel.conn_or_acquire() as client:
-            # The notes first. An entry of the index without a note does no harm: whoever would restore it removes it.
+            # Notes first: an orphaned index entry is harmless, and the next restore removes it.
             plain = client.pipeline(transaction=False)
             return plain.hdel(self.unacked_key, *tags).zrem(self.unacked_index_key, *tags)
 
     @contextlib.contextmanager
     def acknowledged_together(self) -> Iterator[None]:
-        """Remove the notes of all messages that are acknowledged in this block in one round trip, at its end."""
+        """Send the acknowledgements in this block in one round trip."""
         self.waiting = []
         try:
             yield
@@ -108,7 +103,7 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
                 self._remove(*tags).execute()
 
     def ack(self, delivery_tag: Any) -> None:
-        """Remove a note, at once or at the end of the channel's `acknowledged_together`."""
+        """Acknowledge immediately, or at the end of an `acknowledged_together` block."""
         if self.waiting is None:
             super().ack(delivery_tag)
         else:
@@ -116,21 +111,20 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
             virtual.QoS.ack(self, delivery_tag)
 
     def restore_by_tag(self, tag: Any, client: Any = None, leftmost: bool = False) -> None:
-        """Put a noted message back into its list, such as one that a dead worker held.
+        """Move an unacknowledged message back to its list.
 
-        kombu's worker ends over a note that it can't read. Here its item is put back as it was found, or the note
-        stays. And kombu begins anew whenever a message is noted or acknowledged meanwhile: a large one is never put
-        back then under load, and its worker does nothing else.
+        kombu crashes on an unreadable note. It also retries whenever the hash changes, which never ends for a large
+        message under load.
         """
         with self.channel.conn_or_acquire(client) as connected:
             try:
-                if self.channel.fetch is None:  # the server refuses scripts
+                if self.channel.fetch is None:  # scripts are not allowed
                     super().restore_by_tag(tag, connected, leftmost)
                 else:
                     self._restore_by_script(connected, tag, leftmost)
             except (RedisError, OSError):
                 raise
-            except Exception as error:  # reading a note may raise what any of kombu's own types does
+            except Exception as error:  # kombu's type decoders can raise anything
                 self._restore_item(connected, tag, error)
 
     def _restore_by_script(self, client: Any, tag: Any, leftmost: bool) -> None:
@@ -160,7 +154,7 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
 
 
 class _Readable:
-    """Goes before a client's class: an item that kombu pops and can't read becomes a message without headers."""
+    """Client mixin that wraps unreadable BRPOP results as messages without headers."""
 
     def __init__(self, *args: Any, sep: str, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -178,23 +172,21 @@ class _Readable:
 
 
 class Client(_Readable, Redis):
-    """redis-py's client."""
+    """The client without a key prefix."""
 
 
 class PrefixedClient(_Readable, kombu_redis.PrefixedStrictRedis):  # type: ignore[misc]
-    """kombu's client for the transport option `global_keyprefix`."""
+    """The client for the `global_keyprefix` transport option."""
 
 
 class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
-    """kombu's, with messages taken by `fetch`. That is None, and kombu's own way is used, where the server refuses the
-    script or nothing is acknowledged.
-    """
+    """A channel that fetches atomically. `fetch` is None if scripts are not allowed or `ack_emulation` is off."""
 
     Message = Message
     QoS = QoS
-    #: False: always kombu's own way, in two steps. For tests that show what it loses.
+    #: Tests set this to False to demonstrate what kombu's two-step fetch loses.
     in_one_step = True
-    #: Else a worker that is cut off from the server waits for ever for an answer. The project's own options win.
+    #: Defaults, so that a partitioned worker does not wait forever.
     socket_timeout, socket_connect_timeout = 10.0, 5.0
     fetch: Fetch | None = None
     _only_client: Any = None
@@ -211,17 +203,13 @@ class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
         return self.qos.acknowledged_together()  # type: ignore[no-any-return]
 
     def _get_client(self) -> Any:
-        super()._get_client()  # refuses a redis-py that is too old
+        super()._get_client()  # checks the redis-py version
         if self.global_keyprefix:
             return partial(PrefixedClient, sep=self.sep, global_keyprefix=self.global_keyprefix)
         return partial(Client, sep=self.sep)
 
     def _create_client(self, asynchronous: bool = False) -> Any:
-        """One client for as long as the pool of connections is the same.
-
-        kombu makes one for nearly every command, which costs more than the command: the client registers some two
-        hundred callbacks. It holds nothing but the pool.
-        """
+        """Reuse one client per pool. kombu creates one per command, which costs more than the command."""
         if asynchronous:
             return super()._create_client(asynchronous=True)
         if self._only_client is None or self._only_client.connection_pool is not self.pool:
@@ -234,10 +222,9 @@ class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
 
     @property
     def active_queues(self) -> list[str]:
-        """The queues whose lists are read: also those that a fanout exchange feeds, if messages are acknowledged.
+        """The queues whose lists are polled.
 
-        To kombu such a queue is a subscription alone; what the relay sends to that queue, and no other, is in the list
-        of its name.
+        Unlike in kombu, this includes acknowledged fanout queues, because the relay publishes to their lists.
         """
         fanout = self.active_fanout_queues - self._acknowledged
         return [queue for queue in dict.fromkeys(self._active_queues) if queue not in fanout]
@@ -259,16 +246,13 @@ class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
     def _do_restore_message(
         self, payload: Any, exchange: str, routing_key: str, pipe: Any, leftmost: bool = False
     ) -> None:
-        """Put a message back into its list, within a transaction."""
+        """Restore a message within a transaction."""
         lists, message = self.to_restore(payload, exchange, routing_key)
         for key in lists:
             (pipe.lpush if leftmost else pipe.rpush)(key, message)
 
     def to_restore(self, payload: Any, exchange: str, routing_key: str) -> tuple[list[str], str]:
-        """The lists that a message goes back to, and the message, marked as redelivered.
-
-        kombu drops one that has no place for that mark, or for whose exchange it finds no queue.
-        """
+        """Return the target lists and the message marked as redelivered. Raise where kombu would drop it."""
         queues = self._lookup(exchange, routing_key)
         if not queues:
             raise LookupError(f"no queue is bound to exchange {exchange!r} by {routing_key!r} any more")
@@ -279,7 +263,7 @@ class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
         return [self._q_for_pri(queue, priority) for queue in queues], dumps(payload)
 
     def put_back(self, message: Any) -> bool:
-        """Put a message that could not be noted back to where it is popped next. False where that fails, too."""
+        """Push a message without a note back to the front of its list. Return whether that worked."""
         info = message.delivery_info
         with contextlib.suppress(Exception):
             payload = message.serializable()
@@ -292,25 +276,22 @@ class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
         return False
 
     def close(self) -> None:
-        """Close the channel; the transport knows it until then.
+        """Close the channel while it is still registered with the transport.
 
-        A consumer that is cancelled leaves its last BRPOP waiting at the server. kombu reads the reply when it closes
-        the channel, and gives a message in it back through one of the transport's channels: this one may be the only
-        one, and is no longer among them.
+        kombu restores the result of a pending BRPOP through a registered channel, and this may be the only one.
         """
         transport = self.connection
-        # Not after an earlier close that has failed half-way: it would do nothing, and the transport, which closes all
-        # channels that it knows, would never end.
+        # Not after a failed close: the transport would loop forever trying to close it again.
         if not self.closed and transport is not None and self not in transport.channels:
             transport.channels.append(self)
         super().close()
 
 
 class Poller(redis_backports.Poller):  # type: ignore[misc]
-    """kombu's, which finds the channel of a socket that can be read."""
+    """A poller that also sends heartbeats and reads invalidation messages."""
 
     def maybe_refresh_binding_expiry(self) -> None:
-        """Send heartbeats, too: kombu calls this once a second, or at each read where there is no event loop."""
+        """Run periodic checks. kombu calls this once a second, or before each read without an event loop."""
         for channel in tuple(self._channels):
             sentinel.check_master(channel)
             if channel.fetch is not None:
@@ -318,10 +299,7 @@ class Poller(redis_backports.Poller):  # type: ignore[misc]
         super().maybe_refresh_binding_expiry()
 
     def on_readable(self, fileno: int) -> None:
-        """Read what the server reports to a channel that may take no more messages.
-
-        kombu takes whatever comes then for the end of the connection, and cuts it.
-        """
+        """Read invalidation messages on a channel at its prefetch limit, which kombu would mistake for EOF."""
         channel: Any
         channel, kind = self._fd_to_chan.get(fileno, (None, ""))
         if kind != "BRPOP" or channel.fetch is None or channel._in_poll or channel.qos.can_consume():
@@ -331,11 +309,11 @@ class Poller(redis_backports.Poller):  # type: ignore[misc]
         try:
             channel.fetch.tracker.read_changes(connection)
         except channel.connection_errors:
-            connection.disconnect()  # kombu connects again when the channel may take more
+            connection.disconnect()  # kombu reconnects when the channel has capacity
 
 
 class Transport(redis_backports.Transport):  # type: ignore[misc]
-    """kombu's, with these classes."""
+    """The transport that uses these classes."""
 
     Channel = Channel
 
@@ -345,7 +323,7 @@ class Transport(redis_backports.Transport):  # type: ignore[misc]
 
 
 class Refusals:
-    """Slows down a consumer whose user lacks a right: Celery connects again at once, twenty times in a second."""
+    """Slow down reconnects after permission errors. Celery would retry twenty times a second."""
 
     def __init__(self) -> None:
         self._count, self._last = 0, 0.0
@@ -377,7 +355,7 @@ def is_cluster_error(error: BaseException | None) -> bool:
 
 
 def _is_refusal(error: BaseException | None) -> bool:
-    """Does the server, here or in a cause, say that a right is missing?"""
+    """Return whether the error or its cause is a permission error."""
     if error is None:
         return False
     in_script = isinstance(error, ResponseError) and "ACL failure" in str(error)

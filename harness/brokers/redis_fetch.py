@@ -1,12 +1,7 @@
-"""On Redis-protocol brokers a message leaves its list and is noted as unacknowledged in one step, on the server.
+"""Pop messages from Redis and record them as unacknowledged in one atomic script.
 
-kombu pops a message (BRPOP) and notes it by a second command: a process that is killed between the two has lost it, as
-has one to which the server hands a message while it dies. Here a script does both. Its note is what kombu's would be,
-under a tag of the fetch's own, so that any worker of the queue can give the message back. The tag says who has it: see
-`redis_heartbeats`.
-
-`Fetch` sends the script, `ListTracker` says when that is worth it, `LostFetches` gives back what fetches have taken
-whose answer never came.
+kombu uses two commands, so a process that dies between them loses the message. The script writes the same entry (a
+"note") in kombu's `unacked` hash, under a tag that identifies the holder for `redis_heartbeats`.
 """
 
 import base64
@@ -30,13 +25,11 @@ from harness.brokers.redis_heartbeats import Heartbeat
 
 log = logging.getLogger("harness")
 
-#: Takes up to so many messages of one list. KEYS: kombu's hash and index of unacknowledged messages, then the lists.
-#: ARGV: tag, time, then for each list how its notes end, then how many. Answers nothing, or (number of the list, 1,
-#: items), each noted under the tag, the second one under `tag.2` and so on; or (number of the list, 0, an item left).
-#:
-#: What can hardly be a message stays in its list: nobody could read its note. The pop comes first, as a full memory
-#: refuses a script that begins with a write which needs more of it. EXISTS: the server reports changes of those keys
-#: that were read; a thousand at a time, as Lua's stack is small.
+#: Pop a batch from the first non-empty list. KEYS: the unacked hash and index, then the lists. ARGV: tag, time, each
+#: list's note suffix, batch size. Returns nil, or (list number, 1, items) noted under `tag`, `tag.2` and so on, or
+#: (list number, 0, item) for a malformed item that was left in place. The pop comes first, because at maxmemory Redis
+#: rejects a script whose first write allocates. EXISTS registers the keys for client tracking, in chunks that fit Lua's
+#: stack.
 FETCH = """
 local found = {}
 for n = 3, #KEYS do
@@ -64,8 +57,8 @@ for n = 3, #KEYS, 1000 do redis.call('EXISTS', unpack(KEYS, n, math.min(n + 999,
 return false
 """
 SHA = hashlib.sha1(FETCH.encode(), usedforsecurity=False).hexdigest()
-#: Takes the item that a fetch has found and left. KEYS: the same two, one list. ARGV: tag, time, item, its note.
-#: Answers 1, or 0 where another has taken the item. Begins with a pop, too.
+#: Take the item that FETCH left. KEYS: hash, index, list. ARGV: tag, time, item, note. Returns 0 if another consumer
+#: was faster.
 TAKE = """
 if redis.call('LINDEX', KEYS[3], -1) ~= ARGV[3] then return 0 end
 redis.call('RPUSH', KEYS[3], redis.call('RPOP', KEYS[3]))
@@ -74,43 +67,42 @@ redis.call('ZADD', KEYS[2], ARGV[2], ARGV[1])
 redis.call('RPOP', KEYS[3])
 return 1
 """
-#: The answer of a server that knows no scripts, or whose user may not run them, or not what this one does.
+#: Matches errors from a server that lacks scripts or denies this one.
 _REFUSED = re.compile(r"unknown command|ACL failure|can't run this command|no permissions")
 
-#: Seconds after which all lists are fetched from, whatever the server has reported.
+#: Seconds between polls of all lists, regardless of client tracking.
 FETCH_ALL_AFTER = 1.0
-#: Seconds by which an answer is delayed where the server reports no changes.
+#: The polling interval in seconds without client tracking.
 DELAY = 0.1
-#: With so many lists both are doubled, as one fetch from them takes a good tenth of a second.
+#: Both intervals double at this many lists, where one fetch takes over 0.1 s.
 MANY = 10_000
 
-#: Seconds between two searches for lost fetches, and for which one is searched for.
+#: Seconds between searches for lost fetches, and until each is forgotten.
 SEARCH_EVERY, SEARCH_FOR = 10.0, 300.0
 MOST_LOST = 4000
-#: Messages that one fetch takes at most.
+#: The maximum batch size.
 MOST = 64
 
 
 class Fetch:
-    """Of one channel: takes the place of kombu's `_brpop_start` and `_brpop_read`."""
+    """Replace one channel's `_brpop_start` and `_brpop_read`."""
 
     def __init__(self, channel: Any) -> None:
         self.channel = channel
         self.tracker = ListTracker(f"{channel.global_keyprefix}{channel.unacked_key}_nothing")
         self.lost = LostFetches(channel)
         self.heartbeat = Heartbeat(channel)
-        # Of the fetch that is under way: its tag, how many messages it may take, the command before it, the keys and
-        # queues of its lists.
+        # The fetch in progress: tag, batch size, delay command, and the key and queue of each list.
         self._tag, self._most = "", 0
         self._delay: tuple[Any, ...] = ()
         self._lists: list[tuple[str, str]] = []
-        #: Send the script itself: the server does not have it.
+        #: The server has not cached the script.
         self._send_script = False
         #: The message that is being delivered, and its tag.
         self._delivering: tuple[dict[str, Any], str] | None = None
 
     def start(self) -> None:
-        """Send a fetch, if it is time for one. kombu calls this again and again while none is under way."""
+        """Send a fetch if one is due. kombu calls this repeatedly while none is in progress."""
         channel, connection = self.channel, self.channel.client.connection
         self.lost.search_if_due()
         self.tracker.prepare(connection, channel.active_queues)
@@ -131,7 +123,7 @@ class Fetch:
         connection.send_packed_command(commands, check_health=False)
 
     def read(self) -> bool:
-        """What kombu calls when the server has sent something. Raises Empty where no message was delivered."""
+        """Handle a readable socket. Raises Empty if no message was delivered."""
         channel, connection = self.channel, self.channel.client.connection
         try:
             if not channel._in_poll:
@@ -141,11 +133,11 @@ class Fetch:
         except Empty:
             raise
         except ResponseError:
-            # The server refuses what follows a fetch, such as a note while its memory is full: nobody has its messages.
+            # A command after the fetch failed, so its messages are noted but undelivered.
             self.lost.add(*self._tags(self._most))
             raise
         except BaseException:
-            # Whatever it was: an answer that is left half-read would be taken for the next one's.
+            # A half-read reply would be mistaken for the next one.
             connection.disconnect()
             self.lost.search()
             raise
@@ -167,14 +159,14 @@ class Fetch:
         return True
 
     def _tags(self, count: int) -> list[str]:
-        """Under which the first messages of the fetch are noted."""
+        """Return the tags of the first `count` messages of this fetch."""
         return [self._tag, *(f"{self._tag}.{number}" for number in range(2, count + 1))]
 
     def _room(self) -> int:
-        """How many messages to take at once: the queues share what there is room for."""
+        """Return the batch size, sharing the free prefetch capacity among the queues."""
         qos = self.channel.qos
         if "can_consume" in vars(qos):
-            return 1  # Celery's `worker_disable_prefetch` has its own rule there
+            return 1  # `worker_disable_prefetch` has replaced can_consume
         room = qos.can_consume_max_estimate()
         return min(max(1, (MOST if room is None else room) // len(self.channel.active_queues)), MOST)
 
@@ -182,28 +174,28 @@ class Fetch:
         payload = loads(item.decode("utf-8"))
         self._delivering = payload, tag
         self.channel.connection._deliver(payload, queue)
-        if self._delivering is not None:  # nobody will acknowledge it
+        if self._delivering is not None:  # a no_ack consumer
             self._delivering = None
             self.channel.qos._remove_from_indices(tag).execute()
 
     def disconnected(self, connection: Any) -> None:
-        """Where an answer was due on `connection`, it never comes."""
+        """Mark a fetch in progress on `connection` as lost."""
         if self.channel._in_poll is connection and connection.pid == os.getpid():
             self.lost.add(*self._tags(self._most))
 
     def tag_of(self, payload: Any) -> str | None:
-        """The tag under which `payload` is noted, if it is the message that is being delivered."""
+        """Return the tag of `payload` if it is the message being delivered."""
         return self._delivering[1] if self._delivering is not None and self._delivering[0] is payload else None
 
     def has_noted(self, delivery_tag: Any) -> bool:
-        """Has this fetch noted the message? Asked once for each one that somebody will acknowledge."""
+        """Return whether this fetch wrote the message's note. Call it once per message."""
         if self._delivering is None or self._delivering[1] != delivery_tag:
             return False
         self._delivering = None
         return True
 
     def _read_answer(self, connection: Any) -> tuple[str, list[bytes]]:
-        """Messages that can be read and are noted, and their queue. Raises Empty."""
+        """Return the queue and its fetched messages, all readable and noted. Raises Empty."""
         try:
             if self._delay:
                 self.tracker.read_delay(connection)
@@ -212,7 +204,7 @@ class Fetch:
             self._send_script = True
             raise Empty from None
         except ResponseError as error:
-            if str(error).startswith("BUSY "):  # with somebody's script; it has not begun with this one
+            if str(error).startswith("BUSY "):  # another script is running
                 self.tracker.pause()
             elif isinstance(error, NoPermissionError) or _REFUSED.search(str(error)):
                 self._leave_to_kombu(error)
@@ -239,7 +231,7 @@ class Fetch:
         return queue, [message]
 
     def _readable(self, connection: Any, tag: str, item: bytes, queue: str) -> bytes:
-        """The item if it can be read, else a message with it, which takes its place in the note."""
+        """Return the item, wrapping it and updating its note if it is unreadable."""
         if is_readable(item):
             return item
         message = wrapped(item, queue)
@@ -263,10 +255,9 @@ class Fetch:
 
 
 class ListTracker:
-    """Says when to fetch, and from which lists: no command waits for several lists and leaves them as they are.
+    """Decide when to fetch and from which lists, since Redis has no blocking peek.
 
-    The server is asked to report when a list changes that was found empty (client tracking, which needs RESP3). If it
-    can't, its answers are delayed by a BRPOP from `nothing`, the key of a list that nobody fills.
+    With RESP3, client tracking reports changes. Otherwise each fetch is delayed by a BRPOP on the empty list `nothing`.
     """
 
     def __init__(self, nothing: str) -> None:
@@ -276,13 +267,13 @@ class ListTracker:
         self._reports, self._can_delay, self._found_nothing = False, True, False
         self._fetch_all_at = 0.0
         self._paused_until = 0.0
-        #: The keys that have changed since they were found empty; None while not all were found empty once.
+        #: The keys that changed since they were last empty, or None until all have been empty once.
         self._changed: set[str] | None = None
-        #: The keys of the fetch that is under way, and whether these are all.
+        #: The keys of the fetch in progress, and whether it covers all lists.
         self._fetched: tuple[set[str], bool] = set(), True
 
     def prepare(self, connection: Any, queues: list[str]) -> None:
-        """Before a fetch from `queues`: begin anew with another connection, or with other queues."""
+        """Reset the state if the connection or the queues have changed."""
         if self._queues != queues:
             self._queues, self._changed, self._fetch_all_at = queues, None, 0.0
         if self._socket is connection._sock:
@@ -299,7 +290,7 @@ class ListTracker:
         self._socket = connection._sock
 
     def is_time(self) -> bool:
-        """May there be something to fetch?"""
+        """Return whether a fetch is due."""
         now = monotonic()
         if now < self._paused_until:
             return False
@@ -312,7 +303,7 @@ class ListTracker:
         self._paused_until = monotonic() + FETCH_ALL_AFTER
 
     def choose(self, lists: list[tuple[str, str]]) -> list[tuple[str, str]]:
-        """The `lists`, each with its key first, to fetch from now: without those that are still empty."""
+        """Return the `(key, queue)` pairs to fetch from, omitting lists known to be empty."""
         changed = self._changed
         if changed is None or monotonic() >= self._fetch_all_at:
             self._fetched = {key for key, _ in lists}, True
@@ -322,13 +313,13 @@ class ListTracker:
         return [(key, queue) for key, queue in lists if key in changed]
 
     def delay_command(self) -> tuple[Any, ...]:
-        """The command to send before a fetch so that its answer comes later; empty for none."""
+        """Return the command that delays the next fetch, or an empty tuple."""
         if self._found_nothing and self._can_delay and not self._reports:
             return ("BRPOP", self.nothing, self._stretched(DELAY))
         return ()
 
     def read_delay(self, connection: Any) -> None:
-        """Read the answer to `delay_command`."""
+        """Read the reply to `delay_command`."""
         try:
             connection.read_response()
         except ResponseError as error:
@@ -336,7 +327,7 @@ class ListTracker:
             log.warning("the broker can't be made to wait (%s): it is asked every %g s", error, FETCH_ALL_AFTER)
 
     def answered(self, connection: Any, found: str | None) -> None:
-        """A fetch has taken something from the list `found`, or nothing: changes reported before it are dealt with."""
+        """Record that a fetch took messages from the list `found`, or found none."""
         keys, are_all = self._fetched
         self._found_nothing = found is None
         if are_all:
@@ -350,7 +341,7 @@ class ListTracker:
                 self.read_changes(connection)
 
     def read_changes(self, connection: Any) -> None:
-        """Read what the server reports: all of it, as nobody is woken for what is left in a buffer."""
+        """Drain all invalidation messages, because buffered data does not wake the event loop."""
         while True:
             connection.read_response(push_request=True)
             if not connection.can_read(timeout=0):
@@ -368,13 +359,12 @@ class ListTracker:
 
 
 class LostFetches:
-    """Fetches of this process, at the broker of `channel`, whose answer never came. Each may have taken a message.
+    """Restore messages taken by fetches whose reply never arrived.
 
-    The server may run such a fetch after its connection has broken: when it stood still, or when the network delivers
-    the command late. So their notes are searched for several times, by any channel of the process.
+    The server may run such a fetch long after the connection broke, so the search is repeated.
     """
 
-    #: For each broker, key prefix and name of kombu's hash: the tags, and until when to search for them.
+    #: Maps (broker, key prefix, hash name) to tags and their search deadlines.
     _by_broker: ClassVar[dict[tuple[str, str, str], dict[str, float]]] = {}
 
     def __init__(self, channel: Any) -> None:
@@ -384,18 +374,18 @@ class LostFetches:
         self._next_search = 0.0
 
     def add(self, *tags: str) -> None:
-        """Search for the notes under these tags. Of too many, the oldest are left to the visibility time-out."""
+        """Register tags. On overflow, the oldest are left to the visibility timeout."""
         self._tags |= dict.fromkeys(tags, monotonic() + SEARCH_FOR)
         for tag in list(self._tags)[:-MOST_LOST]:
             self._tags.pop(tag, None)
 
     def search_if_due(self) -> None:
-        """Search, if the last time is long ago."""
+        """Search if the interval has passed."""
         if self._tags and monotonic() >= self._next_search:
             self.search()
 
     def search(self) -> None:
-        """Put back what these fetches have taken; where the broker can't be asked now, it is later."""
+        """Restore the lost messages. Broker errors leave them for the next search."""
         self._next_search = monotonic() + SEARCH_EVERY
         for _ in range(2):  # the pool's connection may be the one that broke
             with suppress(*self.channel.connection_errors, self.channel.ResponseError):
@@ -417,15 +407,15 @@ class LostFetches:
                 self._tags.pop(tag, None)
 
 
-# -- items of a list ---------------------------------------------------------------------------------------------------
+# List items
 
 
 def is_readable(item: bytes | str) -> bool:
-    """Can kombu read this item as a message? Anybody may push anything, and over some of it kombu ends the worker."""
+    """Return whether kombu can parse this list item without crashing the worker."""
     try:
-        # Given bytes, the standard library reads other encodings, too, and a byte order mark: kombu does not.
+        # Decode first: given bytes, json also accepts encodings that kombu does not.
         text = item.decode("utf-8") if isinstance(item, bytes) else item
-        # kombu's reader is slow, and differs only for values of its own types. Their mark may be written with escapes.
+        # kombu's slower parser differs only for its type markers, which may be escaped.
         data = as_bytes(item)
         envelope = loads(text) if b"__type__" in data or b"\\u" in data else json.loads(text)
         properties = envelope["properties"]
@@ -443,12 +433,12 @@ def is_readable(item: bytes | str) -> bool:
             and (encoding is None or type(encoding) is str)
             and isinstance(envelope.get("headers"), dict | None)
         )
-    except Exception:  # also what kombu's own types raise: a decimal that is none, a module that is not there
+    except Exception:  # kombu's type decoders can raise anything
         return False
 
 
 def wrapped(item: bytes | str, queue: str) -> bytes:
-    """A message without headers whose body is `item`: it is recorded like any other that is none of Celery's."""
+    """Wrap an unreadable item as the body of a message without headers."""
     properties = {
         "body_encoding": "base64",
         "delivery_tag": str(uuid4()),
@@ -467,18 +457,18 @@ def wrapped(item: bytes | str, queue: str) -> bytes:
 
 
 def note(message: bytes, queue: str) -> bytes:
-    """The note of a message, in kombu's hash of unacknowledged ones: `[message, exchange, routing key]` in JSON."""
+    """Build an entry for kombu's unacked hash: `[message, exchange, routing key]` as JSON."""
     return b"[" + message + end_of_note(queue).encode()
 
 
 @lru_cache(maxsize=100_000)
 def end_of_note(queue: str) -> str:
-    """What follows the message in its note: the default exchange, which leads to the queue itself, and the queue."""
+    """Return the note suffix that routes to `queue` through the default exchange."""
     return f', "", {json.dumps(queue)}]'
 
 
 def noted_item(held: bytes | str) -> tuple[bytes, str] | None:
-    """The item of a note, and the queue of its list; None for a note that no fetch of the harness has made."""
+    """Return a note's item and queue, or None if `FETCH` did not write it."""
     data, begin = as_bytes(held), b', "", '
     at = data.rfind(begin)
     with suppress(ValueError):

@@ -1,10 +1,7 @@
-"""On Redis-protocol brokers: who holds messages sends heartbeats, and what a dead one held is given back.
+"""Restore a dead Redis consumer's messages without waiting for kombu's visibility timeout.
 
-kombu gives an unacknowledged message back when its visibility time-out is over, an hour by default, even if its worker
-died in the first second. Here each channel that consumes has a name, with which the tags of its notes begin. The server
-keeps until when each name counts as alive, by its own clock, and answers a heartbeat with the names that are silent.
-
-A tag without a name, such as that of a plain Celery worker, is left to the visibility time-out.
+Each consuming channel has a name, which prefixes its delivery tags. A heartbeat extends that name's deadline on the
+server's clock and returns the expired names. Tags of plain Celery workers are left to the visibility timeout.
 """
 
 import logging
@@ -24,9 +21,8 @@ from redis.exceptions import ResponseError
 
 log = logging.getLogger("harness")
 
-#: KEYS: a sorted set of names, each with the time until which it counts as alive. ARGV: a name, seconds. Answers
-#: whether the name was known, and the silent ones. Begins with ZREM, as a full memory refuses a script that begins with
-#: a write which needs more of it.
+#: KEYS: a sorted set of names by deadline. ARGV: name, seconds. Returns whether the name was known, and the expired
+#: names. ZREM comes first, because at maxmemory Redis rejects a script whose first write allocates.
 HEARTBEAT = """
 local time = redis.call('TIME')
 local now = time[1] + time[2] / 1000000
@@ -35,20 +31,18 @@ redis.call('ZADD', KEYS[1], now + ARGV[2], ARGV[1])
 return {was_known, redis.call('ZRANGE', KEYS[1], '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)}
 """
 
-#: Seconds after its last heartbeat for which a name counts as alive. The transport option `heartbeat_timeout` wins, but
-#: is no less than the second one: an event loop looks once a second whether a heartbeat is due.
+#: The default and minimum of the `heartbeat_timeout` transport option, in seconds.
 TIMEOUT, SHORTEST = 20.0, 2.0
-#: So many heartbeats are sent in that time.
+#: Heartbeats per timeout.
 BEATS = 4
-#: A name must be silent at so many heartbeats of another one, one after the other. When the server has stood still, all
-#: are silent at once, and have that long to be heard again.
+#: A name must be seen expired this many times in a row, so that consumers can recover after the server stalls.
 SILENT_BEATS = 3
-#: Seconds for which messages are given back at once; the rest waits for the next heartbeat.
+#: The maximum seconds spent restoring per heartbeat.
 AT_ONCE = 2.0
 
 
 class Heartbeat:
-    """Of one channel."""
+    """Send one channel's heartbeats."""
 
     def __init__(self, channel: Any) -> None:
         self.channel = channel
@@ -58,17 +52,17 @@ class Heartbeat:
         host = re.sub(r"[^\w.-]", "-", platform.node())
         self.name = f"{os.getpid()}@{host}/{uuid4().hex[:12]}"
         self._next = inf
-        #: For each silent name, at how many heartbeats it was.
+        #: The number of consecutive heartbeats at which each name was expired.
         self._silent: dict[str, int] = {}
-        #: Has the server heard of it, over this connection?
+        #: Whether a heartbeat has succeeded on this connection.
         self._is_known = False
-        #: What the server has refused last.
+        #: The last error logged.
         self._refused = ""
-        #: What the thread's last heartbeat has raised.
+        #: The background thread's last connection error.
         self.lost: Exception | None = None
 
     def new_tag(self) -> str:
-        """A tag for a fetch. The heartbeats begin with the first one."""
+        """Return a tag for a fetch. The first call starts the heartbeats."""
         if not self.timeout:
             return uuid4().hex
         if self._next == inf:
@@ -84,17 +78,17 @@ class Heartbeat:
             threading.Thread(target=self._send_on, name="harness-heartbeats", daemon=True).start()
 
     def check(self) -> None:
-        """`send_if_due`, which also raises what the thread was told."""
+        """Raise the background thread's error, if any, then call `send_if_due`."""
         lost, self.lost = self.lost, None
         if lost is not None:
             raise lost
         self.send_if_due()
 
     def send_if_due(self) -> None:
-        """Send a heartbeat, and give back what those held who are silent.
+        """Send a heartbeat and restore the messages of dead consumers.
 
-        Raises a connection error where the server does not answer, or has given to others what was held here. Celery
-        forgets then what it has not begun, and connects again.
+        Raises a connection error if the server is unreachable or this consumer was itself presumed dead. Celery then
+        drops its prefetched messages and reconnects.
         """
         if monotonic() < self._next:
             return
@@ -110,7 +104,7 @@ class Heartbeat:
             self._refused = ""
         except self.channel.connection_errors:
             self._silent, self._is_known = {}, False
-            if self.channel._active_queues:  # else the worker ends, and reads no more
+            if self.channel._active_queues:  # otherwise the worker is shutting down
                 raise
         except self.channel.ResponseError as error:
             self._silent = {}
@@ -121,9 +115,9 @@ class Heartbeat:
             try:
                 self.send_if_due()
             except self.channel.connection_errors as error:
-                self.lost = error  # for who reads the messages
+                self.lost = error  # raised by check()
             except Exception as error:
-                log.debug("a heartbeat has failed: %r", error)  # as while the channel is being closed
+                log.debug("a heartbeat has failed: %r", error)  # the channel may be closing
             sleep(min(1.0, self.timeout / BEATS))
 
     def _log_refusal(self, error: str) -> None:
@@ -137,7 +131,7 @@ class Heartbeat:
             )
 
     def _give_back(self, names: set[str]) -> None:
-        """Put back what is noted under `names`, unless another one is at it."""
+        """Restore the messages held by `names`, unless another consumer holds the mutex."""
         channel, count, end = self.channel, 0, monotonic() + AT_ONCE
         mutex = channel.unacked_mutex_key, channel.unacked_mutex_expire
         with suppress(MutexHeld), channel.conn_or_acquire() as client, Mutex(client, *mutex):
@@ -155,17 +149,14 @@ class Heartbeat:
 
 
 def send(channel: Any, name: str, timeout: float) -> tuple[bool, list[str]]:
-    """Send a heartbeat of `name`, which counts as alive for `timeout` seconds.
-
-    Returns whether the name was known, and those that are silent.
-    """
+    """Keep `name` alive for `timeout` seconds. Return whether it was known, and the expired names."""
     with channel.conn_or_acquire() as client:
         was_known, silent = client.eval(HEARTBEAT, 1, f"{channel.global_keyprefix}{_key(channel)}", name, timeout)
     return bool(was_known), [one.decode("utf-8", "replace") for one in silent]
 
 
 def refusal(channel: Any) -> str:
-    """Why the server takes no heartbeats, or does not show what a dead worker held; '' if it does."""
+    """Try the heartbeat commands and return the server's error, or an empty string."""
     try:
         send(channel, "check", 0)
         with channel.conn_or_acquire() as client:
@@ -177,7 +168,7 @@ def refusal(channel: Any) -> str:
 
 
 def timeout_of(transport_options: Mapping[str, Any]) -> float:
-    """Seconds after its last heartbeat for which a name counts as alive; 0: no heartbeats are sent."""
+    """Return the heartbeat timeout in seconds, or 0 if heartbeats are disabled."""
     timeout = float(transport_options.get("heartbeat_timeout", TIMEOUT) or 0)
     return max(timeout, SHORTEST) if timeout else 0.0
 

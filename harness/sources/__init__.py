@@ -1,1 +1,1 @@
-"""Messages of other systems: they are read, stored in the inbox as jobs, then acknowledged."""
+"""Ingest other systems' messages as jobs."""

@@ -1,7 +1,6 @@
-"""What brokers give up: expired, rejected or delivered too often. It becomes dead letters of this service.
+"""Drain a broker's dead-letter queue, topic or stream into this service's dead letters.
 
-Each message is kept with its exact bytes, for the one that it was meant for: a job, or a source. Nothing is sent back
-by itself. `DeadLetterQueue` says where such messages are: in a queue of RabbitMQ, a subscription of Pub/Sub, a stream.
+Each message is stored with its exact bytes under the job or source it was meant for.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ from harness.sources.subscription import Backlog, HeldMessage, Origin, Source, S
 from harness.store.enqueue import Entry
 from harness.store.inbox import consumer_of
 
-#: What RabbitMQ writes about a message's deaths. One that is sent again with it may be dropped as going in circles.
+#: Headers that RabbitMQ adds when it dead-letters. A replay that kept them could be dropped as a cycle.
 _BY_RABBITMQ = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", "x-acquired-count")
-#: Attributes that Pub/Sub adds to what it gives up begin with this.
+#: The prefix of the attributes that Pub/Sub adds when it dead-letters.
 _BY_PUBSUB = "CloudPubSubDeadLetterSource"
 
 
@@ -88,7 +87,7 @@ class DeadLetterQueue(Origin):
         return ("queue", self.url, self.holder) if isinstance(self.holder, str) else self.holder.reads
 
     def subscribe(self, harness: Runtime, source: Source) -> Subscription:
-        # Nothing of the project reads a message here at first: it may have killed whoever did.
+        # Do not run the application's reader yet: the message may have crashed its last consumer.
         unread = replace(source, read=_unread)
         if isinstance(self.holder, str):
             queue = Queue(self.holder, routing_key=self.holder, durable=True)
@@ -98,7 +97,7 @@ class DeadLetterQueue(Origin):
         return DeadLetterSubscription(harness, source, self, inner)
 
     def death(self, held: HeldMessage, sources: Iterable[Source]) -> Death:
-        """What the broker says of a message that was there."""
+        """Parse the broker's dead-letter metadata."""
         match self.holder:
             case PubSub():
                 return of_pubsub(held)
@@ -118,10 +117,13 @@ def _unread(message: Delivered) -> Incoming:
 
 @dataclass(frozen=True)
 class Death:
-    """A message as it was before its broker gave it up, and what that says.
+    """A dead-lettered message in its original form.
 
-    `read`: where it was (`Source.reads`), None if nobody says. `queue`: the queue there. `again`: it was delivered from
-    here before, and may have killed its receiver. `has_own_id`: its `message_id` is the same each time that it comes.
+    Attributes:
+        told: The broker's explanation.
+        read: Its original location, in the form of `Source.reads`, or None.
+        again: It may have crashed a receiver of the dead-letter queue, so it must not be read.
+        has_own_id: Every copy has the same `message_id`.
     """
 
     received: BrokerMessage
@@ -133,7 +135,7 @@ class Death:
 
 
 class DeadLetterSubscription(Subscription):
-    """Another kind's subscription, each message of which becomes a dead letter."""
+    """Wrap a subscription so that each of its messages becomes a dead letter."""
 
     def __init__(self, harness: Runtime, source: Source, origin: DeadLetterQueue, inner: Subscription) -> None:
         self.harness, self.source, self.origin, self.inner = harness, source, origin, inner
@@ -164,12 +166,12 @@ class DeadLetterSubscription(Subscription):
         self.inner.close()
 
     def _dead(self, held: HeldMessage) -> HeldMessage:
-        """The message as a dead letter of the job or the source that it was meant for."""
+        """Assign the message to the job or source it was meant for."""
         sources = self.harness.sources.values()
         death = self.origin.death(held, sources)
         failure = Failure(Kind.broker, "BrokerDeadLetter", death.told, fingerprint=f"{self.source.name}:{death.queue}")
         received = death.received
-        if isinstance(self.origin.holder, str) and isinstance(received.header("task"), str):  # elsewhere are no jobs
+        if isinstance(self.origin.holder, str) and isinstance(received.header("task"), str):  # only queues carry jobs
             received = _in_queue(received, death.queue or self.source.queue.name)
             return replace(
                 held, source=self.source, received=received, content=failure, delivery=self._delivery(received)
@@ -182,7 +184,7 @@ class DeadLetterSubscription(Subscription):
         return replace(held, source=owner, received=received, content=failure, meant=meant, letter_id=letter_id)
 
     def _delivery(self, received: BrokerMessage) -> Delivery:
-        """The delivery of a job that never was: its fence says whether it has been done all the same."""
+        """Build the job's delivery, so that its fence can decide whether it has already run."""
         service, task = self.harness.settings.service, str(received.header("task"))
         known = self.harness.app.tasks.get(task)
         if getattr(known, "is_job", False):
@@ -202,14 +204,14 @@ def _without(received: BrokerMessage, added: str | tuple[str, ...]) -> BrokerMes
 
 
 def of_rabbitmq(held: HeldMessage, url: str | None) -> Death:
-    """A message of a dead-letter exchange, of the app's broker or that at `url`."""
+    """Parse a message from a dead-letter exchange. `url` is None for the app's broker."""
     queue, told = deaths(held.received.message.headers)
     received = _without(held.received, _BY_RABBITMQ)
     return Death(received, told, ("queue", url, queue), queue, again=held.received.redelivered)
 
 
 def deaths(headers: Mapping[str, Any]) -> tuple[str, str]:
-    """The queue in which a message died first, "" where nobody says, and a sentence on all its deaths."""
+    """Return the queue in which a message first died, or "", and a summary of `x-death`."""
     found = headers.get("x-death")
     told = [one for one in found if isinstance(one, Mapping)] if isinstance(found, list) else []
     first = headers.get("x-first-death-queue") or (told[-1].get("queue") if told else None)
@@ -218,7 +220,7 @@ def deaths(headers: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def of_pubsub(held: HeldMessage) -> Death:
-    """A message of a dead-letter topic. It has a new id there."""
+    """Parse a message from a dead-letter topic, where it has a new ID."""
     headers = held.received.message.headers
     name = str(headers.get(f"{_BY_PUBSUB}Subscription") or "")
     if name and "/" not in name:
@@ -232,7 +234,7 @@ def of_pubsub(held: HeldMessage) -> Death:
 
 
 def of_stream(held: HeldMessage, holder: RedisStream, sources: Iterable[Source]) -> Death:
-    """An entry of a dead-letter stream, as it was in its own stream."""
+    """Rebuild the original entry from its copy in a dead-letter stream."""
     entry: StreamEntry = held.handle
     if entry.fields is None:
         return Death(held.received, held.content.message if isinstance(held.content, Failure) else "", again=True)

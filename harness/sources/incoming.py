@@ -1,7 +1,4 @@
-"""A message that comes in, and its job in the inbox: one job for one id, however often the message comes.
-
-`receive_steps` does it, in the caller's transaction or in a receiver's own.
-"""
+"""Insert incoming messages into the inbox, deduplicated by ID, in the caller's or a receiver's transaction."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ from harness.store.enqueue import Entry, Statement, alike, digest_of
 from harness.store.fence import FenceState, Key
 from harness.store.received import ReceivedRow
 
-#: How often a job is inserted and looked for that others insert and finish at the same time.
+#: Insert attempts for a job that other transactions insert and finish concurrently.
 _TRIES = 5
 
 
@@ -73,24 +70,24 @@ class IncomingEntry(Entry):
 
 
 class ReceiveState(StrEnum):
-    """What a receive found. `received` and `conflict` have written something, the others nothing."""
+    """The result of ingesting a message. Only `received` and `conflict` write anything."""
 
     received = "received"
-    """The message is new: its job is in the inbox when the transaction commits."""
+    """The message is new. Its job enters the inbox when the transaction commits."""
     waiting = "waiting"
-    """It was taken in before; its job waits or is at work."""
+    """A duplicate of a job that is waiting or running."""
     done = "done"
-    """It was taken in before; its job has been done."""
+    """A duplicate of a completed job."""
     dead = "dead"
-    """It was taken in before; its job is a dead letter, or was discarded."""
+    """A duplicate of a dead or discarded job."""
     conflict = "conflict"
-    """Its id was used before with other content: it is a dead letter of its own."""
+    """The ID was used with different arguments, so the message became a separate dead letter."""
 
 
 @with_old_fields
 @dataclass(frozen=True, slots=True)
 class Received:
-    """The answer to a receive. `job_id` is a conflict's own; `dead_letter_id` is that of a new conflict."""
+    """The result of `harness.receive`. A conflict has its own `job_id` and, if it is new, a `dead_letter_id`."""
 
     job_id: str
     state: ReceiveState = ReceiveState.received
@@ -98,7 +95,7 @@ class Received:
 
     @property
     def is_new(self) -> bool:
-        """Has this call put the job in?"""
+        """Whether this call inserted the job."""
         return self.state is ReceiveState.received
 
 
@@ -150,10 +147,9 @@ def _build_entry(task: JobTask, message: Incoming, source: str | None) -> Entry:
 def receive_steps(
     harness: Runtime, entries: Sequence[Entry], messages: Sequence[Message] = ()
 ) -> Generator[Statement, Sequence[Row[Any]], list[Received]]:
-    """Put messages into the inbox: yields statements, is sent their rows, returns one answer for each entry, in order.
+    """Insert entries. Yield statements, receive their rows and return one result per entry.
 
-    One statement where every message is new. A conflict becomes a dead letter, with one more statement for each.
-    `messages`: those of the sender, if they are to be kept (`harness_keep_received`); else the jobs' are.
+    `messages` are the senders' originals, for `harness_keep_received_messages`.
     """
     entries = yield from _prefer_former(harness, entries)
     firsts: dict[Key, Entry] = {}
@@ -162,13 +158,13 @@ def receive_steps(
     found = yield from _insert(harness, firsts)
     answers: list[Received] = []
     for entry in entries:
-        # A job that came and went at each try is at work: its fence decides.
+        # A job that appeared and vanished on every attempt is running. Its fence deduplicates.
         state, known = found.get(entry.key, (ReceiveState.waiting, None))
         if not _is_alike(harness, entry, known):
             answers.append((yield from _write_conflict(harness, entry, known or b"")))
             continue
         if state is ReceiveState.received and entry is not firsts[entry.key]:
-            state = ReceiveState.waiting  # the message is twice among these
+            state = ReceiveState.waiting  # a duplicate within this batch
         answers.append(Received(entry.key.job_id, state))
     if harness.settings.keep_received is not None:
         yield from _keep(harness, entries, messages, answers)
@@ -212,7 +208,7 @@ def _is_alike(harness: Runtime, entry: Entry, known: bytes | None) -> bool:
 def _keep(
     harness: Runtime, entries: Sequence[Entry], messages: Sequence[Message], answers: Sequence[Received]
 ) -> Generator[Statement, Sequence[Row[Any]], None]:
-    """Write down what was new, if the schema has the table."""
+    """Record the new messages, if the schema has the table."""
     sql, settings = harness.store.received, harness.settings
     rows: list[ReceivedRow] = []
     for number, (entry, answer) in enumerate(zip(entries, answers, strict=True)):
@@ -229,7 +225,7 @@ _Found = dict[Key, tuple[ReceiveState, bytes | None]]
 
 
 def _insert(harness: Runtime, entries: Mapping[Key, Entry]) -> Generator[Statement, Sequence[Row[Any]], _Found]:
-    """Insert the jobs that are new. Returns the state of each and the digest under which it is known."""
+    """Insert the new jobs. Return each job's state and stored digest."""
     sql = harness.store.enqueueing
     found: _Found = {}
     for _ in range(_TRIES):
@@ -242,13 +238,13 @@ def _insert(harness: Runtime, entries: Mapping[Key, Entry]) -> Generator[Stateme
         if known := [key for key in missing if key not in found]:
             for row in (yield sql.look(known)):
                 state, content = _known(harness, row)
-                if state is not None:  # else it went between the two statements: try again
+                if state is not None:  # otherwise it vanished between the statements, so retry
                     found[Key(row.job_id, row.consumer)] = state, content
     return found
 
 
 def _known(harness: Runtime, row: Row[Any]) -> tuple[ReceiveState | None, bytes | None]:
-    """What fence and inbox say of a job, None for nothing; and the digest of its arguments."""
+    """Return a job's state, or None if it is unknown, and the digest of its arguments."""
 
     def read(message: Message) -> bytes:
         return digest(*arguments_of(harness.app, message))

@@ -1,8 +1,4 @@
-"""The intake: store a message, then acknowledge it. It becomes a job of the inbox or a dead letter.
-
-`Intake` holds the messages that a receiver has taken, also while the database is away. It is the same for all kinds of
-source: what differs is in their `Subscription`.
-"""
+"""Commit each received message as a job or a dead letter, then acknowledge it. This is shared by all source kinds."""
 
 import contextlib
 import hashlib
@@ -39,19 +35,18 @@ from harness.store.inbox import Arrival
 
 log = logging.getLogger("harness")
 
-#: What writing one message may raise. Only some of PostgreSQL's errors are the message's fault, see `_is_refused`.
+#: Errors from writing one message. `_is_refused` identifies those that the message did not cause.
 WRITE_ERRORS = (DBAPIError, ValueError, MemoryError, OverflowError)
-#: A message over which PostgreSQL fails so often, while it serves others, becomes a dead letter.
+#: A message that breaks a working database connection this often becomes a dead letter.
 MOST_FAILURES = 5
-#: Bytes of a body that a dead letter keeps whole. In a statement it has twice its size, and PostgreSQL takes less than
-#: 1 GiB.
+#: The largest body that a dead letter stores whole. It doubles in a statement, which PostgreSQL limits to 1 GiB.
 WHOLE = 256 * 1024 * 1024
-#: Bytes that are kept of a larger one.
+#: Bytes stored of a larger body.
 BEGINNING = 1_000_000
 
 
 class CannotStore(HarnessError):
-    """The database takes nothing now; the messages stay in hand. `state` says in the log what is wrong with it."""
+    """The database accepts no writes, so the messages stay held. `state` describes the problem for the log."""
 
     def __init__(self, why: str, state: str = "the database is away") -> None:
         super().__init__(why)
@@ -59,26 +54,23 @@ class CannotStore(HarnessError):
 
 
 class Intake:
-    """Stores the messages of a subscription, up to `batch` in one transaction, then acknowledges them.
-
-    `worker` names this process in dead letters.
-    """
+    """Store a subscription's messages, up to `batch` per transaction. `worker` names this process in dead letters."""
 
     def __init__(self, harness: Runtime, subscription: Subscription, worker: str, batch: int) -> None:
         self.harness, self.subscription, self.worker, self.batch = harness, subscription, worker, batch
         self.held: list[HeldMessage] = []
-        # While the database is away the messages are held here, so that the connection to the broker is served.
+        # Outages are waited out in the receiver's loop, which keeps serving the broker connection.
         self.limits = replace(harness.settings.limits, outage_hold=0.0)
         self._failures = self._unread = 0
         self._next_try = 0.0
 
     def due(self) -> list[HeldMessage]:
-        """The messages that may be stored now."""
+        """Return the messages that are ready to be stored."""
         now = time.monotonic()
         return [held for held in self.held if held.not_before <= now] if now >= self._next_try else []
 
     def settle(self) -> bool:
-        """Store what is due, then acknowledge it. True when nothing went wrong."""
+        """Store and acknowledge the due messages. Return False while the database is failing."""
         if due := self.due():
             try:
                 self._store(due[: self.batch])
@@ -104,13 +96,13 @@ class Intake:
             failpoint("take_acknowledged", held.job_id)
 
     def give_up(self) -> None:
-        """Hand back what is in hand: it is not stored."""
+        """Return all held messages to the broker."""
         held, self.held = self.held, []
         if held:
             self.subscription.hand_back(held)
 
     def finish(self, seconds: float) -> None:
-        """Try for so long to store what is in hand."""
+        """Keep trying to store the held messages for up to `seconds`."""
         end = time.monotonic() + seconds
         while self.held and time.monotonic() < end:
             self._next_try = 0.0
@@ -118,7 +110,7 @@ class Intake:
                 time.sleep(0.2)
 
     def wait_for_database(self, stop: threading.Event) -> bool:
-        """Wait until the database can be read; False where `stop` was set before."""
+        """Wait until the database is readable. Return False if `stop` is set first."""
         failures = 0
         while not stop.is_set():
             try:
@@ -137,15 +129,15 @@ class Intake:
         with self.harness.database.begin("ping") as session:
             self.harness.store.inbox.seconds_until_due(session, self.harness.settings.service)
 
-    # -- what becomes of a message -------------------------------------------------------------------------------------
+    # Storing
 
     def _store(self, batch: Sequence[HeldMessage]) -> None:
-        """Store what can be stored now; that has an `event` then. Raises CannotStore."""
+        """Store as many messages as possible and set their `event`. Raises CannotStore."""
         batch = [held for held in batch if self._is_read(held)]
         jobs = [held for held in batch if isinstance(held.content, Entry) and not held.is_replay]
         others = [held for held in batch if held not in jobs]
         if len(jobs) > 1:
-            # Where they can't be written together, each is tried alone below.
+            # If the batch fails, each message is tried separately below.
             with contextlib.suppress(DatabaseUnavailable, TablesUnusable, *WRITE_ERRORS):
                 self._write_jobs(jobs)
         first: CannotStore | None = None
@@ -156,13 +148,13 @@ class Intake:
                 self._store_one(held)
             except CannotStore as error:
                 if first is not None:
-                    raise  # two messages have failed: it is the database
+                    raise  # a second failure points to the database
                 first = error
         if first is not None:
             raise first
 
     def _is_read(self, held: HeldMessage) -> bool:
-        """Read it again, if its large arguments could not be stored before. False if they still can't: it waits."""
+        """Retry a message whose attachments could not be stored. Return False if it must keep waiting."""
         if not isinstance(held.content, NotReadYet):
             return True
         held.content = held.content.again()
@@ -195,7 +187,7 @@ class Intake:
             raise _refusal(cause if isinstance(cause, DBAPIError) else error) from error
         except WRITE_ERRORS as error:
             if is_lock_timeout(error):
-                # An open transaction has put the same job in. The other messages go on.
+                # An open transaction has inserted the same job. Continue with the other messages.
                 held.not_before = time.monotonic() + self.limits.busy_delay
                 return
             if _is_refused(error):
@@ -212,7 +204,7 @@ class Intake:
             held.event = _event_of_received(held.source, entry.arrival, answer)
 
     def _is_known(self, held: HeldMessage) -> bool:
-        """Was a message that its broker has given up taken in before? Then its job needs nobody."""
+        """Return whether a message from a dead-letter queue was already ingested."""
         if held.meant is None:
             return False
         with self.harness.database.begin("receive_known", held.meant.arrival.job_id) as session:
@@ -237,7 +229,7 @@ class Intake:
         return isinstance(first, Entry) and first.arrival.digest == entry.arrival.digest
 
     def _replay(self, held: HeldMessage) -> None:
-        """Take in a message that was a dead letter: behind the fence of its source, as any replay behind its job's."""
+        """Ingest a replayed dead letter under the source's fence."""
         delivery = delivery_of(held.received, self.harness.settings.service, held.source.spec.consumer)
         delivery = replace(delivery, arrival=held.source_arrival(), eta=None, expires=None, sent_at=None)
         if isinstance(held.content, Failure):
@@ -258,7 +250,7 @@ class Intake:
             held.event = event_of(delivery.arrival, outcome)
 
     def _write_dead_letter(self, held: HeldMessage, failure: Failure, delivery: Delivery | None = None) -> None:
-        """Write the dead letter with the exact message or, where that can't be written, with what can."""
+        """Write the dead letter, shortening the message step by step if PostgreSQL rejects it."""
         delivery = delivery or Delivery(held.source_arrival(), worker=self.worker)
         shortened: tuple[Callable[[BrokerMessage], BrokerMessage], ...] = (_cut,)
         if len(held.received.message.body) <= WHOLE:
@@ -312,17 +304,17 @@ def _may_be_caused_by_message(error: BaseException | None) -> bool:
 
 
 def is_logged(failures: int) -> bool:
-    """Is this failure, of so many in a row, worth a line in the log?"""
+    """Return whether to log after this many consecutive failures."""
     return failures in (1, 10) or failures % 100 == 0
 
 
 def pause_after(failures: int) -> float:
-    """Seconds to wait after so many failures in a row: at random, up to a bound that grows to 5."""
+    """Return a jittered exponential backoff of at most 5 seconds."""
     return random.uniform(0, min(0.2 * 2 ** min(max(failures - 1, 0), 10), 5.0))
 
 
 def describe(error: DBAPIError) -> str:
-    """What PostgreSQL says, and what to do where it lacks a right, or a table."""
+    """Return PostgreSQL's message, with the fix for a missing privilege or table."""
     why = str(error.orig).strip().splitlines()[0][:300]
     match sqlstate(error):
         case "42501":
@@ -333,9 +325,9 @@ def describe(error: DBAPIError) -> str:
 
 
 def _is_refused(error: Exception) -> bool:
-    """Does PostgreSQL refuse what it would refuse for any message: a right, a table?
+    """Return whether PostgreSQL would reject any message.
 
-    The message is at fault where its data is wrong (22), breaks a rule (23) or is too large for one value (54).
+    Only data (22), constraint (23) and size (54) errors are caused by the message.
     """
     return isinstance(error, DBAPIError) and not sqlstate(error).startswith(("22", "23", "54"))
 
@@ -347,7 +339,7 @@ def _refusal(error: Exception) -> CannotStore:
 
 
 def _unwritable(error: Exception) -> Failure:
-    """Why a message can't be written. Only the first line of the error: the others quote the message."""
+    """Build the failure from the error's first line. The other lines quote the message."""
     cause = getattr(error, "orig", None) or error
     kind, lines = type(cause).__name__, str(cause).strip().splitlines()
     text = f"PostgreSQL can't keep it: {lines[0][:500] if lines else kind}"
@@ -355,7 +347,7 @@ def _unwritable(error: Exception) -> Failure:
 
 
 def _cut(received: BrokerMessage) -> BrokerMessage:
-    """The beginning of the message, with the length and the digest of the whole."""
+    """Truncate the body, recording its full length and digest in a header."""
     plain, body = received.with_plain_headers(), received.message.body
     headers = {
         **plain.message.headers,

@@ -1,7 +1,7 @@
-"""Google Pub/Sub as a source, read by streaming pull.
+"""Ingest from Google Pub/Sub by streaming pull.
 
-Google's library pulls in threads of its own, and extends the leases of what is in hand. Where a message has been in
-hand for too long, because PostgreSQL is away, all are given back, and no more are pulled before PostgreSQL answers.
+Google's client pulls and extends leases in its own threads. During a long database outage, all messages are nacked and
+pulling stops.
 """
 
 from __future__ import annotations
@@ -29,19 +29,24 @@ from harness.sources.subscription import (
     worker_name,
 )
 
-#: Seconds for which a message is kept in hand, and for which its lease is extended at most.
+#: The maximum seconds to hold a message, and to extend its lease.
 HELD_FOR, LEASED_FOR = 60.0, 600
-#: Seconds in which what was acknowledged is told to the server when the connection is closed.
+#: Seconds allowed for flushing acknowledgements on close.
 TOLD_WITHIN = 10.0
 
 
 @dataclass(frozen=True)
 class PubSub(Origin):
-    """A subscription of Google Pub/Sub: `harness.source("orders", PubSub("projects/p/subscriptions/orders"), job=…)`.
+    """A Pub/Sub subscription: `harness.source("orders", PubSub("projects/p/subscriptions/orders"), job=…)`.
 
-    The body is the message's data, its attributes are the headers. The property `message_id` is Pub/Sub's id, which a
-    publisher that repeats itself does not keep. The ordering key is the message's, unless `read` finds another one.
-    Credentials are those of Google's libraries.
+    The data becomes the body and the attributes become headers. The job inherits the ordering key unless `read` sets
+    one. The default job ID is `<Pub/Sub ID>@<source name>`. Google's default credentials are used.
+
+    Args:
+        subscription: The full resource name.
+
+    Raises:
+        UsageError: The name is not of the form `projects/PROJECT/subscriptions/NAME`.
     """
 
     protocol = "pubsub"
@@ -67,11 +72,11 @@ class PubSub(Origin):
 
 
 class HeldTooLong(HarnessError):
-    """Messages could not be stored for so long that they are given back."""
+    """Messages could not be stored in time and must be nacked."""
 
 
 class PubSubSubscription(Subscription):
-    """A streaming pull, whose messages wait in a queue of this process."""
+    """A streaming pull that feeds an in-process queue."""
 
     def __init__(self, harness: Runtime, source: Source, origin: PubSub) -> None:
         self.source, self.origin, self.batch = source, origin, harness.settings.receive_batch
@@ -86,7 +91,7 @@ class PubSubSubscription(Subscription):
 
     def open(self) -> None:
         try:
-            from google.cloud import pubsub_v1  # what the extra brings
+            from google.cloud import pubsub_v1  # optional dependency
         except ImportError as error:
             raise ConfigError(
                 "Pub/Sub needs Google's library. It comes with an extra: pip install 'celery-job-harness[pubsub]'"
@@ -95,7 +100,7 @@ class PubSubSubscription(Subscription):
         self.client = pubsub_v1.SubscriberClient()
         limits = pubsub_v1.types.FlowControl(
             max_messages=self.batch,
-            max_bytes=HEAVY // 2,  # Google's library has a copy of each
+            max_bytes=HEAVY // 2,  # the client keeps its own copy
             max_lease_duration=LEASED_FOR,
             max_duration_per_lease_extension=60,
         )
@@ -103,7 +108,7 @@ class PubSubSubscription(Subscription):
 
     def read(self, held: Sequence[HeldMessage], wait: float) -> Sequence[HeldMessage]:
         if self._pull.done():
-            self._pull.result()  # raises why it has ended
+            self._pull.result()  # raises the cause
             raise HeldTooLong("the streaming pull has ended")
         if held and time.monotonic() - min(one.handle[1] for one in held) > HELD_FOR:
             raise HeldTooLong(f"{len(held)} messages could not be stored for {HELD_FOR:g} s, and are given back")
@@ -148,7 +153,7 @@ class PubSubSubscription(Subscription):
             properties["delivery_attempt"] = message.delivery_attempt
         headers = dict(message.attributes)
         if message.ordering_key:
-            headers[ORDERING_KEY] = message.ordering_key  # a replay has the headers, and not all properties
+            headers[ORDERING_KEY] = message.ordering_key  # headers survive a replay, but not all properties do
         kind = headers.get("content-type") or headers.get("Content-Type") or "application/json"
         exact = Message(bytes(message.data), kind, "utf-8", headers, properties, self.source.queue.name)
         received = BrokerMessage(exact, redelivered=False, worker=self.worker)

@@ -1,7 +1,6 @@
-"""Queues of brokers as sources: RabbitMQ, Redis lists, and whatever else kombu reads.
+"""Ingest from kombu queues.
 
-One connection serves the queues of all sources on the app's own broker. Replays of the other kinds' dead letters come
-through it, too: the relay sends them to a queue of the source. `OtherBroker` is a queue elsewhere.
+One connection serves all sources on the app's broker, including the replay queues of other source kinds.
 """
 
 from __future__ import annotations
@@ -34,23 +33,23 @@ from harness.sources.subscription import (
 
 log = logging.getLogger("harness")
 
-#: Why a stream can't be a source.
+#: The error for a source on a RabbitMQ stream.
 NO_STREAMS = (
     "a RabbitMQ stream keeps what was read, and tells no receiver where the last one has stopped: messages would be "
     "missed, or come again for ever. Bind a quorum or classic queue to the exchange that feeds the stream."
 )
 
-#: Seconds that one more message is waited for, where there was one.
+#: Seconds to wait for another message after receiving one.
 MORE = 0.005
-#: Seconds until a queue that is not there is looked for again.
+#: Seconds between checks for a missing queue.
 MISSING = 15.0
-#: Seconds in which another broker has to answer who asks how much waits there.
+#: The connect timeout for backlog queries, in seconds.
 CONNECTED_WITHIN = 2
 
 
 @dataclass(frozen=True)
 class OtherBroker(Origin):
-    """A queue of a broker that is not the app's: `harness.source("orders", queue="orders", url="amqp://…", job=…)`."""
+    """A queue on another broker: `harness.source("orders", queue="orders", url="amqp://…", job=…)`."""
 
     queue: Queue = field(compare=False)
     url: str = field(repr=False)
@@ -71,22 +70,22 @@ class OtherBroker(Origin):
 
 
 def messages_in(harness: Runtime, queue: str, url: str | None) -> int:
-    """How many messages wait in a queue of the app's broker, or of that at `url`. Raises what the connection raises."""
+    """Return a queue's length. `url` is None for the app's broker."""
     with connect(harness, url, connect_timeout=CONNECTED_WITHIN) as connection:
         connection.ensure_connection(max_retries=1, interval_start=0, timeout=CONNECTED_WITHIN)
         return waiting_in(connection.default_channel, queue)
 
 
 def connect(harness: Runtime, url: str | None, **options: Any) -> Any:
-    """A connection to the app's broker or, without any of the app's options, to that at `url`; not open yet."""
+    """Return an unopened connection to the app's broker, or to `url` without the app's options."""
     if url is None:
         return harness.app.connection_for_read(**options)
-    # kombu does not know Valkey by its name.
+    # kombu has no valkey:// scheme.
     return Connection(url.replace("valkey", "redis", 1) if url.startswith("valkey") else url, **options)
 
 
 class QueueSubscription(Subscription):
-    """The queues of some sources. `prefetch`: how many messages of each are in hand at most."""
+    """Consume the queues of several sources, holding at most `prefetch` messages of each."""
 
     def __init__(self, harness: Runtime, sources: Sequence[Source], worker: str, prefetch: int) -> None:
         self.harness, self.sources, self.worker, self.prefetch = harness, sources, worker, prefetch
@@ -136,16 +135,16 @@ class QueueSubscription(Subscription):
                 connection.release()
 
     def _consumer(self, source: Source) -> QueueConsumer:
-        # Of a source that reads elsewhere this is the queue of its replays.
+        # For a source with an origin, this is its replay queue.
         return QueueConsumer(source, source.queue, self.prefetch, self._take, declare=source.declare)
 
     def _drain(self, wait: float) -> None:
-        """Take what is there, up to a batch; wait a little where there is nothing."""
+        """Read up to one batch, waiting `wait` seconds for the first message."""
         for _ in range(self.prefetch):
             if room_beside([*self._held, *self._taken]) <= 0:
                 if not self._taken:
                     time.sleep(wait)
-                return  # the broker keeps the rest, and ends the connection where that lasts too long
+                return  # the broker keeps the rest
             count = len(self._taken)
             try:
                 self.connection.drain_events(timeout=wait)
@@ -154,7 +153,7 @@ class QueueSubscription(Subscription):
             wait = MORE if len(self._taken) > count else wait
 
     def _take(self, source: Source, message: Any) -> None:
-        # A Redis-protocol broker delivers again what is not acknowledged in time, to whoever asks: also to this one.
+        # After its visibility timeout, Redis may redeliver a message that this receiver still holds.
         for earlier in (*self._held, *self._taken):
             if earlier.source is source and _is_same(earlier.handle, message):
                 earlier.handle, given_before = message, earlier.handle
@@ -173,7 +172,7 @@ class QueueSubscription(Subscription):
 
 
 class OneQueue(QueueSubscription):
-    """One queue, read over a connection of its own. `url`: that of its broker, None for the app's."""
+    """Consume one queue on its own connection. `url` is None for the app's broker."""
 
     def __init__(self, harness: Runtime, source: Source, queue: Queue, url: str | None, *, declare: bool) -> None:
         super().__init__(harness, [source], worker_name(), harness.settings.receive_batch)
@@ -188,7 +187,7 @@ class OneQueue(QueueSubscription):
 
 
 class QueueConsumer:
-    """The channel of one source: up to `prefetch` messages at a time, each of which is given to `take`."""
+    """One source's channel, which passes each message to `take`."""
 
     def __init__(
         self, source: Source, queue: Queue, prefetch: int, take: Callable[[Source, Any], None], *, declare: bool
@@ -198,15 +197,15 @@ class QueueConsumer:
         self._connection: Any = None
         self._logged: str | None = None
         self._maybe_stream: list[Any] = []
-        """Messages that have a stream's header. Anybody may write that: see `check_for_stream`."""
+        """Messages with a stream header. Any sender can set that, so `check_for_stream` verifies it."""
 
     @property
     def is_open(self) -> bool:
-        """Does it consume?"""
+        """Whether it is consuming."""
         return self.consumer is not None
 
     def begin(self, connection: Any) -> bool:
-        """Consume, unless it does already. True when it has begun; why it can't is logged."""
+        """Start consuming, and return whether this call did. Failures are logged."""
         if self.is_open:
             return False
         try:
@@ -225,14 +224,14 @@ class QueueConsumer:
         return True
 
     def end(self) -> None:
-        """Take no more."""
+        """Stop consuming."""
         consumer, self.consumer = self.consumer, None
         if consumer is not None:
             consumer.cancel()
         self._maybe_stream.clear()
 
     def check_for_stream(self) -> None:
-        """Take messages with a stream's header, unless the queue is a stream: that is left, with nothing taken."""
+        """Stop consuming if the queue is a stream. Otherwise accept the messages that had a stream header."""
         if not self._maybe_stream:
             return
         messages, self._maybe_stream = self._maybe_stream, []
@@ -245,14 +244,13 @@ class QueueConsumer:
 
     def _on_message(self, message: Any) -> None:
         if "x-stream-offset" in (message.headers or ()):
-            # The broker is asked later: to wait for its answer here would be a wait within the one that has brought
-            # this message, and would mistake the answer to another message like it for its own.
+            # Ask the broker later. A nested wait inside this callback could consume another request's reply.
             self._maybe_stream.append(message)
             return
         self.take(self.source, message)
 
     def _declare(self, connection: Any) -> bool:
-        """Declare the queue, or find it. False for a stream. Raises what the broker says where it can't be used."""
+        """Declare the queue or verify that it exists. Return False for a stream."""
         queue = self.queue
         if self.declare:
             try:
@@ -274,7 +272,7 @@ class QueueConsumer:
         return True
 
     def _is_stream(self) -> bool:
-        """Ask the broker to declare the queue as a classic one: where it is a stream, the refusal says so."""
+        """Redeclare the queue as classic. For a stream, the broker's error names the actual type."""
         try:
             with self._connection.channel() as channel:
                 classic = Queue(self.queue.name, channel=channel, durable=True)
@@ -283,7 +281,7 @@ class QueueConsumer:
         except PreconditionFailed as error:
             return _says_stream(error)
         except AccessRefused:
-            return True  # nobody can tell
+            return True  # unknown, so assume the worst
         return False
 
     def _log_unusable(self, why: str, do: str = "Make the queue, or give the user of the broker its rights") -> None:
@@ -298,15 +296,15 @@ def _says_stream(error: PreconditionFailed) -> bool:
 
 
 def _is_same(message: Any, other: Any) -> bool:
-    """Are these two deliveries of one message? Only Redis-protocol brokers have the sender's tag by which it is known.
+    """Return whether these are two Redis deliveries of one message.
 
-    All the rest is compared as well: a sender may write the same tag, or the same body, into every message.
+    The content is compared too, because a sender may reuse delivery tags.
     """
     return message.properties.get("delivery_tag") is not None and _content(message) == _content(other)
 
 
 def _content(message: Any) -> tuple[Any, ...]:
-    """All but what the broker says of one delivery."""
+    """Return the message without its delivery metadata."""
     headers = {key: value for key, value in (message.headers or {}).items() if key != "redelivered"}
     properties = {key: value for key, value in message.properties.items() if key != "delivery_info"}
     return message.raw_body, headers, properties

@@ -1,7 +1,4 @@
-"""How a message of another system is read: by its fields, as a CloudEvent, or by a function.
-
-A reader takes a `Delivered` message and returns an `Incoming` one. `Fields` and `CloudEvents` are readers.
-"""
+"""Readers convert a `Delivered` message into an `Incoming` one."""
 
 import base64
 import codecs
@@ -28,11 +25,11 @@ _MAX_FORM_FIELDS = 1000
 
 
 class Unreadable(HarnessError):
-    """A message that a source cannot read: a dead letter, `undecodable`."""
+    """The message cannot be parsed. It becomes an `undecodable` dead letter."""
 
 
 class Unfit(Unreadable):
-    """A message that is readable and lacks something, or has it in a wrong shape: a dead letter, `invalid_payload`."""
+    """The message has a missing or invalid field. It becomes an `invalid_payload` dead letter."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,7 +99,7 @@ class Delivered:
             raise Unreadable(f"the body is no text in {encoding or 'utf-8'}: {type(error).__name__}") from error
 
     def header(self, name: str) -> Any:
-        """A header's value, whatever the case of its name; None if it is not there."""
+        """Return a header by its case-insensitive name, or None."""
         found = self.headers.get(name)
         if found is None:
             lower = name.lower()
@@ -122,24 +119,31 @@ def _charset(content_type: str | None) -> str | None:
     return None
 
 
-#: Where a value stands in a message: a path such as `headers.X-GitHub-Delivery`, or a function.
+#: Locates a value in a message: a path such as `headers.X-GitHub-Delivery`, or a function.
 Where = str | Callable[[Delivered], Any]
-#: What a path of `Fields` begins with.
+#: The valid first components of a path.
 ROOTS = ("headers", "properties", "body", "text", "bytes", "routing_key")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Fields:
-    """Reads a message by paths: `Fields(id="headers.X-Id", arguments={"order": "body"}, tenant="body.account.id")`.
+    """Read a message by paths: `Fields(id="headers.X-Id", arguments={"order": "body"}, tenant="body.account.id")`.
 
-    A path is `headers.<name>` (whatever its case), `properties.<name>` of AMQP, `body` (JSON) or `body.<key>.<key or
-    index>…`, `text` or `bytes` of the whole body, or `routing_key`; or it is a function of the `Delivered` message.
+    A path is `headers.<name>` (case-insensitive), `properties.<name>`, `body` (parsed as JSON), `body.<key>.<index>…`,
+    `text`, `bytes`, `routing_key` or a function of the `Delivered` message.
 
-    - `id`: by default the property `message_id`. Where none is found: `without_id="hash"` takes `sha256:` and the
-      digest of the body, so that two messages with the same bytes are one; `"refuse"` makes a dead letter of it.
-    - `arguments`: a mapping from the job's parameters to paths, where a path that finds nothing leaves the argument
-      out; or one path to an object with all of them, by default the body.
-    - `ordering_key`, `tenant`: none by default. `correlation_id`: the property of that name. `priority`: none.
+    Args:
+        id: The path of the message ID.
+        arguments: Maps the job's parameters to paths, or is one path to an object of all arguments. A path that matches
+            nothing omits its argument.
+        ordering_key: The path of the ordering key.
+        tenant: The path of the tenant.
+        correlation_id: The path of the correlation ID.
+        priority: The path of the priority.
+        without_id: For a message with no ID, `"hash"` uses the body's SHA-256 and `"refuse"` makes a dead letter.
+
+    Raises:
+        UsageError: A path or option is invalid.
     """
 
     id: Where = "properties.message_id"
@@ -171,17 +175,16 @@ class Fields:
 
 @dataclass(frozen=True, kw_only=True)
 class CloudEvents:
-    """Reads CloudEvents: `harness.source(…, read=CloudEvents(arguments={"kind": "attributes.type", "order": "data"}))`.
+    """Read CloudEvents 1.0: `CloudEvents(arguments={"kind": "attributes.type", "order": "data"})`.
 
-    The paths are those of `Fields`, and `attributes.<name>` and `data`. By default `data` is the object with all of
-    the job's arguments, `attributes.partitionkey` the ordering key and `attributes.correlationid` the correlation id.
+    The options are those of `Fields`, with the extra paths `attributes.<name>` and `data`. The job ID is `source|id`.
+    Batches and events that lack a required attribute become `invalid_payload` dead letters.
 
-    The job's id is `source|id`: an event's id is unique for its source only. An event without one of the required
-    attributes (`id`, `source`, `specversion` 1.0, `type`) is a dead letter, `invalid_payload`; so is a batch.
+    Raises:
+        UsageError: A path is invalid.
     """
 
-    # CloudEvents 1.0.2, its JSON format, and its bindings for AMQP and HTTP. Structured: the event is the body. Binary:
-    # its attributes are headers.
+    # In structured mode the body is the event. In binary mode the attributes are headers.
 
     arguments: Mapping[str, Where] | Where = "data"
     ordering_key: Where | None = "attributes.partitionkey"
@@ -227,14 +230,14 @@ class CloudEvents:
 
 
 class _Parts:
-    """A message's parts, each read when a path first asks for it. `more`: what a format adds to them."""
+    """Resolve paths, parsing each part of the message on first use. `more` adds format-specific roots."""
 
     def __init__(self, message: Delivered, more: Mapping[str, Any] | None = None) -> None:
         self.message = message
         self._read: dict[str, Any] = dict(more or {})
 
     def find(self, where: Where) -> Any:
-        """The value that stands there, None for nothing. Raises Unreadable."""
+        """Return the value at a path, or None. Raises Unreadable."""
         message = self.message
         if callable(where):
             return where(message)
@@ -256,7 +259,7 @@ class _Parts:
         return reduce(_step_into, rest.split(".") if rest else (), self._read.get(root))
 
     def text(self, where: Where | None, name: str) -> str | None:
-        """The text, or the number in digits, that stands there; None for nothing. Raises Unfit for anything else."""
+        """Return the string or integer at a path as a string, or None. Raises Unfit for other types."""
         found = None if where is None else self.find(where)
         if found is None or found == "":
             return None
@@ -270,7 +273,7 @@ class _Parts:
         return text
 
     def arguments(self, wanted: Mapping[str, Where] | Where) -> dict[str, Any]:
-        """The job's arguments. Raises Unfit where they should be one object and are not."""
+        """Return the job's arguments. Raises Unfit if a single path does not lead to an object."""
         if isinstance(wanted, Mapping):
             found = {name: self.find(where) for name, where in wanted.items()}
             return {name: value for name, value in found.items() if value is not None}
@@ -283,7 +286,7 @@ class _Parts:
 
 
 def value_at(message: Delivered, where: Where) -> Any:
-    """The value at a path of `Fields`, None for nothing. Raises Unreadable."""
+    """Return the value at a `Fields` path, or None. Raises Unreadable."""
     return _Parts(message).find(where)
 
 
@@ -309,7 +312,7 @@ def _incoming(reader: Fields | CloudEvents, parts: _Parts, job_id: str) -> Incom
 
 
 def _time(value: Any) -> datetime | None:
-    """AMQP's timestamp: a time, or seconds since 1970."""
+    """Parse an AMQP timestamp, which is a datetime or Unix seconds."""
     try:
         if isinstance(value, int) and not isinstance(value, bool):
             return datetime.fromtimestamp(value, UTC)
@@ -334,7 +337,7 @@ def _check_paths(reader: Fields | CloudEvents, roots: Sequence[str]) -> None:
 
 
 def _check_path(where: object, name: str, roots: Sequence[str]) -> None:
-    """Raise UsageError for what is neither a function nor a path into one of `roots`."""
+    """Raise UsageError unless `where` is a function or a path under one of `roots`."""
     if callable(where):
         return
     root, _, rest = where.partition(".") if isinstance(where, str) else ("", "", "")
@@ -347,7 +350,7 @@ def _check_path(where: object, name: str, roots: Sequence[str]) -> None:
 
 # -- CloudEvents -------------------------------------------------------------------------------------------------------
 
-#: What the header of an attribute begins with, whatever its case: AMQP's two forms, HTTP's and Kafka's.
+#: Attribute header prefixes, in lower case: two for AMQP, then HTTP and Kafka.
 _PREFIXES = ("cloudevents:", "cloudevents_", "ce-", "ce_")
 _JSON = re.compile(r"\s*(application|text)/([^;+]*\+)?json\s*(;|$)", re.I)
 
@@ -384,7 +387,7 @@ def _binary_data(message: Delivered, kind: Any) -> Any:
 
 
 def _structured(message: Delivered) -> tuple[dict[str, Any], Any]:
-    """The attributes and the data of an event that is the message's body."""
+    """Return the attributes and data of a structured-mode event."""
     event = message.json()
     if not isinstance(event, dict) or "specversion" not in event:
         raise Unfit("no CloudEvent: neither attributes in its headers, nor an object with specversion as its body")
@@ -409,5 +412,5 @@ def _structured(message: Delivered) -> tuple[dict[str, Any], Any]:
 
 
 def _is_json(kind: Any) -> bool:
-    """Does the content type say JSON? An event that names none has JSON as well."""
+    """Return whether the content type is JSON, which is the default."""
     return kind is None or (isinstance(kind, str) and _JSON.match(kind) is not None)

@@ -1,8 +1,4 @@
-"""The receiver: a process that takes in the messages of the sources.
-
-It runs alone (`celery -A app harness receive`) or as a child of a worker. It has a `Receiver` for each subscription,
-whose one loop does it all, so that the connection is served while the database is away.
-"""
+"""The receiver process, standalone or as a worker's child. It runs one `Receiver` thread per subscription."""
 
 import logging
 import os
@@ -21,9 +17,9 @@ from harness.store.heartbeats import RECEIVER, HeartbeatSender, receiver_name
 
 log = logging.getLogger("harness")
 
-#: Seconds that the loop waits for a message, and for one more when it has one.
+#: Seconds to wait for a message when idle, and when others are ready to be stored.
 IDLE, MORE = 0.5, 0.005
-#: Seconds for which a receiver that is told to end tries to store what it has in hand.
+#: Seconds allowed for storing held messages at shutdown.
 GRACE = 5.0
 
 
@@ -48,18 +44,18 @@ def _run_beside(harness: Runtime, subscription: Subscription, stop: threading.Ev
     try:
         Receiver(harness, subscription).run(stop)
     finally:
-        stop.set()  # the process ends rather than go on without one of its sources
+        stop.set()  # exit rather than continue without one source
 
 
 def subscriptions(harness: Runtime, sources: Sequence[Source]) -> list[Subscription]:
-    """What a receiver of these sources reads: the queues of all of them, and the origins of those that have one."""
+    """Return one subscription for all the sources' queues, then one for each origin."""
     queues = QueueSubscription(harness, sources, worker_name(), harness.settings.receive_batch)
     others = [source.origin.subscribe(harness, source) for source in sources if source.origin is not None]
     return [queues, *(other for other in others if other is not None)]
 
 
 class Receiver:
-    """Takes in what one subscription reads; any number may run at once."""
+    """Ingest one subscription. Any number of receivers may run concurrently."""
 
     def __init__(self, harness: Runtime, subscription: Subscription) -> None:
         self.subscription = subscription
@@ -67,11 +63,11 @@ class Receiver:
         self.heartbeats = ReceiverHeartbeats(harness)
 
     def run(self, stop: threading.Event) -> None:
-        """Receive until `stop` is set. While the database or the sender is away it waits, and goes on by itself."""
+        """Receive until `stop` is set, waiting out database and broker outages."""
         failures = 0
         while not stop.is_set():
             try:
-                # No message is taken before: one that is given back counts as delivered, and queues bound that count.
+                # Fetch nothing during an outage: returned messages count towards the queue's delivery limit.
                 if self.subscription.holds and not self.intake.wait_for_database(stop):
                     return
                 self.subscription.open()
@@ -100,7 +96,7 @@ class Receiver:
         intake.finish(GRACE)
 
     def _close(self) -> None:
-        """Whoever sent the messages that are still in hand sends them again."""
+        """Return the held messages for redelivery and disconnect."""
         try:
             self.intake.give_up()
         except Exception as error:
@@ -109,14 +105,14 @@ class Receiver:
 
 
 class ReceiverHeartbeats:
-    """Heartbeats of a receiver, one for each source whose queue is open."""
+    """Send one heartbeat for each source that is being consumed."""
 
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
         self._sender: HeartbeatSender | None = None
 
     def send(self, sources: Iterable[str]) -> None:
-        """Write them if the last ones are old, or if other sources are open now. Raises nothing."""
+        """Write the heartbeats if they are due or the sources have changed. Never raises."""
         host = platform.node() or "?"
         names = tuple(sorted(receiver_name(source, host) for source in sources))
         if self._sender is None or self._sender.names != names:

@@ -1,8 +1,4 @@
-"""Redis Streams as sources, read by a consumer group; on Redis from version 7, and on Valkey.
-
-`RedisStream` declares one. `StreamGroup` has the commands, which `reclaim_stale` needs as well: the sweep for what dead
-consumers have left, without a database.
-"""
+"""Ingest Redis streams through a consumer group. Requires Redis 7 or Valkey."""
 
 from __future__ import annotations
 
@@ -41,17 +37,16 @@ from harness.sources.subscription import (
 
 log = logging.getLogger("harness")
 
-#: The longest that a read waits, in seconds. A receiver that is told to end does so after it.
+#: The maximum seconds that a read blocks, and so delays shutdown.
 LONGEST_WAIT = 0.5
-#: A consumer that has asked for nothing for so long, and has nothing pending, belongs to a process that is gone.
+#: A consumer that is idle this long with nothing pending is removed.
 GONE_AFTER = timedelta(hours=1)
 #: Entries that one step of a sweep claims.
 _CLAIMED_AT_ONCE = 20
-#: Fields of an entry in the dead-letter stream that say where it comes from. All others are its own.
+#: The metadata fields added to an entry in the dead-letter stream.
 ABOUT = ("harness_stream", "harness_group", "harness_id", "harness_consumer", "harness_deliveries", "harness_error")
 
-#: More new entries without waiting, until there are enough or they have too many bytes. ARGV: group, consumer, most
-#: entries, most bytes.
+#: Read new entries without blocking. ARGV: group, consumer, maximum entries, maximum bytes.
 _READ_MORE = """
 local found, bytes = {}, 0
 while #found < tonumber(ARGV[3]) and bytes < tonumber(ARGV[4]) do
@@ -63,8 +58,8 @@ while #found < tonumber(ARGV[3]) and bytes < tonumber(ARGV[4]) do
 end
 return found
 """
-#: Claims what is pending for too long. ARGV: group, consumer, least idle time (ms), first id, most entries, owner or
-#: "", what the number of deliveries grows by. What the stream has no more is not claimed: XCLAIM would forget it.
+#: Claim idle entries. ARGV: group, consumer, minimum idle ms, first ID, maximum entries, owner or "", delivery
+#: increment. Trimmed entries are not claimed, because XCLAIM would silently drop them.
 _CLAIM = """
 local ask = {'XPENDING', KEYS[1], ARGV[1], 'IDLE', ARGV[3], ARGV[4], '+', ARGV[5]}
 if ARGV[6] ~= '' then ask[#ask + 1] = ARGV[6] end
@@ -78,8 +73,7 @@ for _, row in ipairs(redis.call(unpack(ask))) do
 end
 return found
 """
-#: Sets how long entries have been idle, if they are still this consumer's. ARGV: group, consumer, idle time (ms), what
-#: the number of deliveries shrinks by, ids.
+#: Set the idle time of entries that this consumer still owns. ARGV: group, consumer, idle ms, delivery decrement, IDs.
 _SET_IDLE = """
 for i = 5, #ARGV do
   local row = redis.call('XPENDING', KEYS[1], ARGV[1], ARGV[i], ARGV[i], 1, ARGV[2])[1]
@@ -89,8 +83,8 @@ for i = 5, #ARGV do
   end
 end
 """
-#: Removes consumers that have nothing pending and have asked for nothing for a time (ms). XGROUP DELCONSUMER forgets
-#: what is pending, so that nothing may come in between. Returns how many. ARGV: group, time.
+#: Remove idle consumers with nothing pending. This must be atomic, because XGROUP DELCONSUMER drops pending entries.
+#: ARGV: group, idle ms.
 _REMOVE_GONE = """
 local removed = 0
 for _, row in ipairs(redis.call('XINFO', 'CONSUMERS', KEYS[1], ARGV[1])) do
@@ -124,17 +118,24 @@ class StreamEntry:
 
 @dataclass(frozen=True, kw_only=True)
 class RedisStream(Origin):
-    """A stream that a consumer group reads: `harness.source("orders", RedisStream(url=…, stream=…, group=…), job=…)`.
+    """A Redis stream: `harness.source("orders", RedisStream(url=…, stream=…, group=…), job=…)`.
 
-    - `start`: where a group begins that does not exist yet: "0", with all that the stream has, or "$", with what comes.
-    - `body`: the field whose value is the message's body; the other fields are its headers. None: the body is a JSON
-      object of all fields. The property `message_id` is `<stream>/<id of the entry>`.
-    - `min_idle`: seconds after which an entry is taken over that a consumer has not acknowledged. `sweep_every`: how
-      often such entries are looked for. `max_deliveries`: so often an entry is delivered before it is a dead letter.
-    - `dead_letter_stream`: a stream of yours that gets a copy of each entry that is given up, beside the dead letter.
-      It is trimmed by age, `dead_letters_kept`.
+    The default job ID is `<stream>/<entry ID>@<source name>`.
 
-    Raises UsageError for times that can't work together.
+    Args:
+        url: The server's URL.
+        stream: The stream's key.
+        group: The consumer group, which is created if necessary.
+        start: Where a new group starts: "0" for the whole stream, "$" for new entries.
+        body: The field that holds the body. The others become headers. With None, the body is an object of all fields.
+        min_idle: Seconds after which an unacknowledged entry is claimed from its consumer.
+        sweep_every: Seconds between checks for such entries. Must be less than `min_idle`.
+        max_deliveries: Deliveries without an outcome before an entry becomes a dead letter.
+        dead_letter_stream: A stream that also gets a copy of each entry that cannot be ingested.
+        dead_letters_kept: The retention of that stream.
+
+    Raises:
+        UsageError: An argument is invalid.
     """
 
     reclaims = True
@@ -179,7 +180,7 @@ class RedisStream(Origin):
         return "stream", self.url, self.stream, self.group
 
     def message(self, entry: StreamEntry, queue: str) -> Message:
-        """An entry as a message. Names and values are text in which each byte can be found again."""
+        """Convert an entry to a message. Invalid UTF-8 is preserved as surrogate escapes."""
         fields = [(_text(name), _text(value)) for name, value in entry.fields or ()]
         headers: dict[str, Any] = {}
         if self.body is None:
@@ -190,8 +191,8 @@ class RedisStream(Origin):
             body = next((value for name, value in entry.fields or () if _text(name) == self.body), b"")
         properties: dict[str, Any] = {"message_id": f"{self.stream}/{entry.id}"}
         if entry.deliveries:
-            # It may have been taken in when it was delivered before. By this time the worker finds out whether the
-            # fence of that is still kept.
+            # An earlier delivery may have been ingested. The worker uses this time to check that its fence would still
+            # exist.
             properties["timestamp"] = int(time.time() - entry.idle)
         return Message(body, "application/json", "utf-8", headers, properties, queue)
 
@@ -204,7 +205,7 @@ class RedisStream(Origin):
 
 
 class StreamGroup:
-    """One consumer of one consumer group. Methods raise what redis-py raises."""
+    """The commands of one consumer in a group. They raise redis-py's errors."""
 
     def __init__(self, client: Any, stream: str, group: str, consumer: str) -> None:
         self.client, self.stream, self.group, self.consumer = client, stream, group, consumer
@@ -214,7 +215,7 @@ class StreamGroup:
         self._remove_gone = client.register_script(_REMOVE_GONE)
 
     def create(self, start: str) -> bool:
-        """Create the group, and the stream, unless they exist. Has it been created now?"""
+        """Create the group and stream if necessary. Return whether the group is new."""
         try:
             self.client.xgroup_create(self.stream, self.group, id=start, mkstream=True)
         except ResponseError as error:
@@ -224,7 +225,7 @@ class StreamGroup:
         return True
 
     def read(self, most: int, room: int, wait: float) -> list[StreamEntry]:
-        """New entries: at most so many, and none more once they have `room` bytes. Waits for the first one."""
+        """Return up to `most` new entries, stopping at `room` bytes. Wait `wait` seconds for the first."""
         asked = ("GROUP", self.group, self.consumer, "COUNT", 1, "BLOCK", max(1, int(wait * 1000)))
         answer: Any = self.client.execute_command("XREADGROUP", *asked, "STREAMS", self.stream, ">")
         if not answer:
@@ -237,10 +238,10 @@ class StreamGroup:
         return [StreamEntry(_text(name), _pairs(parts)) for name, parts in found]
 
     def stale(self, min_idle: float, *, owner: str = "", counts: bool = True) -> Iterator[StreamEntry]:
-        """Claim the entries that were delivered `min_idle` seconds ago or earlier, and not acknowledged since.
+        """Claim and yield entries that have been pending for `min_idle` seconds.
 
-        Those that the stream has no more come as well, without fields, and are not claimed: acknowledge them. `owner`:
-        only those of this consumer. `counts`: this is one more delivery.
+        Trimmed entries have no fields and must still be acknowledged. `owner` restricts the claim to one consumer, and
+        `counts` increments the delivery count.
         """
         begin, idle = "-", int(min_idle * 1000)
         while True:
@@ -254,19 +255,19 @@ class StreamGroup:
             begin = f"({_text(rows[-1][0])}"
 
     def acknowledge(self, ids: Sequence[str]) -> None:
-        """Have the group forget these entries. They stay in the stream, for other groups."""
+        """Acknowledge entries. They stay in the stream for other groups."""
         self.client.xack(self.stream, self.group, *ids)
 
     def keep(self, ids: Sequence[str]) -> None:
-        """Say that these entries are at work, so that nobody takes them over."""
+        """Reset the entries' idle time, so that no other consumer claims them."""
         self._set_idle(keys=[self.stream], args=[self.group, self.consumer, 0, 0, *ids])
 
     def hand_back(self, ids: Sequence[str], min_idle: float) -> None:
-        """Let the next sweep take these entries over. Their last delivery does not count."""
+        """Make entries claimable by the next sweep, without counting this delivery."""
         self._set_idle(keys=[self.stream], args=[self.group, self.consumer, int(min_idle * 1000), 1, *ids])
 
     def remove_gone(self) -> int:
-        """Remove the consumers of processes that are gone; returns how many."""
+        """Remove dead consumers and return their number."""
         args = [self.group, int(GONE_AFTER.total_seconds() * 1000)]
         return int(self._remove_gone(keys=[self.stream], args=args))
 
@@ -284,7 +285,7 @@ class StreamSubscription(Subscription):
         self._next_trim = time.monotonic()
         self._was_open = False
         self._reclaimed: set[str] = set()
-        """Entries in hand that another consumer has had before."""
+        """The IDs of held entries that were delivered before."""
         self._counts = dict.fromkeys(("reclaimed", "reprocessed_ok", "reprocessed_fail", "dead_lettered"), 0)
 
     @property
@@ -296,8 +297,8 @@ class StreamSubscription(Subscription):
         self.group = StreamGroup(client, self.origin.stream, self.origin.group, self.consumer)
         if self.group.create(self.origin.start):
             log.info("receive: source %s: the group is new: %s", self.source.name, self.origin)
-        # First what this consumer had before its connection broke or, where a container is started again under the same
-        # name, before its process died: so the order is kept.
+        # To preserve order, start with this consumer's own pending entries from before a reconnect or container
+        # restart.
         self._stale = self.group.stale(0.0, owner=self.consumer, counts=not self._was_open)
         self._next_sweep = time.monotonic() + self.origin.sweep_every
         self.client, self._was_open = client, True
@@ -354,7 +355,7 @@ class StreamSubscription(Subscription):
             log.warning("receive: source %s: the server refuses a part of the sweep: %s", self.source.name, error)
 
     def _swept(self, most: int) -> list[StreamEntry]:
-        """The next entries of the sweep. One that fails is over: the next one sees the same entries."""
+        """Return the sweep's next entries. An error ends the sweep, and the next one sees them again."""
         found: list[StreamEntry] = []
         try:
             while self._stale is not None and len(found) < most:
@@ -399,7 +400,7 @@ class StreamSubscription(Subscription):
         return HeldMessage(source, entry, received, content)
 
     def _copy(self, entry: StreamEntry, failure: Failure, stream: str) -> None:
-        """A copy for whoever reads the dead-letter stream. It is a convenience: the dead letter is what counts."""
+        """Copy an entry to the dead-letter stream, best effort."""
         about = (self.origin.stream, self.origin.group, entry.id, entry.consumer, entry.deliveries, failure.message)
         parts = [part for pair in (*zip(ABOUT, about, strict=True), *(entry.fields or ())) for part in pair]
         try:
@@ -420,7 +421,7 @@ class StreamSubscription(Subscription):
 
 @dataclass
 class Sweep:
-    """What a sweep has done: how many entries it took over, and what became of them."""
+    """The number of entries that a sweep claimed, and their outcomes."""
 
     reclaimed: int = 0
     reprocessed_ok: int = 0
@@ -490,7 +491,7 @@ def reclaim_stale(
 
 
 def trim(client: Any, stream: str, kept: timedelta) -> int:
-    """Remove what is older than `kept` from a dead-letter stream, by the server's clock; returns how many entries."""
+    """Remove entries older than `kept`, by the server's clock, and return their number."""
     now = client.time()
     oldest = now[0] * 1000 - int(kept.total_seconds() * 1000)
     removed = int(client.xtrim(stream, minid=str(max(oldest, 0)), approximate=True))
@@ -499,9 +500,9 @@ def trim(client: Any, stream: str, kept: timedelta) -> int:
 
 
 def backlog_of(client: Any, stream: str, group: str, start: str) -> Backlog | None:
-    """What a group has not acknowledged, and for how long the first of it has been there, by the server's clock.
+    """Return the number of unacknowledged entries and the oldest one's age, or None if the stream is missing.
 
-    `start`: where the group begins if it is not there yet. None without such a stream. Raises what redis-py raises.
+    `start` applies if the group does not exist yet.
     """
     try:
         groups = client.xinfo_groups(stream)
@@ -515,7 +516,7 @@ def backlog_of(client: Any, stream: str, group: str, start: str) -> Backlog | No
     else:
         pending = client.xpending(stream, group)
         next_ones = client.xrange(stream, min=f"({_text(found['last-delivered-id'])}", count=1)
-        lag = found.get("lag")  # Redis does not know it where entries in the middle were deleted
+        lag = found.get("lag")  # None after deletions from the middle
         count = int(found["pending"]) + (len(next_ones) if lag is None else int(lag))
         if pending["pending"]:
             next_ones = [(pending["min"],)]

@@ -1,4 +1,4 @@
-"""The server of `celery … harness receive --http`: uvicorn, with a bound for clients that take their time."""
+"""The uvicorn server behind `harness receive --http`."""
 
 import asyncio
 import logging
@@ -15,17 +15,17 @@ from harness.sources.webhooks import ARRIVES_WITHIN, MOST_REQUESTS, Webhooks
 
 log = logging.getLogger("harness")
 
-#: Seconds within which the headers of a request have to arrive, and bytes that they may have.
+#: The limits for a request's headers, in seconds and bytes.
 HEADERS_WITHIN, HEADERS_BYTES = 10.0, 32 * 1024
 
 
 class Protocol(H11Protocol):
-    """uvicorn's, which waits for the rest of a request's headers for ever."""
+    """Add a header timeout, which uvicorn lacks."""
 
     _deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        # asyncio does it only for sockets of its own. Without it an answer waits 40 ms for the ACK of its headers.
+        # asyncio sets this only on sockets it creates. Without it, each response waits 40 ms for a delayed ACK.
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         super().connection_made(transport)
         self._watch()
@@ -52,18 +52,18 @@ class Protocol(H11Protocol):
 
 
 def serve(harness: Runtime, names: Sequence[str], host: str, port: int) -> None:
-    """Answer in the foreground until SIGTERM or SIGINT. Raises OSError where the address can't be had."""
+    """Serve until SIGTERM or SIGINT. Raises OSError if the address cannot be bound."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.create_server((host, port), family=family, backlog=2048)
     shown = f"[{host}]" if ":" in host else host
     log.info("receive: answering at http://%s:%d, pid=%d", shown, listener.getsockname()[1], os.getpid())
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: None)  # uvicorn sends itself the signal once more when it has ended
+        signal.signal(number, lambda *_: None)  # uvicorn re-raises the signal after shutdown
     make_server(Webhooks(harness, names)).run(sockets=[listener])
 
 
 def make_server(app: Webhooks) -> uvicorn.Server:
-    """uvicorn with our limits. Memory is bounded whatever clients do."""
+    """Create a server whose memory use is bounded."""
     return uvicorn.Server(
         uvicorn.Config(
             app,

@@ -1,7 +1,4 @@
-"""Signatures of webhooks: a HMAC of the raw body, in a header.
-
-`Hmac` checks any of them. `Hmac.github`, `.stripe`, `.slack`, `.shopify` and `.standard` know how these senders do it.
-"""
+"""Verify webhook HMAC signatures, with presets for common senders."""
 
 from __future__ import annotations
 
@@ -21,12 +18,12 @@ from harness.core.errors import HarnessError, UsageError
 from harness.sources.readers import Where
 
 Secret = str | bytes
-#: What a sender asks at set-up and wants answered at once: `(headers, body) -> answer`, None for a usual message.
+#: Takes `(headers, body)`. Returns the response to a sender's setup request, or None for an ordinary message.
 Greeting = Callable[[Mapping[str, str], bytes], bytes | None]
 
 
 class BadSignature(HarnessError):
-    """A request that is not signed as it should be. The text is for the sender, and names no secret."""
+    """The signature is missing or invalid. The message is returned to the sender, so it contains no secret."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,7 +86,7 @@ class Hmac:
 
     @classmethod
     def github(cls, *secrets: Secret) -> Hmac:
-        """GitHub. Its `ping` at set-up is answered, and is no message."""
+        """Return the preset for GitHub. It answers `ping` without creating a job."""
         return cls(
             secrets=secrets,
             header="X-Hub-Signature-256",
@@ -102,7 +99,7 @@ class Hmac:
 
     @classmethod
     def stripe(cls, *secrets: Secret) -> Hmac:
-        """Stripe."""
+        """Return the preset for Stripe."""
         return cls(
             secrets=secrets,
             header="Stripe-Signature",
@@ -117,7 +114,7 @@ class Hmac:
 
     @classmethod
     def slack(cls, *secrets: Secret) -> Hmac:
-        """Slack's Events API. Its `url_verification` at set-up is answered, and is no message."""
+        """Return the preset for Slack's Events API. It answers `url_verification` without creating a job."""
         return cls(
             secrets=secrets,
             header="X-Slack-Signature",
@@ -132,7 +129,7 @@ class Hmac:
 
     @classmethod
     def shopify(cls, *secrets: Secret) -> Hmac:
-        """Shopify."""
+        """Return the preset for Shopify."""
         return cls(
             secrets=secrets,
             header="X-Shopify-Hmac-SHA256",
@@ -143,7 +140,7 @@ class Hmac:
 
     @classmethod
     def standard(cls, *secrets: Secret) -> Hmac:
-        """Standard Webhooks (standardwebhooks.com). A secret that is a text is base64, with or without `whsec_`."""
+        """Return the preset for Standard Webhooks and Svix. String secrets are base64, with or without `whsec_`."""
         return cls(
             secrets=[_standard_key(one) if isinstance(one, str) else one for one in secrets],
             header="webhook-signature",
@@ -168,7 +165,7 @@ class Hmac:
         return names | {alias for alias, name in self.aliases.items() if name in names}
 
     def check(self, headers: Mapping[str, str], body: bytes) -> None:
-        """Raises BadSignature. `headers`: with names in lower case."""
+        """Raise BadSignature unless the request is validly signed. Header names must be lower case."""
         headers = self.resolve_aliases(headers)
         value = headers.get(self.header.lower())
         if not value:
@@ -183,7 +180,7 @@ class Hmac:
             made = hmac.new(_bytes(secret), signed.encode("latin-1", "replace") + body, self.algorithm).digest()
             text = made.hex() if self.encoding == "hex" else base64.b64encode(made).decode()
             for one in given:
-                # Each is compared, so that the time that this takes says nothing.
+                # No early exit, so that timing reveals nothing.
                 fits |= hmac.compare_digest(one.encode("latin-1", "replace"), text.encode())
         if not fits:
             raise BadSignature(
@@ -192,7 +189,7 @@ class Hmac:
             )
 
     def _part(self, name: str, headers: Mapping[str, str], parts: Sequence[str]) -> str:
-        """The value that the template calls `name`."""
+        """Return the value of a placeholder in `before`."""
         if name != "timestamp":
             return headers.get(name.lower(), "")
         where = self.timestamp or ""

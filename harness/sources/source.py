@@ -1,7 +1,4 @@
-"""Declared sources: where another system's messages come from, how they are read, and the job that each becomes.
-
-`Receives` has the two methods of `Harness`: `receive` for one message in hand, `source` for all that come from a place.
-"""
+"""`Harness.receive` and `Harness.source`, with the validation of source declarations."""
 
 from __future__ import annotations
 
@@ -32,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Receives(Runtime):
-    """What `Harness` can do with messages of other systems."""
+    """The methods of `Harness` that ingest other systems' messages."""
 
     @overload
     def receive(self, session: Sync, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Received: ...
@@ -40,15 +37,21 @@ class Receives(Runtime):
     def receive(self, session: Async, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Awaitable[Received]: ...
 
     def receive(self, session: Any, job: Any, message: Incoming, /) -> Any:
-        """Take a message in, in the caller's transaction: once for its id, however often it comes.
+        """Ingest a message in the caller's transaction, deduplicated by its ID.
 
-            harness.receive(session, book, Incoming(id=delivery_id, arguments={"payload": payload}))
+        Arguments are validated only when the job runs. A known ID with different arguments becomes a `conflict` dead
+        letter in the same transaction.
 
-        `session`: as for `enqueue`. The arguments are not compared with the handler here: wrong ones become a dead
-        letter when the job runs, so that taking in fails for technical reasons only. The same id with other arguments
-        becomes a dead letter at once (`conflict`), in the same transaction.
+        Args:
+            session: Any session or connection that `enqueue` accepts.
+            job: The job to run.
+            message: For example `Incoming(id=delivery_id, arguments={"payload": payload})`.
 
-        Returns a `Received`. Raises UsageError for what is no message, or can't be written as one.
+        Returns:
+            A `Received`, or an awaitable of one for an async session.
+
+        Raises:
+            UsageError: `job` is not a job of this app, or the message is invalid.
         """
         task = _job_of(self, job)
         if not isinstance(message, Incoming):
@@ -75,19 +78,26 @@ class Receives(Runtime):
         queue_arguments: Mapping[str, Any] | None = None,
         url: str | None = None,
     ) -> Source:
-        """Declare from where messages of others are taken in, each as one `job`.
+        """Declare a source, whose messages each become one job: `harness.source("orders", job=book, queue="orders")`.
 
-            harness.source("github", job=book, queue="webhooks", read=Fields(id="headers.X-GitHub-Delivery", …))
+        Args:
+            name: A unique name of up to 100 letters, digits, dots, underscores and hyphens.
+            origin: An `Http`, `RedisStream`, `PubSub` or `DeadLetterQueue`. Omit it to read a queue.
+            job: The job to run for each message.
+            queue: A queue name or kombu `Queue`.
+            exchange: An exchange to bind the queue to.
+            exchange_type: That exchange's type.
+            routing_keys: The keys of the bindings.
+            read: `Fields` (the default), `CloudEvents` or a function from `Delivered` to `Incoming`.
+            declare: Pass False to use an existing queue without declaring it.
+            queue_arguments: For example `{"x-queue-type": "quorum"}`.
+            url: The queue's broker, if it is not the app's.
 
-        They come from a queue, or from an `origin`. A receiver reads them: beside each worker, or
-        `celery -A yourapp harness receive`. `read`: `Fields(…)` (the default: the body is an object with the arguments,
-        the id is the property `message_id`), `CloudEvents(…)`, or a function of a `Delivered` that returns an
-        `Incoming`. The rest is for a queue. `url` says where that is, if not on the app's broker. With `exchange` the
-        queue is bound to it, by `routing_keys`. `declare=False` for a queue that the receiver may not make: it must be
-        there then. `queue_arguments`: for instance `{"x-queue-type": "quorum"}`.
+        Returns:
+            The source.
 
-        Raises UsageError, here and at once, for what can't be: a name or a queue that another source has, arguments
-        that the handler does not know.
+        Raises:
+            UsageError: The name or queue is already in use, or `read` does not match the handler's parameters.
         """
         task = _job_of(self, job)
         if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
@@ -107,7 +117,7 @@ class Receives(Runtime):
             raise UsageError(f"source {name!r}: it has an origin, {origin}; leave out what belongs to a queue.")
         reader = Fields() if read is None else read
         _check_reader(name, task, reader)
-        # What is declared elsewhere is not on the app's broker: there is the queue of its replays, which is ours.
+        # With an origin, the only queue on the app's broker is the replay queue, which is always declared.
         made = Source(name, task, reader, queue, declare or origin is not None, origin)
         check_alone(made, self.sources.values())
         self.sources[name] = made
@@ -117,7 +127,7 @@ class Receives(Runtime):
 
 
 def chosen_sources(harness: Runtime, names: Sequence[str] = ()) -> list[Source]:
-    """The sources of these names, all without any. Raises ConfigError for one that can't be received from."""
+    """Return the named sources, or all of them. Raises ConfigError for an unknown or unusable one."""
     harness.app.finalize()
     declared = harness.sources
     unknown = [name for name in names if name not in declared]
@@ -143,7 +153,7 @@ def chosen_sources(harness: Runtime, names: Sequence[str] = ()) -> list[Source]:
                 f"The source {source.name!r}: a fanout exchange on a Redis-protocol broker keeps nothing for a "
                 "receiver that is away. Use a topic exchange, or a plain queue."
             )
-        # A wrong route of the job would make a dead letter of each message.
+        # Fail early: a bad route would turn every message into a dead letter.
         try:
             incoming_entry(source.job, Incoming(id="route"), source.name)
         except UsageError as error:
@@ -156,7 +166,7 @@ async def _first(answers: Awaitable[list[Received]]) -> Received:
 
 
 def _job_of(harness: Runtime, job: Any) -> JobTask:
-    """The job behind what a caller passes. Raises UsageError where it is none of this app."""
+    """Resolve `job` to its task. Raises UsageError unless it is a job of this app."""
     task = job._get_current_object() if hasattr(job, "_get_current_object") else job  # a shared task is a proxy
     if not (isinstance(task, JobTask) and task.is_job) or task.app is not harness.app:
         raise not_a_job(getattr(task, "name", task))
@@ -229,7 +239,7 @@ def _check_reader(name: str, task: JobTask, reader: Any) -> None:
             f"source {name!r}: read={reader!r}. Pass Fields(…), CloudEvents(…), or a function that takes a Delivered "
             "and returns an Incoming."
         )
-    # Arguments that have a path each can be compared with the handler before any message comes.
+    # Arguments mapped by name can be checked against the handler now.
     arguments = getattr(reader, "arguments", None)
     if not isinstance(arguments, Mapping):
         return

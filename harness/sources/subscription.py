@@ -1,9 +1,4 @@
-"""What a kind of source has to do: read messages, acknowledge them, hand them back.
-
-`Source` is one declared source. Its `Origin` says where the messages come from, where that is no queue of the app's
-broker. While a receiver takes them in, a `Subscription` is open. A new kind of source is one module with an origin and
-a subscription; all the rest (`intake`, `receiver`) is the same for all kinds.
-"""
+"""The interfaces of a source kind: an `Origin` describes where messages come from, and a `Subscription` reads them."""
 
 from __future__ import annotations
 
@@ -35,21 +30,21 @@ from harness.store.enqueue import Entry
 from harness.store.inbox import Arrival
 
 Reader = Callable[[Delivered], Incoming]
-#: Bytes of bodies in hand at which a receiver takes no more.
+#: A receiver stops fetching when the bodies it holds reach this many bytes.
 HEAVY = 16 * 1024 * 1024
-#: Seconds for which nobody asks the store of attached contents again after it has failed: each try may take its time.
+#: Seconds to leave the attachment store alone after a failure, since each attempt may block.
 STORE_PAUSE = 5.0
 OriginKind = TypeVar("OriginKind", bound="Origin")
 
 
 def worker_name() -> str:
-    """This process, as dead letters name it."""
+    """Return this process's name for dead letters."""
     return f"receive-{os.getpid()}@{platform.node()}"
 
 
 @dataclass(frozen=True)
 class Source:
-    """One source of one app. `broker_queue` is the queue that it reads, None where it has another `origin`."""
+    """A declared source. It has either a `broker_queue` or an `origin`."""
 
     name: str
     job: JobTask = field(repr=False)
@@ -60,7 +55,7 @@ class Source:
 
     @cached_property
     def queue(self) -> Queue:
-        """The queue of the app's broker to which its dead letters are replayed: the one that it reads, if it does."""
+        """The queue on the app's broker to which its dead letters are replayed."""
         if self.broker_queue is not None:
             return self.broker_queue
         name = f"{self.job.spec.service}.receive.{self.name}"
@@ -68,16 +63,16 @@ class Source:
 
     @property
     def reads(self) -> object:
-        """What it reads. Two sources that read the same would each get a part of the messages."""
+        """A value that is equal for sources that would compete for the same messages."""
         return ("queue", None, self.queue.name) if self.origin is None else self.origin.reads
 
     @property
     def place(self) -> str:
-        """Where its messages come from, for the log."""
+        """A description of the origin, for logs."""
         return f"queue {self.queue.name}" if self.origin is None else str(self.origin)
 
     def origin_of(self, kind: type[OriginKind]) -> OriginKind | None:
-        """Its origin, if that is of this kind, also where that holds dead letters of a broker."""
+        """Return the carrier if it is of this kind."""
         return self.carrier if isinstance(self.carrier, kind) else None
 
     @property
@@ -88,7 +83,7 @@ class Source:
 
     @property
     def spec(self) -> JobSpec:
-        """To whom the fence and the dead letter of an unreadable message belong: the source, not its job."""
+        """The spec under which the source itself owns the fences and dead letters of unreadable messages."""
         job = self.job.spec
         no_parameters = Signature.of(lambda: None, {})
         return JobSpec(job.service, job.task, f"{job.service}/receive:{self.name}", no_parameters)
@@ -99,9 +94,9 @@ class Source:
 
 
 class Backlog(NamedTuple):
-    """How many messages wait to be taken in, and for how many seconds the oldest has; None: the server doesn't say.
+    """The number of waiting messages, and the oldest one's age in seconds if the server reports it.
 
-    `is_trouble`: no message should be there for long. Then the time is counted from when one was first seen.
+    `is_trouble` marks a queue that should be empty. Its age then counts from when a message was first seen.
     """
 
     messages: int
@@ -110,12 +105,9 @@ class Backlog(NamedTuple):
 
 
 class Origin(ABC):
-    """Where the messages of a source come from: `harness.source("orders", RedisStream(…), job=…)`.
+    """The base class for places that messages come from. `str()` describes it for logs, without passwords."""
 
-    Its text (`str`) names the place in the log, without a password.
-    """
-
-    #: Do its receivers take over what others have left, and count that?
+    #: Its receivers claim the messages of dead receivers, and report how many.
     reclaims = False
     #: Passed to readers as `Delivered.protocol`.
     protocol = ""
@@ -133,24 +125,21 @@ class Origin(ABC):
 
     @property
     def reads(self) -> object:
-        """What it reads, see `Source.reads`."""
+        """See `Source.reads`."""
         return self
 
     @abstractmethod
     def subscribe(self, harness: Runtime, source: Source) -> Subscription | None:
-        """What a receiver reads; None where messages come in by another way. Opens no connection yet."""
+        """Return an unopened subscription, or None if messages are pushed instead."""
 
     def backlog(self, harness: Runtime) -> Backlog | None:
-        """What waits there; None where the server does not say. Raises what the connection raises."""
+        """Return the backlog, or None if the server does not report it. Connection errors propagate."""
         return None
 
 
 @dataclass(frozen=True, slots=True)
 class NotReadYet:
-    """A message with large arguments, which the store of attached contents does not take now.
-
-    `again` reads it once more.
-    """
+    """A message whose attachments could not be stored. `again` retries it."""
 
     why: str
     again: Callable[[], Entry | Failure | NotReadYet]
@@ -158,38 +147,38 @@ class NotReadYet:
 
 @dataclass(eq=False)
 class HeldMessage:
-    """A message in hand. `content` is the job that it becomes, or why it can't become one."""
+    """An unacknowledged message. `content` is its inbox entry, or the reason it has none."""
 
     source: Source
     handle: Any
-    """By what its subscription acknowledges it."""
+    """The subscription's token for acknowledging it."""
     received: BrokerMessage
     content: Entry | Failure | NotReadYet
     failures: int = 0
     not_before: float = 0.0
     """The monotonic time of the next try."""
     event: JobEvent | None = None
-    """What has become of it; None until that is committed."""
+    """The outcome, once it is committed."""
     delivery: Delivery | None = None
-    """The delivery of a job, where that owns its dead letter, and not the source."""
+    """Set if a job, rather than the source, owns the dead letter."""
     meant: Entry | None = None
-    """The job that it would have become, if its broker had not given it up. If that is known, nobody needs the rest."""
+    """For a message from a dead-letter queue, the entry it would have become."""
     letter_id: str = ""
-    """The id of its dead letter, where the message's own changes each time that it comes."""
+    """The dead letter's job ID, if the broker's ID differs between copies."""
 
     @property
     def job_id(self) -> str:
-        """The id of the job that it becomes; "" where it can't be read."""
+        """The job ID, or "" if the message is unreadable."""
         return self.content.arrival.job_id if isinstance(self.content, Entry) else ""
 
     @property
     def is_replay(self) -> bool:
-        """Does it come from the relay, as the replay of a dead letter of this source?"""
+        """Whether the relay sent it as a replay of one of this source's dead letters."""
         marks = self.received.marks
         return GENERATION in marks and marks.get(CONSUMER) == self.source.spec.consumer
 
     def source_arrival(self) -> Arrival:
-        """The message as a job of the source itself: to that belong its dead letter, and the replay of one."""
+        """Return the message as a job of the source itself, for its dead letter or replay."""
         spec, message = self.source.spec, self.received.message
         own_id = self.letter_id or message.properties.get("message_id")
         job_id = id_of(self.received) if self.is_replay else job_key(own_id, message.body)
@@ -207,47 +196,47 @@ class HeldMessage:
 
 
 class Subscription(ABC):
-    """An open way for messages to come in. One thread uses it, and begins with `open`, also after any error."""
+    """A connection to an origin. One thread uses it, and calls `open` first and after every error."""
 
-    #: Are messages kept in hand while PostgreSQL is away? Else they are handed back at once.
+    #: Whether to hold messages during a database outage, rather than return them immediately.
     holds = True
 
     @property
     @abstractmethod
     def ready(self) -> Sequence[Source]:
-        """The sources that it takes messages of now."""
+        """The sources currently being consumed."""
 
     @abstractmethod
     def open(self) -> None:
-        """Connect. What it raises is logged, and it is tried again."""
+        """Connect. Errors are logged and retried."""
 
     @abstractmethod
     def read(self, held: Sequence[HeldMessage], wait: float) -> Sequence[HeldMessage]:
-        """New messages, after at most `wait` seconds. `held` are those in hand: none of them is returned again."""
+        """Return new messages within `wait` seconds, never one that is already `held`."""
 
     @abstractmethod
     def acknowledge(self, messages: Sequence[HeldMessage]) -> None:
-        """Have the sender forget these messages: what has become of them is committed."""
+        """Acknowledge messages whose outcome is committed."""
 
     def hand_back(self, messages: Sequence[HeldMessage]) -> None:  # noqa: B027
-        """Have these messages come again. By default they do so by themselves when the connection is closed."""
+        """Request redelivery. By default, closing the connection does that."""
 
     def end(self) -> None:  # noqa: B027
-        """Take no more. What is in hand can still be acknowledged."""
+        """Stop fetching. Held messages can still be acknowledged."""
 
     @abstractmethod
     def close(self) -> None:
-        """Disconnect. Raises nothing."""
+        """Disconnect. Never raises."""
 
 
 def room_beside(held: Iterable[HeldMessage]) -> int:
-    """How many bytes of bodies may still be taken."""
+    """Return how many more bytes of bodies may be fetched."""
     return HEAVY - sum(len(one.received.message.body) for one in held)
 
 
 @dataclass
 class _Store:
-    """What this process knows of the store of attached contents."""
+    """The attachment store's last failure in this process."""
 
     away_until: float = 0.0
     why: str = ""
@@ -257,7 +246,7 @@ _store = _Store()
 
 
 def check_alone(made: Source, others: Iterable[Source]) -> None:
-    """Raise UsageError if one of the others reads the same."""
+    """Raise UsageError if another source reads the same messages."""
     for other in others:
         if other.reads == made.reads:
             raise UsageError(
@@ -267,7 +256,7 @@ def check_alone(made: Source, others: Iterable[Source]) -> None:
 
 
 def read_message(source: Source, received: BrokerMessage, routing_key: str = "") -> Entry | Failure | NotReadYet:
-    """The job that a message becomes, or why it can't become one. Never raises for what is in it."""
+    """Return the message's inbox entry, or the reason it has none. Never raises for its content."""
     try:
         if source.job.spec.signature.store is not None and time.monotonic() < _store.away_until:
             return NotReadYet(_store.why, lambda: read_message(source, received, routing_key))
@@ -286,7 +275,7 @@ def read_message(source: Source, received: BrokerMessage, routing_key: str = "")
 
 
 def unreadable(source: Source, why: str) -> Failure:
-    """Why a message can't be read."""
+    """Build the failure for an unreadable message."""
     return Failure(Kind.undecodable, "Unreadable", why, fingerprint=f"{source.name}:unreadable")
 
 
@@ -321,6 +310,6 @@ def _read_incoming(source: Source, exact: Message, routing_key: str) -> Incoming
     )
     if not isinstance(incoming, Incoming) or not isinstance(incoming.id, str) or not incoming.id:
         raise Unfit(f"the read= of source {source.name!r} returned no Incoming with an id")
-    if incoming.ordering_key is None and (key := exact.headers.get(ORDERING_KEY)):  # Pub/Sub's
+    if incoming.ordering_key is None and (key := exact.headers.get(ORDERING_KEY)):  # set for Pub/Sub messages
         incoming = replace(incoming, ordering_key=str(key))
     return incoming

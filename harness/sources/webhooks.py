@@ -1,8 +1,4 @@
-"""Webhooks as sources: signed HTTP requests, each answered when its message is stored.
-
-`Http` declares one. `Webhooks` is the ASGI app of all of them: mounted in one of yours, or served by `server`. Requests
-that come at the same time share a transaction.
-"""
+"""Ingest signed HTTP requests. Each is answered after its commit, and concurrent requests share a transaction."""
 
 from __future__ import annotations
 
@@ -42,29 +38,32 @@ from harness.store.enqueue import Entry
 
 log = logging.getLogger("harness")
 
-#: The most requests, and bytes of their bodies, that are in hand; more are told to come again.
+#: The maximum number of requests, and bytes of bodies, in progress. Further requests get 429.
 MOST_REQUESTS, MOST_BYTES = 1000, 64 * 1024 * 1024
-#: Seconds within which a body has to arrive, and in which it is stored or given up.
+#: The timeouts in seconds for receiving a body and for storing it.
 ARRIVES_WITHIN, STORED_WITHIN = 30.0, 10.0
-#: A body with more bytes is read in a thread, so that other requests don't wait.
+#: Larger bodies are parsed in a thread, off the event loop.
 LARGE = 100_000
 #: The highest value of a `retry_counter` that is recognised.
 MAX_RETRY_COUNTER = 32
 _JSON_ONLY = ("application/json",)
-#: Headers that say who sent a request. They are not kept.
+#: Credential headers, which are not stored.
 _PRIVATE = frozenset(("authorization", "proxy-authorization", "cookie"))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Http(Origin):
-    """Requests to one path: `harness.source("github", Http(path="/github", verify=Hmac.github(secret)), job=…)`.
+    """A webhook endpoint: `harness.source("github", Http(path="/github", verify=Hmac.github(secret)), job=…)`.
 
-    - `verify`: how they are signed. None takes in what anybody sends: only where another one has checked it.
-    - `id`: where the id of a message stands, as in `Fields`; None: where `verify` knows it. It is the property
-      `message_id`.
-    - `content_types`: what is taken; `+json` is JSON as well. `max_bytes`: of a body.
+    Args:
+        path: The URL path, starting with a slash.
+        verify: The signature scheme. None accepts any request, so use it only behind an authenticating proxy.
+        id: The path of the message ID, as in `Fields`. Defaults to that of `verify`.
+        content_types: The accepted media types. JSON includes `+json`, and the GitHub preset adds forms.
+        max_bytes: The maximum body size, also after decompression.
 
-    Raises UsageError for what can't be.
+    Raises:
+        UsageError: An argument is invalid.
     """
 
     protocol = "http"
@@ -118,11 +117,11 @@ class Http(Origin):
         return any(body != message.body and digest(body=body) == known for body in bodies)
 
     def subscribe(self, harness: Runtime, source: Source) -> None:
-        """Nothing: requests come to `Webhooks`, which is not started beside a worker."""
+        """Return None: requests are pushed to `Webhooks`, which workers do not start."""
 
 
 class WebhookSubscription(Subscription):
-    """The requests that wait for their answer."""
+    """The requests that are waiting to be stored."""
 
     holds = False
 
@@ -142,7 +141,7 @@ class WebhookSubscription(Subscription):
         found: list[HeldMessage] = []
         with suppress(queue.Empty):
             found.append(self.waiting.get(timeout=wait))
-            # What has come while the last transaction was written shares the next one.
+            # Requests that arrived during the last transaction share the next one.
             while len(found) < self.batch and room_beside(found) > 0:
                 found.append(self.waiting.get_nowait())
         return found
@@ -171,7 +170,7 @@ def _resolve(futures: Sequence[asyncio.Future[bool]], stored: bool) -> None:
 
 
 class Refused(Exception):
-    """An answer that is no success. `text` says what to do."""
+    """An error response. `text` tells the sender what to do."""
 
     def __init__(self, status: int, text: str, **headers: str) -> None:
         super().__init__(text)
@@ -179,7 +178,7 @@ class Refused(Exception):
 
 
 class Webhooks:
-    """An ASGI app that takes in the requests of an app's HTTP sources. Thread and transactions begin with the first."""
+    """The ASGI app for an application's HTTP sources. Its storage thread starts on first use."""
 
     def __init__(self, harness: Runtime, names: Sequence[str] = ()) -> None:
         self.harness = harness
@@ -215,8 +214,8 @@ class Webhooks:
         await send({"type": "lifespan.shutdown.complete"})
 
     def start(self) -> None:
-        """Begin to store, unless that has begun. Raises ConfigError for sources that can't be received from."""
-        if self._receiver is not None and self._receiver.is_alive():  # not in a process that was forked since
+        """Start the storage thread if necessary. Raises ConfigError for an unusable source."""
+        if self._receiver is not None and self._receiver.is_alive():  # false after a fork
             return
         sources = [one for one in chosen_sources(self.harness, self.names) if isinstance(one.origin, Http)]
         self._by_path = {one.origin.path: one for one in sources if isinstance(one.origin, Http)}
@@ -227,7 +226,7 @@ class Webhooks:
         self._receiver.start()
 
     def close(self) -> None:
-        """Store what is in hand, and end."""
+        """Store the pending requests and stop."""
         self._stop.set()
         if self._receiver is not None:
             self._receiver.join(STORED_WITHIN)
@@ -314,7 +313,7 @@ class Webhooks:
         loop = asyncio.get_running_loop()
         stored: asyncio.Future[bool] = loop.create_future()
         received = _message(source, origin, headers, body)
-        if len(body) > LARGE or source.job.spec.signature.store is not None:  # which may be asked, and take its time
+        if len(body) > LARGE or source.job.spec.signature.store is not None:  # storing attachments blocks
             content = await asyncio.to_thread(read_message, source, received, origin.path)
         else:
             content = read_message(source, received, origin.path)
@@ -374,7 +373,7 @@ def _message(source: Source, origin: Http, headers: Mapping[str, str], body: byt
     where = origin.id or (origin.verify.id if origin.verify is not None else None)
     properties: dict[str, Any] = {}
     if where is not None:
-        with suppress(Unreadable):  # then the body's digest is its id
+        with suppress(Unreadable):  # the body's digest becomes the ID
             if found := value_at(Delivered(body=body, headers=kept, content_type=kind), where):
                 properties["message_id"] = str(found)
     return BrokerMessage(Message(body, kind, "utf-8", kept, properties, source.queue.name), False, worker_name())

@@ -1,8 +1,4 @@
-"""The channels that alerts go to: a webhook, Better Stack, and whatever Apprise reaches.
-
-`send` delivers one message or raises `NotSent`; nothing here knows the database. httpx2 and Apprise come with the extra
-`alerts`.
-"""
+"""Deliver alerts to webhooks, Better Stack and Apprise. Requires the `alerts` extra."""
 
 import base64
 import hashlib
@@ -25,14 +21,14 @@ from harness.core.text import bounded, masked
 from harness.settings import AlertChannel
 from harness.store.alerts import CLOSED, OPENED, UPDATED, Delivery
 
-#: Seconds for a connection and for each piece of an answer, and for all of it.
+#: The timeouts in seconds for each network operation and for a whole response.
 PATIENCE, LONGEST = 5.0, 10.0
-#: In bytes. A list of fifty incidents has less.
+#: The maximum response size in bytes.
 LARGEST = 4_000_000
-#: Seconds. A server that asks for more patience is asked again all the same.
+#: The longest Retry-After that is honoured, in seconds.
 LONGEST_PAUSE = 3600.0
 BETTER_STACK = "https://uptime.betterstack.com"
-#: Seconds for which open incidents are looked through for one of ours.
+#: The timeout in seconds for paging through open incidents.
 LONGEST_SEARCH = 15.0
 #: The attribute that identifies an incident, by Apprise plugin. The other incident plugins call it `dedup`.
 _INCIDENT_KEYS = {
@@ -45,9 +41,9 @@ _INCIDENT_KEYS = {
 
 
 class NotSent(HarnessError):
-    """A message has not arrived, as far as is known.
+    """Delivery was not confirmed.
 
-    `after`: seconds that the server wants to be left alone. `is_down`: other messages would fare no better now.
+    `after` is the server's Retry-After in seconds. `is_down` means that other messages would fail too.
     """
 
     def __init__(self, why: str, after: float = 0.0, *, is_down: bool = True) -> None:
@@ -61,7 +57,7 @@ def events_of(channel: AlertChannel) -> tuple[str, ...]:
 
 
 def send(channel: AlertChannel, delivery: Delivery) -> str | None:
-    """Send a message; returns what the channel calls the alert, if it says so. Raises NotSent, without secrets."""
+    """Send a message and return the channel's incident ID, if any. Raises NotSent, with secrets masked."""
     secrets: list[str] = []
     try:
         values = {name: _read(getattr(channel, name), secrets) for name in ("url", "token")}
@@ -81,7 +77,7 @@ def send(channel: AlertChannel, delivery: Delivery) -> str | None:
 
 
 def _read(value: str, secrets: list[str]) -> str:
-    """A value of the settings, from the environment where it is `$NAME`."""
+    """Resolve `$NAME` from the environment, adding its value to `secrets`."""
     if not value.startswith("$"):
         return value
     found = os.environ.get(value[1:], "").strip()
@@ -92,7 +88,7 @@ def _read(value: str, secrets: list[str]) -> str:
 
 
 def _hidden(why: str, secrets: list[str]) -> str:
-    """`why` without the secrets, nor the parts of one that is a URL."""
+    """Mask the secrets in `why`, including the components of secret URLs."""
     parts = {part for secret in secrets for part in (secret, *re.split(r"[/:@?&=]", secret)) if len(part) >= 6}
     for part in sorted(parts, key=len, reverse=True):
         why = why.replace(part, "***")
@@ -103,7 +99,7 @@ def _hidden(why: str, secrets: list[str]) -> str:
 
 
 def _webhook(url: str, secrets: list[str], delivery: Delivery) -> None:
-    """POST it as Standard Webhooks say. The id and the body are the same at each attempt."""
+    """POST in the Standard Webhooks format, with the same ID and body on every attempt."""
     message = {
         "type": f"alert.{delivery.event}",
         "timestamp": delivery.content["at"],
@@ -130,7 +126,7 @@ def _signature(secret: str, signed: bytes) -> str:
 
 
 def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Delivery) -> str | None:
-    """An incident for each alert. There is no key that would make a repeated POST harmless, so we look first."""
+    """Open or resolve the alert's incident. The API has no idempotency key, so a retry searches for it first."""
     incidents = f"{url.rstrip('/')}/api/v3/incidents"
     headers = {"authorization": f"Bearer {token}"}
     team = {"team_name": channel.team_name} if channel.team_name else {}
@@ -139,7 +135,7 @@ def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Deliver
         incident = _find_incident(incidents, headers, team, delivery.alert_key)
     if delivery.event == CLOSED:
         if incident is not None:
-            # 409: it is resolved already. 404: somebody has deleted it.
+            # 409: already resolved. 404: deleted.
             _request("POST", f"{incidents}/{incident}/resolve", headers=headers, json={}, fine=(404, 409))
         return incident
     if incident is not None:
@@ -171,7 +167,7 @@ def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Deliver
 
 
 def _find_incident(incidents: str, headers: dict[str, str], team: dict[str, str], key: str) -> str | None:
-    """The open incident that has this key in its metadata."""
+    """Return the ID of the open incident with this key in its metadata."""
     query = {"resolved": "false", "per_page": "50", **team}
     end = time.monotonic() + LONGEST_SEARCH
     while time.monotonic() < end:
@@ -246,7 +242,7 @@ def _close_by_alias(plugin: Any, delivery: Delivery) -> None:
 
 
 def _request(method: str, url: str, *, fine: tuple[int, ...] = (), **options: Any) -> Any:
-    """The answer as JSON, None if it is none. Raises NotSent for a status that is neither 2xx nor `fine`."""
+    """Return the JSON response, or None. Raises NotSent unless the status is 2xx or in `fine`."""
     import httpx2
 
     end = time.monotonic() + LONGEST
@@ -264,7 +260,7 @@ def _request(method: str, url: str, *, fine: tuple[int, ...] = (), **options: An
             return json.loads(body)
         return None
     said = body[:200].decode(errors="replace")
-    # A message that is refused says nothing about others; a server that is overloaded or that knows us not does.
+    # Overload and authentication errors affect every message. Other errors concern only this one.
     is_down = status >= 500 or status in (401, 403, 404, 408, 429)
     raise NotSent(f"HTTP {status} {said}", _pause(headers.get("retry-after")), is_down=is_down)
 
@@ -279,7 +275,7 @@ def _bounded(pieces: Iterator[bytes], end: float) -> Iterator[bytes]:
 
 
 def _pause(value: str | None) -> float:
-    """The seconds of a Retry-After, which may be a date; 0 without one."""
+    """Parse a Retry-After header into seconds, or 0."""
     if not value:
         return 0.0
     with suppress(ValueError, TypeError, OverflowError):
