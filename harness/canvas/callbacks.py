@@ -1,7 +1,7 @@
-"""The next steps of a job, sent after its commit: links, the rest of its chain, errbacks, its stored result.
+"""Send a job's callbacks after its outcome commits: links, the rest of its chain, its chord, and errbacks.
 
-Begin with `NextSteps.follow`. It runs again at every further delivery, because the worker may have died after the
-commit. A step has the same id each time, so that a step that is sent twice is a duplicate.
+`NextSteps.follow` runs again for every duplicate delivery, because the worker may have died right after the commit.
+Callback IDs are deterministic, so the fence deduplicates a callback that is sent twice.
 """
 
 import logging
@@ -23,7 +23,7 @@ from harness.canvas import chords, redis_chords, step
 from harness.canvas.correlation import correlated
 from harness.canvas.errbacks import failing
 from harness.canvas.map import MAP
-from harness.canvas.publishing import HOPELESS, Incomplete, Unpublished, held_producer, hold, plainly
+from harness.canvas.publishing import PERMANENT_ERRORS, Incomplete, Unpublished, call_backend, held_producer, hold
 from harness.canvas.step import FinishedJob, name_steps
 from harness.canvas.unsent import UnsentStep
 from harness.core.failpoints import failpoint
@@ -40,22 +40,26 @@ log = logging.getLogger("harness")
 
 
 class NextSteps:
-    """The next steps of one job. `task` is None where this worker does not know it."""
+    """The callbacks of one delivery. `task` is None if this worker has not registered the task."""
 
     def __init__(self, harness: Runtime, task: Any, delivery: Delivery, request: Any) -> None:
         self.harness, self.delivery, self.request = harness, delivery, request
         self.job = FinishedJob(harness, task, delivery, request)
 
     def follow(self, outcome: Outcome, error: BaseException | None = None) -> None:
-        """Send the next steps of `outcome`; `error` is what the handler raised. Raises Unpublished.
+        """Send the callbacks for `outcome`, then clear them from the request so that Celery does not resend them.
 
-        Nothing else that goes wrong here changes the outcome. The request is cleared, because Celery's tracer would
-        send the steps a second time.
+        Args:
+            outcome: The committed outcome, which no error here can change.
+            error: The exception that the handler raised, if any.
+
+        Raises:
+            Unpublished: A callback is still unsent, so the message must not be acknowledged.
         """
         if isinstance(outcome, Deferred) or outcome == Stale(dead=False):
             return
         if outcome == Stale(conflict=True) or (isinstance(outcome, Dead) and outcome.reason is Reason.conflict):
-            self._clear_request()  # the next steps and the result belong to the other job of this id
+            self._clear_request()  # callbacks and result belong to the job that first used this ID
             return
         try:
             with correlated(self.delivery.arrival.correlation_id):
@@ -71,9 +75,9 @@ class NextSteps:
                     case Stale():
                         self._fail_again()
         except SoftTimeLimitExceeded as late:
-            raise Unpublished(f"the next steps of job {self.request.id} took too long") from late
+            raise Unpublished(f"sending the callbacks of job {self.request.id} hit the soft time limit") from late
         except Exception as wrong:
-            log.error("the next steps of job %s went wrong: %s", self.request.id, type(wrong).__name__)
+            log.error("the callbacks of job %s failed: %s", self.request.id, type(wrong).__name__)
             self._write_all_unsent(outcome, wrong)
         finally:
             self._clear_request()
@@ -87,18 +91,18 @@ class NextSteps:
             self._remove_row()
 
     def _write_all_unsent(self, outcome: Outcome, wrong: Exception) -> None:
-        """After an unforeseen error one dead letter has all steps; some may have been sent. Raises Unpublished."""
+        """Record all callbacks in one dead letter after an unexpected error. Some may already have been sent."""
         request = self.request
         steps = {"callbacks": request.callbacks, "chain": request.chain, "chord": request.chord}
         if not (any(steps.values()) and isinstance(outcome, (Completed, Duplicate))):
             return
         key = self.delivery.key
-        all_of_it = {"subtask_type": "everything", "kwargs": steps}
-        named = name_steps(all_of_it, key.consumer, key.job_id, "everything")
-        UnsentStep(self.harness, self.delivery, self.job.seconds, "the next steps").of_signature(named, (), wrong)
+        combined = {"subtask_type": "everything", "kwargs": steps}
+        named = name_steps(combined, key.consumer, key.job_id, "everything")
+        UnsentStep(self.harness, self.delivery, self.job.seconds, "the next steps").record_signature(named, (), wrong)
 
     def _fail_again(self) -> None:
-        """A further delivery of a dead job: whoever wrote the dead letter may have died before it sent the errbacks."""
+        """Resend the errbacks of a dead job, in case the worker that wrote its dead letter died before sending them."""
         request, harness = self.request, self.harness
         if not (request.errbacks or request.chain or request.chord or self.job.is_stored()):
             return
@@ -114,7 +118,7 @@ class NextSteps:
             fail(self.job, known, letter.traceback, state_of(letter.reason))
 
     def _remove_row(self) -> None:
-        """Nothing is left to be sent. Where this fails, the relay dispatches the row again, and that delivery does."""
+        """Delete the inbox row now that all callbacks are sent. If this fails, the relay's next dispatch deletes it."""
         harness = self.harness
         failpoint("before_row_removed", self.request.id)
         try:
@@ -122,7 +126,7 @@ class NextSteps:
             settle(context, check_arguments=False)
             wake_next(context)
         except Exception as error:
-            log.warning("the inbox row of job %s stays for now: %s", self.request.id, type(error).__name__)
+            log.warning("could not delete the inbox row of job %s: %s", self.request.id, type(error).__name__)
         failpoint("after_row_removed", self.request.id)
 
     def _clear_request(self) -> None:
@@ -132,29 +136,29 @@ class NextSteps:
 
 
 class DeadLettered(Exception):
-    """Celery gets this for a dead job whose error was no ordinary exception, or is not at hand any more."""
+    """The error reported to Celery for a dead job whose original exception is unavailable."""
 
     __str__ = Exception.__str__
 
 
 class LostProcess(DeadLettered, WorkerLostError):  # type: ignore[misc]
-    """The job's process died, or it was delivered too often. An `except WorkerLostError` takes it, too."""
+    """The job's process died, or the job exceeded its delivery limit."""
 
 
 class HardLimit(DeadLettered, TimeLimitExceeded):  # type: ignore[misc]
-    """The job was at work beyond its hard time limit. An `except TimeLimitExceeded` takes it, too."""
+    """The job exceeded its hard time limit."""
 
 
 class WrongArguments(DeadLettered, TypeError):
-    """The job's arguments do not fit its handler. An `except TypeError` takes it, too."""
+    """The job's arguments do not match its handler's signature."""
 
 
 def error_of(reason: str, failure: Failure) -> Exception:
-    """The error of a dead job whose handler raised none, or none that is at hand: Celery's own, where it has one."""
+    """Build an exception from a recorded failure, using Celery's own exception type where one applies."""
     if state_of(reason) == states.REVOKED:
         revoked: Exception = TaskRevokedError(failure.message)
         return revoked
-    # A call that was cut off is `outcome_unknown`: only the error's type says what has ended it.
+    # An interrupted external call has the reason `outcome_unknown`, so only the error type identifies the cause.
     by_type = {"TimeLimitExceeded": HardLimit, "WorkerLostError": LostProcess}
     by_reason: dict[str, type[DeadLettered]] = {
         Reason.crashed: LostProcess,
@@ -165,21 +169,29 @@ def error_of(reason: str, failure: Failure) -> Exception:
 
 
 def state_of(reason: str) -> str:
-    """The state of a dead job in Celery's result backend."""
+    """Return the result backend state for a dead letter's reason."""
     return str(states.REVOKED if reason in (Reason.expired, Reason.revoked) else states.FAILURE)
 
 
 def succeed(job: FinishedJob, result: Any, *, again: bool = False) -> None:
-    """Send the next steps of a job that is done and store its result. `again`: for a duplicate, when all may be done.
+    """Send a completed job's callbacks and store its result.
 
-    Raises Unpublished. A step that can never be sent is a dead letter of its own and does not hold up the others. As
-    with Celery the job's stored state is then a failure, and its errbacks are called; its part in a chord counts.
+    A callback that can never be sent becomes a dead letter and does not block the others. As in Celery, the job's
+    stored state is then FAILURE and its errbacks run, but it still counts towards its chord.
+
+    Args:
+        job: The completed job.
+        result: Its return value, `NotKept` or `NotSerializable`.
+        again: True for a duplicate delivery.
+
+    Raises:
+        Unpublished: The broker or result backend remained unavailable.
     """
     request = job.request
     if job.task is not None and job.task.name == MAP:
-        request.chain = request.chord = None  # they come after its items
-    if result is step.HandedOn and (request.callbacks or request.chain or request.chord):
-        log.error("the result of job %s has no form as JSON: only what needs none is sent again", request.id)
+        request.chain = request.chord = None  # these run after the mapped items
+    if result is step.NotSerializable and (request.callbacks or request.chain or request.chord):
+        log.error("the result of job %s is not JSON serializable; resending only immutable callbacks", request.id)
     errors = [error for error in _send_steps(job, result, again) if error is not None]
     try:
         if result is step.NotKept and request.chord:
@@ -189,7 +201,7 @@ def succeed(job: FinishedJob, result: Any, *, again: bool = False) -> None:
             store_result(job, result, again)
             failpoint("after_store", request.id)
             request.chord = None
-    except HOPELESS as error:
+    except PERMANENT_ERRORS as error:
         log.warning("the result of job %s can't be stored: %s", request.id, type(error).__name__)
         errors.insert(0, error)
         if request.chord:
@@ -199,17 +211,17 @@ def succeed(job: FinishedJob, result: Any, *, again: bool = False) -> None:
 
 
 class ResultNotKept(Incomplete):
-    """A step takes the result of a job, which was not kept: the message that the job ran from had no next steps."""
+    """A callback needs a result that was not stored, because the job's first message had no callbacks."""
 
     def __init__(self) -> None:
         super().__init__(
-            "its first argument is the job's result, which was not kept: the message that the job ran from had no next "
-            "step, and there is no result backend. Find out the result and send the step yourself; then discard this"
+            "its first argument is the job's result, which was not kept: the job's first message had no "
+            "callbacks and there is no result backend. Send the callback manually, then discard this dead letter"
         )
 
 
 def store_result(job: FinishedJob, result: Any, again: bool) -> None:
-    """Store the result, and return the part of a chord's member. Raises Unpublished, and what is HOPELESS."""
+    """Store the result and count the job towards its chord. Raises Unpublished or one of PERMANENT_ERRORS."""
     request = job.request
 
     def put() -> None:
@@ -219,15 +231,15 @@ def store_result(job: FinishedJob, result: Any, again: bool) -> None:
     if request.chord:
         chords.return_part(job, result, again, put)
         return
-    job.by_the_way(put, HOPELESS)
+    job.best_effort(put, PERMANENT_ERRORS)
 
 
-#: By more than this no two clocks differ: what was sent so long after a job's end is another message.
-_CLOCKS = timedelta(days=1)
+#: A message sent this long after the job finished is a new message, whatever the clock skew.
+_MAX_CLOCK_SKEW = timedelta(days=1)
 
 
 def _send_steps(job: FinishedJob, result: Any, again: bool) -> Iterator[Exception | None]:
-    """One after the other; yields the error of each that can't be sent, else None."""
+    """Send each link and the next chain step, yielding its permanent error or None."""
     request = job.request
     priority = None
     if job.harness.app.conf.task_inherit_parent_priority:
@@ -237,14 +249,13 @@ def _send_steps(job: FinishedJob, result: Any, again: bool) -> Iterator[Exceptio
     if job.ended is not None:
         since = max(job.ended, job.delivery.sent_at or job.ended)
         forgotten = timedelta(seconds=job.harness.settings.limits.too_old)
-        if since - job.ended > _CLOCKS and datetime.now(UTC) - job.ended > forgotten:
-            # Another message, long after the job. Its links went out with the first one, under ids that follow from the
-            # job's, and would run again.
+        if since - job.ended > _MAX_CLOCK_SKEW and datetime.now(UTC) - job.ended > forgotten:
+            # The first message already sent these links. Their fences may have been pruned, so they would run again.
             links = ()
 
     def send(signature: Any, which: str, **options: Any) -> Exception | None:
         def do(made: Any) -> None:
-            if since is not None:  # so old is the step, and its worker may not be able to tell whether it ran
+            if since is not None:  # lets the receiving worker reject a callback that is too old to deduplicate
                 made.options["headers"] = {**(made.options.get("headers") or {}), SENT_AT: since.isoformat()}
             if made.immutable or step.is_known_result(result):
                 made.apply_async((result,), **common, **options)
@@ -260,9 +271,9 @@ def _send_steps(job: FinishedJob, result: Any, again: bool) -> Iterator[Exceptio
 
 
 def _write_body_unsent(job: FinishedJob, result: Any, error: Exception) -> None:
-    """The chord fails over a part whose job is done: else nothing would show that its body never ran."""
+    """Dead-letter the chord's body. The member completed, so nothing else would show that the body never ran."""
     unsent = UnsentStep(job.harness, job.delivery, job.seconds, "the body of the chord")
-    unsent.of_signature(dict(job.request.chord), ([result],) if step.is_known_result(result) else (), error)
+    unsent.record_signature(dict(job.request.chord), ([result],) if step.is_known_result(result) else (), error)
 
 
 def fail(job: FinishedJob, error: BaseException, traceback: str, state: str = states.FAILURE) -> None:
@@ -275,30 +286,30 @@ def fail(job: FinishedJob, error: BaseException, traceback: str, state: str = st
     chords.name_bodies(request)
 
     def mark() -> None:
-        # A success under this id may be another consumer's, because a message without a task may carry any id.
+        # Never overwrite a success: a malformed message can carry another task's ID.
         keep = stored and not job.has_result()
         if request.chord and not redis_chords.prepare_count(backend, request, state):
             request.chord = None
-        said: dict[str, Any] = {"request": request, "store_result": keep, "state": state}
-        backend.mark_as_failure(request.id, error, traceback, call_errbacks=False, **said)
+        details: dict[str, Any] = {"request": request, "store_result": keep, "state": state}
+        backend.mark_as_failure(request.id, error, traceback, call_errbacks=False, **details)
 
     with failing(request, error):
-        _pass_on(job, mark)
+        _propagate_failure(job, mark)
         for position, errback in enumerate(errbacks or ()):
             _call_errback(job, errback, f"errback {position}", error, traceback)
 
 
-def _pass_on(job: FinishedJob, mark: Callable[[], None]) -> None:
-    """Fail what waits for the job: the rest of its chain, its chord."""
+def _propagate_failure(job: FinishedJob, mark: Callable[[], None]) -> None:
+    """Propagate the failure to the rest of the job's chain and to its chord."""
     request = job.request
     if request.chord or _chain_is_in_a_chord(request):
-        # Celery sends the errbacks of the chord's body in there, once: what can't be sent now has to be held.
+        # Celery sends the body's errbacks only once, so publishing must be retried through an outage.
         what = f"the failure of {request.id} for its chord"
         unsent = UnsentStep(job.harness, job.delivery, job.seconds, "an errback of the chord's body")
-        with held_producer(job.harness.app, job.seconds, what, unsent.of_publish):
-            hold(lambda: _unless_hopeless(job, mark), job.seconds, what)
+        with held_producer(job.harness.app, job.seconds, what, unsent.record_message):
+            hold(lambda: _log_permanent_errors(job, mark), job.seconds, what)
     else:
-        job.by_the_way(mark)
+        job.best_effort(mark)
 
 
 def _call_errback(job: FinishedJob, errback: Any, which: str, error: Exception, traceback: str) -> None:
@@ -311,20 +322,17 @@ def _call_errback(job: FinishedJob, errback: Any, which: str, error: Exception, 
     job.send(errback, which, (request.id,), call)
 
 
-def _unless_hopeless(job: FinishedJob, do: Callable[[], None]) -> None:
+def _log_permanent_errors(job: FinishedJob, do: Callable[[], None]) -> None:
     try:
-        plainly(do)
-    except HOPELESS as error:
+        call_backend(do)
+    except PERMANENT_ERRORS as error:
         kind = type(error).__name__
-        log.error("the failure of job %s could not be passed on: %s", job.request.id, kind)
+        log.error("the failure of job %s could not be propagated: %s", job.request.id, kind)
 
 
 def _chain_is_in_a_chord(request: Any) -> bool:
     chain = request.chain if isinstance(request.chain, (list, tuple)) else ()
     return any(isinstance(step, dict) and "chord" in step.get("options", {}) for step in chain)
-
-
-# What a message says of its job's next steps, read before the work.
 
 
 _EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
@@ -338,20 +346,21 @@ _SHAPE: dict[str, tuple[type, ...]] = {
 
 
 class WrongStep(ValueError):
-    """A message names a next step that could never be sent."""
+    """A message contains a malformed callback."""
 
 
 def check_steps(embed: Mapping[str, Any]) -> None:
-    """Raise WrongStep for next steps of a wrong shape.
+    """Validate a message's callbacks before its handler runs, while an operator can still fix the message.
 
-    This is checked before the work. Nothing is done yet, and the message is a dead letter that an operator can mend.
+    Raises:
+        WrongStep: A callback is not a well-formed signature.
     """
     for name in ("callbacks", "errbacks", "chain"):
         steps = embed.get(name)
         if not steps:
             continue
         if not isinstance(steps, (list, tuple)):
-            raise WrongStep(f"`{name}` is no list of signatures, but {type(steps).__name__}")
+            raise WrongStep(f"`{name}` must be a list of signatures, got {type(steps).__name__}")
         for position, one in enumerate(steps):
             _check_step(one, f"{name}[{position}]")
     if embed.get("chord"):
@@ -360,21 +369,21 @@ def check_steps(embed: Mapping[str, Any]) -> None:
 
 def _check_step(step: Any, where: str) -> None:
     if not isinstance(step, Mapping):
-        raise WrongStep(f"`{where}` is no signature, but {type(step).__name__}")
+        raise WrongStep(f"`{where}` must be a signature, got {type(step).__name__}")
     for name, kinds in _SHAPE.items():
         if step.get(name) is not None and not isinstance(step[name], kinds):
-            raise WrongStep(f"`{where}.{name}` is of the wrong type: {type(step[name]).__name__}")
+            raise WrongStep(f"`{where}.{name}` must be a {kinds[0].__name__}, got {type(step[name]).__name__}")
     if not step.get("task"):
-        raise WrongStep(f"`{where}` names no task")
+        raise WrongStep(f"`{where}` has no task name")
 
 
 def has_next_steps(embed: Mapping[str, Any]) -> bool:
-    """Has the job next steps when it is done?"""
+    """Return whether the message has a link, chain or chord."""
     return bool(embed.get("callbacks") or embed.get("chain") or embed.get("chord"))
 
 
 def asks_result(task: Any, request: Mapping[str, Any], embed: Mapping[str, Any]) -> bool:
-    """May a duplicate need the result, for the next steps or for the result backend?"""
+    """Return whether the fence must store the result, for a duplicate's callbacks or for the result backend."""
     if has_next_steps(embed):
         return True
     ignored = request.get("ignore_result")
@@ -382,9 +391,9 @@ def asks_result(task: Any, request: Mapping[str, Any], embed: Mapping[str, Any])
 
 
 def request_of(received: BrokerMessage, accept: Any) -> Context | None:
-    """The request of a message that no handler runs, as far as it can be read; None where it has no id of its own.
+    """Build a best-effort request for a message whose handler will not run, or return None if it has no ID.
 
-    `accept`: the content types that are read, as `Harness.accepts` has them.
+    `accept` lists the content types that may be decoded.
     """
     job_id = received.header("id")
     if not isinstance(job_id, str) or not job_id:
@@ -396,7 +405,7 @@ def request_of(received: BrokerMessage, accept: Any) -> Context | None:
             payload = payload.get("args") or (), payload.get("kwargs") or {}, payload
         if wrong_shape(payload[0], payload[1], ()) is None:
             args, kwargs = payload[:2]
-        embed = {key: _sound_steps(key, payload[2].get(key)) for key in _EMBEDDED}
+        embed = {key: _valid_steps(key, payload[2].get(key)) for key in _EMBEDDED}
     except Exception:
         pass
     headers = {key: value for key, value in received.message.headers.items() if isinstance(key, str)}
@@ -411,8 +420,8 @@ def request_of(received: BrokerMessage, accept: Any) -> Context | None:
     return Context(headers, **own, **embed)
 
 
-def _sound_steps(name: str, steps: Any) -> Any:
-    """The steps; None for those that could never be sent."""
+def _valid_steps(name: str, steps: Any) -> Any:
+    """Return `steps`, or None if any is malformed."""
     try:
         check_steps({name: steps})
     except WrongStep:

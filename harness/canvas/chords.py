@@ -1,7 +1,7 @@
-"""Parts and bodies of chords: a part counts once, and the body that it completes is sent.
+"""Count each chord member once, and make sure the body is sent.
 
-Celery's backends count the parts and send the body. In between a worker can die, or the broker can be away. A further
-delivery of the part finds that out here, and sends the body after all. Begin with `return_part`.
+Celery's result backend counts the members and then sends the body. If the worker dies or the broker fails in between,
+the member's next delivery sends it. See `return_part`.
 """
 
 import functools
@@ -16,7 +16,7 @@ from celery.states import SUCCESS
 
 from harness.brokers.messages import CORRELATION
 from harness.canvas import redis_chords
-from harness.canvas.publishing import HOPELESS, Unpublished, held_producer, hold
+from harness.canvas.publishing import PERMANENT_ERRORS, Unpublished, held_producer, hold
 from harness.canvas.step import FinishedJob, name_errbacks
 from harness.canvas.unsent import UnsentStep
 from harness.core.failpoints import failpoint
@@ -25,15 +25,21 @@ from harness.delivery.types import Delivery
 from harness.runtime import Runtime
 from harness.store.inbox import Arrival, consumer_of
 
-#: Seconds between two checks of a body that another worker has begun to send.
-_CHECK_EVERY = 0.5
+#: Seconds between polls while another worker holds the claim to send the body.
+_POLL_INTERVAL = 0.5
 
 
 def return_part(job: FinishedJob, result: Any, again: bool, store: Callable[[], None]) -> None:
-    """Store the result and count the part of a job that is done; `again`: for a duplicate, whose part may be counted.
+    """Count a completed member, and send the body if it was the last one. An unsendable body becomes a dead letter.
 
-    Sends the body if it was the last part; a body that can't be sent is a dead letter. Raises Unpublished, and what is
-    HOPELESS for a part that can't be counted.
+    Args:
+        job: The completed member.
+        result: Its return value.
+        again: True for a duplicate delivery, which may already have been counted.
+        store: Writes the result to the result backend.
+
+    Raises:
+        Unpublished: The broker or result backend remained unavailable.
     """
     backend, request, seconds = job.backend, job.request, job.seconds
     what = f"the result of {request.id} for its chord"
@@ -41,9 +47,9 @@ def return_part(job: FinishedJob, result: Any, again: bool, store: Callable[[], 
     body = _held_body(job)
 
     def part() -> bool:
-        """Count it; False where another worker is sending the body."""
-        if again and _counts_blindly(backend) and backend.get_state(request.id) == SUCCESS:
-            return True  # it was counted, most likely; to count it twice would send the body too early
+        """Count the member. Return False if another worker is sending the body."""
+        if again and _uses_bare_counter(backend) and backend.get_state(request.id) == SUCCESS:
+            return True  # probably counted already; counting twice would send the body too early
         store()
         if redis_chords.prepare_count(backend, request, SUCCESS):
             backend.on_chord_part_return(request, SUCCESS, result)
@@ -51,11 +57,11 @@ def return_part(job: FinishedJob, result: Any, again: bool, store: Callable[[], 
 
     deadline = time.monotonic() + redis_chords.get_claim_timeout(backend, body) + seconds if again else 0.0
     errbacks = UnsentStep(job.harness, job.delivery, seconds, "an errback of the chord's body")
-    with held_producer(job.harness.app, seconds, what, errbacks.of_publish):
+    with held_producer(job.harness.app, seconds, what, errbacks.record_message):
         while not hold(part, seconds, what):
             if time.monotonic() > deadline:
-                raise Unpublished(f"another worker is sending the body of chord {request.group}, and does not end")
-            time.sleep(_CHECK_EVERY)
+                raise Unpublished(f"timed out waiting for another worker to send the body of chord {request.group}")
+            time.sleep(_POLL_INTERVAL)
 
 
 def name_bodies(request: Any) -> None:
@@ -67,8 +73,8 @@ def name_bodies(request: Any) -> None:
             name_errbacks(body)
 
 
-def _counts_blindly(backend: Any) -> bool:
-    """Does the backend count parts without knowing which? Redis remembers each part; a database does not count."""
+def _uses_bare_counter(backend: Any) -> bool:
+    """Return whether the backend uses a bare counter, which cannot recognize a duplicate member."""
     return (
         isinstance(backend, BaseKeyValueStoreBackend)
         and bool(backend.implements_incr)
@@ -77,7 +83,7 @@ def _counts_blindly(backend: Any) -> bool:
 
 
 def _held_body(job: FinishedJob) -> Any:
-    """The body as a signature that is held until it is published; put into the request, where Celery looks for it."""
+    """Replace the request's chord body with a signature whose `delay` retries until it is published."""
     backend, request, seconds = job.backend, job.request, job.seconds
     body = request.chord = maybe_signature(request.chord, app=backend.app)
     send = body.apply_async
@@ -86,12 +92,12 @@ def _held_body(job: FinishedJob) -> Any:
         what = f"the body of chord {request.group}"
         unsent = UnsentStep(job.harness, job.delivery, seconds, "the body of the chord")
         try:
-            with held_producer(job.harness.app, seconds, what, unsent.of_publish) as producer:
+            with held_producer(job.harness.app, seconds, what, unsent.record_message) as producer:
                 failpoint("before_send", request.group)
                 hold(lambda: send(args, kwargs), seconds, what)
                 failpoint("after_send", request.group)
-        except HOPELESS as error:
-            unsent.of_signature(dict(body), args, error)
+        except PERMANENT_ERRORS as error:
+            unsent.record_signature(dict(body), args, error)
             raise
         except Unpublished:
             redis_chords.release_body(backend, request.group)
@@ -103,16 +109,15 @@ def _held_body(job: FinishedJob) -> Any:
     return body
 
 
-# With a result backend that can't count, Celery's own task `celery.chord_unlock` sends a chord's body. It is no job and
-# is acknowledged before it works. So a body that is a job is held here while the broker is away; one that can't be sent
-# is a dead letter.
+# Sends the body for backends without native chord support. It is acknowledged early and never redelivered, so a body
+# that is a job is retried in place, then dead-lettered.
 
 
 TASK = "celery.chord_unlock"
 
 
 class BodyUnsent(Exception):
-    """The body is a dead letter: Celery marks it as failed and calls its errbacks."""
+    """The body was dead-lettered. Celery marks it as failed and calls its errbacks."""
 
 
 def install_chord_unlock(harness: Runtime) -> None:
@@ -128,12 +133,14 @@ def install_chord_unlock(harness: Runtime) -> None:
         wrap()
 
 
-def _unlock(harness: Runtime, task: Any, usual: Callable[..., Any], group: Any, body: Any, *a: Any, **kw: Any) -> Any:
+def _unlock(
+    harness: Runtime, task: Any, original: Callable[..., Any], group: Any, body: Any, *a: Any, **kw: Any
+) -> Any:
     made = maybe_signature(body, app=harness.app)
     known = harness.app.tasks.get(getattr(made, "task", None))
     if type(made) is Signature and getattr(known, "is_job", False):
         made.delay = functools.partial(_send, harness, task.request, group, made)
-    return usual(group, made, *a, **kw)
+    return original(group, made, *a, **kw)
 
 
 def _send(harness: Runtime, request: Any, group: Any, body: Any, *args: Any) -> None:
@@ -141,13 +148,13 @@ def _send(harness: Runtime, request: Any, group: Any, body: Any, *args: Any) -> 
     unsent = UnsentStep(harness, _delivery(harness, request), seconds, f"the body of chord {group}")
     what = f"the body of chord {group}"
     try:
-        with held_producer(harness.app, seconds, what, unsent.of_publish) as producer:
+        with held_producer(harness.app, seconds, what, unsent.record_message) as producer:
             hold(lambda: body.apply_async(args), seconds, what)
-    except HOPELESS as error:
-        unsent.of_signature(dict(body), args, error)
+    except PERMANENT_ERRORS as error:
+        unsent.record_signature(dict(body), args, error)
         raise
     except Unpublished as error:
-        unsent.of_signature(dict(body), args, BodyUnsent(str(error)))
+        unsent.record_signature(dict(body), args, BodyUnsent(str(error)))
         raise BodyUnsent(str(error)) from error
     if producer.given_up is not None:
         raise producer.given_up
@@ -155,8 +162,8 @@ def _send(harness: Runtime, request: Any, group: Any, body: Any, *args: Any) -> 
 
 def _delivery(harness: Runtime, request: Any) -> Delivery:
     service = harness.settings.service
-    said = getattr(request, CORRELATION, None) or (request.headers or {}).get(CORRELATION)
-    correlation = said if isinstance(said, str) else None
+    details = getattr(request, CORRELATION, None) or (request.headers or {}).get(CORRELATION)
+    correlation = details if isinstance(details, str) else None
     nothing = Message(b"", None, None, {}, {}, "")
     arrival = Arrival(service, consumer_of(service, TASK), TASK, request.id, nothing, correlation_id=correlation)
     return Delivery(arrival, worker=request.hostname or "")

@@ -9,16 +9,15 @@ from celery import current_task
 
 from harness.brokers.messages import CORRELATION
 
-#: The correlation id of the job whose handler runs now, empty for jobs that have not the same one; None outside of a
-#: handler.
+#: The running handler's correlation ID. Empty for a batch with mixed IDs, and None outside a handler.
 IN_HANDLER: ContextVar[str | None] = ContextVar("harness_correlation", default=None)
-#: That of the job whose next steps are sent now.
+#: The correlation ID of the job whose callbacks are being sent.
 _AFTER_COMMIT: ContextVar[str | None] = ContextVar("harness_correlation_behind", default=None)
 
 
 @contextmanager
 def correlated(correlation_id: str | None) -> Iterator[None]:
-    """Let everything that is published in this block carry `correlation_id`."""
+    """Add `correlation_id` to every message published in this block."""
     token = _AFTER_COMMIT.set(correlation_id)
     try:
         yield
@@ -35,7 +34,7 @@ def add_header(headers: Any = None, **_: Any) -> None:
 
 
 def _correlation_of_plain_task() -> str | None:
-    """A plain task between two jobs has got it in its own message."""
+    """Return the ID from the current plain task's message, so that it survives a plain step between two jobs."""
     request = current_task.request if current_task else None
     headers = getattr(request, "headers", None)
     found = headers.get(CORRELATION) if isinstance(headers, dict) else None

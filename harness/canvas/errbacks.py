@@ -1,8 +1,7 @@
-"""Errbacks of Celery's documented form, `(request, exc, traceback)`, that are jobs.
+"""Support jobs as errbacks with Celery's `(request, exc, traceback)` signature.
 
-Celery calls such a plain task in place. A job is sent: its argument is the failed task's id, as for any other errback,
-and a header says the rest. The header is no part of the job's content: a further delivery of the failed job sends the
-errback again, and may say it in other words.
+Celery calls such errbacks inline, but a job must be sent. Its argument is the failed task's ID, and a header carries
+the rest. The header is excluded from the digest, because a resent errback may describe the same failure differently.
 """
 
 import inspect
@@ -21,18 +20,18 @@ from harness.core.failure import classify
 from harness.core.text import bounded, safe_str
 
 FAILED = "harness_failed"
-#: What a handler may read of the failed task's request, beside its id.
-_OF_REQUEST = ("task", "args", "kwargs", "root_id", "parent_id", "retries", "hostname")
-#: Characters. Together with all other headers it has to fit into one frame of AMQP, 128 KiB.
-_LONGEST = 64_000
+#: Attributes of the failed task's request that the errback receives, besides its ID.
+_REQUEST_FIELDS = ("task", "args", "kwargs", "root_id", "parent_id", "retries", "hostname")
+#: Maximum header length in characters. All headers together must fit in one 128 KiB AMQP frame.
+_MAX_LENGTH = 64_000
 
-#: The request and the error of the job whose errbacks are sent now.
+#: The request and exception of the job whose errbacks are being sent.
 _failed: ContextVar[tuple[Any, BaseException] | None] = ContextVar("harness_failed", default=None)
 
 
 @contextmanager
 def failing(request: Any, error: BaseException) -> Iterator[None]:
-    """Let the errbacks that are sent in this block tell of `error`."""
+    """Attach `request` and `error` to the errbacks sent in this block."""
     token = _failed.set((request, error))
     try:
         yield
@@ -43,20 +42,20 @@ def failing(request: Any, error: BaseException) -> Iterator[None]:
 def headers_of_errback(
     sent: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any], parent_id: Any
 ) -> dict[str, str]:
-    """The header for a job that is sent as an errback of this form; none for any other.
+    """Return the failure header if this call is a three-argument errback, otherwise an empty dict.
 
-    Celery gives an errback the id of the failed task twice: as its first argument and as its parent's.
+    An errback is recognized by its first argument, which equals its parent ID.
     """
     if not args or args[0] is None or args[0] != parent_id or _takes_id_alone(sent, args, kwargs):
         return {}
     request, error = _failed.get() or (current_task.request if current_task else None, None)
-    # In place of the job's own error Celery may have made one of a chord, and handle it now.
-    error = sys.exception() or error or RuntimeError(f"task {parent_id} has failed; its error is not known here")
+    # Celery may be handling a ChordError that replaces the job's own exception.
+    error = sys.exception() or error or RuntimeError(f"task {parent_id} failed with an unknown error")
     return {FAILED: _as_text(request if getattr(request, "id", None) == parent_id else None, error)}
 
 
 def _takes_id_alone(sent: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    """If not, it gets the other form. Where that does not fit either, its dead letter shows what it was called for."""
+    """Return whether the handler accepts the call as is, without `exc` and `traceback`."""
     try:
         sent.bind(*args, **kwargs)
         return True
@@ -65,23 +64,23 @@ def _takes_id_alone(sent: inspect.Signature, args: Sequence[Any], kwargs: Mappin
 
 
 def _as_text(request: Any, error: BaseException) -> str:
-    values = ensure_serializable([getattr(request, name, None) for name in _OF_REQUEST], json.dumps)
-    told, kind = dict(zip(_OF_REQUEST, values, strict=True)), type(error)
-    # As a result backend keeps it, whose code makes the error again.
-    said = {
+    values = ensure_serializable([getattr(request, name, None) for name in _REQUEST_FIELDS], json.dumps)
+    fields, kind = dict(zip(_REQUEST_FIELDS, values, strict=True)), type(error)
+    # The result backend's format, so that `exception_to_python` can rebuild the exception.
+    details = {
         "exc_type": kind.__qualname__,
         "exc_module": kind.__module__,
         "exc_message": ensure_serializable(error.args, json.dumps),
     }
-    text = json.dumps([told, said, classify(error).traceback])
-    if len(text) > _LONGEST:
-        said["exc_message"] = [bounded(safe_str(error), 4096)]
-        text = json.dumps([told | {"args": None, "kwargs": None}, said, classify(error).traceback])
+    text = json.dumps([fields, details, classify(error).traceback])
+    if len(text) > _MAX_LENGTH:
+        details["exc_message"] = [bounded(safe_str(error), 4096)]
+        text = json.dumps([fields | {"args": None, "kwargs": None}, details, classify(error).traceback])
     return str(text)
 
 
 def with_failure(task: Any, args: list[Any], headers: Mapping[str, Any]) -> list[Any]:
-    """The arguments of a job; of an errback of this form with the request, the error and the traceback."""
+    """Expand an errback's first argument to `(request, exc, traceback)` if the failure header is present."""
     if not args or not isinstance(headers.get(FAILED), str):
         return args
     request, error, traceback = json.loads(headers[FAILED])

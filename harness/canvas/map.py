@@ -17,20 +17,22 @@ from harness.canvas.step import name_steps
 from harness.core.errors import Permanent
 from harness.runtime import Runtime
 
-#: The job that sends the items, and the one that gets their results. Both have the id of the message.
+#: The job that sends the items and the job that collects their results. Both use the original message's ID.
 MAP, RESULTS = "harness.map", "harness.results"
 OWN_JOBS = frozenset((MAP, RESULTS))
-#: What a message has behind its job, and the option of a signature for it.
-_NEXT_STEPS = {"callbacks": "link", "chain": "chain", "chord": "chord"}
+#: Maps each callback field of a message to the equivalent signature option.
+_CALLBACK_OPTIONS = {"callbacks": "link", "chain": "chain", "chord": "chord"}
 Payload = tuple[tuple[()], dict[str, Any], dict[str, Any]]
 
 
 def spread(app: Any, headers: Mapping[str, Any], received: Any, queue: str) -> tuple[dict[str, Any], Payload] | None:
-    """Headers and payload of `harness.map`, made of a message of `celery.map` or `celery.starmap`.
+    """Convert a `celery.map` or `celery.starmap` message into a `harness.map` message.
 
-    None for one that maps a plain task. The next step of `harness.map` is a chord. Each item is a job whose id
-    follows from the message's id and the item's position. The body has the message's id and next steps, and its result
-    is the list that Celery's task would return. Where nobody asks for results a group will do.
+    Its callback is a chord, or a group if no results are needed. Each item's ID derives from the message ID and the
+    item's position. The chord's body inherits the message's ID and callbacks and returns the list of results.
+
+    Returns:
+        The new headers and payload, or None if the mapped task is not a job.
     """
     args, kwargs, embed = received
     mapped, items = _parameters(*args, **kwargs)
@@ -42,8 +44,8 @@ def spread(app: Any, headers: Mapping[str, Any], received: Any, queue: str) -> t
         options["headers"] = {TENANT: headers[TENANT]}
     call = CALLS[headers["task"]]
     jobs = [Signature(task, tuple(call(item)), immutable=True, **options) for item in items]
-    next_steps = {option: embed[name] for name, option in _NEXT_STEPS.items() if embed.get(name)}
-    if next_steps or (_counts_chords(app.backend) and not headers.get("ignore_result")):
+    next_steps = {option: embed[name] for name, option in _CALLBACK_OPTIONS.items() if embed.get(name)}
+    if next_steps or (_supports_chords(app.backend) and not headers.get("ignore_result")):
         place = {"task_id": headers["id"], "group_id": headers.get("group"), "group_index": headers.get("group_index")}
         place = {name: value for name, value in place.items() if value is not None}
         body = Signature(RESULTS, link_error=embed.get("errbacks") or [], **options, **place, **next_steps)
@@ -51,13 +53,13 @@ def spread(app: Any, headers: Mapping[str, Any], received: Any, queue: str) -> t
     else:
         step = group(jobs, app=app)
     arguments = {"task": task, "items": items, "joined": bool(next_steps)}
-    # Chain and chord stay, to be failed with a message that is dead. `succeed` leaves them to the body.
+    # Keep chain and chord so that they fail if this message dies. On success, the body sends them.
     payload = (), arguments, {**embed, "callbacks": [step]}
     return {**headers, "task": MAP, "ignore_result": True}, payload
 
 
-def _counts_chords(backend: Any) -> bool:
-    """Can chords be joined there? Not without a result backend, nor with `rpc://`."""
+def _supports_chords(backend: Any) -> bool:
+    """Return whether the result backend supports chords; `rpc://` does not."""
     try:
         backend.ensure_chords_allowed()
     except NotImplementedError:
@@ -66,20 +68,20 @@ def _counts_chords(backend: Any) -> bool:
 
 
 def _parameters(task: Any, it: Any) -> tuple[Any, list[Any]]:
-    """Those of Celery's two tasks, by whatever names or positions."""
+    """Bind the arguments of Celery's map tasks, whether positional or keyword."""
     return task, list(it)
 
 
 def install_map(harness: Runtime, base: type) -> None:
-    """Add the two jobs to the app, and have `map` and `starmap` run each item as a job in eager mode as well."""
+    """Register the two built-in jobs, and make eager `map` and `starmap` run each item as a job."""
     app = harness.app
 
     @app.task(name=MAP, base=base, shared=False, ignore_result=True, store_errors_even_if_ignored=True)  # type: ignore[untyped-decorator]
     def map_job(task: str, items: list[Any], joined: bool) -> None:
-        """Its next steps are the items. `joined`: what comes after those takes all their results."""
-        if joined and not _counts_chords(app.backend):
+        """Do nothing but trigger the items. `joined` means that a later step needs all their results."""
+        if joined and not _supports_chords(app.backend):
             raise Permanent(
-                f"What comes after the map of {task} takes all results: set result_backend, then replay this."
+                f"The step after the map of {task} needs its results: set result_backend, then replay this job."
             )
 
     @app.task(name=RESULTS, base=base, shared=False)  # type: ignore[untyped-decorator]
@@ -96,11 +98,13 @@ def install_map(harness: Runtime, base: type) -> None:
         wrap()
 
 
-def _apply_each(outer: Any, usual: Callable[..., Any], call: Callable[[Any], Iterable[Any]], task: Any, it: Any) -> Any:
-    """Celery's task, called eagerly: a worker gets `harness.map` in its place."""
+def _apply_each(
+    outer: Any, original: Callable[..., Any], call: Callable[[Any], Iterable[Any]], task: Any, it: Any
+) -> Any:
+    """Run an eager map. Workers receive `harness.map` instead."""
     mapped = signature(task, app=outer.app)
     if not getattr(mapped.type, "is_job", False):
-        return usual(task, it)
+        return original(task, it)
     steps = [Signature(mapped.type, tuple(call(item)), app=outer.app) for item in it]
     for position, step in enumerate(steps):
         name_steps(step, outer.request.id, position)

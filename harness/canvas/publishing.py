@@ -1,6 +1,6 @@
-"""Publishing a next step: held while the broker is away, given up when the step itself is at fault.
+"""Retry publishing a callback through a broker outage, but give up if the callback itself is at fault.
 
-`hold` repeats one call. `held_producer` does so for everything that Celery publishes inside of its block.
+`hold` retries one call. `held_producer` applies it to everything that Celery publishes inside a block.
 """
 
 import contextlib
@@ -42,22 +42,22 @@ T = TypeVar("T")
 
 
 class CantBeSent(TypeError):
-    """A step that the broker has refused again and again, while it took what others sent."""
+    """The broker is reachable but keeps rejecting this callback."""
 
 
 class Incomplete(CantBeSent):
-    """A step of which no message can be made, because a part of it is not known."""
+    """No message can be built because part of the callback is unknown."""
 
 
 class Unpublished(BaseException):
-    """A next step was not sent: the message of its job must come again.
+    """A callback was not sent, so its job's message must be redelivered.
 
-    It is no Exception, because Celery's code in between takes those for the step's own failure and gives the step up.
+    This is a BaseException because Celery would treat an Exception as the callback's own failure and drop it.
     """
 
 
-#: Errors that stay: the step itself can't be sent. Anything else counts as an outage.
-HOPELESS = (
+#: Errors that no retry can fix. Any other error is treated as an outage.
+PERMANENT_ERRORS = (
     SerializationError,
     SerializerNotInstalled,
     TypeError,
@@ -68,15 +68,15 @@ HOPELESS = (
     RecursionError,
     NotImplementedError,
     ImproperlyConfigured,
-    # The broker's protocol, or the result backend's, has no form for it.
+    # The broker's or result backend's protocol cannot represent a value.
     struct.error,
     FrameSyntaxError,
     DataError,
 )
-#: Errors that may pass, or may be the step's own fault: it is given up when the broker serves others meanwhile. Else
-#: the job's message would come again for ever, and hold a process each time. An AttributeError is kombu's for a lost
-#: connection, and anybody's for a step of the wrong shape; the others are the broker's answers to what a step wants.
-GIVEN_UP = (
+#: Errors that can mean either an outage or a bad callback. They count as permanent if the broker is reachable;
+#: otherwise the message would be redelivered forever. kombu raises AttributeError for a lost connection, but so does a
+#: malformed signature.
+AMBIGUOUS_ERRORS = (
     AttributeError,
     MemoryError,
     NoRoute,
@@ -86,55 +86,62 @@ GIVEN_UP = (
     ContentTooLarge,
     InvalidPath,
     AMQPNotImplementedError,
-    # With these RabbitMQ closes the connection: for a header or a property that it fails over, among others.
+    # RabbitMQ closes the connection with these, for example over an invalid header or property.
     FrameError,
     InvalidCommand,
     UnexpectedFrame,
     NotAllowed,
     InternalError,
 )
-#: The answer of a full queue. It may pass, so the step is held for as long as in any outage; then it is given up.
-_REFUSED = (MessageNacked,)
-#: After so many failures in a row the broker is asked whether it serves others.
-GIVEN_UP_AFTER = 4
-#: The answer of a Redis result backend where a key that it needs holds something else, which stays so.
+#: A full queue. Retried for as long as an outage, then treated as permanent.
+_QUEUE_FULL = (MessageNacked,)
+#: Consecutive ambiguous failures after which the broker is probed.
+PROBE_AFTER = 4
+#: A Redis result backend's reply when a key holds the wrong type, which is permanent.
 _WRONG_TYPE = "WRONGTYPE"
 
 
 def hold(do: Callable[[], T], seconds: float, what: str) -> T:
-    """Call `do` until it succeeds, and return its value. Raises Unpublished after `seconds`, and at a soft time limit.
+    """Retry `do` until it succeeds, and return its result. PERMANENT_ERRORS propagate immediately.
 
-    Raises what is HOPELESS at once, and CantBeSent where the broker serves others. `what` is for the log.
+    Args:
+        do: The operation.
+        seconds: How long to keep retrying.
+        what: A description for logs and errors.
+
+    Raises:
+        Unpublished: `seconds` elapsed, or the soft time limit was reached.
+        CantBeSent: The broker is reachable but keeps rejecting the message.
     """
     retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception(_may_pass),
+        retry=tenacity.retry_if_exception(_is_transient),
         wait=tenacity.wait_random_exponential(multiplier=0.1, max=3),
         stop=tenacity.stop_any(tenacity.stop_after_delay(seconds), _StepAtFault()),
         before_sleep=lambda state: _log_first(state, what),
     )
     try:
-        return retrying(lambda: plainly(do))
+        return retrying(lambda: call_backend(do))
     except tenacity.RetryError as error:
         cause = error.last_attempt.exception()
-        if _may_be_at_fault(cause) or isinstance(unwrapped(cause), _REFUSED):
-            raise CantBeSent(f"{what} can't be sent: {text_of(cause)}") from cause
+        if _may_be_at_fault(cause) or isinstance(unwrapped(cause), _QUEUE_FULL):
+            raise CantBeSent(f"{what} can't be sent: {format_error(cause)}") from cause
         raise Unpublished(f"{what} could not be sent for {seconds:g} s ({type(cause).__name__})") from cause
     except SoftTimeLimitExceeded as error:
         raise Unpublished(f"{what} could not be sent before the soft time limit") from error
 
 
-def plainly(do: Callable[[], T]) -> T:
-    """What `do` returns; a hopeless answer of a Redis result backend is a TypeError."""
+def call_backend(do: Callable[[], T]) -> T:
+    """Call `do`, converting Redis's WRONGTYPE reply to a TypeError so that it counts as permanent."""
     try:
         return do()
     except ResponseError as error:
         if not str(error).startswith(_WRONG_TYPE):
             raise
-        raise TypeError(f"a key of the result backend holds something else: {error}") from error
+        raise TypeError(f"a result backend key has the wrong type: {error}") from error
 
 
 class _StepAtFault(tenacity.stop.stop_base):
-    """Stops where only the step itself can be at fault: it fails again and again, while the broker answers."""
+    """Stop retrying when a callback keeps failing although the broker is reachable."""
 
     def __init__(self) -> None:
         self.failures = 0
@@ -142,32 +149,32 @@ class _StepAtFault(tenacity.stop.stop_base):
     def __call__(self, state: tenacity.RetryCallState) -> bool:
         error = state.outcome.exception() if state.outcome is not None else None
         self.failures = self.failures + 1 if _may_be_at_fault(error) else 0
-        if self.failures < GIVEN_UP_AFTER:
+        if self.failures < PROBE_AFTER:
             return False
-        self.failures = 0  # where it does not answer, it is asked again after as many failures
-        return broker_answers()
+        self.failures = 0
+        return is_broker_reachable()
 
 
 def _may_be_at_fault(error: BaseException | None) -> bool:
-    """Is the error one of the step's own? kombu wraps some, such as a KeyError on a Redis-protocol broker."""
+    """Return whether the callback may have caused the error, including errors that kombu wrapped."""
     wrapped = unwrapped(error)
     if wrapped is not None and sqs.is_rejection(wrapped):
         return True
-    return isinstance(wrapped, GIVEN_UP) or (wrapped is not error and isinstance(wrapped, HOPELESS))
+    return isinstance(wrapped, AMBIGUOUS_ERRORS) or (wrapped is not error and isinstance(wrapped, PERMANENT_ERRORS))
 
 
 def unwrapped(error: BaseException | None) -> BaseException | None:
-    """The error that kombu has wrapped because it takes it for a broken connection; else the error itself."""
+    """Return the cause of kombu's OperationalError, or any other error unchanged."""
     return error.__cause__ if isinstance(error, OperationalError) and error.__cause__ is not None else error
 
 
-def text_of(error: BaseException | None) -> str:
-    """The type and the text of an error."""
+def format_error(error: BaseException | None) -> str:
+    """Format an error as its type and message."""
     return f"{type(error).__name__}: {error}" if f"{error}" else type(error).__name__
 
 
-def broker_answers() -> bool:
-    """Does the broker take a connection of its own now?"""
+def is_broker_reachable() -> bool:
+    """Return whether the broker accepts a new connection."""
     try:
         with current_app.connection_for_write() as connection:
             connection.ensure_connection(max_retries=1, timeout=5, reraise_as_library_errors=False)
@@ -176,31 +183,30 @@ def broker_answers() -> bool:
         return False
 
 
-def _may_pass(error: BaseException) -> bool:
-    return isinstance(error, Exception) and not isinstance(error, (*HOPELESS, SoftTimeLimitExceeded))
+def _is_transient(error: BaseException) -> bool:
+    return isinstance(error, Exception) and not isinstance(error, (*PERMANENT_ERRORS, SoftTimeLimitExceeded))
 
 
 def _log_first(state: tenacity.RetryCallState, what: str) -> None:
     if state.attempt_number == 1 and state.outcome is not None:
-        # The type alone: a broker's error may quote the message.
-        log.warning("%s can't be sent now, holding it: %s", what, type(state.outcome.exception()).__name__)
+        # Log only the type: a broker error may quote the payload.
+        log.warning("%s can't be sent now, retrying: %s", what, type(state.outcome.exception()).__name__)
 
 
-# Celery's canvas publishes with whatever `app.producer_or_acquire` hands out. So a group whose second member can't be
-# sent still sends the third, and what Celery itself sends (a chord's body, the errbacks of a body) is held as well.
+# Celery's canvas gets its producer from `app.producer_or_acquire`. Retrying there covers each group member separately,
+# as well as the chord bodies and errbacks that Celery sends itself.
 
 
-#: kombu's own retries, in which it opens a connection that has gone stale.
+#: Just enough kombu retries to reopen a stale connection.
 _RETRY_POLICY = {"max_retries": 2, "interval_start": 0, "interval_step": 0.2, "interval_max": 0.2}
-#: Called with the body, the publishing's options and the error of a message that can never be sent.
+#: Receives the body, publish options and error of a message that can never be sent.
 OnGivenUp = Callable[[Any, dict[str, Any], Exception], None]
 
 
 class HeldProducer:
-    """Stands where Celery's sender has its producer.
+    """A producer that publishes each message through `hold`, using a real producer from `acquire`.
 
-    `acquire` hands out a real one. `seconds` and `what` are `hold`'s. `given_up` is the error of a message that could
-    not be sent: it is not raised, so that the other members of a group are sent.
+    A permanent error is stored in `given_up` instead of raised, so that a group's remaining members are still sent.
     """
 
     def __init__(self, app: Celery, acquire: Any, seconds: float, what: str, give_up: OnGivenUp) -> None:
@@ -209,25 +215,25 @@ class HeldProducer:
 
     @property
     def connection(self) -> Any:
-        """Celery asks it for the types of its errors; it is never opened."""
+        """An unopened connection, from which Celery reads the transport's error types."""
         return self.app.connection_for_write()
 
     def revive(self, _: Any) -> None:
-        """Celery's sender calls this between its own retries; each call of `publish` takes a producer of its own."""
+        """Do nothing: each publish acquires a fresh producer."""
 
     def publish(self, body: Any, **options: Any) -> None:
-        """Publish a task's message, or give it up. Raises Unpublished."""
+        """Publish a message, or pass it to `give_up` on a permanent error. Raises Unpublished."""
         headers = options.get("headers") or {}
         if not ("task" in headers and "id" in headers):
-            with contextlib.suppress(Exception):  # an event for monitors, which may be lost
+            with contextlib.suppress(Exception):  # monitoring events are best effort
                 self._publish(body, options)
             return
         if options.get("retry"):
-            # `hold` does the waiting. The policy of a signature may have no end.
+            # `hold` bounds the wait; a signature's own retry policy may be unlimited.
             options["retry_policy"] = _RETRY_POLICY
         try:
             hold(lambda: self._publish(body, options), self.seconds, self.what)
-        except HOPELESS as error:
+        except PERMANENT_ERRORS as error:
             self.given_up = error
             self._give_up(body, options, error)
 
@@ -245,7 +251,7 @@ _HELD: ContextVar[HeldProducer | None] = ContextVar("harness_held_producer", def
 
 @contextmanager
 def held_producer(app: Celery, seconds: float, what: str, give_up: OnGivenUp) -> Iterator[HeldProducer]:
-    """Whatever is published inside of the block is held. `give_up` is called for a message that can never be sent."""
+    """Retry everything published in this block. `give_up` receives each message that can never be sent."""
     producer = HeldProducer(app, _install(app), seconds, what, give_up)
     token = _HELD.set(producer)
     try:
@@ -255,7 +261,7 @@ def held_producer(app: Celery, seconds: float, what: str, give_up: OnGivenUp) ->
 
 
 class _Acquire:
-    """`app.producer_or_acquire`, which hands out the held producer inside of `held_producer`."""
+    """Wrap `app.producer_or_acquire` to return the retrying producer inside `held_producer`."""
 
     def __init__(self, real: Any) -> None:
         self.real = real
@@ -266,7 +272,7 @@ class _Acquire:
 
 
 def _install(app: Celery) -> Any:
-    """Put ours in place of `app.producer_or_acquire`, once; returns the app's own."""
+    """Wrap `app.producer_or_acquire` once, and return the original."""
     found = app.producer_or_acquire
     if isinstance(found, _Acquire):
         return found.real

@@ -1,4 +1,4 @@
-"""One next step: its stable id, the result that it takes, and how it is sent."""
+"""Send a single callback, derive its deterministic ID, and encode the result that it receives."""
 
 import logging
 from collections.abc import Callable, Iterable, MutableMapping
@@ -11,7 +11,7 @@ from celery.backends.base import DisabledBackend
 from celery.canvas import maybe_signature
 from kombu.utils import json
 
-from harness.canvas.publishing import HOPELESS, CantBeSent, held_producer, hold
+from harness.canvas.publishing import PERMANENT_ERRORS, CantBeSent, held_producer, hold
 from harness.canvas.unsent import UnsentStep
 from harness.core.failpoints import failpoint
 from harness.delivery.types import Delivery
@@ -21,13 +21,13 @@ log = logging.getLogger("harness")
 
 
 class FinishedJob:
-    """One job whose outcome is committed. `task` is None where this worker does not know it."""
+    """A job whose outcome is committed. `task` is None if this worker has not registered the task."""
 
     def __init__(self, harness: Runtime, task: Any, delivery: Delivery, request: Any) -> None:
         self.harness, self.task, self.delivery, self.request = harness, task, delivery, request
         self.backend = task.backend if task is not None else harness.app.backend
         self.seconds = harness.settings.limits.outage_hold
-        #: Of a duplicate: when the job was done.
+        #: For a duplicate delivery, the time at which the job completed.
         self.ended: datetime | None = None
 
     def send(
@@ -39,70 +39,80 @@ class FinishedJob:
         again: bool = False,
         **options: Any,
     ) -> Exception | None:
-        """Have `do` send the step `signature`. Its ids follow from the job's id and from `which` step it is ("link 0").
+        """Assign deterministic IDs to a callback and send it.
 
-        `args` and `options` are what `do` adds to it. `again`: for a duplicate. It skips steps that are dead letters
-        already: else a message with many of them, over which its process is killed, would never come to its end.
+        Args:
+            signature: The callback.
+            which: Its position, such as "link 0". IDs derive from this and the job's ID.
+            args: The arguments that `do` adds, for the dead letter.
+            do: Publishes the signature.
+            again: True for a duplicate delivery. Callbacks that are already dead letters are skipped, so that a message
+                with many of them makes progress even if its process is killed repeatedly.
+            **options: The options that `do` adds, for the dead letter.
 
-        A step that can't be sent is a dead letter when this returns, and the error is returned. Raises Unpublished.
+        Returns:
+            The error if the callback was dead-lettered, otherwise None.
+
+        Raises:
+            Unpublished: The broker remained unavailable.
         """
         unsent = UnsentStep(self.harness, self.delivery, self.seconds, which)
         key, named = self.delivery.key, signature
 
         def send() -> None:
             nonlocal named
-            named = name_steps(_as_signature(signature), key.consumer, key.job_id, *id_path_of(which))
+            named = name_steps(_as_signature(signature), key.consumer, key.job_id, *parse_position(which))
             do(maybe_signature(named, app=self.harness.app))
 
-        what = f"a next step of job {self.request.id}"
+        what = f"a callback of job {self.request.id}"
         try:
             if again and unsent.is_dead(
-                name_steps(_as_signature(signature), key.consumer, key.job_id, *id_path_of(which))
+                name_steps(_as_signature(signature), key.consumer, key.job_id, *parse_position(which))
             ):
                 return self._given_up(CantBeSent(f"{which} of job {key.job_id} could not be sent before"))
-            with held_producer(self.harness.app, self.seconds, what, unsent.of_publish) as producer:
+            with held_producer(self.harness.app, self.seconds, what, unsent.record_message) as producer:
                 failpoint("before_send", self.request.id)
                 hold(send, self.seconds, what)
                 failpoint("after_send", self.request.id)
             return self._given_up(producer.given_up)
-        except HOPELESS as error:
+        except PERMANENT_ERRORS as error:
             made = named if isinstance(named, dict) else {}
-            unsent.of_signature({**made, "options": {**(made.get("options") or {}), **options}}, args, error)
+            unsent.record_signature({**made, "options": {**(made.get("options") or {}), **options}}, args, error)
             return self._given_up(error)
 
     def _given_up(self, error: Exception | None) -> Exception | None:
         if error is not None:
             kind = type(error.__cause__ or error).__name__
-            log.warning("a next step of job %s can't be sent, and is a dead letter: %s", self.request.id, kind)
+            log.warning("a callback of job %s can't be sent and was dead-lettered: %s", self.request.id, kind)
         return error
 
     def is_stored(self) -> bool:
-        """Is its result stored in a result backend?"""
+        """Return whether the job's result belongs in a result backend."""
         return not isinstance(self.backend, DisabledBackend) and not self._ignored()
 
     def has_result(self) -> bool:
-        """Is a success stored under its id?"""
+        """Return whether the result backend has a success under the job's ID."""
         if isinstance(self.backend, DisabledBackend) or not self.backend.persistent:
             return False
         return bool(self.backend.get_state(self.request.id) == states.SUCCESS)
 
     def stored_error(self) -> Exception | None:
-        """The error that is stored as its result, if there is one."""
+        """Return the exception stored in the result backend, if any."""
         if isinstance(self.backend, DisabledBackend) or not self.backend.persistent:
             return None
         meta = self.backend.get_task_meta(self.request.id)
         error = meta.get("result") if meta.get("status") in (states.FAILURE, states.REVOKED) else None
         return error if isinstance(error, Exception) else None
 
-    def by_the_way(self, do: Callable[[], None], passes: tuple[type[Exception], ...] = ()) -> None:
-        """Call `do` and log its error, unless it `passes`: a result backend that is away must not hold a message."""
+    def best_effort(self, do: Callable[[], None], reraise: tuple[type[Exception], ...] = ()) -> None:
+        """Call `do`, logging any error not in `reraise`. An unavailable result backend must not block the message."""
         try:
             do()
-        except passes:
+        except reraise:
             raise
         except Exception as error:
             kind = type(error).__name__
-            log.warning("the end of job %s is not in the result backend: %s", self.request.id, kind)
+            log.warning("could not store the outcome of job %s in the result backend: %s", self.request.id, kind)
 
     def _ignored(self) -> bool:
         requested = vars(self.request).get("ignore_result")  # Context has a class-level default
@@ -111,26 +121,26 @@ class FinishedJob:
 
 def _as_signature(signature: Any) -> Any:
     if not isinstance(signature, dict):
-        raise TypeError(f"no signature: {type(signature).__name__}")
+        raise TypeError(f"A callback must be a signature, got {type(signature).__name__}")
     return signature
 
 
-# The ids of next steps are the same at each delivery, so that a step that is sent again is a duplicate. Celery gives a
-# linked signature a new id each time. Steps of a chain and members of a chord keep those that the producer gave them.
+# Celery gives a link a random ID each time it fires. Derived IDs let the fence deduplicate a resent callback instead.
+# Chain steps and chord members keep the IDs that the producer assigned.
 
 
-_SPACE = UUID("6c0f0d3c-51c2-5e0b-9f1e-0f6f6f1c7a3e")
+_NAMESPACE = UUID("6c0f0d3c-51c2-5e0b-9f1e-0f6f6f1c7a3e")
 Signature = MutableMapping[str, Any]
 
 
-def id_path_of(which: str) -> tuple[object, ...]:
-    """What the ids of a step are made from: ("link", "0")."""
+def parse_position(which: str) -> tuple[object, ...]:
+    """Split a position such as "link 0" into the components that its IDs derive from."""
     kind, _, position = which.partition(" ")
     return (kind, position) if position else (kind,)
 
 
 def name_steps(signature: Signature, *path: object) -> Signature:
-    """Give every task in `signature` that has no id one that follows from `path`; changed in place and returned."""
+    """Derive an ID from `path` for every task in `signature` that has none. Modifies and returns `signature`."""
     options = signature.setdefault("options", {})
     parts = signature.get("kwargs") or {}
     match signature.get("subtask_type"):
@@ -154,7 +164,7 @@ def name_steps(signature: Signature, *path: object) -> Signature:
 
 
 def name_errbacks(body: Signature) -> None:
-    """Give the errbacks of a chord's body ids that follow from the body's own."""
+    """Derive the IDs of a chord body's errbacks from the body's ID."""
     options = body.get("options") or {}
     errbacks = options.get("link_error") or ()
     for position, errback in enumerate(errbacks if isinstance(errbacks, (list, tuple)) else [errbacks]):
@@ -170,22 +180,22 @@ def _name_all_steps(signatures: Any, *path: object) -> None:
 
 
 def _step_id(*path: object) -> str:
-    return str(uuid5(_SPACE, "\0".join(map(str, path))))
+    return str(uuid5(_NAMESPACE, "\0".join(map(str, path))))
 
 
-# A job's result as its fence keeps it: a duplicate answers with it, or sends the next steps once more.
+# The fence stores a job's result so that a duplicate delivery can return it and resend the callbacks.
 
 
 class NotKept:
-    """In place of a result that nothing needed when the job ran. So no step that needs it has been sent."""
+    """Sentinel for a result that was not stored because nothing needed it when the job ran."""
 
 
-class HandedOn(NotKept):
-    """In place of a result that has no form as JSON. Only the delivery that ran the handler can pass it on."""
+class NotSerializable(NotKept):
+    """Sentinel for a result that is not JSON serializable. Only the delivery that ran the handler has it."""
 
 
 def keep_result(result: Any) -> bytes:
-    """The result as JSON, as Celery writes it; no bytes for one that has no such form, which changes no outcome."""
+    """Encode a result with Celery's JSON encoder. Return empty bytes if it is not serializable."""
     try:
         return str(json.dumps(result)).encode("utf-8")
     except Exception:
@@ -193,21 +203,21 @@ def keep_result(result: Any) -> bytes:
 
 
 def kept_result(kept: object) -> Any:
-    """The result that `keep_result` was given, NotKept or HandedOn."""
+    """Decode a stored result, or return `NotKept` or `NotSerializable`."""
     if not isinstance(kept, (bytes, bytearray, memoryview)):
         return NotKept
     try:
         return json.loads(bytes(kept))
     except Exception:
-        return HandedOn
+        return NotSerializable
 
 
 def first_result(stored: object) -> Any:
-    """The result that the fence has kept of the first run; None where it has none."""
+    """Return the stored result of the first run, or None if there is none."""
     result = kept_result(stored)
     return result if is_known_result(result) else None
 
 
 def is_known_result(result: Any) -> bool:
-    """Is it a result, and neither NotKept nor HandedOn?"""
-    return result is not NotKept and result is not HandedOn
+    """Return whether `result` is a real value rather than a sentinel."""
+    return result is not NotKept and result is not NotSerializable

@@ -1,7 +1,7 @@
-"""A next step that can never be sent becomes a dead letter of its own: else nothing would show where the work ended.
+"""Record a callback that can never be sent as a dead letter of its own. See `UnsentStep`.
 
-Begin with `UnsentStep`. A step that is no job of this service is kept under a key that no message can name. When an
-operator replays it, the relay hands it to the broker once, because no worker would ever take its row out of the inbox.
+If the callback is not a job of this service, no worker would ever delete its inbox row, so on replay the relay
+publishes it once and deletes the row itself.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -14,7 +14,7 @@ from kombu import compression
 from kombu.serialization import dumps
 
 from harness.brokers.messages import CORRELATION, NO_TASK, ORDERING_KEY, TENANT, arguments_of
-from harness.canvas.publishing import Incomplete, hold, text_of, unwrapped
+from harness.canvas.publishing import Incomplete, format_error, hold, unwrapped
 from harness.core.digest import conflict_id, digest_of_json, same_content
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import Message, job_key, jsonable
@@ -32,15 +32,18 @@ from harness.store.inbox import Arrival, consumer_of
 from harness.store.store import Store
 
 _PROPERTIES = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id")
-_NO_BYTES = "no message could be made of it, so that there is nothing to replay; its arguments are in the payload"
+_NO_BYTES = "no message could be built, so there is nothing to replay; its arguments are in the payload"
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A step as far as it could be made. `consumer`: of a job of this service, None for any other task.
+    """An unsent callback.
 
-    `matches(digest)`: is it one of these arguments, however they were written? `view` shows them to people. `parent` is
-    the job whose next step it is: `job_id`, `task`, `consumer`.
+    Attributes:
+        consumer: None unless the callback is a job of this service.
+        matches: Returns whether a stored digest belongs to equivalent arguments.
+        view: The arguments as shown to operators.
+        parent: The `job_id`, `task` and `consumer` of the job that triggered the callback.
     """
 
     service: str
@@ -74,13 +77,13 @@ class Step:
 
 
 class UnsentStep:
-    """Writes the dead letter of a step of one job. `which` is the step: "link 0", "chain"."""
+    """Write the dead letter for one callback. `which` is its position, such as "link 0" or "chain"."""
 
     def __init__(self, harness: Runtime, delivery: Delivery, seconds: float, which: str) -> None:
         self.harness, self.delivery, self.seconds, self.which = harness, delivery, seconds, which
 
-    def of_publish(self, body: Any, options: Mapping[str, Any], error: Exception) -> None:
-        """A message that Celery has made, and that can't be encoded or is refused by the broker. Raises Unpublished."""
+    def record_message(self, body: Any, options: Mapping[str, Any], error: Exception) -> None:
+        """Record a message that could not be encoded or that the broker rejected. Raises Unpublished."""
         headers = dict(options.get("headers") or {})
         properties = {key: options[key] for key in _PROPERTIES if options.get(key) is not None}
         args, kwargs = (body[0], body[1]) if isinstance(body, (tuple, list)) and len(body) > 1 else ((), {})
@@ -89,8 +92,8 @@ class UnsentStep:
         route = {"exchange": str(getattr(exchange, "name", exchange) or ""), "routing_key": options.get("routing_key")}
         self._write(message, {"args": args, "kwargs": kwargs, "step": self.which, **route}, error)
 
-    def of_signature(self, signature: Mapping[str, Any], args: Sequence[Any], error: Exception) -> None:
-        """A step of which Celery could not make a message. Raises Unpublished."""
+    def record_signature(self, signature: Mapping[str, Any], args: Sequence[Any], error: Exception) -> None:
+        """Record a signature from which Celery could not build a message. Raises Unpublished."""
         options = signature.get("options") or {}
         own = self.delivery.arrival
         headers = {
@@ -108,13 +111,13 @@ class UnsentStep:
         )
         queue = options.get("queue")
         queue = str(getattr(queue, "name", queue) or self.harness.app.conf.task_default_queue)
-        # A group is no message, but several.
+        # A nested canvas is several messages, so it cannot be stored for replay.
         alone = signature.get("subtask_type") is None and not isinstance(error, Incomplete)
         message = self._message(body if alone else None, options, headers, {}, queue)
         self._write(message, {"args": body[0], "kwargs": body[1], "step": self.which, "options": options}, error)
 
     def is_dead(self, signature: Mapping[str, Any]) -> bool:
-        """Is the step, whose id is set, a dead letter because it could not be sent? Raises Unpublished."""
+        """Return whether this callback already has an open dead letter for being unsendable. Raises Unpublished."""
         job_id, task = (signature.get("options") or {}).get("task_id"), signature.get("task")
         if not isinstance(job_id, str) or not isinstance(task, str) or signature.get("subtask_type"):
             return False
@@ -126,7 +129,7 @@ class UnsentStep:
                 letter = self.harness.store.dead_letters.open_of(session, key)
             return letter is not None and not letter.attempts and not letter.deliveries
 
-        return hold(read, self.seconds, f"the dead letter of a next step of job {self.delivery.key.job_id}")
+        return hold(read, self.seconds, f"the dead letter of a callback of job {self.delivery.key.job_id}")
 
     def _consumer(self, task: str) -> str | None:
         spec = self._spec(task)
@@ -154,7 +157,7 @@ class UnsentStep:
         properties: dict[str, Any],
         queue: str,
     ) -> Message:
-        """The message; without a body where it has no form as bytes, or `body` is None."""
+        """Build the message to store. Its body is empty if `body` is None or cannot be serialized."""
         headers, properties = _storable(headers), _storable(properties)
         try:
             if body is None:
@@ -169,7 +172,7 @@ class UnsentStep:
         return Message(data, content_type, encoding, headers, properties, bounded(queue, 255))
 
     def _queue(self, headers: Mapping[str, Any], options: Mapping[str, Any]) -> str:
-        """Where a replay sends it: never to an exchange that the step names, because the relay knows queues only."""
+        """Choose the queue for a replay. The relay publishes only to queues, never to exchanges."""
         for queue in options.get("declare") or ():
             if name := getattr(queue, "name", None):
                 return str(name)
@@ -189,10 +192,10 @@ class UnsentStep:
         letter_id = hold(
             lambda: write_unsent(harness.database, harness.store, step, failure, self.delivery.worker, limits),
             self.seconds,
-            f"the dead letter of a next step of job {self.delivery.key.job_id}",
+            f"the dead letter of a callback of job {self.delivery.key.job_id}",
         )
         if letter_id is not None:
-            harness.report(event_of(step.arrival, Dead(reason_of(failure), 0, failure, letter_id)))
+            harness.report(event_of(step.arrival, Dead(get_reason(failure), 0, failure, letter_id)))
 
     def _step(self, message: Message, view: Mapping[str, Any]) -> Step:
         own, headers = self.delivery.arrival, message.headers
@@ -205,7 +208,7 @@ class UnsentStep:
             job_id=job_key(headers.get("id"), repr(view).encode("utf-8", "replace")),
             message=message,
             digest=_digest(self.harness.app, message),
-            priority=_small(message.properties.get("priority")),
+            priority=_to_smallint(message.properties.get("priority")),
             tenant=_text(headers.get(TENANT)),
             ordering_key=_text(headers.get(ORDERING_KEY)),
             correlation_id=_text(headers.get(CORRELATION)) or own.correlation_id,
@@ -215,10 +218,10 @@ class UnsentStep:
         )
 
     def _failure(self, step: Step, error: Exception) -> Failure:
-        """Its kind is `broker` where the broker refuses the message, `undecodable` where none could be made."""
+        """Classify the failure as `broker` if there is a message to replay, otherwise as `undecodable`."""
         cause = unwrapped(error.__cause__ or error) or error
         own = self.delivery.arrival
-        text = f"{self.which} of job {own.job_id} ({own.task}) can't be sent: {text_of(cause)}"
+        text = f"{self.which} of job {own.job_id} ({own.task}) can't be sent: {format_error(cause)}"
         whole = bool(step.message.body)
         return Failure(
             Kind.broker if whole else Kind.undecodable,
@@ -230,7 +233,7 @@ class UnsentStep:
 
 
 def _storable(values: dict[str, Any]) -> dict[str, Any]:
-    """The headers or properties as the tables keep them; as text where they have no such form."""
+    """Return headers or properties in a storable form, falling back to their repr."""
     try:
         inbox.dumps(values)
         return values
@@ -240,14 +243,14 @@ def _storable(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _digest(app: Any, message: Message) -> bytes | None:
-    """As the worker that runs it makes it."""
+    """Compute the digest that a worker would compute, or return None if the message cannot be decoded."""
     try:
         return digest_of(*arguments_of(app, message))
     except Exception:
         return None
 
 
-def _small(value: object) -> int:
+def _to_smallint(value: object) -> int:
     return value if type(value) is int and -32_768 <= value <= 32_767 else 0
 
 
@@ -255,33 +258,35 @@ def _text(value: object) -> str | None:
     return bounded(value, 1000) if isinstance(value, str) else None
 
 
-# The dead letter, in a transaction of its own.
-
-
 def write_unsent(
     database: Database, store: Store, step: Step, failure: Failure, worker: str, limits: Limits
 ) -> int | None:
-    """Write fence, dead letter and audit row of a step; returns the id of the dead letter.
+    """Write a callback's fence, dead letter and audit entry in one transaction.
 
-    None where its job is known: it was sent before, waits in the inbox, or is a dead letter. Where the id is that of a
-    job with other arguments, the dead letter has an id of its own (`conflict`), as if the step had been delivered.
-    Raises DatabaseUnavailable, and DBAPIError where another transaction holds the fence for too long.
+    If its ID was already used with different arguments, it is recorded as a `conflict` under a derived ID.
+
+    Returns:
+        The dead letter's ID, or None if the callback has already run, is in the inbox or is dead.
+
+    Raises:
+        DatabaseUnavailable: PostgreSQL cannot be reached.
+        DBAPIError: Another transaction held the fence past the lock timeout.
     """
     try:
         return _write(database, store, step, step.job_id, failure, worker, limits)
-    except _Known as found:
+    except _AlreadyExists as found:
         if found.digest is None or step.digest is None or step.matches(found.digest):
             return None
-    text = f"{failure.message}; and its id is that of a job with other arguments, which is not touched"
+    text = f"{failure.message}; its ID was already used with different arguments, and that job is unaffected"
     other = Failure(Kind.conflict, failure.error_type, text, failure.traceback, "conflict")
     try:
         return _write(database, store, step, conflict_id(step.job_id, step.digest), other, worker, limits)
-    except _Known:
+    except _AlreadyExists:
         return None  # this conflict is a dead letter already
 
 
-class _Known(Exception):
-    """Rolls back: there is a job of this id already. `digest` is that of its arguments, None where it is not known."""
+class _AlreadyExists(Exception):
+    """Roll back because a job with this ID exists. `digest` is its argument digest, if known."""
 
     def __init__(self, digest: bytes | None) -> None:
         self.digest = digest
@@ -291,7 +296,7 @@ def _write(
     database: Database, store: Store, step: Step, job_id: str, failure: Failure, worker: str, limits: Limits
 ) -> int | None:
     arrival = replace(step.arrival, job_id=job_id)
-    key, reason = Key(job_id, arrival.consumer), reason_of(failure)
+    key, reason = Key(job_id, arrival.consumer), get_reason(failure)
     entry = failure.to_dict() | {
         "at": datetime.now(UTC).isoformat(timespec="milliseconds"),
         "attempt": 0,
@@ -302,9 +307,9 @@ def _write(
         wait = limits.fence_wait_ms
         if not store.fence.take(session, key, FenceState.DEAD, relayed=False, digest=step.digest, wait_ms=wait):
             fence = store.fence.look(session, key)
-            raise _Known(None if fence is None else fence.digest)
+            raise _AlreadyExists(None if fence is None else fence.digest)
         if (row := store.inbox.find(session, key)) is not None:
-            raise _Known(row.digest or digest_of_json(row.message))
+            raise _AlreadyExists(row.digest or digest_of_json(row.message))
         letter_id = store.dead_letters.write(
             session,
             arrival,
@@ -328,8 +333,8 @@ def _write(
     return letter_id
 
 
-def reason_of(failure: Failure) -> Reason:
-    """Why the step is dead."""
+def get_reason(failure: Failure) -> Reason:
+    """Return the dead letter reason for a failure."""
     verdict = decide(failure, 1, Policy())
-    assert isinstance(verdict, GiveUp), "a step that can't be sent is not tried again by itself"
+    assert isinstance(verdict, GiveUp), "an unsendable callback is never retried automatically"
     return verdict.reason

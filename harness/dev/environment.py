@@ -1,4 +1,4 @@
-"""Which servers the environment or the app names, and the file that names those of a run to other shells."""
+"""Read the server URLs that an app is configured with, and export a dev run's URLs to other shells."""
 
 import os
 import shlex
@@ -19,23 +19,23 @@ from harness.dev.server import write_secret
 DATABASE = "HARNESS_DATABASE_URL"
 BROKER = "CELERY_BROKER_URL"
 RESULTS = "CELERY_RESULT_BACKEND"
-#: Whose variables a shell has: the folder of the run that wrote them.
+#: The data folder of the dev run that set these variables.
 FOLDER = "HARNESS_DEV_FOLDER"
-#: Where an app names a broker to read from, or to write to, beside CELERY_BROKER_URL.
-BROKERS_APART = {"broker_read_url": "CELERY_BROKER_READ_URL", "broker_write_url": "CELERY_BROKER_WRITE_URL"}
-#: All that name a server.
-NAMES = (DATABASE, BROKER, *BROKERS_APART.values(), RESULTS)
+#: Settings that override the broker for reading or writing, and their environment variables.
+BROKER_OVERRIDES = {"broker_read_url": "CELERY_BROKER_READ_URL", "broker_write_url": "CELERY_BROKER_WRITE_URL"}
+#: Every variable that holds a server URL.
+NAMES = (DATABASE, BROKER, *BROKER_OVERRIDES.values(), RESULTS)
 
 
 def harness_of(app: str | Celery | Harness) -> Harness:
-    """The harness of an app, or of what stands behind `celery -A`."""
+    """Return the harness for a Celery app, or for an app name as passed to `celery -A`."""
     if isinstance(app, Harness):
         return app
     return Harness.of(find_app(app) if isinstance(app, str) else app)
 
 
 def names_a_database(harness: Harness) -> bool:
-    """Do the environment or the app's configuration say where PostgreSQL is?"""
+    """Return whether the environment or the app's configuration specifies a database."""
     return bool(
         os.environ.get(DATABASE)
         or any(harness.overrides.get(name) is not None for name in ("database_url", "database", "sessions"))
@@ -47,70 +47,81 @@ def names_a_database(harness: Harness) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Configured:
-    """URLs; None where none is named. `apart`: the variables of the brokers that are named beside it."""
+    """An app's server URLs, None where unset.
+
+    Attributes:
+        broker_overrides: The variables for the separate read and write brokers that the app configures.
+        uses_app_connection: Whether jobs run on the application's connection (`database=` or `sessions=`).
+    """
 
     database: str | None
     broker: str | None
     results: str | None
-    apart: tuple[str, ...] = ()
+    broker_overrides: tuple[str, ...] = ()
+    uses_app_connection: bool = False
 
 
 def configured(app_name: str) -> Configured:
-    """Load the app (``celery -A``) and ask it."""
+    """Load the app named as for `celery -A` and return its server URLs."""
     sys.path.insert(0, os.getcwd())  # as the celery command does
     harness = harness_of(app_name)
     conf = harness.app.conf
     try:
         database = os.environ.get(DATABASE) or harness.database_url
-    except ConfigError:  # none; what else may be wrong is said by the programs, each of which reads the settings
-        database = None
-    apart = {variable: os.environ.get(variable) or conf.get(name) for name, variable in BROKERS_APART.items()}
-    apart = {variable: url for variable, url in apart.items() if url}
-    broker = conf.broker_url or next(iter(apart.values()), None)
-    return Configured(database, broker and one_url(broker), conf.result_backend, tuple(apart))
+        uses_app_connection = harness.settings.database is not None or harness.settings.sessions is not None
+    except ConfigError:  # no database; the child processes report any other configuration error
+        database, uses_app_connection = os.environ.get(DATABASE), False
+    broker_overrides = {
+        variable: os.environ.get(variable) or conf.get(name) for name, variable in BROKER_OVERRIDES.items()
+    }
+    broker_overrides = {variable: url for variable, url in broker_overrides.items() if url}
+    broker = conf.broker_url or next(iter(broker_overrides.values()), None)
+    return Configured(
+        database, broker and one_url(broker), conf.result_backend, tuple(broker_overrides), uses_app_connection
+    )
 
 
 def one_url(url: str | Iterable[str]) -> str:
-    """A broker's URL as its variable has it: Celery takes a list of several as well."""
+    """Join a list of failover broker URLs into the form that CELERY_BROKER_URL takes."""
     return url if isinstance(url, str) else ";".join(url)
 
 
-def whose(name: str) -> str:
-    """Where a URL that is used comes from: the environment's variable `name`, or the app's configuration."""
+def describe_origin(name: str) -> str:
+    """Describe whether a URL comes from the environment variable `name` or from the app's configuration."""
     if not os.environ.get(name):
-        return "the configured one"
+        return "from the app's configuration"
     run = os.environ.get(FOLDER)
-    return f"from {name} in the environment" + (f" (of the run in {run})" if run else "")
+    return f"from {name} in the environment" + (f" (set by the dev run in {run})" if run else "")
 
 
 def without_password(url: str) -> str:
-    """The URL, or each of several with a `;` between them, without user and password."""
-    told = []
+    """Remove the credentials from a URL, or from each URL in a semicolon-separated list."""
+    cleaned = []
     for one in url.split(";"):
         parts = urlsplit(masked(one))
-        told.append(parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl())
-    return ";".join(told)
+        cleaned.append(parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl())
+    return ";".join(cleaned)
 
 
 class EnvFile:
-    """``data``: folder of the run."""
+    """The shell script in the data folder that exports the embedded servers' URLs."""
 
     def __init__(self, data: Path) -> None:
         self.data, self.path = data, data / "env"
 
     def write(self, env: Mapping[str, str]) -> None:
-        """Write those of the variables of ``env`` that name servers. Readable by its owner alone."""
+        """Write the server variables of `env` to a file that only its owner can read."""
         lines = [f"export {name}={shlex.quote(env[name])}\n" for name in NAMES if name in env]
         lines.append(f"export {FOLDER}={shlex.quote(str(self.data))}\n")
         write_secret(self.path, "".join(lines))
         (self.data / ".gitignore").write_text("*\n")
 
     def remove(self) -> None:
-        """The servers are gone."""
+        """Delete the file once the servers have stopped."""
         self.path.unlink(missing_ok=True)
 
     def forget(self, env: dict[str, str]) -> None:
-        """A shell that has read the file names the servers of an earlier run, not ones of the user's own."""
+        """Unset variables that the shell sourced from an earlier run in this folder."""
         if os.environ.get(FOLDER) == str(self.data):
             for name in (*NAMES, FOLDER):
                 os.environ.pop(name, None)

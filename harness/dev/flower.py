@@ -1,4 +1,4 @@
-"""Flower beside the worker: on the loopback address, behind a password, with a memory that outlives a run."""
+"""Configure Flower for `harness dev`: loopback only, password protected, with persistent task history."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _USER = "harness"
 
 @dataclass(frozen=True)
 class Flower:
-    """How to start it: ``arguments`` after ``celery -A app flower``, ``env`` to add; ``url`` is what to open."""
+    """Flower's command-line arguments, extra environment variables and URL."""
 
     port: int
     path: str
@@ -31,7 +31,7 @@ class Flower:
     remark: str
 
     def answers(self) -> bool:
-        """Whether it serves a client now; it, and not another one that was faster to take the port: by our login."""
+        """Return whether Flower is serving. The login distinguishes it from another instance on the same port."""
         request = urllib.request.Request(f"http://{_ADDRESS}:{self.port}/{self.path}workers?json=1")
         if login := self.env.get("FLOWER_BASIC_AUTH"):
             request.add_header("Authorization", "Basic " + base64.b64encode(login.encode()).decode())
@@ -45,10 +45,14 @@ class Flower:
 
 
 def plan(folder: Path, env: Mapping[str, str]) -> Flower:
-    """Choose port and password. FLOWER_PORT, FLOWER_URL_PREFIX, FLOWER_BASIC_AUTH and FLOWER_AUTH are heeded.
+    """Choose Flower's port and password.
 
-    ``folder``: its own (0700), for password and memory. Both are kept, so that a browser may remember the one and
-    the tasks of an earlier run are still to be seen. Raises ServiceError.
+    Args:
+        folder: Keeps the password and task history between runs.
+        env: Read for FLOWER_PORT, FLOWER_URL_PREFIX, FLOWER_BASIC_AUTH and FLOWER_AUTH.
+
+    Raises:
+        ServiceError: FLOWER_PORT is not a valid port.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     wanted = _wanted_port(env)
@@ -57,11 +61,11 @@ def plan(folder: Path, env: Mapping[str, str]) -> Flower:
         f"--address={_ADDRESS}",
         f"--port={port}",
         "--logging=warning",
-        "--inspect_timeout=5000",  # ms; a worker that shares a busy machine with all the rest answers later than in one
+        "--inspect_timeout=5000",  # milliseconds; the default of one second is too short on a busy machine
         "--persistent=True",
         f"--db={folder / 'memory'}",
     ]
-    # Without a login Flower shows arguments to every user of the machine, and refuses its buttons (revoke, terminate).
+    # Without a login, Flower shows task arguments to every local user and disables revoke and terminate.
     own = not (env.get("FLOWER_BASIC_AUTH") or env.get("FLOWER_AUTH") or Path("flowerconfig.py").exists())
     login = f"{_USER}:{_password(folder / 'password')}" if own else ""
     prefix = env.get("FLOWER_URL_PREFIX", "").strip("/")

@@ -1,4 +1,4 @@
-"""Programs with all that they start, which can't outlive this process: started, watched, ended. And free ports."""
+"""Start, watch and stop process groups that cannot outlive this process, and find free ports for them."""
 
 from __future__ import annotations
 
@@ -22,14 +22,22 @@ T = TypeVar("T")
 
 
 class ServiceError(RuntimeError):
-    """A server, or another program, could not be had or did not start; the message says what to do."""
+    """A server or program is missing or failed to start."""
 
 
 class ProcessTree(subprocess.Popen[bytes]):
-    """A program and all that it starts, in a session of their own. It gets ``death_signal`` when this process dies.
+    """A program and its descendants, running in their own session.
 
-    ``command``: an absolute path, and arguments. ``log``: the file that its output is added to; None: to ``stdout``, a
-    pipe. ``user``: uid and gid. Only from the main thread: the kernel takes the *thread* that forked for the parent.
+    Create it from the main thread: Linux sends the parent-death signal when the forking thread exits.
+
+    Args:
+        command: The program's absolute path, followed by its arguments.
+        folder: The working directory.
+        log: The file to append output to. None pipes it to `stdout`.
+        death_signal: Sent to the program when this process dies.
+        env: The environment. Inherited by default.
+        user: The (uid, gid) to run as.
+        stdin: The file descriptor for standard input.
     """
 
     def __init__(
@@ -66,10 +74,16 @@ class ProcessTree(subprocess.Popen[bytes]):
     def wait_until(
         self, condition: Callable[[], T], seconds: float, what: str, may_end: Callable[[], object] = bool
     ) -> T:
-        """Wait until ``condition()`` is true and return it; ``what`` says in words what is waited for.
+        """Poll `condition` until it returns a true value, and return that value.
 
-        ServiceError with the end of the log after so many seconds, or at once when the program has ended, unless
-        ``may_end()``.
+        Args:
+            condition: The check to poll.
+            seconds: The timeout.
+            what: Describes the condition in error messages.
+            may_end: Returns whether to keep waiting after the program has exited.
+
+        Raises:
+            ServiceError: The timeout elapsed or the program exited. The message includes the end of its log.
         """
         __tracebackhide__ = True
         deadline = time.monotonic() + seconds
@@ -85,7 +99,7 @@ class ProcessTree(subprocess.Popen[bytes]):
     def ask_to_end(
         self, patience: float, by: signal.Signals = signal.SIGTERM, hurry: Callable[[], object] = bool
     ) -> bool:
-        """Send a signal to the program alone. Has it ended after so many seconds, or when ``hurry()`` says so?"""
+        """Signal only the main process and return whether it exits within `patience` seconds, or before `hurry()`."""
         if self.poll() is None:
             self.send_signal(by)
         deadline = time.monotonic() + patience
@@ -94,31 +108,31 @@ class ProcessTree(subprocess.Popen[bytes]):
         return self.returncode is not None
 
     def end(self, patience: float = 15.0) -> None:
-        """SIGTERM to the program; after so many seconds at most, SIGKILL to all that is left."""
+        """Send SIGTERM, wait up to `patience` seconds, then kill whatever remains."""
         self.ask_to_end(patience)
         self.kill_all()
 
     def kill_all(self) -> None:
-        """SIGKILL to the program and all that it has started, at once, as by a power cut."""
+        """Send SIGKILL to the whole process group."""
         if not self._killed:
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
             self.wait()
-            self._killed = True  # the group's number may be another one's from now on
+            self._killed = True  # the group ID may now be reused
 
 
 def end_of(log: Path | None, lines: int = 30) -> str:
-    """The last lines of a log, to follow a message; empty where there is no log."""
+    """Format the last lines of a log for an error message. Return an empty string if there is no log."""
     if log is None or not log.exists():
         return ""
     return "\n".join([f".\nThe log ends with ({log}):", *log.read_text(errors="replace").splitlines()[-lines:]])
 
 
 def free_port() -> int:
-    """A TCP port of 127.0.0.1 that nobody listens on.
+    """Return an unused TCP port on 127.0.0.1.
 
-    Below the range that the kernel gives to outgoing connections: clients that reconnect in a loop while the
-    server is down would otherwise be given its very port, connect to themselves and keep it.
+    It is below the ephemeral range. Otherwise a client reconnecting to a stopped server could be assigned the server's
+    port, connect to itself and block the restart.
     """
     for _ in range(200):
         port = random.randrange(15000, 32000)
@@ -128,7 +142,7 @@ def free_port() -> int:
 
 
 def port_is_free(port: int) -> bool:
-    """Whether a server could listen on the port of 127.0.0.1 now."""
+    """Return whether a server could bind this port on 127.0.0.1."""
     with socket.socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

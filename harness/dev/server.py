@@ -1,9 +1,7 @@
-"""A server that runs as this process's own child: start, stop, kill, restart.
+"""Base class for servers that run as children of this process.
 
-Each service keeps everything it needs in one folder (0700): ``lock`` (one run at a time), ``state.json``
-(port and password, chosen once), ``log``, and its data. It runs in a session of its own, so that a terminal's
-Ctrl-C reaches it only through :meth:`Service.stop`, and the kernel ends it when this process dies, whatever
-the cause.
+Each server has a private folder with its data, `log`, `lock` and `state.json` (port and password). It runs in its own
+session, so Ctrl-C reaches it only through `Service.stop`. On Linux it also exits when this process dies.
 """
 
 import fcntl
@@ -20,7 +18,7 @@ from harness.dev.process import ProcessTree, ServiceError, free_port, port_is_fr
 
 
 class Service(ABC):
-    """A server process that this process starts, owns and ends. Also a context manager."""
+    """A server owned by this process. As a context manager, it starts and stops the server."""
 
     name: ClassVar[str]
     stop_signal: ClassVar[signal.Signals] = signal.SIGTERM
@@ -33,12 +31,12 @@ class Service(ABC):
         self._process: ProcessTree | None = None
         self._lock: IO[str] | None = None
 
-    # What a kind of server says about itself.
+    # Implemented by each server.
 
     @property
     @abstractmethod
     def url(self) -> str:
-        """Where a client connects, password included. The same over restarts."""
+        """The client URL, including the password. Stable across restarts."""
 
     @abstractmethod
     def _launch(self) -> ProcessTree:
@@ -46,29 +44,29 @@ class Service(ABC):
 
     @abstractmethod
     def _answers(self) -> bool:
-        """Whether the server serves a client now."""
+        """Return whether the server accepts clients."""
 
-    # What every server can do.
+    # Lifecycle.
 
     @property
     def running(self) -> bool:
-        """Whether the process is there: asked by reaping, for a dead child that is not reaped looks alive."""
+        """Whether the server process is alive."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def pid(self) -> int:
-        """The process id. Raises ServiceError when it does not run."""
+        """The process ID. Raises ServiceError if the server is not running."""
         if self._process is None or self._process.poll() is not None:
-            raise ServiceError(f"{self.name} does not run")
+            raise ServiceError(f"{self.name} is not running")
         return self._process.pid
 
     @property
     def log(self) -> Path:
-        """The file that the server's output goes to."""
+        """The server's log file."""
         return self.folder / "log"
 
     def start(self) -> Self:
-        """Start and wait until it answers; nothing to do when it runs. Raises ServiceError."""
+        """Start the server, unless it is running, and wait until it accepts clients. Raises ServiceError on failure."""
         if self.running:
             return self
         if self._lock is None:
@@ -76,14 +74,14 @@ class Service(ABC):
         try:
             self._load_state()
             self._process = self._launch()
-            self._process.wait_until(self._answers, self.start_timeout, f"{self.name} answers")
+            self._process.wait_until(self._answers, self.start_timeout, f"{self.name} accepts connections")
         except BaseException:
             self.stop()
             raise
         return self
 
     def stop(self, timeout: float = 30.0) -> None:
-        """End it in good order, by force after ``timeout`` seconds, and give the folder free."""
+        """Stop the server gracefully, or forcibly after `timeout` seconds, and unlock its folder."""
         if self._process is not None:
             self._process.ask_to_end(timeout, self.stop_signal)
             self._process.ask_to_end(5.0, signal.SIGQUIT)
@@ -94,12 +92,12 @@ class Service(ABC):
             self._lock = None
 
     def kill(self) -> None:
-        """SIGKILL, like a crash. The folder stays ours; ``start`` brings back what was committed."""
+        """Simulate a crash with SIGKILL. The folder stays locked, and `start` recovers the committed data."""
         if self._process is not None:
             self._process.kill_all()
 
     def restart(self) -> Self:
-        """Stop in good order and start again at the same address."""
+        """Stop gracefully and start again on the same address."""
         self.stop()
         return self.start()
 
@@ -110,7 +108,7 @@ class Service(ABC):
         self.stop()
 
     def _load_state(self) -> None:
-        """Take the remembered port and password, or choose and remember them."""
+        """Load the saved port and password, or choose and save new ones."""
         path = self.folder / "state.json"
         state = json.loads(path.read_text()) if path.exists() else {}
         self.password = state.get("password") or secrets.token_urlsafe(24)
@@ -123,14 +121,18 @@ class Service(ABC):
             write_secret(path, json.dumps(wanted))
 
     def _settle(self) -> None:
-        """Wait for what an earlier run left behind (its parent may have been killed a moment ago)."""
+        """Wait for a server from a just-killed run to release the port."""
         deadline = time.monotonic() + 5
         while not port_is_free(self.port) and time.monotonic() < deadline:
             time.sleep(0.05)
 
 
 def lock_folder(folder: Path) -> IO[str]:
-    """Make the folder (0700) and lock it until the file that is returned is closed. ServiceError, also for a holder."""
+    """Create a private folder and lock it until the returned file is closed.
+
+    Raises:
+        ServiceError: The folder cannot be created, or another process holds the lock.
+    """
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = (folder / "lock").open("a+")
@@ -158,7 +160,7 @@ def lock_folder(folder: Path) -> IO[str]:
 
 
 def write_secret(path: Path, text: str) -> None:
-    """Write a file that its owner alone can read, whole or not at all."""
+    """Atomically write a file that only its owner can read."""
     draft = path.with_suffix(".new")
     draft.unlink(missing_ok=True)
     draft.touch(mode=0o600)

@@ -13,7 +13,7 @@ from sqlalchemy import Row
 from harness.brokers.messages import BrokerMessage, delivery_of
 from harness.brokers.outbox import EVENT, publish_stored
 from harness.brokers.publisher import is_rejection
-from harness.canvas.publishing import GIVEN_UP, HOPELESS
+from harness.canvas.publishing import AMBIGUOUS_ERRORS, PERMANENT_ERRORS
 from harness.core.failure import Kind, classify
 from harness.core.outcome import Dead
 from harness.core.text import bounded
@@ -30,7 +30,7 @@ log = logging.getLogger("harness")
 MAX_REJECTIONS = 20
 #: Seconds after which a batch is cut short, so that a slow broker does not keep its transaction open.
 BATCH_TIMEOUT = 1.0
-_REJECTIONS = (*HOPELESS, *GIVEN_UP, MessageNacked)
+_REJECTIONS = (*PERMANENT_ERRORS, *AMBIGUOUS_ERRORS, MessageNacked)
 
 
 class Forwarder:

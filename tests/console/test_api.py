@@ -103,8 +103,9 @@ def test_an_attached_content_is_downloaded_as_it_was_sent(
     assert console.client(VIEW).get(f"{url}/{small.sha256}").status_code == 403
     [stored] = tmp_path.rglob("*.attached")
     stored.write_bytes(b"REPORT" * 500_000)
-    with pytest.raises(OSError, match="not the one that was sent"):
+    with pytest.raises((OSError, ExceptionGroup)) as raised:  # older Starlette wraps it in a group
         client.get(f"{url}/{large.sha256}")
+    assert "not the one that was sent" in repr(raised.value)
     stored.unlink()
     assert "is gone" in client.get(f"{url}/{large.sha256}").json()["detail"]
 

@@ -99,6 +99,6 @@ def test_what_is_not_kept_is_no_none() -> None:
     circle: list[Any] = []
     circle.append(circle)
     for odd in (object(), circle, {1: object()}):
-        assert kept.kept_result(kept.keep_result(odd)) is kept.HandedOn
+        assert kept.kept_result(kept.keep_result(odd)) is kept.NotSerializable
     assert kept.kept_result(None) is kept.NotKept
-    assert kept.kept_result(b"\xff") is kept.HandedOn
+    assert kept.kept_result(b"\xff") is kept.NotSerializable

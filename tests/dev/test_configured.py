@@ -37,7 +37,9 @@ def test_several_brokers_and_brokers_apart(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(sys, "path", [*sys.path])
     found = configured("configured_app:app")
     assert found.broker == "amqp://one//;amqp://two//"
-    assert found.apart == ("CELERY_BROKER_READ_URL",), "without --configured it must not be the configured one"
+    assert found.broker_overrides == ("CELERY_BROKER_READ_URL",), (
+        "without --configured it must not be the configured one"
+    )
 
 
 def test_a_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:

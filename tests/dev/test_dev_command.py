@@ -194,8 +194,8 @@ def test_configured_servers_are_used_and_named_when_asked_for(tmp_path: Path, da
         assert dev.process.poll() is None
         dev.process.send_signal(signal.SIGTERM)
         assert dev.process.wait(40) == 0
-        assert re.search(r"from HARNESS_DATABASE_URL in the environment, .*tables are made there", dev.output)
-        assert re.search(r"from CELERY_BROKER_URL in the environment, .*what waits there is worked on", dev.output)
+        assert re.search(r"from HARNESS_DATABASE_URL in the environment, .*will be migrated", dev.output)
+        assert re.search(r"from CELERY_BROKER_URL in the environment, .*queued messages will be consumed", dev.output)
         assert database.split("@")[0] not in dev.output
 
 
@@ -204,7 +204,7 @@ def test_configured_servers_that_do_not_answer(tmp_path: Path, redis_url: str) -
     servers = {"HARNESS_DATABASE_URL": gone, "CELERY_BROKER_URL": redis_url}
     with running(tmp_path, configured=True, programs=1, **servers) as dev:
         assert dev.process.wait(60) == 1
-    assert "without --configured it runs on servers that come along" in dev.output
+    assert "omit --configured to use embedded servers" in dev.output
 
 
 def test_variables_of_an_earlier_run_are_not_the_users(tmp_path: Path) -> None:
@@ -232,11 +232,11 @@ def test_the_addresses_come_first_and_a_second_signal_kills(tmp_path: Path) -> N
             send(environment, "one")
             dev.wait_for(r"worker \|.* received")
             dev.process.send_signal(signal.SIGINT)
-            dev.wait_for("stopping; Ctrl-C once more kills what has not ended")
+            dev.wait_for("stopping; press Ctrl-C again to kill the worker")
             dev.wait_for("Warm shutdown")
             dev.process.send_signal(signal.SIGINT)
             assert dev.process.wait(40) == 0, dev.output
-        assert "killing worker: a second signal asked for it" in dev.output
+        assert "killing worker: received a second signal" in dev.output
         assert dev.left_over() == []
 
 

@@ -206,7 +206,7 @@ def test_data_of_another_version_are_refused(tmp_path: Path) -> None:
     with Postgres(tmp_path / "pg") as server:
         pass
     (server.data / "PG_VERSION").write_text("13\n")
-    with pytest.raises(ServiceError, match=r"PostgreSQL 13 has made the data in .*pg/data, .* delete .*pg$"):
+    with pytest.raises(ServiceError, match=r"PostgreSQL 13 created the data in .*pg/data, .* delete .*pg$"):
         Postgres(tmp_path / "pg").start()
 
 

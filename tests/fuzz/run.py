@@ -158,7 +158,7 @@ class Run:
         """Log lines that tell of a child's death, or of an error that nobody foresaw."""
         found = re.findall(
             r"(recording the outcome of|WorkerLostError|exited with|Unrecoverable|Error in timer|"
-            r"the next steps of job \S+ went wrong: \w+|can't be sent now)",
+            r"the callbacks of job \S+ failed: \w+|can't be sent now)",
             self.worker.text(),
         )
         return Counter(re.sub(r"job \S+", "job", line) for line in found)

@@ -45,7 +45,7 @@ def test_the_broker_takes_nothing(
     s = desk.s
     lead, gid = new(), new()
     line = chain(s("step", task_id=lead), s("plain_step"), s("step")).apply_async()
-    until(lambda: worker.has_logged(f"a next step of job {lead} can't be sent now"), 60, "it is held")
+    until(lambda: worker.has_logged(f"a callback of job {lead} can't be sent now"), 60, "it is held")
     gate.open()
     assert line.get(timeout=60) == 3
     gate.shut()

@@ -118,7 +118,7 @@ def test_hold() -> None:
     for error in (AttributeError("shape"), NotFound("exchange"), PreconditionFailed("expiration"), wrapped, unknown):
         with pytest.raises(TypeError, match="a step can't be sent"):
             hold(lambda error=error: _raise(error), 0.3, "a step")
-    with pytest.raises(TypeError, match="holds something else"):
+    with pytest.raises(TypeError, match="has the wrong type"):
         hold(lambda: _raise(ResponseError("WRONGTYPE Operation against a key")), 60.0, "a step")
     with pytest.raises(Unpublished):
         hold(lambda: _raise(ResponseError("MISCONF can't save")), 0.3, "a step")
@@ -127,7 +127,7 @@ def test_hold() -> None:
 def test_a_steps_own_fault_is_told_from_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     """By the broker: where it serves others, what fails alike each time holds no process for the whole outage hold."""
     answers = iter([False, True])
-    monkeypatch.setattr(publishing, "broker_answers", lambda: next(answers))
+    monkeypatch.setattr(publishing, "is_broker_reachable", lambda: next(answers))
     tries: list[float] = []
 
     def do() -> None:
@@ -137,13 +137,13 @@ def test_a_steps_own_fault_is_told_from_an_outage(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(tenacity.nap.time, "sleep", lambda seconds: None)
     with pytest.raises(TypeError, match="a step can't be sent: AttributeError: shape"):
         hold(do, 600.0, "a step")
-    assert len(tries) == 2 * publishing.GIVEN_UP_AFTER, "first it was away, then it answered"
+    assert len(tries) == 2 * publishing.PROBE_AFTER, "first it was away, then it answered"
 
 
 def test_does_the_broker_answer(app: Celery) -> None:
-    assert publishing.broker_answers()
+    assert publishing.is_broker_reachable()
     app.conf.update(broker_url="amqp://guest@127.0.0.1:1//", broker_connection_timeout=1)
-    assert not publishing.broker_answers()
+    assert not publishing.is_broker_reachable()
 
 
 def _raise(error: Exception) -> None:
