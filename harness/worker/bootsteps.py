@@ -22,6 +22,7 @@ from harness.watch.counters import EventCounter, WorkerCounts
 from harness.watch.watch import run_watch
 from harness.worker import monitoring
 from harness.worker.pauses import EVERY, KNOWN, run_pause_poller
+from harness.worker.progress import map_progress_memory
 from harness.worker.recycling import QUOTA
 from harness.worker.sidecars import (
     end_child,
@@ -114,6 +115,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def start(self, worker: Any) -> None:
         self.worker = worker
         KNOWN.open()
+        map_progress_memory()
         remember_worker()  # other steps may have opened connections that children should inherit
         # A collection in a forked process writes to every object it visits, which copies the shared memory pages.
         gc.freeze()

@@ -276,8 +276,9 @@ class Bundle:
         for data in replies:
             # A reply that is still being written to shared memory arrives again with the bundle's result.
             with contextlib.suppress(pickle.UnpicklingError, EOFError, KeyError):
-                position, reply, seconds = pickle.loads(data)
-                finished.append((self.requests.pop(position), reply, seconds))
+                position, job_id, reply, seconds = pickle.loads(data)
+                if self.requests[position].id == job_id:
+                    finished.append((self.requests.pop(position), reply, seconds))
         self._acknowledge([request for request, reply, _ in finished if reply.outcome != "unrecorded"])
         for request, reply, seconds in finished:
             request.on_terminate = None

@@ -24,8 +24,8 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
         shared: Whether the jobs ask to share a transaction (`together=` or `Batch`).
 
     Returns:
-        `(0, replies, seconds)`, the shape Celery's pool expects. Each reply is a pickled `(position, Reply, seconds)`.
-        The parent reschedules the jobs that have none.
+        `(0, replies, seconds)`, the shape Celery's pool expects.
+        Each reply is a pickled `(position, job ID, Reply, seconds)`. The parent reschedules the jobs that have none.
     """
     started, progress = time.monotonic(), Progress(slot)
     calls, deadline = calls[: QUOTA.remaining + 1], started + START_WINDOW
@@ -33,7 +33,7 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
 
     def publish(position: int, reply: Reply, seconds: float) -> bool:
         """Return False if the parent can only learn of this reply from the bundle's result."""
-        replies[position] = pickle.dumps((position, reply, seconds))
+        replies[position] = pickle.dumps((position, calls[position][1], reply, seconds))
         return reply.outcome != "unrecorded" and progress.publish(replies[position])
 
     published = True

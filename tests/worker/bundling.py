@@ -16,7 +16,9 @@ bundles.SLOW = bundles.START_WINDOW = child_bundles.START_WINDOW = app.conf.get(
 @app.task(name="hold")
 def hold(path):
     """Occupy this process until the file it creates is removed."""
-    Path(path).touch()
+    if not Path(f"{path}.ran").exists():  # the broker may deliver it again
+        Path(f"{path}.ran").touch()
+        Path(path).touch()
     deadline = time.monotonic() + 60
     while Path(path).exists() and time.monotonic() < deadline:
         time.sleep(0.02)

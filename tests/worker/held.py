@@ -7,7 +7,7 @@ from tests.worker.running import until
 
 
 @contextmanager
-def held(worker, sender):
+def held(worker, sender, until=until):
     """Keep the worker's process busy. Yield a list, and release the process once the IDs in it are received."""
     path, ids = worker.log.with_name(f"hold-{uuid4().hex}"), []
     sender.send_task("hold", [str(path)])

@@ -23,7 +23,7 @@ from harness.db.database import Database
 from harness.testing import Jobs
 from harness.worker import child_bundles, shared
 from harness.worker.child_bundles import run_bundle
-from harness.worker.progress import Progress
+from harness.worker.progress import Progress, map_progress_memory
 
 
 @dataclass
@@ -42,13 +42,14 @@ def app(database: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celery]:
 
 def run(name, accounts, **headers):
     """Run one bundle with a job per account, and return the outcomes by position."""
+    map_progress_memory()
     calls = []
     for account in accounts:
         body, own = json.dumps([[{"account": account}], {}, {}]).encode(), {"id": uuid4().hex, "task": name, **headers}
         received = BrokerMessage(Message(body, "application/json", "utf-8", own, {}, "q"), redelivered=False)
         calls.append((name, own["id"], {**own, "delivery_info": {}}, received, json.loads(body)))
     _, replies, _ = run_bundle(calls, Progress.allocate().slot, True)
-    return {position: reply.outcome for position, reply, _ in map(pickle.loads, replies)}
+    return {position: reply.outcome for position, _, reply, _ in map(pickle.loads, replies)}
 
 
 def test_one_call_for_each_tenant(app: Celery) -> None:
