@@ -14,9 +14,8 @@ import threading
 import time
 from pathlib import Path
 
-from harness.testing.failpoints import POINTS
 from tests.services import Servers, end_on_sigterm, rabbitmq_missing
-from tests.sweep.plan import FAULTS, IMPOSSIBLE, PAIRS, Pair
+from tests.sweep.plan import BUNDLED_PAIRS, IMPOSSIBLE, PAIRS, Pair
 from tests.sweep.run import Run, Sweep, sweep
 
 BROKERS = ("rabbitmq", "redis")
@@ -52,17 +51,24 @@ def main() -> int:
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.sweep", description=__doc__)
     parser.add_argument("--broker", choices=(*BROKERS, "both"), default="both")
-    parser.add_argument("--only", action="append", default=[], metavar="POINT[:FAULT]", help="may be given often")
+    parser.add_argument(
+        "--only",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="a point, fault, mode (bundle, together, batch) or POINT:FAULT[:MODE]; repeatable",
+    )
     parser.add_argument("--lanes", type=int, default=3, help="workers side by side, for each broker (default: 3)")
     parser.add_argument("--list", action="store_true", help="say which runs it would be")
     return parser.parse_args()
 
 
 def _chosen(only: list[str]) -> list[Pair]:
-    unknown = [one for one in only if one not in POINTS and one not in map(str, PAIRS) and one not in FAULTS]
+    names = {pair: {*pair, str(pair)} for pair in (*PAIRS, *BUNDLED_PAIRS)}
+    unknown = [one for one in only if not any(one in known for known in names.values())]
     if unknown:
         sys.exit(f"sweep: no such point or pair: {', '.join(unknown)}; python -m tests.sweep --list names all")
-    return [pair for pair in PAIRS if not only or {pair.point, str(pair), str(pair.fault)} & set(only)]
+    return [pair for pair, known in names.items() if not only or known & set(only)]
 
 
 class _Progress:
@@ -75,7 +81,7 @@ class _Progress:
             verdict = f"VIOLATED {run.problem.splitlines()[0]}" if run.problem else "ok"
             number = f"[{self.done:{len(str(self.total))}}/{self.total}]"
             print(
-                f"{number} {run.broker:8} {run.pair.point:22} {run.pair.fault:13} {run.seconds:5.1f} s  {verdict}",
+                f"{number} {run.broker:8} {run.pair!s:45} {run.seconds:5.1f} s  {verdict}",
                 flush=True,
             )
 
@@ -93,6 +99,7 @@ def _report(made: Sweep, pairs: list[Pair], brokers: tuple[str, ...], folder: Pa
         for why in dict.fromkeys(cannot.values()):
             print(f"  {', '.join(str(pair) for pair, one in cannot.items() if one == why)}: {why}")
     print(f"{', '.join(brokers)}; {made.looks} looks meanwhile; {seconds:.0f} s; {os.cpu_count()} processors")
+    print(f"{sum(bool(run.pair.mode) for run in made.runs)} runs in a bundle or a shared transaction")
     print(f"sweep: points={len(points)} faults={len(faults)} runs={len(made.runs)} violated={made.violated}")
 
 

@@ -7,12 +7,22 @@ from typing import Any
 from celery import chain
 
 from tests.sweep.lane import DEAD, DONE, DONE_NEXT, KNOWN_OR_NOT, Lane
+from tests.worker.held import held
 
 
 def good(lane: Lane, job: str) -> dict[str, str]:
     """A job that succeeds."""
     lane.send("credit", job)
     return {job: DONE}
+
+
+def bundled(mode: str, behaviour: str, lane: Lane, job: str) -> dict[str, str]:
+    """A job in the middle of a bundle whose other four jobs succeed."""
+    with held(lane.worker, lane.sender, lane.until) as ids:
+        ids += [f"{job}-1", f"{job}-2", job, f"{job}-4", f"{job}-5"]
+        for job_id in ids:
+            lane.sender.send_task(f"sweep.{mode}", [behaviour if job_id == job else "good"], task_id=job_id)
+    return dict.fromkeys(ids, DONE) | {job: DEAD if behaviour == "dead" else DONE}
 
 
 def retried(lane: Lane, job: str) -> dict[str, str]:

@@ -27,6 +27,14 @@ KNOWN_OR_NOT = "known or not"
 STARTS = 240.0
 #: Seconds that a copy waits for another one's fence.
 FENCE_WAIT = 1.0
+MODULES = (
+    "tests.enqueue.jobs",
+    "tests.sweep.outside",
+    "tests.sweep.foreign",
+    "tests.sweep.bundled",
+    "tests.worker.bundling",
+    "tests.worker.production",
+)
 
 
 class Violated(AssertionError):
@@ -53,7 +61,10 @@ class Lane:
             task_default_queue=name,
             result_backend=results,
             harness_fence_wait=FENCE_WAIT,
-            options=["-I", "tests.enqueue.jobs,tests.sweep.outside,tests.sweep.foreign"],
+            worker_prefetch_multiplier=8,
+            worker_max_tasks_per_child=10_000,
+            harness_passive_receivers=["tests"],
+            options=["-I", ",".join(MODULES)],
             environment={failpoints.VARIABLE: str(self.points), "CANVAS": "1"},
         )
         self.keyed = Keyed(database, name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import product
 from typing import NamedTuple
 
@@ -21,9 +22,11 @@ Drive = Callable[[Lane, str], dict[str, str]]
 class Pair(NamedTuple):
     point: str
     fault: Fault
+    #: One of MODES, or empty for a job that is dispatched alone.
+    mode: str = ""
 
     def __str__(self) -> str:
-        return f"{self.point}:{self.fault}"
+        return f"{self.point}:{self.fault}:{self.mode}".rstrip(":")
 
 
 @dataclass(frozen=True)
@@ -91,11 +94,30 @@ IMPOSSIBLE: dict[Pair, str] = {
         for fault in (Fault.kill_worker, Fault.lose_broker)
     },
 }
-PAIRS = tuple(pair for pair in map(Pair._make, product(POINTS, FAULTS)) if pair not in IMPOSSIBLE)
+PAIRS = tuple(Pair(*both) for both in product(POINTS, FAULTS) if Pair(*both) not in IMPOSSIBLE)
+
+MODES = ("bundle", "together", "batch")
+#: The points that are swept again in each mode, and the behaviour that brings a job there.
+IN_BUNDLES = {
+    **{point: "good" for point, way in WAYS.items() if way == Way(jobs.good)},
+    **dict.fromkeys(("before_verdict", "verdict_before_commit", "verdict_after_commit"), "retried"),
+    **dict.fromkeys(("before_alert", "after_alert"), "dead"),
+}
+BUNDLED_PAIRS = tuple(pair._replace(mode=mode) for mode in MODES for pair in PAIRS if pair.point in IN_BUNDLES)
+
+
+def expected_frame(pair: Pair) -> str:
+    """Return the module or function that is on the stack at the fault if the job really was bundled."""
+    if pair.point in IN_PARENT:
+        return "Bundle.submit" if pair.point.endswith("_pool") else "Bundle._acknowledge"
+    shared = pair.mode != "bundle" and IN_BUNDLES[pair.point] == "good"
+    return "harness.delivery.bundle" if shared else "harness.worker.child_bundles"
 
 
 def way_to(pair: Pair) -> Way:
-    """How a job comes to the point of `pair`."""
+    """Return how a job reaches the point of `pair`."""
+    if pair.mode:
+        return Way(partial(jobs.bundled, pair.mode, IN_BUNDLES[pair.point]))
     if pair.point not in COMMANDS:
         return INSTEAD.get(pair, WAYS[pair.point])
     alone, in_worker = COMMANDS[pair.point]

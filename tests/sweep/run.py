@@ -17,7 +17,7 @@ from tests.services import Servers
 from tests.sweep.checks import Watch
 from tests.sweep.lane import Lane, Violated
 from tests.sweep.left import Broker
-from tests.sweep.plan import COMMANDS, Pair, way_to
+from tests.sweep.plan import COMMANDS, Pair, expected_frame, way_to
 
 #: Seconds until a point must have been met, a job ended, and the broker's last message acknowledged.
 MEETS, ENDS, ACKED = 60.0, 90.0, 45.0
@@ -129,7 +129,7 @@ def _run(lane: Lane, run: Run) -> None:
     except Exception as error:
         where = "" if isinstance(error, Violated) else "\n" + traceback.format_exc(limit=-3)
         run.problem = f"{type(error).__name__}: {error}{where}"
-        run.log = lane.folder / f"{run.pair.point}.{run.pair.fault}.log"
+        run.log = lane.folder / f"{run.pair}.log".replace(":", ".")
         with lane.log.open("rb") as log:
             log.seek(offset)
             run.log.write_bytes(log.read())
@@ -143,7 +143,7 @@ def _once(lane: Lane, run: Run) -> None:
     way = way_to(pair)
     if pair.fault in (Fault.lose_database, Fault.lose_broker):
         lane.warm()
-    before = [arm(lane.points, point, fault, job) for point, fault in way.setup]
+    before = [arm(lane.points, point, fault, job) for point, fault, _ in way.setup]
     armed = arm(lane.points, pair.point, pair.fault, None if pair.point in COMMANDS else job)
     ends = way.drive(lane, job)
     run.jobs = tuple(ends)
@@ -156,6 +156,8 @@ def _once(lane: Lane, run: Run) -> None:
         lane.check(one_job, end)
     if pair.fault in (Fault.lose_database, Fault.lose_broker) and not armed.broken:
         raise Violated("the fault met no open connection, so this run proves nothing")
+    if pair.mode and expected_frame(pair) not in (lane.points / f"{job}.stack").read_text().split():
+        raise Violated(f"the job was not run as {pair.mode!r} at the fault, so this run proves nothing")
 
 
 def _seen(lane: Lane, job: str) -> str:

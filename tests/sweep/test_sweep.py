@@ -36,6 +36,11 @@ FEW = (
     Pair("relay_lease_written", Fault.kill_process),
     Pair("relay_before_release", Fault.lose_database),
     Pair("replay_written", Fault.lose_broker),
+    Pair("after_commit", Fault.kill_process, "bundle"),
+    Pair("before_ack", Fault.lose_broker, "bundle"),
+    Pair("after_handler", Fault.kill_process, "together"),
+    Pair("before_commit", Fault.lose_database, "together"),
+    Pair("after_commit", Fault.kill_process, "batch"),
 )
 
 
@@ -108,6 +113,7 @@ def test_the_command_names_its_pairs_and_refuses_others() -> None:
         return celery(["tests/sweep/__main__.py", *words], os.environ, ROOT)
 
     told = command("--list", "--only", "before_ack")
-    assert told.stdout.split() == ["before_ack:kill_process", "before_ack:kill_worker", "before_ack:lose_broker"]
+    modes, faults = ("", ":bundle", ":together", ":batch"), ("kill_process", "kill_worker", "lose_broker")
+    assert told.stdout.split() == [f"before_ack:{fault}{mode}" for mode in modes for fault in faults]
     wrong = command("--only", "nowhere")
     assert (wrong.returncode, "no such point or pair: nowhere" in wrong.stderr) == (1, True)
