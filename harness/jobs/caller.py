@@ -1,5 +1,6 @@
 """Run inbox statements in the caller's transaction: SQLAlchemy (synchronous or asynchronous) or Django."""
 
+import asyncio
 import inspect
 from collections.abc import Callable, Generator, Sequence
 from functools import lru_cache, partial
@@ -98,7 +99,7 @@ def _execute_django(harness: Runtime, connection: Any, statement: Statement) -> 
 
     connection.validate_no_broken_transaction()
     # Django's own cursor rejects calls from a coroutine, where .delay() must keep working.
-    source = connection.connection if connection.in_atomic_block and connection.connection else connection
+    source = connection.connection if connection.in_atomic_block and asyncio._get_running_loop() else connection
     try:
         with connection.wrap_database_errors, source.cursor() as cursor:
             cursor.execute(_pyformat(statement.sql), statement.values)

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 from sqlalchemy import event
 from sqlalchemy.orm import Session, SessionTransaction
-from sqlalchemy.util.concurrency import in_greenlet
 
 from harness.brokers.capture import Captured, Sink
 from harness.brokers.messages import ETA, TENANT, BrokerMessage, arguments_of, delivery_of, text_of
@@ -110,10 +110,15 @@ def _send(harness: Runtime, session: Any, captured: Captured) -> None:
     if isinstance(sync, Session) and _has_just_committed(sync):
         with harness.database.begin("send") as own:
             run_steps(harness, own, steps)
-    elif sync is not session and not in_greenlet():  # listeners and run_sync() can execute SQL directly
+    elif sync is not session and not _in_sync_context():
         _Buffer.of(sync).add(sync, partial(run_steps, harness, sync, steps, autoflush=False))
     else:
         run_steps(harness, sync, steps, autoflush=False)  # .delay() never flushes, and may be called in a flush
+
+
+def _in_sync_context() -> bool:
+    """Return whether an AsyncSession can execute SQL without `await` here, as in listeners and `run_sync`."""
+    return type(import_module("greenlet").getcurrent()).__module__.startswith("sqlalchemy.")
 
 
 def _has_just_committed(session: Session) -> bool:

@@ -29,8 +29,8 @@ def is_testing() -> bool:
 def is_test_database(connection: Any) -> bool:
     """Return whether a Django connection points to its PostgreSQL test database, or to a parallel worker's clone."""
     settings = connection.settings_dict
-    prefix = settings["TEST"]["NAME"] or "test_"
-    return bool(connection.vendor == "postgresql" and (settings["NAME"] or "").startswith(prefix))
+    name, custom = str(settings["NAME"]), settings["TEST"]["NAME"]
+    return connection.vendor == "postgresql" and (_is_for(settings, custom) if custom else name.startswith("test_"))
 
 
 def isolate(engine: Engine, alias: str, schema: str) -> None:

@@ -13,6 +13,7 @@ from harness.core.errors import UsageError
 from harness.db.borrowed import SavepointConnection
 from harness.db.database import Database
 from harness.dev.environment import names_a_database
+from harness.jobs.transactions import is_async
 from harness.store.django_tests import is_testing
 from harness.testing.sent import attribute
 
@@ -46,6 +47,16 @@ def create_session(harness: Harness, connection: Connection) -> Session:
         factory = sessionmaker()
     session: Session = factory(bind=connection, binds=None, join_transaction_mode="create_savepoint")
     return session
+
+
+def reject_async_engine(harness: Harness, task: Any) -> None:
+    """Raise UsageError for a job that runs on an asynchronous engine."""
+    sessions = harness.adapters.sessions
+    if sessions and is_async(type(task)) and sessions.resolve().bind.dialect.is_async:
+        raise UsageError(
+            f"{task.name} runs on an async engine, which cannot join the test's synchronous transaction. Run it with "
+            ".apply() or the harness_worker fixture, or await it directly with a session of your own."
+        )
 
 
 @contextmanager

@@ -27,7 +27,7 @@ from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow, message_of
 from harness.store.outbox import outbox_service
 from harness.store.tables import tables_of
-from harness.testing.application import django_connection, joined_sessions
+from harness.testing.application import django_connection, joined_sessions, reject_async_engine
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
 from harness.testing.clock import Clock
 from harness.testing.sent import WORKER, Sent, attribute, captured, dispatched, sent_of
@@ -165,6 +165,7 @@ class Jobs(Assertions):
         task = self.app.tasks.get(name)
         if task is None or not getattr(task, "is_job", False):
             raise UsageError(f"{name!r} is no job of this app. Jobs are made by @harness.job, or with base=JobTask.")
+        reject_async_engine(self.harness, task)
         args, kwargs = arguments_of(self.app, received.message)
         delivery = delivery_of(received, self.settings.service, task.spec.consumer)
         delivery = replace(delivery, arrival=replace(delivery.arrival, digest=digest(args, kwargs)))

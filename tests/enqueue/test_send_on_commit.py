@@ -13,6 +13,7 @@ from harness import Harness, Job
 from harness.relay import WakeUp
 from harness.testing import Jobs
 from harness.testing.sent import captured
+from tests.worker.running import on_one_broker, until
 
 
 @pytest.fixture
@@ -111,3 +112,16 @@ def test_jobs_helper_shares_its_transaction_with_the_apps_sessions(harness, stat
             assert reader.scalar(count) == 2
         assert [sent.task for sent in jobs.sent] == [copy.name, "plain"]
     assert state.sql("SELECT FROM ledger") == []
+
+
+@on_one_broker
+def test_worker_sends_each_message_once(sender, start_worker, state):
+    for _ in range(40):
+        sender.send_task("dual")
+    worker = start_worker(
+        options=["-I", "tests.enqueue.jobs"], harness_send_on_commit=True, worker_prefetch_multiplier=16
+    )
+    until(lambda: len(state.sql("SELECT FROM ledger")) >= 120 and not state.sql("SELECT FROM core.inbox"), 90)
+    assert state.sql("SELECT count(*), count(DISTINCT job_id) FROM ledger") == [(120, 120)]
+    assert state.sql("SELECT last_value >= 80 FROM core.inbox_id_seq") == [(True,)]
+    assert "DualWrite" not in worker.log.read_text()

@@ -75,11 +75,12 @@ def test_async_session_follows_savepoints(shop, driver):
                 await outer.rollback()
                 async with session.begin_nested():
                     shop.app.send_task("kept")
-            await session.commit()
+                event.listen(session.sync_session, "before_commit", lambda _: shop.app.send_task("listener"))
+                await session.commit()
         await engine.dispose()
 
     asyncio.run(request())
-    assert sorted(tasks(shop)) == ["credit", "kept"]
+    assert sorted(tasks(shop)) == ["credit", "kept", "listener"]
 
 
 def test_commit_listeners_can_send(shop):

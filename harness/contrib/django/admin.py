@@ -19,7 +19,7 @@ from harness.admin.service import Admin
 from harness.contrib.django.forms import ActionForm, FilterForm
 from harness.contrib.django.models import DeadLetter
 from harness.contrib.django.project import get_harness
-from harness.core.errors import HarnessError
+from harness.core.errors import ConfigError, HarnessError
 from harness.core.reasons import REPLAY_WARNING, is_tracked
 from harness.db.errors import DatabaseUnavailable
 
@@ -67,7 +67,7 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
                 raise PermissionDenied(str(error)) from error
             except NotFound as error:
                 raise Http404(str(error)) from error
-            except (DatabaseUnavailable, QueryTimeout) as error:
+            except (ConfigError, DatabaseUnavailable, QueryTimeout) as error:
                 messages.error(request, str(error))
                 return self._render(request, "base", "Dead letters are unavailable", status=503)
 
