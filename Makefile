@@ -82,7 +82,7 @@ model: $(READY) ## Search the model of the protocol for a broken promise, over a
 	$(BIN)/python -m tests.model
 
 crash-sweep: $(READY) ## Every fail point × four faults, on both brokers, with real processes; about a quarter of an hour
-	$(BIN)/python -m tests.sweep
+	$(BIN)/python -m tests.sweep $(if $(ADAPTER),--adapter $(ADAPTER))
 
 COUNT ?= 1000
 failover: $(READY) ## PostgreSQL and broker failovers: make failover RABBITMQ4_PREFIX=DIR [K=sentinel] [COUNT=100]

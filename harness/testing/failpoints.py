@@ -26,10 +26,10 @@ from amqp.connection import Connection as AmqpConnection
 from celery import current_app
 from kombu.utils.url import parse_url
 from redis.connection import AbstractConnection as RedisConnection
+from sqlalchemy import Pool, event
 
 from harness.core import failpoints as hooks
-from harness.db.borrowed import BorrowedConnection
-from harness.db.connections import OwnConnection
+from harness.db.cursors import CursorOwner
 from harness.db.drivers import is_lost, unwrap
 from harness.deprecated.names import FAIL_POINTS
 
@@ -48,6 +48,11 @@ POINTS = {
     "after_handler": "the handler has returned; what its session still holds is not flushed",
     "before_commit": "all is flushed, nothing is committed",
     "after_commit": "the job is done, the message is not acknowledged",
+    "lock_wait_written": "a job whose `lock=` is held has been written to the inbox, not committed",
+    "lock_wait_committed": "that is committed, the message is not acknowledged",
+    "checkpoint_written": "a checkpoint is written, not committed",
+    "checkpoint_committed": "that is committed, the fence has not been taken again",
+    "late_result_written": "the handler has returned after `job.commit()`; its result is written, not committed",
     "before_claim": "a job with external effects is not claimed yet",
     "claim_written": "it is claimed, and the inbox keeps its message; not committed",
     "claim_committed": "that is committed, its handler has not been called",
@@ -105,6 +110,9 @@ TRANSACTIONS = {
     "eta": (None, "wait_written", "wait_committed"),
     "paused": (None, "wait_written", "wait_committed"),
     "work": ("before_fence", "before_commit", "after_commit"),
+    "lock_busy": (None, "lock_wait_written", "lock_wait_committed"),
+    "checkpoint": (None, "checkpoint_written", "checkpoint_committed"),
+    "result": (None, "late_result_written", None),
     "claim": ("before_claim", "claim_written", "claim_committed"),
     "done": ("before_done", "done_written", "done_committed"),
     "fence_busy": ("before_stand_aside", None, "after_stand_aside"),
@@ -257,7 +265,7 @@ def _fail(fault: Fault, point: str, job_id: str) -> int:
         case Fault.kill_process:
             os.kill(os.getpid(), signal.SIGKILL)
         case Fault.lose_database:
-            drivers = {unwrap(c) for kind in (OwnConnection, BorrowedConnection) for c in _opened_here(kind)}
+            drivers = [driver for driver, pid in list(_drivers.items()) if pid == os.getpid()]
             return sum(_break(c.fileno()) for c in drivers if hasattr(c, "fileno") and not is_lost(c))
         case Fault.lose_broker:
             return _lose_broker(Path(os.environ[VARIABLE]))
@@ -273,6 +281,7 @@ def _fail(fault: Fault, point: str, job_id: str) -> int:
 ASK = signal.SIGIO
 #: Each connection, and the id of the process that opened it. A child inherits the sockets of its parent.
 _opened: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
+_drivers: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
 _parent = 0
 
 
@@ -280,9 +289,15 @@ def _remember_connections(folder: Path) -> None:
     """Remember every connection that is opened from now on. Called in the worker's parent, which a child may ask."""
     global _parent
     _parent = os.getpid()
-    for kind in (OwnConnection, BorrowedConnection, AmqpConnection, RedisConnection):
+    for kind in (AmqpConnection, RedisConnection):
         _note_opened(kind)
+    event.listen(Pool, "connect", _note_driver)
     signal.signal(ASK, lambda *_: _answer(folder))
+
+
+def _note_driver(raw: Any, record: Any) -> None:
+    if isinstance(raw, CursorOwner):  # the harness's own connection, or one that a job has borrowed
+        _drivers.setdefault(unwrap(raw), os.getpid())
 
 
 def _note_opened(kind: Any) -> None:

@@ -17,6 +17,7 @@ from pathlib import Path
 from tests.services import Servers, end_on_sigterm, rabbitmq_missing
 from tests.sweep.plan import BUNDLED_PAIRS, IMPOSSIBLE, PAIRS, Pair
 from tests.sweep.run import Run, Sweep, sweep
+from tests.worker.adapters import ADAPTERS
 
 BROKERS = ("rabbitmq", "redis")
 
@@ -24,6 +25,7 @@ BROKERS = ("rabbitmq", "redis")
 def main() -> int:
     end_on_sigterm()
     asked = _arguments()
+    os.environ["TEST_ADAPTER"] = asked.adapter
     brokers = BROKERS if asked.broker == "both" else (asked.broker,)
     pairs = _chosen(asked.only)
     if asked.list:
@@ -58,6 +60,7 @@ def _arguments() -> argparse.Namespace:
         metavar="NAME",
         help="a point, fault, mode (bundle, together, batch) or POINT:FAULT[:MODE]; repeatable",
     )
+    parser.add_argument("--adapter", choices=ADAPTERS, default=ADAPTERS[0], help="the connection that jobs run on")
     parser.add_argument("--lanes", type=int, default=3, help="workers side by side, for each broker (default: 3)")
     parser.add_argument("--list", action="store_true", help="say which runs it would be")
     return parser.parse_args()

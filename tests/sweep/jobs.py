@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from celery import chain
+from sqlalchemy.orm import Session
 
+from harness.store.locks import take_lock
 from tests.sweep.lane import DEAD, DONE, DONE_NEXT, KNOWN_OR_NOT, Lane
 from tests.worker.held import held
 
@@ -61,6 +63,21 @@ def beside_another_copy(lane: Lane, job: str) -> dict[str, str]:
         lane.send("credit", job)
         lane.until(lambda: lane.state.inbox(job), 60, "the copy stands aside")
     return {job: DONE}
+
+
+def in_parts(lane: Lane, job: str) -> dict[str, str]:
+    """A job with checkpoints that ends with `job.commit()`."""
+    lane.send("in_parts", job, key=job)
+    return {job: DONE}
+
+
+def behind_a_lock(lane: Lane, job: str) -> dict[str, str]:
+    """The same job while its lock is held."""
+    with Session(lane.state.engine.execution_options(isolation_level="READ COMMITTED")) as session:
+        take_lock(session, f"{lane.name}/{job}", 0)
+        ends = in_parts(lane, job)
+        lane.until(lambda: not [*lane.points.glob("*.armed")], 60, "it waits for the lock")
+    return ends
 
 
 def keyed(lane: Lane, job: str) -> dict[str, str]:

@@ -32,6 +32,7 @@ MODULES = (
     "tests.sweep.outside",
     "tests.sweep.foreign",
     "tests.sweep.bundled",
+    "tests.sweep.transactions",
     "tests.worker.bundling",
     "tests.worker.production",
 )

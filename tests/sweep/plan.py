@@ -50,6 +50,8 @@ WAYS: dict[str, Way] = {
     **dict.fromkeys(("before_commit", "after_commit", "before_ack", "after_ack"), Way(jobs.good)),
     **dict.fromkeys(("before_claim", "claim_written", "claim_committed"), Way(jobs.outside)),
     **dict.fromkeys(("before_done", "done_written", "done_committed"), Way(jobs.outside)),
+    **dict.fromkeys(("checkpoint_written", "checkpoint_committed", "late_result_written"), Way(jobs.in_parts)),
+    **dict.fromkeys(("lock_wait_written", "lock_wait_committed"), Way(jobs.behind_a_lock)),
     "before_give_up": Way(jobs.outside, CLAIMED),
     **dict.fromkeys(("turn_taken", "before_pass_on", "after_pass_on"), Way(jobs.keyed)),
     **dict.fromkeys(("before_turn_back", "after_turn_back"), Way(jobs.keyed_while_another_works)),

@@ -18,6 +18,7 @@ from tests.sweep.checks import Watch
 from tests.sweep.lane import Lane, Violated
 from tests.sweep.left import Broker
 from tests.sweep.plan import COMMANDS, Pair, expected_frame, way_to
+from tests.worker.adapters import get_adapter
 
 #: Seconds until a point must have been met, a job ended, and the broker's last message acknowledged.
 MEETS, ENDS, ACKED = 60.0, 90.0, 45.0
@@ -37,7 +38,7 @@ class Run:
     @property
     def again(self) -> str:
         """How to repeat it."""
-        return f"python -m tests.sweep --broker {self.broker} --only {self.pair}"
+        return f"python -m tests.sweep --adapter {get_adapter()} --broker {self.broker} --only {self.pair}"
 
 
 @dataclass

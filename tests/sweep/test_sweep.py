@@ -24,6 +24,7 @@ FEW = (
     Pair("wait_committed", Fault.kill_process),
     Pair("claim_committed", Fault.kill_worker),
     Pair("before_give_up", Fault.lose_database),
+    Pair("checkpoint_committed", Fault.lose_database),
     Pair("turn_taken", Fault.lose_database),
     Pair("after_turn_back", Fault.kill_process),
     Pair("before_pass_on", Fault.kill_process),

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 
 from harness import Harness, Job, JobTask, NotReady, Permanent, Policy, RetryLater, backoff
 from harness.testing import failpoints
+from tests.worker.adapters import configure_adapter, get_adapter
 
 REDIS = os.environ["BROKER_URL"].startswith("redis")
 app = Celery("tests")
@@ -44,12 +45,18 @@ app.conf.update(
     harness_outage_hold=30.0,
 )
 app.conf.update(json.loads(os.environ.get("TEST_SETTINGS", "{}")))
-harness = Harness(app, service=os.environ.get("TEST_SERVICE", "tests"))
+harness = Harness(app, service=os.environ.get("TEST_SERVICE", "tests"), **configure_adapter())
 quick = Policy(stop=tenacity.stop_after_attempt(5), wait=backoff(base=0.05, cap=0.5), reason="tests do not wait")
 once = Policy(stop=tenacity.stop_after_attempt(1), reason="tests")
 
 
 def effect(session: Session, job: Job, note: str = "") -> None:
+    if get_adapter() == "django":
+        from django.db import connection
+
+        with connection.cursor() as cursor:
+            cursor.execute("INSERT INTO ledger (job_id, task, note) VALUES (%s, %s, %s)", [job.id, job.task, note])
+        return
     session.execute(
         text("INSERT INTO ledger (job_id, task, note) VALUES (:id, :task, :note)"),
         {"id": job.id, "task": job.task, "note": note},
