@@ -112,7 +112,7 @@ def test_a_whole_run_from_the_start_to_the_end_in_order(tmp_path: Path) -> None:
         dev.wait_for(r"dev \| flower +http://harness:[\w-]+@127\.0\.0\.1:\d+/")
         link = dev.wait_for(r"dev \| console +(http://127\.0\.0\.1:\d+/sign-in\?link=\S+)  \(signs you in, once\)")
         with urllib.request.build_opener(urllib.request.HTTPCookieProcessor()).open(link[1]) as page:
-            assert b"Nothing needs you" in page.read()
+            assert b"Sign out" in page.read()
         environment = dev.environment()
         database = environment["HARNESS_DATABASE_URL"].replace("+psycopg2", "")
         run_sql(database, "CREATE TABLE kept (value text)")
