@@ -1,28 +1,30 @@
-"""The page of the Python API, made of signatures and docstrings. docs/make/reference.py writes it."""
+"""Generate the Python API page from signatures and docstrings. docs/make/reference.py writes it."""
 
 import ast
 import inspect
 import re
 import textwrap
 from collections.abc import Iterable, Iterator
+from importlib import import_module
 from typing import Any
 
 import harness
 from harness.core import errors
 
-#: What the page shows, in its order: the headings, the names, and of each class the methods and attributes.
+#: The page's headings, the names under each, and the members to show of each class.
 PARTS: dict[str, dict[str, str]] = {
     "Jobs": {
-        "Harness": "job enqueue enqueue_many attach receive source webhooks of settings database jobs migrate close",
+        "Harness": "job enqueue enqueue_many sending send_immediately attach receive source webhooks of settings "
+        "database jobs migrate close",
         "JobTask": "apply_async retry replace add_to_chord",
-        "Job": "",
+        "Job": "idempotency_key state commit checkpoint outside_transaction",
         "Batch": "",
         "Policy": "",
         "backoff": "window",
         "Enqueued": "",
         "Attached": "read",
     },
-    "Messages of others": {
+    "Sources": {
         "Incoming": "",
         "Delivered": "text json header",
         "Fields": "",
@@ -38,14 +40,23 @@ PARTS: dict[str, dict[str, str]] = {
         "Unfit": "",
     },
     "Errors that a handler raises": dict.fromkeys(("Permanent", "RetryLater", "NotReady", "OutcomeUnknown"), ""),
-    "Errors of the harness": dict.fromkeys(
+    "Errors that the harness raises": dict.fromkeys(
         (
             "InvalidPayload", "NoRoute", "UsageError", "ConflictingJob", "SignatureError", "TransactionRefused",
             "ConfigError", "TablesUnusable", "ContentNotStored", "DualWrite",
         ),
         "",
     ),
+    "harness.testing": {
+        "Jobs": "run drain advance replay can_replay sent assert_enqueued assert_not_enqueued assert_deferred "
+        "assert_dead assert_done",
+        "Worker": "start stop kill fail until wait wait_dead wait_deferred",
+        "delays": "",
+        "steady_jitter": "",
+    },
+    "harness.admin.steer": dict.fromkeys(("pause", "resume", "run_now", "postpone", "cancel"), ""),
 }  # fmt: skip
+_SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises):\n((?:    .*\n?)+)", re.M)
 _WIDTH = 100
 
 
@@ -53,21 +64,34 @@ def api() -> str:
     parts = []
     for heading, names in PARTS.items():
         parts.append(f"## {heading}\n")
+        module = import_module(heading) if heading.startswith("harness.") else harness
         for name, members in names.items():
-            found = getattr(harness, name, None) or getattr(errors, name)
+            found = getattr(module, name, None) or getattr(errors, name)
             parts += [_function(found)] if inspect.isfunction(found) else _class(found, members.split())
     return "\n".join(
         [
             "# Python API\n",
-            "What `from harness import …` gives. Everything else in the package is its own business and may change in",
-            "any release. `harness.events.subscribe(function)` is told in [alerts](../howto/alerts.md).\n",
+            "Import these names from `harness`, or from the module in the heading. All errors are also in",
+            "`harness.core.errors`. Import paths that the documentation does not show are internal.\n",
             *parts,
         ]
     )
 
 
+def _markdown(docstring: str | None) -> str:
+    """Convert the sections of a Google-style docstring to Markdown."""
+
+    def convert(section: re.Match[str]) -> str:
+        title, body = section[1], textwrap.dedent(section[2])
+        if title in ("Returns", "Yields"):
+            return f"**{title}:** {body}"
+        return f"**{title}:**\n\n" + re.sub(r"^([\w*][\w*., ]*):", r"- `\1`:", body, flags=re.M)
+
+    return re.sub(r"^(Examples?:)\n(?= )", r"\1\n\n", _SECTION.sub(convert, docstring or ""), flags=re.M)
+
+
 def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
-    """A class: how it is made, what it says of itself, then its members."""
+    """Yield a class's signature, docstring and members."""
     name, body = kind.__name__, _definition(kind).body
     init = next((node for node in body if isinstance(node, ast.FunctionDef) and node.name == "__init__"), None)
     fields = [node for node in body if isinstance(node, ast.AnnAssign) and not _is_inner(node)]
@@ -80,7 +104,7 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
     yield f"### {name}\n"
     if made:
         yield f"```python\n{made}\n```\n"
-    yield re.sub(r"^(Examples:)\n(?= )", r"\1\n\n", inspect.getdoc(kind) or "", flags=re.M) + "\n"
+    yield _markdown(inspect.getdoc(kind)) + "\n"
     for member in members:
         owner = next(base for base in kind.__mro__ if member in vars(base))
         # The last of several: those before are its overloads.
@@ -88,17 +112,17 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
         assert isinstance(found, ast.FunctionDef)
         is_method = not any("property" in ast.unparse(decorator) for decorator in found.decorator_list)
         whole = f"{name}.{member}"
-        told = _call(whole, _arguments(found.args)[1:]) if is_method else whole
+        shown = _call(whole, _arguments(found.args)[1:]) if is_method else whole
         returns = f" -> {ast.unparse(found.returns)}" if found.returns else ""
-        yield f"#### {whole}\n\n```python\n{told}{returns}\n```\n\n{inspect.cleandoc(ast.get_docstring(found) or '')}\n"
+        yield f"#### {whole}\n\n```python\n{shown}{returns}\n```\n\n{_markdown(ast.get_docstring(found))}\n"
 
 
 def _function(function: Any) -> str:
     found = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
     assert isinstance(found, ast.FunctionDef)
     returns = f" -> {ast.unparse(found.returns)}" if found.returns else ""
-    told = _call(function.__name__, _arguments(found.args))
-    return f"### {function.__name__}\n\n```python\n{told}{returns}\n```\n\n{inspect.getdoc(function)}\n"
+    shown = _call(function.__name__, _arguments(found.args))
+    return f"### {function.__name__}\n\n```python\n{shown}{returns}\n```\n\n{_markdown(inspect.getdoc(function))}\n"
 
 
 def _definition(kind: type[Any]) -> ast.ClassDef:
@@ -116,21 +140,21 @@ def _field(node: ast.AnnAssign) -> str:
     return f"{ast.unparse(node.target)}: {ast.unparse(node.annotation)}" + (f" = {default}" if node.value else "")
 
 
-def _arguments(all_of: ast.arguments) -> list[str]:
-    """Each argument as its function has it, with the marks for those that have no name, or only that."""
-    plain = [*all_of.posonlyargs, *all_of.args]
-    defaults = [None] * (len(plain) - len(all_of.defaults)) + all_of.defaults
-    told = [_argument(one, default) for one, default in zip(plain, defaults, strict=True)]
-    if all_of.posonlyargs:
-        told.insert(len(all_of.posonlyargs), "/")
-    if all_of.vararg:
-        told.append("*" + _argument(all_of.vararg))
-    elif all_of.kwonlyargs:
-        told.append("*")
-    told += [_argument(*pair) for pair in zip(all_of.kwonlyargs, all_of.kw_defaults, strict=True)]
-    if all_of.kwarg:
-        told.append("**" + _argument(all_of.kwarg))
-    return told
+def _arguments(arguments: ast.arguments) -> list[str]:
+    """Format each parameter, with the `/` and `*` markers."""
+    plain = [*arguments.posonlyargs, *arguments.args]
+    defaults = [None] * (len(plain) - len(arguments.defaults)) + arguments.defaults
+    shown = [_argument(one, default) for one, default in zip(plain, defaults, strict=True)]
+    if arguments.posonlyargs:
+        shown.insert(len(arguments.posonlyargs), "/")
+    if arguments.vararg:
+        shown.append("*" + _argument(arguments.vararg))
+    elif arguments.kwonlyargs:
+        shown.append("*")
+    shown += [_argument(*pair) for pair in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)]
+    if arguments.kwarg:
+        shown.append("**" + _argument(arguments.kwarg))
+    return shown
 
 
 def _argument(one: ast.arg, default: ast.expr | None = None) -> str:
@@ -140,5 +164,7 @@ def _argument(one: ast.arg, default: ast.expr | None = None) -> str:
 
 
 def _call(name: str, arguments: list[str]) -> str:
+    if arguments[:1] == ["/"]:  # only `self` was positional-only
+        arguments = arguments[1:]
     line = f"{name}({', '.join(arguments)})"
     return line if len(line) <= _WIDTH else f"{name}(\n" + "".join(f"    {one},\n" for one in arguments) + ")"

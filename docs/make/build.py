@@ -1,4 +1,4 @@
-"""Builds the site: `python docs/make/build.py` writes `site/`, strictly and without network.
+"""Build the site: `python docs/make/build.py` writes `site/`, strictly and without network.
 
 --prepare      only lay out the sources in build/docs: pages with their pictures inlined
 --serve PORT   build, then serve site/ on 127.0.0.1
@@ -24,7 +24,7 @@ PICTURE = re.compile(r"^!\[[^\]]*\]\((?:\.\./)*pictures/(\w+\.svg)\)$", re.M)
 def prepare() -> None:
     """Lay out what the site is built from."""
     shutil.rmtree(LAID, ignore_errors=True)
-    shutil.copytree(DOCS, LAID, ignore=shutil.ignore_patterns("make", "__pycache__"))
+    shutil.copytree(DOCS, LAID, ignore=shutil.ignore_patterns("make", "decisions", "__pycache__"))
     drawn = pictures.files()
     for page in LAID.rglob("*.md"):
         text = page.read_text(encoding="utf-8")
@@ -33,20 +33,20 @@ def prepare() -> None:
 
 
 def _inline(svg: str) -> str:
-    """A picture inside of the page takes the page's colours, whatever the reader's system has."""
+    """Inline a picture, so that it follows the page's colour scheme."""
     return f"<div>\n{svg}</div>"
 
 
 def build() -> None:
-    """The strict build: a broken link or a reference to a name that is not there ends it."""
+    """Build the site, failing on any broken link."""
     prepare()
     shutil.rmtree(SITE, ignore_errors=True)
     command = [sys.executable, "-m", "zensical", "build", "--clean", "--strict", "-f", str(ROOT / "mkdocs.yml")]
     done = subprocess.run(command, cwd=ROOT, env=os.environ | {"NO_COLOR": "1"}, check=False)
     if done.returncode:
-        raise SystemExit("docs: the build found faults, see above")
+        raise SystemExit("docs: the build failed, see above")
     if not (SITE / "index.html").exists():
-        raise SystemExit("docs: the build has made no site/index.html")
+        raise SystemExit("docs: the build produced no site/index.html")
 
 
 def serve(port: int) -> None:
@@ -61,7 +61,7 @@ def serve(port: int) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Builds the documentation.")
+    parser = argparse.ArgumentParser(description="Build the documentation.")
     parser.add_argument("--prepare", action="store_true", help="only lay out build/docs")
     parser.add_argument("--serve", type=int, metavar="PORT", help="build, then serve on 127.0.0.1")
     arguments = parser.parse_args()

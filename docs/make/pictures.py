@@ -1,4 +1,4 @@
-"""Draws the pictures of the explanation. `python docs/make/pictures.py` writes them to docs/pictures."""
+"""Draw the diagrams. `python docs/make/pictures.py` writes them to docs/pictures."""
 
 from pathlib import Path
 
@@ -21,7 +21,7 @@ def life() -> Drawing:
     )
     d.box(10, 30, 110, 44, "producer", ".delay()")
     d.box(190, 30, 110, 44, "broker")
-    d.box(370, 30, 120, 44, "worker", "checks the types")
+    d.box(370, 30, 120, 44, "worker", "validates")
     d.box(560, 12, 190, 150, kind="frame")
     d.say(655, 30, "one transaction", soft=True)
     d.box(580, 40, 150, 30, "fence")
@@ -36,11 +36,11 @@ def life() -> Drawing:
     d.arrow((655, 162), (655, 227), (490, 227))
     d.say(575, 219, "rolled back", soft=True)
     d.arrow((370, 52 + 20), (350, 72), (350, 215), (370, 215))
-    d.say(344, 190, "killed, refused", at="end", soft=True)
+    d.say(344, 190, "killed, invalid", at="end", soft=True)
     d.box(130, 285, 190, 54, "inbox", "fence: waiting", kind="wait")
     d.box(540, 285, 190, 54, "dead letter", "fence: dead", kind="bad")
     d.arrow((430, 249), (430, 270), (225, 270), (225, 285))
-    d.say(300, 264, "try again later", soft=True)
+    d.say(300, 264, "retry later", soft=True)
     d.arrow((430, 249), (430, 270), (635, 270), (635, 285))
     d.say(545, 264, "give up", soft=True)
     d.box(10, 200, 110, 44, "relay")
@@ -51,9 +51,7 @@ def life() -> Drawing:
     d.say(430, 317, "replay", soft=True)
     d.box(540, 380, 190, 36, "discarded, with a reason")
     d.arrow((635, 339), (635, 380))
-    d.say(
-        20, 400, "Each box with a colour is one commit; only then is the message acknowledged.", at="start", soft=True
-    )
+    d.say(20, 400, "Each coloured box is one commit; only then is the message acknowledged.", at="start", soft=True)
     return d
 
 
@@ -80,7 +78,7 @@ def race() -> Drawing:
     d.say(235, 183, "COMMIT", soft=True)
     d.box(300, 196, 120, 30, "fence: done", kind="good")
     d.arrow((360, 245), (610, 245))
-    d.say(485, 238, "it is there already", soft=True)
+    d.say(485, 238, "already exists", soft=True)
     d.box(520, 258, 180, 44, "duplicate", "nothing runs; ack")
     d.box(30, 215, 160, 44, "completed", "ack")
     return d
@@ -105,14 +103,12 @@ def crash() -> Drawing:
     d.arrow((10, 95), (475, 95), head=False)
     d.arrow((10, 88), (10, 102), head=False)
     d.arrow((475, 88), (475, 102), head=False)
-    d.box(10, 115, 465, 60, "killed here: nothing has stayed", "rolled back, not acknowledged; the job runs again")
+    d.box(10, 115, 465, 60, "killed here: nothing is committed", "rolled back, not acknowledged; the job runs again")
     d.arrow((490, 95), (744, 95), head=False)
     d.arrow((490, 88), (490, 102), head=False)
     d.arrow((744, 88), (744, 102), head=False)
-    d.box(490, 115, 254, 60, "killed here: all has stayed", "the next delivery is a duplicate", kind="good")
-    d.say(
-        10, 205, "COMMIT itself has no middle. Where its answer is lost, the next delivery asks the fence.", at="start"
-    )
+    d.box(490, 115, 254, 60, "killed here: all is committed", "the next delivery is a duplicate", kind="good")
+    d.say(10, 205, "COMMIT is atomic. If its reply is lost, the next delivery checks the fence.", at="start")
     d.say(10, 228, "A job that kills its worker each time is dead after harness_max_deliveries.", at="start", soft=True)
     return d
 
@@ -132,13 +128,13 @@ def states() -> Drawing:
     d.box(290, 110, 130, 48, "waiting", "in the inbox", kind="wait")
     d.box(290, 205, 130, 48, "dead", "has a dead letter", kind="bad")
     d.arrow((120, 120), (200, 120), (200, 44), (290, 44))
-    d.say(192, 40, "it works", at="end", soft=True)
+    d.say(192, 40, "success", at="end", soft=True)
     d.arrow((120, 134), (290, 134))
-    d.say(246, 127, "it fails", soft=True)
+    d.say(246, 127, "failure", soft=True)
     d.arrow((120, 146), (200, 146), (200, 229), (290, 229))
-    d.say(192, 225, "hopeless", at="end", soft=True)
+    d.say(192, 225, "permanent failure", at="end", soft=True)
     d.arrow((330, 110), (330, 68))
-    d.say(322, 93, "it works", at="end", soft=True)
+    d.say(322, 93, "success", at="end", soft=True)
     d.arrow((330, 158), (330, 205))
     d.say(322, 187, "the last attempt", at="end", soft=True)
     d.arrow((380, 205), (380, 158))
@@ -147,8 +143,7 @@ def states() -> Drawing:
     d.say(480, 139, "fails again", at="start", soft=True)
     d.arrow((420, 44), (560, 44))
     d.box(560, 22, 150, 44, "pruned", "after processed_ttl")
-    d.say(560, 95, "Nothing leaves done.", at="start")
-    d.say(560, 115, "That is the promise.", at="start", soft=True)
+    d.say(560, 95, "Done is final.", at="start")
     return d
 
 
@@ -157,10 +152,10 @@ def publisher() -> Drawing:
         "publisher",
         720,
         250,
-        "Who sends a retry",
+        "How a retry is published",
         "In plain Celery a retry is a publish to the broker followed by an acknowledgement: a crash between the two "
         "sends it twice or, the other way round, loses it. Here the retry is a row, written in the transaction of the "
-        "verdict; the message is acknowledged afterwards, and the relay sends the row when it is due.",
+        "failure; the message is acknowledged afterwards, and the relay sends the row when it is due.",
     )
     d.say(10, 25, "Plain Celery: two systems, no transaction over both", at="start")
     d.box(10, 40, 130, 40, "retry()")

@@ -1,1 +1,1 @@
-"""`harness check`: each setting that can break a promise has a check. docs/howto/check.md lists them."""
+"""`harness check`: each setting that can break a promise has a check. docs/reference/checks.md lists them."""

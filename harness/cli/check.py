@@ -55,8 +55,8 @@ def check(ctx: click.Context, accept: tuple[str, ...], strict: bool, management:
     """Look for settings that break a promise, and say what to do.
 
     Looks at the configuration, the jobs, PostgreSQL and the broker; changes nothing, sends nothing. A worker makes the
-    cheap ones of these checks when it starts, and refuses to where a promise is broken. docs/howto/check.md has the
-    list of all checks.
+    cheap ones of these checks when it starts, and refuses to where a promise is broken. docs/reference/checks.md has
+    the list of all checks.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()

@@ -324,7 +324,7 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
             warn_of_expiration = False
             log.warning(
                 "%s is sent with expires= by a producer without the harness: RabbitMQ drops such a job without a trace "
-                "if it expires in the queue. See 'What a sender is told' in docs/howto/adopt.md",
+                "if it expires in the queue. See 'Publishing' in docs/reference/celery.md",
                 task.name,
             )
         request = request_of(message, body, ack, reject)

@@ -1,4 +1,4 @@
-"""The table of checks in docs/howto/check.md, made of the checks. `python -m tests.checks.table` writes it."""
+"""The table of checks in docs/reference/checks.md, made of the checks. `python -m tests.checks.table` writes it."""
 
 import re
 from pathlib import Path
@@ -6,13 +6,13 @@ from pathlib import Path
 from harness.checks.finding import Answer, Check, Start, Verdict
 from harness.checks.run import CHECKS
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "howto" / "check.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "checks.md"
 PLACE = re.compile(r"(<!-- checks: [^\n]*-->\n).*?(<!-- /checks -->)", re.S)
 
 
 def table() -> str:
     """Markdown: one line for each answer. Those of one check stand together, with its name in the first line."""
-    lines = ["| check | looks at | verdict | at start | what it means, what to do |", "|---|---|---|---|---|"]
+    lines = ["| Check | Subject | Result | At worker startup | Consequence and fix |", "|---|---|---|---|---|"]
     for check in CHECKS.values():
         name, about = f"`{check.name}`", _cell(check.about)
         for answer in check.answers:

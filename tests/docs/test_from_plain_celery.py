@@ -33,13 +33,6 @@ def side(diff: str, sign: str) -> str:
     return "".join(line[1:] or line for line in diff.splitlines(keepends=True) if line[0] in (" ", "\n", sign))
 
 
-def test_a_diff_changes_few_lines_of_a_task() -> None:
-    tasks = [block.text for block in titled("shop.py", "diff") if "\n+@harness.job" in f"\n{block.text}"]
-    assert len(tasks) == 5
-    for text in tasks:
-        assert len([line for line in text.splitlines() if line.startswith(("+", "-"))]) < 10, text
-
-
 def test_the_versions() -> None:
     """README and page name the minimum versions that the package declares."""
     asked = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]

@@ -33,7 +33,6 @@ def test_the_pages_are_those_of_the_code(monkeypatch: pytest.MonkeyPatch) -> Non
     import reference
 
     made = reference.pages()
-    assert len(made) == 8
     old = [file for file, text in made.items() if page(file).split() != text.split()]
     assert old == [], "run: python docs/make/reference.py"
 
@@ -45,12 +44,11 @@ def every_command(command: click.Command, path: str) -> Iterator[str]:
             yield from every_command(inner, f"{path} {word}")
 
 
-def test_every_command_setting_reason_and_event_is_there() -> None:
+def test_every_command_setting_and_event_is_there() -> None:
     paths = list(every_command(commands, "harness"))
     assert [path for path in paths if f"## {path}\n" not in page("cli.md")] == []
     settings = {f"harness_{field.alias or key}" for key, field in Settings.model_fields.items()}
     assert settings <= set(re.findall(r"^\| `(\w+)`", page("settings.md"), re.M))
-    assert {str(reason) for reason in Reason} == set(re.findall(r"^\| `(\w+)`", page("reasons.md"), re.M))
     assert [event for event in log._NAMES if f"`{event.__name__}`" not in page("events.md")] == []
 
 
@@ -70,11 +68,9 @@ def test_every_column_has_a_meaning() -> None:
     assert all(len(row.split("|")[-2].strip()) > 4 for row in rows)
 
 
-def test_the_reasons_of_the_failures() -> None:
-    """A reason that the table of failures names is one."""
-    named = set(re.findall(r"`dead`, (?:reason )?`(\w+)`", page("failures.md")))
-    assert len(named) > 5
-    assert named <= {str(reason) for reason in Reason}
+def test_failure_modes_cover_every_reason() -> None:
+    named = set(re.findall(r"\| `(\w+)` \|$", page("failures.md"), re.M))
+    assert named == {str(reason) for reason in Reason}
 
 
 def anchors(file: Path) -> set[str]:

@@ -56,7 +56,7 @@ def foreign(url: str) -> bool:
 
 def test_nothing_is_loaded_from_elsewhere(site: Path) -> None:
     pages = sorted(site.rglob("*.html"))
-    assert len(pages) >= len(PAGES)
+    assert len(pages) >= len([page for page in PAGES if page.parent.name != "decisions"])
     for page in pages:
         loaded = Loaded()
         loaded.feed(page.read_text(encoding="utf-8"))
@@ -106,6 +106,5 @@ def test_the_pictures_are_those_of_the_code(site: Path) -> None:
     import json
 
     kept = {path.name: path.read_text(encoding="utf-8") for path in (DOCS / "pictures").glob("*.svg")}
-    kept.pop("rooms.svg")  # of ARCHITECTURE.md; tests/house compares it
     assert kept == json.loads(made), "run: python docs/make/pictures.py"
-    assert text_of(site, "explanation/laws.html").count("Two deliveries of a job at the same moment") == 1
+    assert text_of(site, "explanation/guarantees.html").count("Two deliveries of a job at the same moment") == 1

@@ -78,7 +78,7 @@ def test_a_command_line(page: str, line: str) -> None:
 def test_the_lines_are_found() -> None:
     """The tests above would pass on a page that they can't read."""
     pages = {page for page, _ in command_lines()}
-    assert {"README.md", "docs/tutorial.md", "docs/howto/runbook.md", "docs/howto/adopt.md"} <= pages
+    assert {"README.md", "docs/tutorial.md", "docs/howto/runbook.md"} <= pages
     assert len(WITH_PYTHON) >= 6
 
 

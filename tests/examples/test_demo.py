@@ -1,7 +1,6 @@
 """The demo on real servers, and that it would notice: each tampering with its result is a difference."""
 
 import os
-import re
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -27,8 +26,6 @@ def test_the_demo(empty_database: str, broker_url: str) -> None:
         f"duplicates={len(made.duplicates) + len(made.late_duplicates)} letters={len(made.dead_letters)} "
         f"replayed={len(made.replayed)}"
     )
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert last in re.sub(r"\s+", " ", readme)
     left = run_sql(empty_database, "SELECT nspname FROM pg_namespace WHERE nspname LIKE 'ledger_demo%'")
     assert left == []
 

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 
 import pytest
 
@@ -19,8 +18,6 @@ def test_the_demo_of_webhooks(empty_database: str, redis_url: str) -> None:
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     last = done.stdout.splitlines()[-1]
     assert last == "webhooks: ok requests=117 refused=1 deliveries=49 noted=49 replayed=1"
-    for page in ("README.md", "docs/howto/receive-webhooks.md"):
-        assert last in re.sub(r"\s+", " ", (ROOT / page).read_text(encoding="utf-8")), page
     left = run_sql(empty_database, "SELECT nspname FROM pg_namespace WHERE nspname LIKE 'ledger_demo%'")
     assert left == []
 

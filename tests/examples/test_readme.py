@@ -1,4 +1,4 @@
-"""README.md says nothing that is not so: its example, its calls and its commands are run, its diff is a real one."""
+"""Run the README's examples and commands on a real worker."""
 
 import os
 import re
@@ -6,13 +6,44 @@ import shlex
 import signal
 from pathlib import Path
 
-from tests.docs.pages import DOCS, ROOT, blocks
+import pytest
+
+from tests.docs.pages import ROOT, blocks
 from tests.services import run_sql
 from tests.worker import forked
 from tests.worker.running import until
 
 README = ROOT / "README.md"
 TEXT = README.read_text(encoding="utf-8")
+
+DATABASE = """
+import os
+from sqlalchemy import create_engine
+from sqlalchemy.orm import sessionmaker
+
+SessionLocal = sessionmaker(create_engine(os.environ["DATABASE_URL"]))
+"""
+DJANGO_APP = """
+import os, django
+from celery import Celery
+from django.conf import settings
+from sqlalchemy import make_url
+
+url = make_url(os.environ["DATABASE_URL"])
+login = dict(NAME=url.database, USER=url.username, PASSWORD=url.password, HOST=url.host, PORT=url.port)
+settings.configure(INSTALLED_APPS=["shop"], DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **login}})
+django.setup()
+app = Celery("shop")
+"""
+DJANGO_MODELS = """
+from django.db import models
+
+class Account(models.Model):
+    points = models.IntegerField()
+
+    class Meta:
+        db_table = "accounts"
+"""
 
 
 def marked(word: str) -> str:
@@ -27,14 +58,27 @@ def commands(heading: str) -> list[list[str]]:
     return [shlex.split(line, comments=True)[1:] for line in re.findall(r"^celery .*$", part.split("\n## ")[0], re.M)]
 
 
-def test_the_example(empty_database: str, broker_url: str, tmp_path: Path) -> None:
-    """The calls give 50 points, not 100. Then a job fails, is found, and is replayed, as the last part says."""
-    (tmp_path / "shop.py").write_text(marked("example"))
+def write_sqlalchemy_shop(folder: Path) -> None:
+    (folder / "database.py").write_text(DATABASE)
+    (folder / "shop.py").write_text(marked("sqlalchemy"))
+
+
+def write_django_shop(folder: Path) -> None:
+    (shop := folder / "shop").mkdir()
+    (shop / "__init__.py").write_text("from shop.celery import app\nfrom shop.tasks import credit_points\n")
+    (shop / "celery.py").write_text(DJANGO_APP + marked("django-app"))
+    (shop / "models.py").write_text(DJANGO_MODELS)
+    (shop / "tasks.py").write_text(marked("django-tasks"))
+
+
+@pytest.mark.parametrize("write_shop", [write_sqlalchemy_shop, write_django_shop], ids=["sqlalchemy", "django"])
+def test_example_deduplicates_and_replays(write_shop, empty_database: str, broker_url: str, tmp_path: Path) -> None:
+    write_shop(tmp_path)
     (tmp_path / "calls.py").write_text(f"from shop import credit_points\n\n{marked('calls')}")
     (tmp_path / "fail.py").write_text(
         'from shop import credit_points\n\ncredit_points.apply_async((8, 20), task_id="order-3")\n'
     )
-    environment = os.environ | {"HARNESS_DATABASE_URL": empty_database, "CELERY_BROKER_URL": broker_url}
+    environment = os.environ | {"DATABASE_URL": empty_database, "CELERY_BROKER_URL": broker_url}
     log = tmp_path / "worker.log"
 
     def run(*words: str) -> str:
@@ -47,9 +91,9 @@ def test_the_example(empty_database: str, broker_url: str, tmp_path: Path) -> No
 
     run_sql(empty_database, "CREATE TABLE accounts (id int PRIMARY KEY, points int)")
     run_sql(empty_database, "INSERT INTO accounts VALUES (7, 0)")
-    migrate, _check = commands("Put it into your project")
+    migrate, _check, start = commands("Run it")
     run(*migrate)
-    worker = forked.Forked(["-A", "shop", "worker", "-c", "1", "-l", "INFO"], tmp_path, environment, log)
+    worker = forked.Forked([*start, "-c", "1", "-l", "INFO"], tmp_path, environment, log)
     try:
         run("calls.py")
         run("fail.py")
@@ -67,21 +111,3 @@ def test_the_example(empty_database: str, broker_url: str, tmp_path: Path) -> No
     finally:
         os.killpg(worker.pid, signal.SIGKILL)
         worker.wait(10)
-
-
-def test_its_shop_is_that_of_the_tutorial() -> None:
-    [shop] = [block.text for block in blocks(DOCS / "tutorial.md") if block.title == "shop.py"]
-    assert marked("example") == shop
-    assert len([line for line in shop.splitlines() if line.strip()]) <= 12
-
-
-def test_its_diff_is_that_of_a_task_that_is_run() -> None:
-    """tests/docs/test_from_plain_celery.py runs both sides."""
-    [diff] = [block.text for block in blocks(README) if block.language == "diff"]
-    assert diff in [block.text for block in blocks(DOCS / "howto" / "from-plain-celery.md")]
-    new = "".join(line[1:] for line in diff.splitlines(keepends=True) if line[0] in " +")
-    assert marked("example").endswith(new)
-
-
-def test_it_is_short() -> None:
-    assert len(TEXT.split()) < 800

@@ -1,4 +1,4 @@
-"""ARCHITECTURE.md shows the rooms as they are, and names files and functions that exist."""
+"""ARCHITECTURE.md names files and functions that exist."""
 
 import ast
 import re

@@ -261,7 +261,7 @@ def test_tables_of_an_older_release(place: Place, make: Make) -> None:
 
 
 def test_the_reference_has_what_a_scrape_has(place: Place, make: Make) -> None:
-    page = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8").partition("## Of a worker")[0]
+    page = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8").partition("## Worker metrics")[0]
     rows = re.findall(r"^\| `(\w+)` \| (.*?) \|", page, re.M)
     told = {name: set(re.findall(r"`(\w+)`", labels)) for name, labels in rows}
     assert told == {name: set(labels) for name, labels, _ in Scrape(make(place.url)).samples}
