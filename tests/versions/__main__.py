@@ -16,16 +16,35 @@ from tests.services import end_on_sigterm
 from tests.versions.lanes import EXTRAS, LANES, ROOT
 
 CACHE = ROOT / ".venv-compat"
-TEST_TOOLS = ("django", "eventlet", "gevent", "httpx", "hypothesis", "playwright", "psutil", "psycopg[binary]", "rich")
+TEST_TOOLS = (
+    "asyncpg",
+    "django",
+    "eventlet",
+    "flask-sqlalchemy",
+    "sqlmodel",
+    "gevent",
+    "httpx",
+    "hypothesis",
+    "playwright",
+    "psutil",
+    "psycopg[binary,pool]",
+    "rich",
+)
 SHORT = (
     "tests/versions",
     "tests/console/test_api.py",
+    "tests/db/test_conformance.py::TestDjangoPsycopg::test_retry_and_replay_resume_from_checkpoint",
+    "tests/db/test_conformance.py::TestFactoryPsycopg2::test_retry_and_replay_resume_from_checkpoint",
     "tests/worker/test_outcomes.py::test_every_way_to_end",
     "tests/worker/test_sent_again.py",
 )
-LONG = tuple(
-    f"tests/worker/test_{name}.py"
-    for name in ("bundles", "canvas", "canvas_outages", "heartbeats", "kills", "mapped", "pauses", "stopping")
+LONG = (
+    "tests/db",
+    "tests/tracking",
+    *(
+        f"tests/worker/test_{name}.py"
+        for name in ("bundles", "canvas", "canvas_outages", "heartbeats", "kills", "mapped", "pauses", "stopping")
+    ),
 )
 
 
@@ -65,9 +84,8 @@ def find_postgres(version):
 def install(name):
     """Install the lane's pins, then the package, and check that the package changed none of them."""
     lane, python = LANES[name], CACHE / name / "bin" / "python"
-    if not python.exists():
-        run(find_python(lane.python), "-m", "venv", "--without-pip", CACHE / name)
-    pip = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--python", python)
+    run(ROOT / ".ci" / "make_venv", CACHE / name, env=os.environ | {"PYTHON": str(find_python(lane.python))})
+    pip = (python, "-m", "pip", "--disable-pip-version-check")
 
     def list_installed():
         listed = run(*pip, "list", "--format=json", "--exclude-editable", stdout=subprocess.PIPE).stdout
