@@ -86,7 +86,7 @@ class Attachments:
         try:
             return files.open(path, "rb")
         except FileNotFoundError:
-            raise Permanent(f"The attached content {url} is gone: nobody can do this job without it.") from None
+            raise Permanent(f"The attached content {url} is gone, and the job cannot run without it.") from None
 
     def sweep(
         self, database: Database, store: Store, service: str, ttl: float, unpacked: Callable[[Message], bytes]

@@ -334,10 +334,10 @@ class WakeUp:
             with raw.cursor() as cursor:
                 cursor.execute("SELECT pg_backend_pid()")
                 if cursor.fetchone()[0] != raw.info.backend_pid:
-                    raise ConnectionError("a pooler stands in front of PostgreSQL")
+                    raise ConnectionError("LISTEN is not supported through a pooler")
                 cursor.execute(f'LISTEN "{self.channel}"')
         except Exception as error:
-            log.debug("relay: polls only, nobody can be listened to now: %s", error)
+            log.debug("relay: cannot LISTEN, polling only: %s", error)
             if raw is not None:
                 with contextlib.suppress(Exception):
                     raw.close()

@@ -142,7 +142,7 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
             return
         found = noted_item(held)
         if found is None:
-            text = "the broker holds an unacknowledged message that can't be given back, and stays (%s): %r"
+            text = "the broker holds an unacknowledged message that cannot be restored (%s): %r"
             log.error(text, tag, error)
             return
         item, queue = found
@@ -338,8 +338,8 @@ class Refusals:
         self._count = self._count + 1 if time.monotonic() - self._last < SAME_ROW else 0
         if self._count > 1:
             log.error(
-                "the broker goes on to refuse what a worker needs (%s): `celery -A yourapp harness check` names a "
-                "right that is missing; the worker goes on trying",
+                "the broker keeps denying a command (%s): `celery -A yourapp harness check` names a "
+                "right that is missing; the worker keeps trying",
                 error,
             )
         time.sleep(min(0.1 * 2**self._count, LONGEST_WAIT))

@@ -286,7 +286,7 @@ class ListTracker:
                 connection.read_response()
                 self._reports = True
             except ResponseError as error:
-                log.info("the broker does not tell of new messages (%s): it is asked every %g s", error, DELAY)
+                log.info("the broker does not support client tracking (%s): polling every %g s", error, DELAY)
         self._socket = connection._sock
 
     def is_time(self) -> bool:
@@ -324,7 +324,7 @@ class ListTracker:
             connection.read_response()
         except ResponseError as error:
             self._can_delay = False
-            log.warning("the broker can't be made to wait (%s): it is asked every %g s", error, FETCH_ALL_AFTER)
+            log.warning("the broker rejected BRPOP (%s): polling every %g s", error, FETCH_ALL_AFTER)
 
     def answered(self, connection: Any, found: str | None) -> None:
         """Record that a fetch took messages from the list `found`, or found none."""

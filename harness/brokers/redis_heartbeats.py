@@ -124,8 +124,8 @@ class Heartbeat:
         if error != self._refused:
             self._refused = error
             log.warning(
-                "the broker refuses a heartbeat, or to give back what a dead worker held (%s): while this lasts, the "
-                "jobs of a killed worker wait for the visibility time-out. `celery -A yourapp harness check` says what "
+                "the broker rejected a heartbeat or a restore (%s): while this lasts, the "
+                "jobs of a killed worker wait for the visibility timeout. `celery -A yourapp harness check` says what "
                 "to do",
                 error,
             )
@@ -144,7 +144,7 @@ class Heartbeat:
             else:
                 client.zrem(_key(channel), *names)
         if count:
-            text = "no heartbeat for %g s from %s: messages that were held there and are given back: %d"
+            text = "no heartbeat for %g s from %s: messages restored: %d"
             log.warning(text, self.timeout, ", ".join(sorted(names)), count)
 
 

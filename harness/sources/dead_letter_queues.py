@@ -58,10 +58,10 @@ class DeadLetterQueue(Origin):
     def __post_init__(self) -> None:
         if not isinstance(self.holder, str | PubSub | RedisStream) or not self.holder:
             raise UsageError(
-                f"DeadLetterQueue({self.holder!r}): it is the name of a queue, a PubSub(…) or a RedisStream(…)."
+                f"DeadLetterQueue({self.holder!r}): expected the name of a queue, a PubSub(…) or a RedisStream(…)."
             )
         if self.url is not None and not isinstance(self.holder, str):
-            raise UsageError(f"DeadLetterQueue: {self.holder} says itself where it is; leave out url=.")
+            raise UsageError(f"DeadLetterQueue: {self.holder} has its own address; remove url=.")
         if isinstance(self.holder, RedisStream) and self.holder.dead_letter_stream is not None:
             raise UsageError("DeadLetterQueue: its stream has dead letters already; leave out its dead_letter_stream=.")
         if self.groups is not None and not isinstance(self.holder, RedisStream):
@@ -216,7 +216,7 @@ def deaths(headers: Mapping[str, Any]) -> tuple[str, str]:
     told = [one for one in found if isinstance(one, Mapping)] if isinstance(found, list) else []
     first = headers.get("x-first-death-queue") or (told[-1].get("queue") if told else None)
     each = [f"{one.get('queue')}: {one.get('reason')}, {one.get('count', 1)} times, {one.get('time')}" for one in told]
-    return str(first or ""), f"the broker gave it up ({'; '.join(each) or 'it does not say why'})"
+    return str(first or ""), f"dead-lettered by the broker ({'; '.join(each) or 'no reason given'})"
 
 
 def of_pubsub(held: HeldMessage) -> Death:
@@ -226,11 +226,11 @@ def of_pubsub(held: HeldMessage) -> Death:
     if name and "/" not in name:
         name = f"projects/{headers.get(f'{_BY_PUBSUB}SubscriptionProject')}/subscriptions/{name}"
     count, time = (headers.get(f"{_BY_PUBSUB}{what}") for what in ("DeliveryCount", "TopicPublishTime"))
-    said = f"{name}: delivered {count} times, published {time}" if name else "it does not say why"
+    said = f"{name}: delivered {count} times, published {time}" if name else "no reason given"
     if error := headers.get(f"{_BY_PUBSUB}DeliveryErrorMessage"):
         said += f", {error}"
     received = _without(held.received, _BY_PUBSUB)
-    return Death(received, f"Pub/Sub gave it up ({said})", ("pubsub", name), name, has_own_id=False)
+    return Death(received, f"dead-lettered by Pub/Sub ({said})", ("pubsub", name), name, has_own_id=False)
 
 
 def of_stream(held: HeldMessage, holder: RedisStream, sources: Iterable[Source]) -> Death:
@@ -247,7 +247,7 @@ def of_stream(held: HeldMessage, holder: RedisStream, sources: Iterable[Source])
     origin = owner if isinstance(owner, RedisStream) else replace(holder, stream=stream or holder.stream)
     message = origin.message(StreamEntry(about.get("harness_id") or entry.id, own or None), "")
     said = "; ".join(f"{name.removeprefix('harness_')}: {value}" for name, value in about.items())
-    told = f"a consumer gave it up ({said or 'it does not say why'})"
+    told = f"dead-lettered by a consumer ({said or 'no reason given'})"
     # An event that was added twice has two entry IDs, so it is read for its own ID unless it keeps crashing receivers.
     crashes = entry.deliveries >= holder.max_deliveries
     return Death(replace(held.received, message=message), told, read, stream, again=crashes, has_own_id=False)

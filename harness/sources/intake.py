@@ -48,7 +48,7 @@ BEGINNING = 1_000_000
 class CannotStore(HarnessError):
     """The database accepts no writes, so the messages stay held. `state` describes the problem for the log."""
 
-    def __init__(self, why: str, state: str = "the database is away") -> None:
+    def __init__(self, why: str, state: str = "the database is unavailable") -> None:
         super().__init__(why)
         self.state = state
 
@@ -119,7 +119,7 @@ class Intake:
             except Exception as error:
                 failures += 1
                 if is_logged(failures):
-                    state = "away" if isinstance(error, DatabaseUnavailable) else "not ready"
+                    state = "unavailable" if isinstance(error, DatabaseUnavailable) else "not ready"
                     why = describe(error) if isinstance(error, DBAPIError) else str(error).splitlines()[0][:300]
                     log.warning("receive: the database is %s, nothing is taken: %s", state, why)
                 stop.wait(pause_after(failures))
@@ -333,9 +333,7 @@ def _is_refused(error: Exception) -> bool:
 
 
 def _refusal(error: Exception) -> CannotStore:
-    return CannotStore(
-        describe(error) if isinstance(error, DBAPIError) else str(error), "the database takes nothing in"
-    )
+    return CannotStore(describe(error) if isinstance(error, DBAPIError) else str(error), "the database rejects writes")
 
 
 def _unwritable(error: Exception) -> Failure:

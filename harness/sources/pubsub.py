@@ -25,14 +25,14 @@ from harness.sources.subscription import (
     Source,
     Subscription,
     read_message,
-    room_beside,
+    remaining_bytes,
     worker_name,
 )
 
 #: The maximum seconds to hold a message, and to extend its lease.
 HELD_FOR, LEASED_FOR = 60.0, 600
 #: Seconds allowed for flushing acknowledgements on close.
-TOLD_WITHIN = 10.0
+CLOSE_TIMEOUT = 10.0
 
 
 @dataclass(frozen=True)
@@ -111,14 +111,14 @@ class PubSubSubscription(Subscription):
             self._pull.result()  # raises the cause
             raise HeldTooLong("the streaming pull has ended")
         if held and time.monotonic() - min(one.handle[1] for one in held) > HELD_FOR:
-            raise HeldTooLong(f"{len(held)} messages could not be stored for {HELD_FOR:g} s, and are given back")
+            raise HeldTooLong(f"{len(held)} messages could not be stored for {HELD_FOR:g} s and are returned")
         found: list[HeldMessage] = []
-        if room_beside(held) <= 0 or len(held) >= self.batch:
+        if remaining_bytes(held) <= 0 or len(held) >= self.batch:
             time.sleep(wait)
             return found
         with suppress(queue.Empty):
             found.append(self._hold(self._waiting.get(timeout=wait)))
-            while len(held) + len(found) < self.batch and room_beside([*held, *found]) > 0:
+            while len(held) + len(found) < self.batch and remaining_bytes([*held, *found]) > 0:
                 found.append(self._hold(self._waiting.get_nowait()))
         return found
 
@@ -140,7 +140,7 @@ class PubSubSubscription(Subscription):
                 self._waiting.get_nowait().nack()
         with suppress(Exception):
             pull.cancel()
-            pull.result(TOLD_WITHIN)
+            pull.result(CLOSE_TIMEOUT)
         with suppress(Exception):
             client.close()
 

@@ -26,7 +26,7 @@ from harness.sources.subscription import (
     Source,
     Subscription,
     read_message,
-    room_beside,
+    remaining_bytes,
     unreadable,
     worker_name,
 )
@@ -35,7 +35,7 @@ log = logging.getLogger("harness")
 
 #: The error for a source on a RabbitMQ stream.
 NO_STREAMS = (
-    "a RabbitMQ stream keeps what was read, and tells no receiver where the last one has stopped: messages would be "
+    "a RabbitMQ stream does not track its consumers' positions: messages would be "
     "missed, or come again for ever. Bind a quorum or classic queue to the exchange that feeds the stream."
 )
 
@@ -141,7 +141,7 @@ class QueueSubscription(Subscription):
     def _drain(self, wait: float) -> None:
         """Read up to one batch, waiting `wait` seconds for the first message."""
         for _ in range(self.prefetch):
-            if room_beside([*self._held, *self._taken]) <= 0:
+            if remaining_bytes([*self._held, *self._taken]) <= 0:
                 if not self._taken:
                     time.sleep(wait)
                 return  # the broker keeps the rest
@@ -258,7 +258,7 @@ class QueueConsumer:
                     queue(channel).declare()
                 return True
             except PreconditionFailed as error:
-                if _says_stream(error):
+                if _names_stream(error):
                     self._log_unusable(NO_STREAMS, "Name another queue")
                     return False
                 log.warning(
@@ -279,7 +279,7 @@ class QueueConsumer:
                 classic.queue_arguments = {"x-queue-type": "classic"}
                 classic.queue_declare()
         except PreconditionFailed as error:
-            return _says_stream(error)
+            return _names_stream(error)
         except AccessRefused:
             return True  # unknown, so assume the worst
         return False
@@ -287,11 +287,11 @@ class QueueConsumer:
     def _log_unusable(self, why: str, do: str = "Make the queue, or give the user of the broker its rights") -> None:
         if why != self._logged:
             self._logged = why
-            text = "receive: source %s gets nothing from queue %s: %s. %s; it is looked for every %g s"
+            text = "receive: source %s gets nothing from queue %s: %s. %s; retrying every %g s"
             log.error(text, self.source.name, self.queue.name, why.rstrip("."), do, MISSING)
 
 
-def _says_stream(error: PreconditionFailed) -> bool:
+def _names_stream(error: PreconditionFailed) -> bool:
     return "'x-queue-type'" in str(error) and "'stream'" in str(error)
 
 

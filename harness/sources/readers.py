@@ -75,7 +75,7 @@ class Delivered:
                 text = form["payload"]
             return json.loads(text)
         except (ValueError, RecursionError) as error:
-            raise Unreadable(f"the body is no JSON: {error}") from error
+            raise Unreadable(f"the body is not JSON: {error}") from error
 
     def _form(self) -> dict[str, str | list[str]]:
         # Latin-1 preserves the bytes, which are then decoded like any other body.
@@ -96,7 +96,7 @@ class Delivered:
         try:
             return data.decode("utf-8" if not encoding or encoding == "binary" else encoding)
         except (LookupError, ValueError) as error:
-            raise Unreadable(f"the body is no text in {encoding or 'utf-8'}: {type(error).__name__}") from error
+            raise Unreadable(f"the body is not valid {encoding or 'utf-8'}: {type(error).__name__}") from error
 
     def header(self, name: str) -> Any:
         """Return a header by its case-insensitive name, or None."""
@@ -158,7 +158,7 @@ class Fields:
         _check_path(self.id, "id", ROOTS)
         _check_paths(self, ROOTS)
         if self.without_id not in ("hash", "refuse"):
-            raise UsageError(f'without_id={self.without_id!r}: it is "hash" or "refuse".')
+            raise UsageError(f'without_id={self.without_id!r}: expected "hash" or "refuse".')
 
     def __call__(self, message: Delivered) -> Incoming:
         """Read one message. Raises Unreadable, Unfit."""
@@ -166,10 +166,10 @@ class Fields:
         found = parts.find(self.id)
         if found is None or found in ("", b""):
             if self.without_id == "refuse":
-                raise Unfit(f"it has no id: nothing stands at {self.id}")
+                raise Unfit(f"the message has no id at {self.id}")
             found = None
         elif isinstance(found, bool) or not isinstance(found, str | int | bytes):
-            raise Unfit(f"its id is neither text nor a whole number: {type(found).__name__}")
+            raise Unfit(f"its id must be a string or an integer, got {type(found).__name__}")
         return _incoming(self, parts, job_key(str(found) if isinstance(found, int) else found, message.body))
 
 
@@ -213,15 +213,15 @@ class CloudEvents:
         attributes = _binary_attributes(message)
         if kind.startswith("application/cloudevents") or not attributes:
             if kind.startswith("application/cloudevents") and not kind.endswith(("+json", "cloudevents")):
-                raise Unreadable(f"CloudEvents in the format {kind}: JSON is what can be read")
+                raise Unreadable(f"CloudEvents in the format {kind}: only JSON is supported")
             attributes, data = _structured(message)
         else:
             data = _binary_data(message, attributes.get("datacontenttype"))
         for name in ("id", "source", "specversion", "type"):
             if not (isinstance(attributes.get(name), str) and attributes[name]):
-                raise Unfit(f"the CloudEvent has no {name}, or none that is a text")
+                raise Unfit(f"the CloudEvent has no {name}, or it is not a string")
         if attributes["specversion"] != "1.0":
-            raise Unfit(f"it is of CloudEvents {attributes['specversion'][:20]!r}: 1.0 is what can be read")
+            raise Unfit(f"unsupported CloudEvents version {attributes['specversion'][:20]!r}: expected 1.0")
         job_id = job_key(f"{attributes['source'].replace('|', '%7C')}|{attributes['id']}", b"")
         return _incoming(self, _Parts(message, {"attributes": attributes, "data": data}), job_id)
 
@@ -266,10 +266,10 @@ class _Parts:
         if isinstance(found, bytes):
             found = found.decode("utf-8", "backslashreplace")
         if isinstance(found, bool) or not isinstance(found, str | int):
-            raise Unfit(f"its {name} is neither text nor a whole number: {type(found).__name__}")
+            raise Unfit(f"its {name} must be a string or an integer, got {type(found).__name__}")
         text = str(found)
         if len(text.encode("utf-8", "surrogatepass")) > 1000 or not text.isprintable():
-            raise Unfit(f"its {name} is no printable text of at most 1000 bytes")
+            raise Unfit(f"its {name} must be a printable string of at most 1000 bytes")
         return text
 
     def arguments(self, wanted: Mapping[str, Where] | Where) -> dict[str, Any]:
@@ -281,7 +281,7 @@ class _Parts:
         if whole is None and wanted == "data":  # optional in a CloudEvent
             return {}
         if not isinstance(whole, Mapping):
-            raise Unfit(f"its arguments are no object but {type(whole).__name__}")
+            raise Unfit(f"its arguments must be an object, got {type(whole).__name__}")
         return {str(name): value for name, value in whole.items()}
 
 
@@ -399,7 +399,7 @@ def _structured(message: Delivered) -> tuple[dict[str, Any], Any]:
     try:
         raw = base64.b64decode(event["data_base64"], validate=True)
     except (ValueError, TypeError) as error:
-        raise Unfit(f"its data_base64 is no base64: {error}") from error
+        raise Unfit(f"its data_base64 is not base64: {error}") from error
     kind = attributes.get("datacontenttype")
     if not _is_json(kind):
         return attributes, raw
@@ -408,7 +408,7 @@ def _structured(message: Delivered) -> tuple[dict[str, Any], Any]:
     except (ValueError, RecursionError) as error:
         if kind is None:
             return attributes, raw
-        raise Unreadable(f"its data is no JSON: {error}") from error
+        raise Unreadable(f"its data is not JSON: {error}") from error
 
 
 def _is_json(kind: Any) -> bool:

@@ -29,7 +29,7 @@ def run_receiver(harness: Runtime, names: Sequence[str] = ()) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     first, *others = subscriptions(harness, chosen_sources(harness, names))
-    threads = [threading.Thread(target=_run_beside, args=(harness, other, stop)) for other in others]
+    threads = [threading.Thread(target=_run_in_thread, args=(harness, other, stop)) for other in others]
     for thread in threads:
         thread.start()
     try:
@@ -40,7 +40,7 @@ def run_receiver(harness: Runtime, names: Sequence[str] = ()) -> None:
             thread.join()
 
 
-def _run_beside(harness: Runtime, subscription: Subscription, stop: threading.Event) -> None:
+def _run_in_thread(harness: Runtime, subscription: Subscription, stop: threading.Event) -> None:
     try:
         Receiver(harness, subscription).run(stop)
     finally:
@@ -88,7 +88,7 @@ class Receiver:
             intake.held += subscription.read(intake.held, MORE if intake.due() else IDLE)
             if (ready := subscription.ready) and ready != known:
                 names = ", ".join(f"{source.name} ({source.place})" for source in ready)
-                log.info("receive: ready, receiver pid=%d takes in from %s", os.getpid(), names)
+                log.info("receive: ready, receiver pid=%d reads from %s", os.getpid(), names)
             known = ready
             self.heartbeats.send(source.name for source in ready)
             intake.settle()
@@ -100,7 +100,7 @@ class Receiver:
         try:
             self.intake.give_up()
         except Exception as error:
-            log.debug("receive: what is in hand comes again when its time is over: %r", error)
+            log.debug("receive: could not return the held messages: %r", error)
         self.subscription.close()
 
 

@@ -31,7 +31,7 @@ from harness.sources.subscription import (
     Source,
     Subscription,
     read_message,
-    room_beside,
+    remaining_bytes,
     unreadable,
 )
 
@@ -155,18 +155,18 @@ class RedisStream(Origin):
     def __post_init__(self) -> None:
         for name in ("url", "stream", "group"):
             if not isinstance(getattr(self, name), str) or not getattr(self, name):
-                raise UsageError(f"RedisStream: {name}= is missing or no text.")
+                raise UsageError(f"RedisStream: {name}= must be a non-empty string.")
         if self.start not in ("0", "$"):
             raise UsageError(
-                f'RedisStream: start={self.start!r}. It is "0" (all that the stream has) or "$" (new ones).'
+                f'RedisStream: start={self.start!r}. Expected "0" (the whole stream) or "$" (new entries).'
             )
         if not self.min_idle > self.sweep_every > LONGEST_WAIT:
             raise UsageError(
                 f"RedisStream: min_idle={self.min_idle:g} must be longer than sweep_every={self.sweep_every:g}, and "
-                f"that longer than a read waits ({LONGEST_WAIT:g} s). Else entries at work would be taken over."
+                f"that longer than a read waits ({LONGEST_WAIT:g} s). Otherwise entries in progress would be claimed."
             )
         if self.max_deliveries < 1:
-            raise UsageError(f"RedisStream: max_deliveries={self.max_deliveries}. It is at least 1.")
+            raise UsageError(f"RedisStream: max_deliveries={self.max_deliveries}. It must be at least 1.")
         if self.dead_letter_stream == self.stream:
             raise UsageError(
                 "RedisStream: dead_letter_stream= is the stream itself, which would read its dead letters."
@@ -311,7 +311,7 @@ class StreamSubscription(Subscription):
         if now >= self._next_sweep:
             self._next_sweep = now + self.origin.sweep_every
             self._begin_sweep()
-        room, most = room_beside(held), self.harness.settings.receive_batch - len(held)
+        room, most = remaining_bytes(held), self.harness.settings.receive_batch - len(held)
         if room <= 0 or most <= 0:
             time.sleep(wait)
             return []
@@ -352,7 +352,7 @@ class StreamSubscription(Subscription):
                 self._next_trim = time.monotonic() + 86_400
                 trim(self.group.client, self.origin.dead_letter_stream, self.origin.dead_letters_kept)
         except ResponseError as error:
-            log.warning("receive: source %s: the server refuses a part of the sweep: %s", self.source.name, error)
+            log.warning("receive: source %s: the server rejected part of the sweep: %s", self.source.name, error)
 
     def _swept(self, most: int) -> list[StreamEntry]:
         """Return the sweep's next entries. An error ends the sweep, and the next one sees them again."""
@@ -382,7 +382,7 @@ class StreamSubscription(Subscription):
         if entry.fields is None:
             text = (
                 f"the stream was trimmed while its entry {entry.id} was pending: consumer {entry.consumer}, delivered "
-                f"{entry.deliveries} times. What was in it is lost, unless it was taken in before"
+                f"{entry.deliveries} times. Its content is lost unless it was already ingested"
             )
             content = Failure(Kind.broker, "Trimmed", text, fingerprint=f"{source.name}:trimmed")
         elif entry.deliveries >= origin.max_deliveries:

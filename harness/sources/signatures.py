@@ -76,7 +76,7 @@ class Hmac:
         if self.algorithm not in hashlib.algorithms_available:
             raise UsageError(f"Hmac: algorithm={self.algorithm!r} is not known to hashlib.")
         if "{timestamp}" in self.before and self.timestamp is None:
-            raise UsageError("Hmac: before= has {timestamp}, but timestamp= does not say where that stands.")
+            raise UsageError("Hmac: before= has {timestamp}, but timestamp= is not set.")
         if not isinstance(self.resend_window, timedelta) or self.resend_window < timedelta(0):
             raise UsageError(f"Hmac: resend_window must be a non-negative timedelta, got {self.resend_window!r}.")
         if isinstance(self.retry_headers, str):
@@ -199,7 +199,7 @@ class Hmac:
 
     def _check_time(self, text: str) -> None:
         if not (text.isascii() and text.isdigit() and len(text) < 16):
-            raise BadSignature("The request does not say when it was signed.")
+            raise BadSignature("The request has no valid timestamp.")
         if abs(time.time() - int(text)) > self.tolerance:
             raise BadSignature(
                 f"The request was signed more than {self.tolerance:g} s from now. Have it signed anew for each "
@@ -215,7 +215,7 @@ def _standard_key(secret: str) -> bytes:
     try:
         return base64.b64decode(secret.removeprefix("whsec_") + "==")
     except binascii.Error as error:
-        raise UsageError("Hmac.standard: a secret is no base64. Copy it whole; it begins with whsec_.") from error
+        raise UsageError("Hmac.standard: a secret is not base64. Copy it whole; it begins with whsec_.") from error
 
 
 def _github_ping(headers: Mapping[str, str], body: bytes) -> bytes | None:

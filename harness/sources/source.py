@@ -56,7 +56,7 @@ class Receives(Runtime):
         task = _job_of(self, job)
         if not isinstance(message, Incoming):
             raise UsageError(
-                f"{message!r} is no message. Write harness.receive(session, job, Incoming(id=…, arguments=…))."
+                f"{message!r} is not an Incoming. Write harness.receive(session, job, Incoming(id=…, arguments=…))."
             )
         steps = receive_steps(self, [incoming_entry(task, message)])
         if is_async(session):
@@ -112,7 +112,7 @@ class Receives(Runtime):
             if url is not None:
                 origin, queue = OtherBroker(queue, _checked_url(name, url), declare), None
         elif not isinstance(origin, Origin):
-            raise UsageError(f"source {name!r}: {origin!r} is no origin of messages. Is queue={origin!r} meant?")
+            raise UsageError(f"source {name!r}: {origin!r} is not an Origin. Did you mean queue={origin!r}?")
         elif queue is not None or exchange is not None or routing_keys or queue_arguments or url is not None:
             raise UsageError(f"source {name!r}: it has an origin, {origin}; leave out what belongs to a queue.")
         reader = Fields() if read is None else read
@@ -151,7 +151,7 @@ def chosen_sources(harness: Runtime, names: Sequence[str] = ()) -> list[Source]:
         if on_redis and any(exchange is not None and exchange.type == "fanout" for exchange in exchanges):
             raise ConfigError(
                 f"The source {source.name!r}: a fanout exchange on a Redis-protocol broker keeps nothing for a "
-                "receiver that is away. Use a topic exchange, or a plain queue."
+                "disconnected receiver. Use a topic exchange, or a plain queue."
             )
         # Fail early: a bad route would turn every message into a dead letter.
         try:
@@ -192,9 +192,9 @@ def _make_queue(
 
 def _bound_queue(name: str, queue: Any, exchange: Any, kind: str, routing_keys: Sequence[str]) -> Queue:
     if not isinstance(queue, str) or not queue or len(queue.encode()) > 255:
-        raise UsageError(f"source {name!r}: queue={queue!r}. It is the name of a queue, or a kombu Queue.")
+        raise UsageError(f"source {name!r}: queue={queue!r}. Expected the name of a queue, or a kombu Queue.")
     if isinstance(routing_keys, str):
-        raise UsageError(f"source {name!r}: routing_keys={routing_keys!r}. It is a list: [{routing_keys!r}].")
+        raise UsageError(f"source {name!r}: routing_keys={routing_keys!r}. Expected a list: [{routing_keys!r}].")
     if exchange is None or exchange == "":
         if routing_keys:
             raise UsageError(f"source {name!r}: routing_keys= without exchange=. Name the exchange that has them.")
@@ -221,7 +221,7 @@ def _checked_url(name: str, url: Any) -> str:
         scheme = urlsplit(url).scheme
         get_transport_cls(scheme.replace("valkey", "redis") or "none at all")
     except Exception as error:
-        text = f"source {name!r}: url={masked(repr(url))}. It is that of a broker, such as amqp://user:password@host//."
+        text = f"source {name!r}: url={masked(repr(url))}. Expected a broker URL, such as amqp://user:password@host//."
         raise UsageError(text) from error
     return str(url)
 
@@ -256,6 +256,6 @@ def _check_reader(name: str, task: JobTask, reader: Any) -> None:
     missing = [n for n, p in named.items() if p.default is kinds.empty and n not in arguments]
     if missing:
         raise UsageError(
-            f"source {name!r}: nothing says where {missing[0]!r} of {task.name} stands in a message. Add it to "
+            f"source {name!r}: parameter {missing[0]!r} of {task.name} has no path. Add it to "
             "arguments=, or give the parameter a default."
         )

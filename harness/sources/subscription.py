@@ -229,7 +229,7 @@ class Subscription(ABC):
         """Disconnect. Never raises."""
 
 
-def room_beside(held: Iterable[HeldMessage]) -> int:
+def remaining_bytes(held: Iterable[HeldMessage]) -> int:
     """Return how many more bytes of bodies may be fetched."""
     return HEAVY - sum(len(one.received.message.body) for one in held)
 
@@ -238,7 +238,7 @@ def room_beside(held: Iterable[HeldMessage]) -> int:
 class _Store:
     """The attachment store's last failure in this process."""
 
-    away_until: float = 0.0
+    retry_at: float = 0.0
     why: str = ""
 
 
@@ -258,11 +258,11 @@ def check_alone(made: Source, others: Iterable[Source]) -> None:
 def read_message(source: Source, received: BrokerMessage, routing_key: str = "") -> Entry | Failure | NotReadYet:
     """Return the message's inbox entry, or the reason it has none. Never raises for its content."""
     try:
-        if source.job.spec.signature.store is not None and time.monotonic() < _store.away_until:
+        if source.job.spec.signature.store is not None and time.monotonic() < _store.retry_at:
             return NotReadYet(_store.why, lambda: read_message(source, received, routing_key))
         return _read(source, received, routing_key)
     except ContentNotStored as error:
-        _store.away_until, _store.why = time.monotonic() + STORE_PAUSE, str(error)
+        _store.retry_at, _store.why = time.monotonic() + STORE_PAUSE, str(error)
         return NotReadYet(_store.why, lambda: read_message(source, received, routing_key))
     except Unfit as error:
         return Failure(Kind.invalid, "Unfit", str(error), fingerprint=f"{source.name}:unfit")

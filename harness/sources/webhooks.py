@@ -31,7 +31,7 @@ from harness.sources.subscription import (
     Source,
     Subscription,
     read_message,
-    room_beside,
+    remaining_bytes,
     worker_name,
 )
 from harness.store.enqueue import Entry
@@ -76,13 +76,13 @@ class Http(Origin):
 
     def __post_init__(self) -> None:
         if not isinstance(self.path, str) or not self.path.startswith("/"):
-            raise UsageError(f'Http: path={self.path!r}. It begins with a slash: "/github".')
+            raise UsageError(f'Http: path={self.path!r}. It must begin with a slash: "/github".')
         if self.verify is not None and not isinstance(self.verify, Hmac):
             raise UsageError(f"Http: verify={self.verify!r}. Use Hmac(…), Hmac.github(secret), …, or None.")
         if isinstance(self.content_types, str):
-            raise UsageError(f"Http: content_types={self.content_types!r}. It is a list: [{self.content_types!r}].")
+            raise UsageError(f"Http: content_types={self.content_types!r}. Expected a list: [{self.content_types!r}].")
         if not 0 < self.max_bytes <= MOST_BYTES:
-            raise UsageError(f"Http: max_bytes={self.max_bytes}. It is at most {MOST_BYTES}.")
+            raise UsageError(f"Http: max_bytes={self.max_bytes}. It must be at most {MOST_BYTES}.")
         if self.content_types is _JSON_ONLY and self.verify is not None and self.verify.form:
             object.__setattr__(self, "content_types", (*_JSON_ONLY, FORM))
 
@@ -142,7 +142,7 @@ class WebhookSubscription(Subscription):
         with suppress(queue.Empty):
             found.append(self.waiting.get(timeout=wait))
             # Requests that arrived during the last transaction share the next one.
-            while len(found) < self.batch and room_beside(found) > 0:
+            while len(found) < self.batch and remaining_bytes(found) > 0:
                 found.append(self.waiting.get_nowait())
         return found
 
@@ -282,7 +282,7 @@ class Webhooks:
         root = scope.get("root_path") or ""
         source = self._by_path.get(path.removeprefix(root) if root else path)
         if source is None:
-            raise Refused(404, "Nothing is taken in at this path. Compare the address with the configuration.")
+            raise Refused(404, "No webhook is configured at this path.")
         return source
 
     async def _store(self, source: Source, origin: Http, headers: Mapping[str, str], body: bytes) -> bytes:
@@ -318,7 +318,7 @@ class Webhooks:
         else:
             content = read_message(source, received, origin.path)
         if isinstance(content, NotReadYet):
-            log.warning("receive: source %s: a request was not taken in: %s", source.name, content.why)
+            log.warning("receive: source %s: a request could not be stored: %s", source.name, content.why)
             raise _not_now()
         # The reader may check a token header, but it must not be stored.
         received = replace(received, message=_without_credentials(source, origin, received.message))

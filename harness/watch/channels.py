@@ -178,7 +178,7 @@ def _find_incident(incidents: str, headers: dict[str, str], team: dict[str, str]
                     return str(incident["id"])
             url = (page.get("pagination") or {}).get("next")
         except (KeyError, TypeError, AttributeError):
-            raise NotSent("Better Stack's answer is no list of incidents") from None
+            raise NotSent("Better Stack's response is not a list of incidents") from None
         if not url:
             return None
         # The link may name another host. Use only its query, so that the token stays with the configured one.
@@ -215,7 +215,7 @@ def _apprise(url: str, delivery: Delivery) -> None:
     with capture(level=logging.WARNING) as said:
         arrived = to.notify(title=content["title"], body=f"{content['text']}\n\n{delivery.key}", notify_type=kind)
         if not arrived:
-            raise NotSent(said.getvalue() or "Apprise could not deliver it, and does not say why")
+            raise NotSent(said.getvalue() or "Apprise could not deliver it and gave no reason")
 
 
 def _key_incident(plugin: Any, alert_key: str) -> str | None:

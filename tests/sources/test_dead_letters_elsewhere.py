@@ -132,6 +132,6 @@ def test_what_can_hold_no_dead_letters() -> None:
             DeadLetterQueue(holder)
     with pytest.raises(UsageError, match="dead letters already"):
         DeadLetterQueue(stream)
-    with pytest.raises(UsageError, match="says itself where it is"):
+    with pytest.raises(UsageError, match="has its own address"):
         DeadLetterQueue(PubSub(ORDERS), url="amqp://")
     assert "secret" not in repr(DeadLetterQueue("dead", url="amqp://me:secret@host//"))

@@ -74,7 +74,7 @@ def test_a_stream_is_refused(receiving: Callable[..., Receiver], rabbitmq_url: s
     until(lambda: receiver.says("receive: ready"), 60)
     # One after the other: each comes while the broker is asked about the one before it.
     send(rabbitmq_url, source, [f"s{number}" for number in range(100)], pause=0.001)
-    said = f"source {source} gets nothing from queue {source}: a RabbitMQ stream keeps what was read"
+    said = f"source {source} gets nothing from queue {source}: a RabbitMQ stream does not track"
     until(lambda: receiver.says(said), 60)
     assert receiver.says("Name another queue") == 1
     send(rabbitmq_url, "orders", ["o1"])
@@ -111,7 +111,7 @@ def test_a_stream_is_refused_where_it_is_declared() -> None:
     def taken(item: str) -> None: ...
 
     stream: dict[str, Any] = {"x-queue-type": "stream"}
-    with pytest.raises(UsageError, match="a RabbitMQ stream keeps what was read"):
+    with pytest.raises(UsageError, match="a RabbitMQ stream does not track"):
         here.source("one", job=taken, queue="one", queue_arguments=stream)
     with pytest.raises(UsageError, match="Bind a quorum or classic queue"):
         here.source("two", job=taken, queue=Queue("two", queue_arguments=stream))

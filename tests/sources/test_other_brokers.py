@@ -42,7 +42,7 @@ def test_names_without_passwords_and_replays_on_the_apps_broker(harness: Harness
 
 @pytest.mark.parametrize("url", ["", "partner", "htp://partner", 7])
 def test_a_wrong_url_is_refused(harness: Harness, url: Any) -> None:
-    with pytest.raises(UsageError, match="It is that of a broker"):
+    with pytest.raises(UsageError, match="Expected a broker URL"):
         harness.source("orders", job=harness.app.tasks["pay"], queue="orders", url=url)
 
 

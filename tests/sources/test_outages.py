@@ -33,12 +33,12 @@ def test_database_and_broker_away(
         for number in range(20):
             wires.send(message(f"o{number}"))
         wires.send(Raw(b"garbage"), "own")
-        until(lambda: receiver.says("the database is away, holding"), 60)
+        until(lambda: receiver.says("the database is unavailable, holding"), 60)
         spent = _cpu(receiver)
-        until(lambda: receiver.says("the database is away") >= 1 and not own_postgres.running, 5)
+        until(lambda: receiver.says("the database is unavailable") >= 1 and not own_postgres.running, 5)
         time.sleep(5)
         assert _cpu(receiver) - spent < 1.5
-        assert receiver.says("the database is away") < 6
+        assert receiver.says("the database is unavailable") < 6
         if wires.amqp:
             assert not _redelivered(servers, broker_url)
         own_postgres.start()

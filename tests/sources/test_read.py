@@ -59,12 +59,12 @@ def test_what_is_not_there_and_what_is_no_text() -> None:
     body = b'{"id": 7}'
     assert fields(delivered(body)) == Incoming(id="7", arguments={"raw": body, "text": body.decode()})
     for wrong in ({"id": True}, {"id": [1]}, {"id": 1.5}, {"id": {"a": 1}}):
-        with pytest.raises(Unfit, match="id is neither"):
+        with pytest.raises(Unfit, match="id must be a string"):
             fields(delivered(wrong))
     for wrong in ("a\nb", "x" * 1001, {"a": 1}):
         with pytest.raises(Unfit, match="tenant"):
             Fields(tenant="body.t")(delivered({"t": wrong}))
-    with pytest.raises(Unfit, match="no object but list"):
+    with pytest.raises(Unfit, match="must be an object, got list"):
         Fields()(delivered([1]))
     for body in (b"", b"\xff", b"[" * 100_000):
         with pytest.raises(Unreadable):
@@ -90,7 +90,7 @@ def test_data_as_base64() -> None:
     assert read(b'{"a": 1}', "application/vnd.x+json; charset=utf-8") == {"a": 1}
     assert read(b"\x00\xff", "image/png") == b"\x00\xff"
     assert read(b"\x00\xff", None) == b"\x00\xff"
-    with pytest.raises(Unreadable, match="no JSON"):
+    with pytest.raises(Unreadable, match="not JSON"):
         read(b"\x00\xff", "application/json")
 
 
@@ -140,7 +140,7 @@ def harness() -> Harness:
         ({"queue": Queue("")}, "has no name"),
         ({"queue": Queue("x"), "routing_keys": ["a"]}, "leave these out"),
         ({"routing_keys": ["a"]}, "without exchange="),
-        ({"exchange": "e", "routing_keys": "a"}, r"It is a list: \['a'\]"),
+        ({"exchange": "e", "routing_keys": "a"}, r"Expected a list: \['a'\]"),
         ({"exchange": "e"}, "needs routing_keys="),
         ({"exchange": "e", "exchange_type": "topics"}, "Known: direct"),
         ({"read": 7}, "Pass Fields"),
@@ -165,7 +165,7 @@ def test_paths_and_arguments_that_cannot_be(harness: Any) -> None:
         Fields(arguments={"a b": "body"})
     with pytest.raises(UsageError, match="no parameter 'itm'"):
         harness.source("s", job=harness.told, queue="q", read=Fields(arguments={"itm": "body"}))
-    with pytest.raises(UsageError, match="where 'item' of told stands"):
+    with pytest.raises(UsageError, match="'item' of told has no path"):
         harness.source("s", job=harness.told, queue="q", read=CloudEvents(arguments={"count": "data"}))
 
 

@@ -297,8 +297,8 @@ def test_the_sweep_alone(stream: Stream) -> None:
     [
         ({"min_idle": 20}, "min_idle=20 must be longer than sweep_every=30"),
         ({"sweep_every": 0.1}, "longer than a read waits"),
-        ({"start": "1"}, 'It is "0"'),
-        ({"group": ""}, "group= is missing"),
+        ({"start": "1"}, 'Expected "0"'),
+        ({"group": ""}, "group= must be"),
         ({"max_deliveries": 0}, "at least 1"),
         ({"dead_letter_stream": "s"}, "is the stream itself"),
     ],

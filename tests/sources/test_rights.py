@@ -42,11 +42,11 @@ def test_a_role_without_rights(broker_url: str, database: str, role: str, tmp_pa
         state.sql(f"GRANT USAGE ON SCHEMA core TO {role}")
         state.sql(f"GRANT SELECT ON ALL TABLES IN SCHEMA core TO {role}")
         receiver.launch()
-        until(lambda: receiver.says("the database takes nothing in, holding"), 60)
+        until(lambda: receiver.says("the database rejects writes, holding"), 60)
         assert receiver.says("permission denied for")
         assert receiver.says("harness migrate --grants ROLE")
         time.sleep(6)
-        assert receiver.says("the database takes nothing in, holding") < 5, "no hot loop"
+        assert receiver.says("the database rejects writes, holding") < 5, "no hot loop"
         assert (_count(state, "inbox"), _count(state, "dead_letters")) == (0, 0)
         assert receiver.alive
         assert not receiver.says("holding 3 messages"), "what the broker gives again is in its hand already"

@@ -104,7 +104,7 @@ def test_set_up_questions() -> None:
         ({"secrets": ""}, "an empty secret"),
         ({"secrets": []}, "or none"),
         ({"algorithm": "rot13"}, "not known to hashlib"),
-        ({"before": "{timestamp}"}, "does not say where"),
+        ({"before": "{timestamp}"}, "is not set"),
     ],
 )
 def test_what_cannot_be(options: dict[str, Any], why: str) -> None:

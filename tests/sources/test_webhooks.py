@@ -122,7 +122,7 @@ def test_what_is_refused_is_not_stored(harness: Harness, state: State) -> None:
     asked: list[tuple[int, str, dict[str, Any]]] = [
         (401, "does not fit", {"headers": signed(body, "other")}),
         (401, "no signature", {"headers": JSON}),
-        (404, "Compare the address", {"path": "/gitlab"}),
+        (404, "No webhook", {"path": "/gitlab"}),
         (405, "POST", {"method": "GET"}),
         (415, "Send it as application/json", {"headers": good | {"content-type": "text/xml"}}),
         (415, "without a Content-Encoding", {"headers": good | {"content-encoding": "gzip"}}),
@@ -239,9 +239,9 @@ def test_mounted_in_an_app_of_ones_own(harness: Harness, state: State) -> None:
 
 def test_what_cannot_be(harness: Harness) -> None:
     for options, why in (
-        ({"path": "github"}, "begins with a slash"),
+        ({"path": "github"}, "begin with a slash"),
         ({"verify": "secret"}, "Hmac.github"),
-        ({"content_types": "text/xml"}, "It is a list"),
+        ({"content_types": "text/xml"}, "Expected a list"),
         ({"max_bytes": 0}, "at most"),
     ):
         with pytest.raises(UsageError, match=why):

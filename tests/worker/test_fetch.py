@@ -155,7 +155,7 @@ def test_a_server_that_does_not_tell(own_redis: Valkey, refused: str, caplog: py
         while time.monotonic() < end:
             drained(channel, 4)
         assert 1 <= looks(own_redis) - begin <= (8 if "brpop" in refused else 60)
-    assert ("can't be made to wait" in caplog.text) == ("brpop" in refused)
+    assert ("rejected BRPOP" in caplog.text) == ("brpop" in refused)
 
 
 def test_a_client_library_that_speaks_the_older_protocol(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:

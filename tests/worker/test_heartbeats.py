@@ -249,7 +249,7 @@ def test_a_server_that_refuses_heartbeats(own_redis: Valkey, caplog: pytest.LogC
     with consuming(url, priority_steps=[0], **QUICK) as channel:
         drain(channel)[0].ack()
         assert not own_redis.client().exists("unacked", "unacked_index", "jobs")
-    assert caplog.text.count("refuses a heartbeat") == 1
+    assert caplog.text.count("rejected a heartbeat") == 1
 
 
 def test_who_reads_is_told_what_the_thread_has_noticed() -> None:
