@@ -1,7 +1,6 @@
-"""Who is told what became of a job: the log and Sentry, as subscribers of the harness's events.
+"""Report job outcomes to the log and Sentry.
 
-`report` tells of one event, behind its commit. `report_forgotten` tells of dead letters whose own process could not.
-Every log line of an outcome is written by `log_event`.
+`report` emits an event after its commit. `report_forgotten` covers dead letters whose process died before reporting.
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ from harness.store.store import Store
 log = logging.getLogger("harness")
 event_log = logging.getLogger("harness.events")
 
-#: A dead letter that was not reported for so long is forgotten: its own process would have done it by now.
+#: Age at which an unreported dead letter is assumed to have been missed.
 FORGOTTEN_AFTER = timedelta(seconds=60)
-#: Older ones are history, and not reported: else a database that is new to the alerts would ring for all of them.
+#: Older dead letters are skipped, so that an existing backlog does not trigger a flood.
 FORGOTTEN_WITHIN = timedelta(days=1)
 
 
 def _name_app(record: logging.LogRecord) -> bool:
-    """A filter of the log, which lets everything pass: its commands name the app."""
+    """Insert the app's name into commands in log messages. Filters nothing out."""
     with suppress(Exception):  # logging itself reports a line that can't be formatted
         said = record.getMessage()
         if (named := with_app(said)) != said:
@@ -52,9 +51,9 @@ log.addFilter(_name_app)
 
 
 def subscribe_all(events: Events, *, sentry: bool = True) -> None:
-    """Subscribe the log and, with `sentry`, the Sentry SDK of the process, where the project has set it up."""
+    """Subscribe the log and, with `sentry`, the application's Sentry SDK."""
     if sentry:
-        # Before the log, whose line of a dead letter is an error: Sentry would take it for a second event.
+        # First, so that Sentry ignores the error log line that would otherwise be a second event.
         events.subscribe(send_to_sentry)
     events.subscribe(log_event)
 
@@ -63,7 +62,7 @@ def subscribe_all(events: Events, *, sentry: bool = True) -> None:
 
 
 def report(database: Database, store: Store, events: Events, event: outcome.JobEvent) -> None:
-    """Emit the event, and note in a new dead letter that it was reported. Where that fails, it is reported again."""
+    """Emit an event and mark a new dead letter as reported. If marking fails, it is reported again later."""
     if not isinstance(event, JobDead):
         events.emit(event)
         return
@@ -80,11 +79,7 @@ def report(database: Database, store: Store, events: Events, event: outcome.JobE
 
 
 def report_forgotten(database: Database, store: Store, service: str, events: Events) -> int:
-    """Emit the event of every pending dead letter that its own process did not report; returns how many.
-
-    That process died, or lost PostgreSQL's answer, after the verdict. Each dead letter is reported at least once; twice
-    where this process dies in between. Raises DatabaseUnavailable.
-    """
+    """Emit events for unreported pending dead letters, at least once each, and return their number."""
     with database.begin("forgotten_alerts") as session:
         forgotten = store.dead_letters.unalerted(session, service, after=FORGOTTEN_AFTER, within=FORGOTTEN_WITHIN)
         for dead_letter in forgotten:
@@ -95,7 +90,7 @@ def report_forgotten(database: Database, store: Store, service: str, events: Eve
 
 
 def event_of(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outcome.JobEvent:
-    """The event of `result`, which took the handler so many seconds."""
+    """Build the event for an outcome. `seconds` is the handler's duration."""
     job: dict[str, Any] = {
         "service": arrival.service,
         "consumer": arrival.consumer,
@@ -160,17 +155,14 @@ _NAMES: dict[type[Event], tuple[str, int]] = {
     outcome.Swept: ("swept", logging.INFO),
     outcome.AlertSent: ("alert_sent", logging.INFO),
 }
-#: Texts that can hold a part of the payload (an error message often does), or are too long for a line.
+#: Fields that may quote the payload or are too long for a log line.
 _LEFT_OUT = ("message", "traceback", "delays", "age")
 _FIRST = ("job_id", "task", "attempt", "correlation_id")
 _NEEDS_QUOTES = re.compile(r'[\s"=]')
 
 
 def log_event(event: Event) -> None:
-    """Log one event as one line, `event key=value …`, never with a payload.
-
-    The fields also stand in the record's `harness` attribute, for a JSON formatter.
-    """
+    """Log an event as `event key=value …`, without payloads. JSON formatters can read `record.harness`."""
     name, level = _NAMES[type(event)]
     if not event_log.isEnabledFor(level):
         return
@@ -192,7 +184,7 @@ def log_event(event: Event) -> None:
 
 
 def _command(event: Event) -> str:
-    """The command that shows the error. Its text may quote the payload, so it stands in the database only."""
+    """Return the command that shows the error, whose message may quote the payload and is not logged."""
     if isinstance(event, JobDead):
         see = f"celery -A yourapp harness dead-letters show {event.dead_letter_id}"
     elif isinstance(event, outcome.JobDeferred):
@@ -202,14 +194,14 @@ def _command(event: Event) -> str:
     return f" see={with_app(see)!r}"
 
 
-@lru_cache(1024, typed=True)  # the same few names and numbers stand in most lines
+@lru_cache(1024, typed=True)  # most lines repeat the same values
 def _quoted(value: object) -> str:
     text = f"{value:.3f}" if isinstance(value, float) else str(value)
     return repr(text) if _NEEDS_QUOTES.search(text) or not text.isprintable() else text
 
 
 def _fields_of(kind: type[Event]) -> tuple[str, ...]:
-    """The names of an event's fields as they stand in the line."""
+    """Return an event's field names in log order."""
     names = [field.name for field in fields(kind) if field.name not in _LEFT_OUT]
     names += [old for old, new in FIELDS.items() if new in names]
     return (*(name for name in _FIRST if name in names), *(name for name in names if name not in _FIRST))
@@ -226,7 +218,7 @@ def send_to_sentry(event: Event) -> None:
 
     The SDK queues it and sends it in a thread of its own, so a slow Sentry holds nothing up.
     """
-    # A project that has set the SDK up has imported it; no other pays for the import.
+    # An application that uses Sentry has already imported it.
     if not isinstance(event, JobDead) or "sentry_sdk" not in sys.modules:
         return
     import sentry_sdk

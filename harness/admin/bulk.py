@@ -1,7 +1,7 @@
-"""Replay or discard many dead letters: confirmed by a person, then worked on by `harness watch`.
+"""Replay or discard dead letters in bulk: an operator confirms, and the watch process does the work.
 
-`confirm` freezes the set in the database. `drive` works on it for a while, and is called again and again: progress and
-results are rows, so that whoever dies stops nothing. What dies later than the confirmation is not in the set.
+`confirm` freezes the selection in the database, and `drive` processes it in slices. Progress is stored in rows, so an
+operation survives a crash. Jobs that fail after the confirmation are not included.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from harness.store.fence import FenceState
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
-#: Dead letters of one act.
+#: Maximum number of dead letters in one operation.
 MOST = 100_000
-#: Seconds that one call of `drive` works. The other chores of the process wait meanwhile.
+#: Seconds of work per call of `drive`. The watch process's other tasks wait meanwhile.
 SLICE = 2.0
-#: So many dead letters are settled in one transaction.
+#: Dead letters per transaction.
 BATCH = 500
 
 
 class FewerLeft(Refused):
-    """Fewer dead letters wait for a decision than the person has seen."""
+    """Fewer dead letters are pending than the operator has seen."""
 
 
 class Ended(Refused):
-    """The act has ended, or somebody else has done this dead letter."""
+    """The operation has ended, or another process has handled this dead letter."""
 
 
 def confirm(
@@ -53,10 +53,10 @@ def confirm(
     seen: int,
     then: Callable[[Session, int], None] | None = None,
 ) -> int:
-    """Begin an act on these dead letters, given with the numbers of their replays; returns the act's id.
+    """Start an operation on these (ID, replay count) pairs and return its ID.
 
-    `seen`: how many the person has confirmed. `then` writes more in the same transaction. Raises FewerLeft,
-    ReasonMissing and DatabaseUnavailable; then nothing was done.
+    `seen` is the number that the operator confirmed. `then` adds writes to the transaction. Raises FewerLeft,
+    ReasonMissing, Refused or DatabaseUnavailable, in which case nothing is changed.
     """
     if wanted.action == "discard":
         check_reason(wanted.reason or "")
@@ -86,7 +86,7 @@ def cancel_act(
     *,
     then: Callable[[Session], None] = lambda session: None,
 ) -> None:
-    """Stop an act: what has not had its turn stays a dead letter. Raises Ended if it does not run."""
+    """Stop an operation, leaving its remaining dead letters open. Raises Ended if it is not running."""
     with database.begin("bulk") as session:
         if not store.bulk.stop(session, service, act_id, ActState.cancelled):
             raise Ended(f"The act {act_id} does not run any more.")
@@ -94,9 +94,9 @@ def cancel_act(
 
 
 def drive(database: Database, store: Store, service: str, events: Events) -> int:
-    """Work on the acts that nobody works on, for about `SLICE` seconds; returns how many dead letters had their turn.
+    """Process unleased operations for about `SLICE` seconds, and return the number of dead letters handled.
 
-    Any number may run at once, each on other acts. Raises DatabaseUnavailable: the next call goes on.
+    Safe to run concurrently. After DatabaseUnavailable, the next call resumes.
     """
     with database.begin("bulk") as session:
         acts = store.bulk.lease(session, service) if store.bulk.exists(session) else []
@@ -116,24 +116,24 @@ def drive(database: Database, store: Store, service: str, events: Events) -> int
 
 
 def _credit(act: Leased, rate: float) -> float:
-    """The seconds that count for `rate`. What was not used for long is lost: no flood after a pause."""
+    """Return the seconds of unused rate, capped so that a pause is not followed by a burst."""
     return min(act.behind, max(0.0, SLICE - 1 / rate))
 
 
 def _allowed(act: Leased) -> float:
-    """How many dead letters may have their turn now."""
+    """Return how many dead letters the rate allows now."""
     if act.rate is None:
         return math.inf
     return 1 + math.floor(_credit(act, act.rate) * act.rate) if act.behind >= 0 else 0
 
 
 def _pause(act: Leased, turns: int) -> float:
-    """Seconds until the next one may go; below 0 where more might have gone already."""
+    """Return the seconds until the next dead letter is due. Negative if the operation is behind."""
     return 0.0 if act.rate is None else turns / act.rate - _credit(act, act.rate)
 
 
 def _work(database: Database, store: Store, service: str, events: Events, act: Leased, seconds: float) -> int:
-    """Do what the act says with its next dead letters; returns how many had their turn."""
+    """Process an operation's next dead letters and return how many were handled."""
     until, allowed, turns = time.monotonic() + seconds, _allowed(act), 0
     try:
         while turns < allowed and time.monotonic() < until:
@@ -154,9 +154,9 @@ def _work(database: Database, store: Store, service: str, events: Events, act: L
 
 
 def _together(database: Database, store: Store, service: str, events: Events, act: Leased, most: int) -> int:
-    """Settle those of the next dead letters that need no look of their own, all at once; returns how many.
+    """Handle the next dead letters that need no individual check in one transaction, and return their number.
 
-    The others are for `_turn`. It does to each what `replay` and `discard` do, in the same order.
+    The writes and their order match `replay` and `discard`. The rest go through `_turn`.
     """
     replays = act.action == "replay"
     try:
@@ -183,7 +183,7 @@ def _together(database: Database, store: Store, service: str, events: Events, ac
                 store.dead_letters.all_acted(session, ids, act.actor, Action.discarded, reason)
                 store.dead_letters.discard(session, ids, actor=act.actor, reason=reason)
             store.bulk.note_all(session, act.id, ids, str(Result.replayed if replays else Result.discarded))
-    except DBAPIError as error:  # a lock could not be had: each alone shows which one it is
+    except DBAPIError as error:  # a lock timed out; handling them individually isolates it
         log.info("bulk act %d: not together: %s", act.id, error.orig)
         return 0
     for key in {letter.ordering_key for letter in letters} - {None}:
@@ -208,7 +208,7 @@ def _turn(
             discard(*where, act.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
     except (Ended, DatabaseUnavailable):
         raise
-    except Exception as error:  # what can't be done must not keep the others from their turn
+    except Exception as error:  # one failure must not block the rest
         if not isinstance(error, Refused):
             log.warning("bulk act %d: dead letter %d: %s: %s", act.id, letter_id, type(error).__name__, error)
         with database.begin("bulk") as session:

@@ -1,4 +1,4 @@
-"""Answers that many people ask for at once: each is found once, and kept for a moment."""
+"""A short-lived cache for queries that many console users run concurrently."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, TypeVar
 
-#: Seconds for which an answer is kept. One that takes long is kept for so many times as long, so that open pages can't
-#: load the database.
+#: Results are cached for EVERY seconds, or SHARE times their query's duration, which bounds the database load.
 EVERY, SHARE = 1.0, 10.0
-#: For so many seconds more it is still good enough for who opens a page, while it is found anew.
+#: Seconds for which an expired result is still served while it is refreshed.
 GRACE = 3.0
-#: So many answers are kept.
+#: Maximum number of entries.
 MOST = 200
 
 T = TypeVar("T")
@@ -29,16 +28,16 @@ class _Answer:
 
 
 class Recent:
-    """The newest answers by their question. The rights of who asks are a part of the question."""
+    """Recent results by key. Keys must include the caller's rights."""
 
     def __init__(self) -> None:
         self._answers: OrderedDict[Hashable, _Answer] = OrderedDict()
         self._lock = threading.Lock()
 
     def get(self, question: Hashable, find: Callable[[], T], grace: float = 0.0) -> T:
-        """The last answer while that is fresh, else what `find` returns. Nobody may change it.
+        """Return the cached result, or call `find`. Callers must not modify the result.
 
-        `grace`: for so many seconds after that the last answer is returned all the same, and a thread finds a new one.
+        For `grace` seconds after expiry, the old result is returned while a thread refreshes it.
         """
         with self._lock:
             answer = self._answers.setdefault(question, _Answer())
@@ -50,7 +49,7 @@ class Recent:
             if answer.lock.acquire(blocking=False):
                 threading.Thread(target=self._renew, args=(answer, find), daemon=True).start()
         elif now >= answer.until:
-            with answer.lock:  # who comes meanwhile waits, and gets the same
+            with answer.lock:  # concurrent callers wait for the same result
                 if time.monotonic() >= answer.until:
                     self._find(answer, find)
         found: T = answer.value
@@ -59,7 +58,7 @@ class Recent:
     def _renew(self, answer: _Answer, find: Callable[[], Any]) -> None:
         try:
             self._find(answer, find)
-        except Exception:  # who asks next finds it, or the error
+        except Exception:  # the next caller retries and sees the error
             answer.until = -inf
         finally:
             answer.lock.release()
@@ -71,6 +70,6 @@ class Recent:
         answer.until = begun + max(EVERY, (time.monotonic() - begun) * SHARE) - 0.05
 
     def forget(self) -> None:
-        """Somebody has done something: find every answer anew."""
+        """Clear the cache after a change."""
         with self._lock:
             self._answers.clear()

@@ -1,4 +1,4 @@
-"""Cancel a job that waits: it becomes a dead letter, `revoked`, so that nothing is lost and it can be replayed."""
+"""Cancel a waiting job by turning it into a `revoked` dead letter, which can be replayed."""
 
 from __future__ import annotations
 
@@ -34,12 +34,10 @@ def cancel(
     *,
     then: Callable[[Session], None] = lambda session: None,
 ) -> Dead:
-    """Cancel the job of an inbox row that was just read; returns its dead letter. The next job of its key goes on.
+    """Cancel an inbox row's job, release its ordering key and return its dead letter.
 
-    `then` writes more in the same transaction.
-
-    Raises NotWaiting if it has ended meanwhile or its handler is at work outside of the database, JobBusy if it is at
-    work, and DatabaseUnavailable. After an error nothing is changed.
+    `then` adds writes to the transaction. Raises NotWaiting if the job has finished or is making an external call,
+    JobBusy if it is running, or DatabaseUnavailable. An error changes nothing.
     """
 
     look = f"celery -A yourapp harness job {quote_positional(row.job_id)}"
@@ -54,7 +52,7 @@ def cancel(
         if held is None:
             raise NotWaiting(f"Job {row.job_id} does not wait any more. What became of it: {look}")
         if held.letter_id is None and store.dead_letters.open_of(session, row.key) is not None:
-            # The row of a delivery with other content: its dead letter would keep the first one's message.
+            # This row has different arguments, but the open dead letter would keep the first message.
             raise NotWaiting(f"Job {row.job_id} is dead already. To see it: {look}")
         store.audit.write(
             session,

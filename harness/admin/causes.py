@@ -1,7 +1,7 @@
-"""What somebody sees of causes.
+"""Read causes on behalf of one identity.
 
-Who may see every level reads the table of causes. For others its counts would tell of dead letters that are hidden:
-they get causes that are made from the dead letters which they may see, among the newest thousand.
+With full clearance they come from the counter tables. Those counts would disclose hidden dead letters, so with limited
+clearance they are built from the visible rows among the newest thousand.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from harness.store.causes import LONGEST_MESSAGE, SLOT, STILL_FAILING, Cause, St
 from harness.store.dead_letters import Filter
 from harness.store.store import Store
 
-#: Seconds after which the console counts by itself, because no watch process does.
+#: Lag in seconds after which the reader updates the counters itself.
 LATE = 10.0
-#: So many bars of five minutes.
+#: Number of five-minute bars.
 BARS = 36
 
 
@@ -36,7 +36,7 @@ def count_causes(database: Database, store: Store, service: str) -> int:
 
 
 class CauseReader:
-    """The causes that the identity of `reader` sees. Each method raises Forbidden, NotFound or DatabaseUnavailable."""
+    """Query the causes that `reader` may see. Methods may raise Forbidden, NotFound or DatabaseUnavailable."""
 
     def __init__(self, reader: Reader) -> None:
         self.reader, self.store, self.service = reader, reader.store.causes, reader.service
@@ -48,7 +48,7 @@ class CauseReader:
     def find(
         self, *, tenant: str | None = None, closed: bool = False, limit: int = 50, offset: int = 0, **which: Any
     ) -> list[Cause]:
-        """The causes that match, the most urgent first; `which`: as `Causes.find` has it. `closed`: only those."""
+        """Return matching causes, most urgent first. `which` is passed to `Causes.find`."""
         self.reader.need(Permission.view)
         if which.get("words") and Permission.view_payload not in self.reader.permissions:
             readable = CauseReader(self.reader.narrowed(Permission.view_payload))
@@ -57,7 +57,7 @@ class CauseReader:
             found = [] if closed else [cause for cause in self._made(tenant) if _matches(cause, **which)]
             return found[offset : offset + limit]
         options = {"states": [State.closed] if closed else None, "limit": limit, "offset": offset, **which}
-        if "ids" in which or "consumer" in which:  # one cause: quick, and somebody may have just changed it
+        if "ids" in which or "consumer" in which:  # a single cause is cheap and must be current
             return self._find(tenant, options)
         question = (f"{name}={value}" for name, value in options.items())
         return self.reader.shared(lambda: self._find(tenant, options), "causes", tenant, *question)
@@ -73,21 +73,21 @@ class CauseReader:
         return self._redact(found)
 
     def get(self, cause_id: int) -> Cause:
-        """One cause. Raises NotFound where this identity sees none of its dead letters."""
+        """Return one cause. Raises NotFound if none of its dead letters is visible."""
         found = self.find(ids=[cause_id], limit=1)
         if not found:
             raise NotFound("No such cause.")
         return found[0]
 
     def of(self, row: Row) -> Cause | None:
-        """The cause of a dead letter; None while it is not counted yet."""
+        """Return a dead letter's cause, or None if it has not been counted yet."""
         found = self.find(limit=1, consumer=row.consumer, reason=Reason(row.reason), fingerprint=row.fingerprint)
         return next(iter(found), None)
 
     def bars(self, causes: Iterable[Cause]) -> dict[int, list[int]]:
-        """How many jobs died of each cause in the last three hours, by five minutes; the newest number last.
+        """Return each cause's failures per five minutes for the last three hours, newest last.
 
-        Who does not see every level sees only the last death of a job that died again after a replay.
+        With limited clearance, a job that failed again after a replay counts only once.
         """
         ids = [cause.id for cause in causes]
         if self.reader.sees_all_levels:
@@ -102,14 +102,14 @@ class CauseReader:
         return bars
 
     def affected(self, cause: Cause) -> list[tuple[str | None, int]]:
-        """The tenants with open dead letters of a cause, and how many: those with the most first."""
+        """Return the number of open dead letters per tenant, largest first."""
         if not self.reader.sees_all_levels:
             return Counter(row.tenant for row in self._rows() if _key(row) == _key(cause)).most_common()
         with self.reader.begin() as session:
             return self.store.affected(session, cause.id, self._tenants())
 
     def names(self) -> tuple[list[str], list[str], int]:
-        """The jobs and the tenants that have dead letters, for a filter; and how many dead letters are open."""
+        """Return the tasks and tenants that have dead letters, and the number of open ones."""
         if self._known is not None:
             return self._known
         self._known = self.reader.shared(self._find_names, "names")
@@ -125,12 +125,12 @@ class CauseReader:
         return sorted(jobs), sorted(tenants), sum(count for _, _, count in rows)
 
     def _tenants(self, tenant: str | None = None) -> list[str | None] | None:
-        """Whose numbers are added up, as `Causes` takes it; with `tenant` only of this one."""
+        """Return the tenants to count, in the form that `Causes` expects."""
         names = self.reader.tenants.names
         if tenant is not None:
             return [tenant] if names is None or tenant in names else []
         if names is None:
-            # All tenants, but rows without one only for who may see these.
+            # Rows without a tenant require the platform permission.
             return None if self.reader.tenants.unowned else self._named()
         return [*names]
 
@@ -170,14 +170,14 @@ class CauseReader:
     # -- for who does not see every level ------------------------------------------------------------------------------
 
     def _rows(self) -> list[Row]:
-        """The open dead letters that may be seen."""
+        """Return the visible open dead letters."""
         if self._visible is None:
             page = self.reader.dead_letters(Filter(unresolved=True), limit=MOST, look=False)
             self._visible, self.is_partial = page.rows, page.truncated
         return self._visible
 
     def _numbers(self) -> dict[tuple[str, str, str], int]:
-        """The id of each cause."""
+        """Map each cause's key to its ID."""
         with self.reader.begin() as session:
             found = self.store.find(session, self.service, states=[*State], limit=None)
         return {_key(cause): cause.id for cause in found}
@@ -198,7 +198,7 @@ def _key(one: Row | Cause) -> tuple[str, str, str]:
 
 
 def _cause(service: str, number: int, rows: Sequence[Row], blocking: set[int]) -> Cause:
-    """A cause as the table would have it if these were all its dead letters."""
+    """Build a cause as if these were its only dead letters."""
     newest = max(rows, key=lambda row: row.died_at)
     pending = [row for row in rows if row.status == "pending_review"]
     again, blocks = sum(row.replays > 0 for row in pending), sum(row.id in blocking for row in rows)
@@ -253,7 +253,7 @@ def _matches(
     newer: float | None = None,
     muted: bool | None = None,
 ) -> bool:
-    """Does it match, as `Causes.find` has it?"""
+    """Apply the filters of `Causes.find` in memory."""
     age = (datetime.now(UTC) - cause.died_at).total_seconds() if cause.died_at else 0.0
     return (
         (ids is None or cause.id in ids)

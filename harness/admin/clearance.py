@@ -1,7 +1,7 @@
-"""The clearance that somebody needs to see a job, from the live level of the data that it is about.
+"""Determine the clearance that is required to see a job.
 
-The project's function `levels` knows the level of each object now, and the message may carry the level that it had when
-it was sent. The higher one counts. What has no known level needs the highest clearance: no error may publish anything.
+The `levels` setting returns the current level of a job's data, and the message may carry the level it had when sent.
+The higher one applies. An unknown level requires the highest clearance, so that an error never exposes data.
 """
 
 import logging
@@ -21,9 +21,9 @@ log = logging.getLogger("harness")
 
 @dataclass(frozen=True, slots=True)
 class JobData:
-    """What `levels` is told of a dead letter, or of a job in the inbox.
+    """A dead letter or waiting job, as passed to `harness_levels`.
 
-    `id`: the key of its level in what `levels` returns. `arguments`: by their names.
+    `id` is its key in the returned mapping. `arguments` are keyed by name.
     """
 
     id: int
@@ -35,22 +35,22 @@ class JobData:
 
 
 class Clearance:
-    """Finds the levels of jobs, as the settings `levels` and `level_argument` say."""
+    """Resolve job levels from the `levels` and `level_argument` settings."""
 
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
         self.live, self.embedded = harness.settings.levels, harness.settings.level_argument
-        #: Without either setting, everybody may see every job.
+        #: Without either setting, clearance is not checked.
         self.is_on = self.live is not None or self.embedded is not None
 
     def data(
         self, number: int, task: str, job_id: str, tenant: str | None, view: Any, headers: Mapping[str, Any]
     ) -> JobData:
-        """`view`: the arguments as a dead letter keeps them, or None."""
+        """Build the input for `levels`. `view` holds the decoded arguments, or None."""
         return JobData(number, task, job_id, tenant, self.arguments(task, view), headers)
 
     def arguments(self, task: str, view: Any) -> dict[str, Any]:
-        """The arguments by name, as far as the message or the signature of the job names them."""
+        """Return the arguments that the message or the job's signature names."""
         if not isinstance(view, dict):
             return {}
         args, kwargs = view.get("args"), view.get("kwargs")
@@ -60,12 +60,12 @@ class Clearance:
         if args and getattr(job := self.harness.app.tasks.get(task), "is_job", False):
             try:
                 return dict(job.spec.signature.sent.bind_partial(*args, **kwargs).arguments)
-            except TypeError:  # they don't fit the code of today
+            except TypeError:  # they do not fit the current signature
                 pass
         return dict(kwargs)
 
     def levels(self, session: Session, jobs: Sequence[JobData]) -> dict[int, int]:
-        """The level of each job by its `id`: the same for one alone as among others."""
+        """Return each job's level by `id`. The result does not depend on how jobs are batched."""
         found = {job.id: 0 if self.embedded is None else self._embedded(job) for job in jobs}
         if self.live is None:
             return found
@@ -83,7 +83,7 @@ class Clearance:
         return _known(job.arguments[name] if name in job.arguments else job.headers.get(name))
 
     def _live(self, session: Session, tenant: str | None, jobs: list[JobData]) -> dict[int, int]:
-        """What the project says. After an error each half is asked for alone: only the culprit is hidden."""
+        """Call `levels`, bisecting on errors so that only the offending job is hidden."""
         try:
             answer = self._ask(session, tenant, jobs)
             return {job.id: _known(answer.get(job.id)) for job in jobs}
@@ -95,7 +95,7 @@ class Clearance:
         return self._live(session, tenant, jobs[:half]) | self._live(session, tenant, jobs[half:])
 
     def _ask(self, session: Session, tenant: str | None, jobs: list[JobData]) -> dict[int, Any]:
-        """Call the function in a savepoint, which ends with it: nothing of what it has set or written stays."""
+        """Call `levels` in a savepoint that is always rolled back."""
         connection = session.connection()
         work = WorkSession(bind=connection, join_transaction_mode="create_savepoint")
         try:

@@ -1,7 +1,7 @@
-"""Edit and replay: a job whose data was wrong goes on as a new one, with other arguments.
+"""Edit and replay: send a dead job as a new job with different arguments.
 
-Begin with `edit`. The new job has an id that names its origin, and all else of the old message: its queue, its headers,
-its next steps. The old dead letter is closed in the same transaction.
+The new job's ID is derived from the old one, and it keeps the queue, headers and callbacks. The dead letter is closed
+in the same transaction.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival
 
-#: Headers that belong to the old message alone.
+#: Headers that are not copied to the new message.
 _OF_OLD = ("eta", "expires", "compression", "argsrepr", "kwargsrepr", "retries")
 
 
 class NotToEdit(Refused):
-    """The arguments of this dead letter can't be changed. The message says what to do."""
+    """This dead letter's arguments cannot be edited."""
 
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """What a form for the arguments needs: their JSON schema, and the `values` that the message has, by name."""
+    """The JSON schema of a job's arguments, and their current `values` by name."""
 
     task: str
     schema: dict[str, Any]
@@ -117,11 +117,11 @@ def edit(
     seen: int | None = None,
     then: Callable[[Session, str], None] | None = None,
 ) -> str:
-    """Send the job of an open dead letter with these arguments, given by name, as a new job; returns the new job's id.
+    """Send an open dead letter as a new job with these arguments, and return the new job's ID.
 
-    `seen`: how many replays the dead letter had when the caller decided. `then` writes more in the same transaction.
-    Raises InvalidPayload for arguments that the handler would not take, NotToEdit and other `Refused` errors, and
-    DatabaseUnavailable. After an error nothing is changed.
+    Values that equal those from `build_form`, including masks, keep their stored value. `seen` and `then` are as for
+    `replay`. Raises InvalidPayload, NotToEdit, another `Refused` error or DatabaseUnavailable. An error changes
+    nothing.
     """
     reason, store, service = check_reason(reason), harness.store, harness.settings.service
     with lock_dead_letter("edit", harness.database, store, service, letter_id, WAIT_MS) as locked:
@@ -163,7 +163,7 @@ def validate_edit(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, 
 
 
 def build_schema(signature: Signature) -> dict[str, Any]:
-    """The JSON schema of an object with a handler's arguments by name."""
+    """Return the JSON schema of a handler's arguments, keyed by name."""
     properties: dict[str, Any] = {}
     definitions: dict[str, Any] = {}
     required = []
@@ -172,7 +172,7 @@ def build_schema(signature: Signature) -> dict[str, Any]:
             continue
         try:
             schema = signature.adapters[name].json_schema(mode="validation")
-        except Exception:  # a type that JSON schema can't describe: any value
+        except Exception:  # not expressible in JSON schema, so accept any value
             schema = {}
         definitions |= schema.pop("$defs", {})
         if parameter.kind is parameter.VAR_POSITIONAL:
@@ -187,7 +187,7 @@ def build_schema(signature: Signature) -> dict[str, Any]:
 
 
 def _spec(harness: Runtime, letter: DeadLetter) -> JobSpec:
-    """The job of a dead letter. Raises NotToEdit where there is none, or where a second job would do harm."""
+    """Return a dead letter's job. Raises NotToEdit if it is unknown, or if a second job would be unsafe."""
     if letter.reason in NOT_TO_EDIT:
         raise NotToEdit(f"{ADVICE[letter.reason].said}: its arguments can't be changed. {ADVICE[letter.reason].do}")
     if (spec := harness.jobs().get(letter.task)) is None:
@@ -198,7 +198,7 @@ def _spec(harness: Runtime, letter: DeadLetter) -> JobSpec:
 
 
 def _payload(harness: Runtime, letter: DeadLetter) -> tuple[Sequence[Any], Mapping[str, Any], Any]:
-    """Positional and keyword arguments of its message, and what Celery embeds beside them."""
+    """Decode the message into args, kwargs and Celery's embedded canvas."""
     try:
         args, kwargs, embed = payload_of(letter.message, harness.accepts)
         return list(args), dict(kwargs), embed
@@ -226,7 +226,7 @@ def _by_name(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any
 
 
 def _call(signature: Signature, arguments: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-    """Arguments by name as positional and keyword arguments. What has no parameter is left to the validation."""
+    """Convert named arguments to a call. Unknown names are left for validation to reject."""
     args: list[Any] = []
     kwargs = dict(arguments)
     parameters = signature.sent.parameters.values()
@@ -247,7 +247,7 @@ def _call(signature: Signature, arguments: Mapping[str, Any]) -> tuple[list[Any]
 
 
 def _changed(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any], shown: dict[str, Any]) -> Arrival:
-    """The new job. Raises InvalidPayload."""
+    """Build the new job. Raises InvalidPayload."""
     spec = _spec(harness, letter)
     old_args, old_kwargs, embed = _payload(harness, letter)
     stored = _by_name(spec.signature, old_args, old_kwargs)

@@ -1,4 +1,4 @@
-"""What became of a job: its state now, and its life in order of time, from fence, inbox, dead letters and audit log."""
+"""Reconstruct a job's state and timeline from its fence, inbox row, dead letters and audit entries."""
 
 from __future__ import annotations
 
@@ -21,30 +21,30 @@ from harness.store.pauses import PAUSED
 from harness.store.store import Store
 from harness.store.tables import EVERY_ROW, Tenants
 
-#: More dead letters than this of one job are not looked at: the newest ones count.
+#: Maximum number of dead letters read per job, newest first.
 MOST_DEAD_LETTERS = 20
 
 
 class JobState(StrEnum):
-    """What a job does now."""
+    """A job's current state."""
 
     done = "done"
     """It has taken effect."""
     waiting = "waiting"
-    """In the inbox: for an attempt, a replay, its eta or its turn."""
+    """In the inbox, waiting for a retry, a replay, its ETA or its turn."""
     sent = "sent"
-    """The relay has sent it: it is with the broker, or at work."""
+    """Published by the relay: queued in the broker, or running."""
     claimed = "claimed"
-    """Its handler is at work outside of the database."""
+    """Running an external call."""
     dead = "dead"
-    """A dead letter waits for a person."""
+    """It has an open dead letter."""
     discarded = "discarded"
-    """A person has closed its dead letter: it will not run."""
+    """Its dead letter was discarded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Something that happened to a job. `error`: with which error, if any."""
+    """An event in a job's timeline."""
 
     at: datetime
     what: str
@@ -56,10 +56,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class JobHistory:
-    """One job of one consumer.
-
-    `since`: when it came into its `state`. `row`: its inbox row. `dead_letter`: the newest one.
-    """
+    """One consumer's job. `since` is when it entered `state`, and `dead_letter` is its newest."""
 
     job_id: str
     consumer: str
@@ -74,9 +71,9 @@ class JobHistory:
 def histories(
     session: Session, store: Store, service: str, job_id: str, tenants: Tenants = EVERY_ROW
 ) -> list[JobHistory]:
-    """The job of each consumer that has had this id; none where the service does not know it.
+    """Return each consumer's job with this ID.
 
-    A fence has no tenant. So who may not see rows without one finds a job only while it has another row.
+    Fences have no tenant, so a tenant-scoped caller finds a job only while it has an inbox row or a dead letter.
     """
     fences = {fence.consumer: fence for fence in store.fence.of_job(session, service, job_id)}
     rows = {row.consumer: row for row in store.inbox.rows_of(session, service, job_id, tenants)}
@@ -105,10 +102,7 @@ def histories(
 def waiting(
     session: Session, store: Store, service: str, *, tenants: Tenants = EVERY_ROW, **which: Any
 ) -> list[dict[str, Any]]:
-    """The jobs in the inbox, as `Inbox.overview` has them; `waits_for` is why a job is not sent though it is due.
-
-    That is the job before it in its order, or a pause, which `paused` has as well.
-    """
+    """Return `Inbox.overview` rows. `waits_for` names the earlier job or the pause that holds back a due job."""
     rows = store.inbox.overview(session, service, tenants=tenants, **which)
     seen: dict[str, tuple[str, int | None]] = {}
     is_paused = any(row["relay_error"] == PAUSED for row in rows)
@@ -152,7 +146,7 @@ def _state(
             return JobState.claimed, since
         return (JobState.sent if leased else JobState.waiting), since
     if letter is None:
-        # A fence that waits or is dead, whose other rows are gone: pruned, or removed by hand.
+        # Only the fence remains: the other rows were pruned or deleted manually.
         return JobState.dead, fenced_at or datetime.now(UTC)
     if letter.resolved_at is None:
         return JobState.dead, letter.updated_at
@@ -182,12 +176,12 @@ def _steps(session: Session, store: Store, row: InboxRow | None, letters: list[D
 
 
 _DONE = {"dead_lettered": "written"}
-#: What ends a job without a call of its handler.
+#: Failures that end a job without calling its handler.
 _NO_ATTEMPT = (Kind.revoked, Kind.expired)
 
 
 def _sign(failure: dict[str, Any]) -> tuple[Any, ...]:
-    """A replayed job's failures stand in its dead letter, and may stand in its inbox row."""
+    """Identify a failure, which can appear in both the dead letter and the inbox row of a replayed job."""
     return failure.get("at"), failure.get("attempt"), failure.get("error_type")
 
 

@@ -1,6 +1,6 @@
-"""Prune: deletes old fences and dead letters that no late delivery can need any more.
+"""Delete old fences and dead letters that no late delivery can need.
 
-It works in bounded batches, each in its own transaction. What fails is logged, and the rest goes on.
+Each bounded batch has its own transaction. A failed batch is logged and skipped.
 """
 
 import logging
@@ -25,11 +25,11 @@ from harness.store.store import Store
 log = logging.getLogger("harness")
 
 DAY = 86_400.0
-#: The most dead letters, or positions, that one transaction deletes. The first batch of fences has as many, too.
+#: Maximum rows per transaction for dead letters and positions, and the initial batch size for fences.
 BATCH = 1000
-#: In seconds. The next batch of fences is made as large as one that takes so long.
+#: Target duration of a fence batch, in seconds.
 PACE = 0.2
-#: Called after each batch with "fences" or "dead_letters", and how many are deleted by now.
+#: Called after each batch with "fences" or "dead_letters" and the running total.
 Progress = Callable[[str, int], None]
 
 
@@ -45,14 +45,23 @@ def prune(
     remember: Mapping[str, float] | None = None,
     actor: str = "harness.prune",
 ) -> dict[str, int]:
-    """Delete the service's fences and closed dead letters that are older than `processed_ttl` and `dead_letters_ttl`.
+    """Delete a service's expired fences and closed dead letters. Safe to run concurrently.
 
-    Both are in seconds. A fence whose row says itself how long it is kept (`remember=` of its job) goes by that, and
-    stays while its job has an inbox row or an open dead letter. Returns how many `fences` and `dead_letters` were
-    deleted, and how many parts `failed`: they are logged, and left for the next time. Any number may run at once. One
-    transaction deletes `batch` fences at most. `remember`: seconds by consumer, for rows of workers that did not know
-    them. `actor`: for the audit log, which has a row for each batch of dead letters. Raises ConfigError where either
-    time is below a day, and DatabaseUnavailable.
+    A fence is kept while its job has an inbox row or an open dead letter.
+
+    Args:
+        processed_ttl: Seconds to keep fences of jobs without `remember=`.
+        dead_letters_ttl: Seconds to keep closed dead letters.
+        batch: Maximum fences per transaction.
+        remember: Retention in seconds by consumer, for fences written without one.
+        actor: Recorded in the audit entry of each batch of dead letters.
+
+    Returns:
+        The numbers of deleted `fences` and `dead_letters`, and of parts that `failed` and are left for the next run.
+
+    Raises:
+        ConfigError: A retention period is less than a day.
+        DatabaseUnavailable: PostgreSQL is unreachable.
     """
     if not (processed_ttl >= DAY and dead_letters_ttl >= DAY):
         raise ConfigError(
@@ -75,9 +84,9 @@ def prune(
 
 
 def prune_received(database: Database, store: Store, service: str, kept: timedelta | None) -> int:
-    """Note what became of the messages that sources have taken in, and delete those older than `kept`; how many.
+    """Record the outcomes of received messages, delete those older than `kept` (None: all) and return their number.
 
-    To be run before `prune`, which deletes the fences that know. None keeps none. Raises DatabaseUnavailable.
+    Must run before `prune`, which deletes the fences that hold the outcomes.
     """
     with database.begin("received") as session:
         if not store.received.exists(session):
@@ -108,17 +117,17 @@ class _Run:
 
     def __post_init__(self) -> None:
         self.counts = {"fences": 0, "dead_letters": 0, "failed": 0}
-        #: How many dead letters of each tenant were deleted; None: of no tenant.
+        #: Deleted dead letters by tenant.
         self.tenants: Counter[str | None] = Counter()
 
     def keep(self, remember: Mapping[str, float]) -> None:
-        """Mark what is to be kept for longer, but whose row does not say it."""
+        """Apply `remember=` to fences that were written without it."""
         for consumer, seconds in remember.items():
             with self.database.begin("prune_plan") as session:
                 self.store.fence.keep(session, consumer, seconds, self.processed_ttl)
 
     def fences(self, limit: int) -> None:
-        """For all consumers at once. What is kept for ever is not read."""
+        """Prune the fences of all consumers. Those kept forever are not read."""
         with self.database.begin("prune_plan") as session:
             plan = self.store.fence.expired(session, self.service, self.processed_ttl)
         for old in plan:
@@ -126,7 +135,7 @@ class _Run:
                 self._each_consumer(old, limit)
 
     def _each_consumer(self, old: Expired, limit: int) -> None:
-        """A batch has failed: prune consumer by consumer, so that only those at fault are left."""
+        """Retry a failed batch per consumer, so that only the faulty ones are skipped."""
         try:
             with self.database.begin("prune_plan") as session:
                 consumers = self.store.fence.consumers(session, old)
@@ -141,7 +150,7 @@ class _Run:
                 self.counts["failed"] += 1
 
     def _fences(self, old: Expired, limit: int) -> bool:
-        """Batch after batch, the oldest first. False when one has failed."""
+        """Delete in batches, oldest first. Return False if a batch fails."""
         tables = self.store.inbox.table, self.store.dead_letters.table
         since: datetime | None = None
         size = min(BATCH, limit)
@@ -162,7 +171,7 @@ class _Run:
             size = max(1, min(limit, 2 * size, round(size * PACE / (time.monotonic() - begun))))
 
     def dead_letters(self) -> None:
-        """Tenant by tenant, so that one that fails does not stop the others."""
+        """Prune per tenant, so that one failure does not stop the others."""
         with self.database.begin("prune_plan") as session:
             tenants = self.store.dead_letters.prunable_tenants(session, self.service, self.dead_letters_ttl)
         for tenant in tenants:
@@ -190,7 +199,7 @@ class _Run:
                 self.counts["failed"] += 1
 
     def leftovers(self) -> None:
-        """Old heartbeats, the positions of dead letters that are closed, causes that have none any more, old alerts."""
+        """Delete old heartbeats, counters, bulk operations, ordering positions, causes and alerts."""
         try:
             with self.database.begin("prune_heartbeats") as session:
                 self.store.heartbeats.prune(session, self.service)
@@ -211,7 +220,7 @@ class _Run:
             self.counts["failed"] += 1
 
     def _batch(self, name: str, what: str, batch: Callable[[Session], int], *, quiet: bool = False) -> int | None:
-        """One transaction; returns how many rows it deleted, None when it failed."""
+        """Run one transaction. Return the number of deleted rows, or None if it failed."""
         try:
             with self.database.begin("prune") as session:
                 # A TRUNCATE or a migration that waits for this transaction blocks the workers.

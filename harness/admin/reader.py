@@ -219,7 +219,7 @@ class Reader(Scope):
         ]
 
     def acts(self, act_id: int | None = None, *, limit: int = 50) -> list[BulkAct]:
-        """Acts on many dead letters, newest first. Their numbers are for who has begun them, or sees everything."""
+        """Return bulk operations, newest first: the caller's own, or all for a caller who sees every row."""
         self.need(Permission.view)
         actor = None if self.sees_everything else self.identity.name
 
@@ -328,10 +328,7 @@ class Reader(Scope):
         return [row if self.may(Permission.view_payload, row["tenant"]) else row | hidden for row in rows]
 
     def waits(self) -> dict[str, Any]:
-        """How many jobs are in the inbox, by what they wait for: rows of `counts.waits` by their `kind`.
-
-        Nothing for who may not see every level: the numbers would tell of jobs that are hidden.
-        """
+        """Count waiting jobs by what they wait for. Empty with limited clearance, as counts would disclose hidden jobs."""
         self.need(Permission.view)
         if not self.sees_all_levels:
             return {}
@@ -343,7 +340,7 @@ class Reader(Scope):
         return self.shared(find, "waits")
 
     def pauses(self) -> list[Pause]:
-        """The pauses that are in force and concern this identity, the oldest first."""
+        """Return the active pauses that affect this identity, oldest first."""
         self.need(Permission.view)
         found = steer.pauses(self.harness)
         if self.tenants == EVERY_ROW:
@@ -359,7 +356,7 @@ class Reader(Scope):
     # -- the service ---------------------------------------------------------------------------------------------------
 
     def heartbeats(self) -> list[Heartbeat]:
-        """When relays, receivers and beat were last at work, the newest first."""
+        """Return the heartbeats of relays, receivers and beat, newest first."""
         self.need(Permission.view)
         with self.begin() as session:
             heartbeats = self.store.heartbeats
@@ -399,7 +396,7 @@ class Reader(Scope):
         return self.shared(query, "throughput", slots, grace=30.0)
 
     def schedule(self) -> list[Scheduled]:
-        """The entries of beat's schedule by name."""
+        """Return the beat schedule, sorted by name."""
         self.need(Permission.view)
         return schedule(self.harness)
 
@@ -424,9 +421,9 @@ class Reader(Scope):
             self._audit_list(session, key, ((None, each) for each in ids), reveal=reveal)
 
     def alerts(self) -> tuple[dict[str, datetime], list[tuple[str, int, str]]]:
-        """The open alerts by subject, with their time; and by channel, how many could not be sent, with the last error.
+        """Return open alerts by subject, and each channel's undelivered count and last error.
 
-        Nothing for who does not see everything: alerts are about all tenants.
+        Alerts cover all tenants, so both are empty unless the identity sees every row.
         """
         if not self.sees_everything:
             return {}, []

@@ -15,8 +15,8 @@ from harness.core.reasons import Advice
 class Row:
     """A dead letter in a list.
 
-    `job_id`, `correlation_id`, `ordering_key`, `error_message` and `arguments` are None without `view_payload`.
-    `known`: a job of the app has this task. `died_at`: when its last attempt failed.
+    `job_id`, `correlation_id`, `ordering_key`, `error_message` and `arguments` are None without `view_payload`. `known`
+    is true if the task is a job of this app. `died_at` is the time of the last failure.
     """
 
     id: int
@@ -46,10 +46,10 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page of a list of dead letters, newest first.
+    """A page of dead letters, newest first.
 
-    `older`, `newer`: what `before` and `after` are for the next page in that direction; None: there is none. `total`:
-    how many this identity sees on all pages, counted up to `MOST`. `truncated`: there may be more.
+    Pass `older` as `before`, or `newer` as `after`, to get the adjacent page. Even an empty page can have a cursor.
+    `total` counts visible matches up to 1,000, and `truncated` means that there may be more.
     """
 
     rows: list[Row]
@@ -61,10 +61,10 @@ class Page:
 
 @dataclass(frozen=True, slots=True)
 class Details:
-    """One dead letter. Without `view_payload`, `traceback` and `message` are empty, and `failures` have no texts.
+    """One dead letter. Without `view_payload`, it has no traceback, message or error messages.
 
-    `fence`: the state of its job's fence. `in_inbox`: it is being tried again. `blocks`: the other jobs of its key wait
-    for it. `audit`: who did what to it, oldest first.
+    `in_inbox` means that it is being replayed, `blocks` that its ordering key waits for it, and `masked` that secrets
+    were hidden. `audit` is oldest first.
     """
 
     row: Row
@@ -88,10 +88,7 @@ class Details:
 
 @dataclass(frozen=True, slots=True)
 class JobLife:
-    """What became of a job of one consumer, with its life in order of time.
-
-    `waits`: what the inbox says of it, as `Reader.inbox` does. `dead_letter`: its newest one.
-    """
+    """The state and timeline of one consumer's job. `waits` is its inbox row and `dead_letter` its newest."""
 
     job_id: str
     task: str

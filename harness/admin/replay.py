@@ -1,7 +1,7 @@
-"""Replay and discard: what operators, and beat's sweep, do with dead letters.
+"""Replay and discard dead letters.
 
-`replay` gives a dead job back to the inbox. It publishes nothing: the relay does, and the fence still decides. `sweep`
-replays the dead letters of tasks that have a gate: a function of the user's that says whether the job can succeed now.
+`replay` returns a dead job to the inbox; the relay publishes it and the fence deduplicates it. `sweep` replays the dead
+letters whose `can_replay` gate allows it. These functions do not authorise: operator requests go through `Admin`.
 """
 
 from __future__ import annotations
@@ -50,22 +50,22 @@ from harness.store.store import Store
 log = logging.getLogger("harness")
 #: Milliseconds to wait for a locked fence, inbox row or dead letter.
 WAIT_MS = 5000
-#: The same for each of many dead letters: a thousand running jobs must not add up to hours.
+#: The lock timeout per dead letter in a batch, where waits add up.
 WAIT_MS_OF_MANY = 1000
-#: The same for the sweep, which tries again the next time.
+#: The lock timeout of the sweep, which retries on its next run.
 WAIT_MS_OF_SWEEP = 500
 
 
 class Result(StrEnum):
-    """What was done with a dead letter."""
+    """The result of an action on a dead letter."""
 
     replayed = "replayed"
     resolved = "resolved"
-    """The job has succeeded meanwhile: the dead letter was closed, nothing was sent."""
+    """The job had already succeeded, so the dead letter was closed and nothing was sent."""
     discarded = "discarded"
 
 
-#: Writes more in the transaction of an act, which has had this result.
+#: Called inside an action's transaction with its result.
 Then = Callable[[Session, Result], None]
 
 
@@ -83,12 +83,20 @@ def replay(
     to: Destination | None = None,
     then: Then | None = None,
 ) -> Result:
-    """Run the job of an open dead letter again: same id, same bytes, all its attempts.
+    """Run an open dead letter's job again, with the same ID and bytes and a full set of attempts.
 
-    `seen`: how many replays the dead letter had when the caller decided. `to`: another task or queue, from now on.
-    `then` writes more in the same transaction.
-    Raises DeadLetterChanged if there were more replays since, other `Refused` errors (see `errors`) where there is
-    nothing to replay, and DatabaseUnavailable. After an error nothing is changed.
+    Args:
+        seen: The dead letter's replay count when the caller decided.
+        wait_ms: Lock timeout in milliseconds.
+        to: A different task or queue for the job.
+        then: Adds writes to the transaction.
+
+    Returns:
+        `replayed`, or `resolved` if the job had already succeeded.
+
+    Raises:
+        Refused: It was replayed since `seen`, or cannot be replayed. Nothing was changed.
+        DatabaseUnavailable: PostgreSQL is unreachable.
     """
     with lock_dead_letter("replay", database, store, service, letter_id, wait_ms) as locked:
         if locked.done:
@@ -122,7 +130,7 @@ def _give_back(store: Store, locked: Locked, actor: str, reason: str | None, to:
         store.dead_letters.redirect(session, letter.id, arrival)
     store.fence.set_state(session, Key(letter.job_id, arrival.consumer), FenceState.WAITING)
     if letter.sequence is not None and (sequence := store.order.sequence_of(session, letter.id)) is not None:
-        arrival = replace(arrival, sequence=sequence)  # where it was before, also after `harness reorder`
+        arrival = replace(arrival, sequence=sequence)  # its old position, even after `harness reorder`
     store.inbox.add(session, arrival, fresh=True, replace=True, letter_id=letter.id)
     store.dead_letters.replayed(session, [letter.id], actor)
     store.dead_letters.acted(session, letter, actor, Action.replayed, reason, **changes)
@@ -130,7 +138,7 @@ def _give_back(store: Store, locked: Locked, actor: str, reason: str | None, to:
 
 
 def _redirected(arrival: Arrival, to: Destination) -> tuple[Arrival, dict[str, Any]]:
-    """The job as it goes to another task or queue; and what that changes, for the audit log."""
+    """Return the job with its new task or queue, and the changes for the audit log."""
     changes: dict[str, Any] = {}
     message = arrival.message
     if to.queue is not None and to.queue != message.queue:
@@ -144,7 +152,7 @@ def _redirected(arrival: Arrival, to: Destination) -> tuple[Arrival, dict[str, A
 
 
 def _move_fence(session: Session, store: Store, letter: DeadLetter, key: Key) -> None:
-    """Let the job go on under another consumer, whose fence is locked. Raises IdTaken if that one knows the id."""
+    """Move the job to another consumer's fence. Raises IdTaken if that consumer has used the ID."""
     known = store.fence.look(session, key, lock=True)
     if known is not None or store.inbox.find(session, key) or store.dead_letters.open_of(session, key):
         raise IdTaken(f"{key.consumer} has had a job {key.job_id} of its own. Nothing was done.")
@@ -166,10 +174,9 @@ def discard(
     wait_ms: int = WAIT_MS,
     then: Then | None = None,
 ) -> Result:
-    """Close an open dead letter for good: its job never runs. If the job has succeeded meanwhile, resolve it instead.
+    """Close an open dead letter permanently, or resolve it if its job has already succeeded.
 
-    `seen` and `then`: as of `replay`. Raises ReasonMissing and the other `Refused` errors, and DatabaseUnavailable.
-    After an error nothing is changed.
+    Arguments and errors are as for `replay`. Raises ReasonMissing for an empty `reason`.
     """
     reason = check_reason(reason)
     with lock_dead_letter("discard", database, store, service, letter_id, wait_ms) as locked:
@@ -178,7 +185,7 @@ def discard(
         elif _has_changed(locked.letter, seen):
             raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by somebody else, and failed again.")
         else:
-            # Its id is remembered from now on. Whoever wrote the fence may not have known the job.
+            # Restart the retention period. The process that wrote the fence may not have known `remember=`.
             remember = store.remember(locked.letter.task)
             store.fence.set_state(locked.session, locked.letter.key, FenceState.DEAD, remember)
             store.dead_letters.discard(locked.session, [letter_id], actor=actor, reason=reason)
@@ -197,14 +204,14 @@ def _has_changed(letter: DeadLetter, seen: int | None) -> bool:
 
 
 def check_reason(reason: str) -> str:
-    """The reason without surrounding blanks. Raises ReasonMissing when nothing is left."""
+    """Return the stripped reason. Raises ReasonMissing if it is empty."""
     if not reason or not reason.strip():
         raise ReasonMissing("A dead letter is discarded only with a reason. Say why its job need not run.")
     return reason.strip()
 
 
 Done = TypeVar("Done")
-#: Called after each dead letter with its id and what was done, or the error that prevented it.
+#: Called after each dead letter with its ID and its result or error.
 Progress = Callable[[int, Result | Exception], None]
 
 
@@ -220,11 +227,10 @@ def replay_many(
     *,
     to: Destination | None = None,
 ) -> dict[str, int]:
-    """Replay dead letters; returns how many were `replayed`, `resolved`, `refused` and `failed`. `to`: as of `replay`.
+    """Replay dead letters, and count those `replayed`, `resolved`, `refused` and `failed`.
 
-    Each has a transaction of its own: one that fails does not undo the others, and no two fences are locked at once,
-    which could deadlock with workers. Once the database is away, the rest counts as failed. Calling again with the same
-    ids does what is left, and refuses what is done.
+    Each has its own transaction, because holding two fences could deadlock with workers. If the database becomes
+    unavailable, the rest count as failed. Calling again with the same IDs is safe.
     """
 
     def act(letter_id: int) -> Result:
@@ -244,7 +250,7 @@ def discard_many(
     reason: str,
     progress: Progress | None = None,
 ) -> dict[str, int]:
-    """Discard dead letters; as `replay_many`, with a count of `discarded`. Raises ReasonMissing before it begins."""
+    """Discard dead letters like `replay_many`, counting `discarded`. Raises ReasonMissing before it starts."""
     reason = check_reason(reason)
 
     def act(letter_id: int) -> Result:
@@ -263,7 +269,7 @@ def _begin_bulk(
     action: Action,
     reason: str | None,
 ) -> None:
-    """Write the audit row of an act on several dead letters. Each of them gets a row of its own later."""
+    """Audit an action on several dead letters. Each also gets its own entry."""
     if len(letter_ids) > 1:
         details = {"act": str(action), "dead_letters": len(letter_ids)}
         with database.begin("bulk") as session:
@@ -305,7 +311,7 @@ def _each(
 
 
 def _with_retries(act: Callable[[], Done]) -> Done:
-    """Bridges a stale connection or a short restart of the database."""
+    """Retry through a stale connection or a short database restart."""
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
         wait=tenacity.wait_exponential(multiplier=0.2),
@@ -317,10 +323,7 @@ def _with_retries(act: Callable[[], Done]) -> Done:
 
 @dataclass(frozen=True, slots=True)
 class Locked:
-    """An open dead letter and its job's fence, both locked until `session` ends.
-
-    `done`: the job has succeeded meanwhile; the dead letter has only to be resolved.
-    """
+    """An open dead letter and its fence, locked until `session` ends. `done` means that the job has succeeded."""
 
     session: Session
     letter: DeadLetter
@@ -331,10 +334,10 @@ class Locked:
 def lock_dead_letter(
     name: str, database: Database, store: Store, service: str, letter_id: int, wait_ms: int
 ) -> Iterator[Locked]:
-    """Lock fence, inbox row and dead letter, in this order, in the transaction `name`, which the block's end commits.
+    """Lock fence, inbox row and dead letter, in that order, and commit when the block ends.
 
-    Raises NoSuchDeadLetter, DeadLetterClosed, AlreadyReplayed (the job is in the inbox), JobBusy (a lock could not be
-    had within `wait_ms` milliseconds) or DatabaseUnavailable.
+    Raises NoSuchDeadLetter, DeadLetterClosed, AlreadyReplayed (the job is in the inbox), JobBusy (a lock took longer
+    than `wait_ms`) or DatabaseUnavailable.
     """
     try:
         with database.begin(name) as session:
@@ -373,7 +376,7 @@ def lock_dead_letter(
 
 
 def no_such_dead_letter(service: str, letter_id: int) -> NoSuchDeadLetter:
-    """The error for a number that the service does not know."""
+    """Build the error for an unknown dead letter ID."""
     return NoSuchDeadLetter(
         f"Service {service!r} has no dead letter {letter_id}. To list them: celery -A yourapp harness dead-letters "
         "list --status all"
@@ -381,7 +384,7 @@ def no_such_dead_letter(service: str, letter_id: int) -> NoSuchDeadLetter:
 
 
 def lock_fence(session: Session, store: Store, key: Key, wait_ms: int) -> FenceState:
-    """The state of the job's fence, locked. A missing one is inserted, so that nobody can run the job meanwhile."""
+    """Lock the job's fence and return its state. A missing fence is inserted, to keep the job from running."""
     while True:
         fence = store.fence.look(session, key, lock=True)
         if fence is not None:
@@ -393,7 +396,7 @@ def lock_fence(session: Session, store: Store, key: Key, wait_ms: int) -> FenceS
 
 
 def _clear_inbox(session: Session, store: Store, service: str, letter_id: int, key: Key) -> None:
-    """Remove the row that an outdated delivery has left. One with other arguments becomes a dead letter of its own."""
+    """Remove a stale delivery's inbox row. One with different arguments becomes its own dead letter."""
     letter = store.dead_letters.get(session, service, letter_id)
     if letter is None or not evict_other_content(session, store, letter.arrival):
         store.inbox.remove(session, key)
@@ -404,7 +407,7 @@ def _resolve(store: Store, locked: Locked, actor: str, reason: str | None) -> No
 
 
 def _wake_key(database: Database, store: Store, letter: DeadLetter) -> None:
-    """After the commit: the jobs that the dead letter has blocked are due. Never raises."""
+    """After the commit, make the jobs that the dead letter blocked due. Never raises."""
     if letter.ordering_key is not None and letter.sequence is not None:
         store.wake.next_of(database, letter.service, letter.ordering_key)
 
@@ -423,16 +426,15 @@ def sweep(
     decode: Decode,
     reason: Reason | None = None,
 ) -> dict[str, int]:
-    """Replay the pending dead letters whose gate says yes; returns counts:
+    """Replay the pending dead letters whose gate allows it. Safe to run concurrently.
 
-    - `replayed`
-    - `resolved`: the job had succeeded
-    - `not_yet`: the gate said no; nothing is changed
-    - `surfaced`: too old or replayed too often; from now on it waits for a person
-    - `skipped`: another sweep or a person has it, or its arguments don't fit the handler
-    - `failed`: the gate or the database raised; it is logged, and nothing is changed
-
-    `reason` limits the sweep to that reason. Any number of sweeps may run at once. Raises DatabaseUnavailable.
+    Returns counts of:
+        replayed: Returned to the inbox.
+        resolved: The job had already succeeded.
+        not_yet: The gate returned false.
+        surfaced: Too old or replayed too often, and now left to an operator.
+        skipped: Held by another process, or the arguments do not fit the handler.
+        failed: The gate or the database raised. The error is logged.
     """
     counts = dict.fromkeys(("replayed", "resolved", "not_yet", "surfaced", "skipped", "failed"), 0)
     for job in jobs.values():
@@ -484,7 +486,7 @@ def _sweep_one(
 
 
 def _needs_a_person(session: Session, job: JobSpec, letter: DeadLetter) -> str | None:
-    """Why the sweep may not replay this dead letter any more; None where it may. By the database's clock."""
+    """Return why the sweep must leave this dead letter to an operator, or None."""
     if letter.reason is Reason.outcome_unknown:
         return "its call may have taken effect: no machine may make it again (outcome_unknown)"
     if letter.reason is Reason.conflict:
@@ -508,13 +510,13 @@ def _surface(database: Database, store: Store, letter: DeadLetter, actor: str, w
     return "surfaced"
 
 
-#: Seconds that one statement of a gate may take.
+#: Statement timeout for gates, in seconds.
 STATEMENT_TIMEOUT = 30
 
 
 @contextmanager
 def gate_session(database: Database) -> Iterator[Session]:
-    """The read-only transaction that a gate gets; always rolled back. Raises DatabaseUnavailable."""
+    """Open a read-only transaction for a gate. It is always rolled back."""
     try:
         connection = database.engine.connect()
     except DBAPIError as error:
@@ -530,7 +532,7 @@ def gate_session(database: Database) -> Iterator[Session]:
 
 
 def ask_gate(job: JobSpec, session: Session, arguments: Mapping[str, Any]) -> bool:
-    """The gate's answer. Raises what the gate raises, or GateFault."""
+    """Call the gate. Raises its exception, or GateFault."""
     gate = job.can_replay
     if gate is None:
         return False
@@ -548,6 +550,6 @@ class GateFault(HarnessError):
 
 
 def arguments_of(job: JobSpec, message: Message, decode: Decode) -> dict[str, Any]:
-    """The message's arguments by name, validated as for the handler. Raises where they don't fit it."""
+    """Return the message's validated arguments by name. Raises if they do not fit the handler."""
     args, kwargs = decode(message)
     return job.signature.by_name(*job.signature.validate(args, kwargs))

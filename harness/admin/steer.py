@@ -1,8 +1,7 @@
-"""Steering: pause and resume, slow a job down, and move, hurry or cancel what waits. Console and commands call this.
+"""Pause, throttle and resume jobs, and reschedule or cancel waiting ones.
 
-Each act is one transaction with its row in the audit log; `then` writes more in it, and is given what the act returns.
-None publishes: the relay does. Each may race with relays and workers: what has been sent meanwhile is left as it is,
-and the caller is told.
+Each action commits together with its audit entry, and `then` adds writes to that transaction. A job that the relay has
+already published is left unchanged. These functions do not authorise: operator requests go through `Admin`.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ from harness.store.notify import hint_after_commit
 from harness.store.pauses import RATE, Pause, What
 from harness.store.tables import EVERY_ROW, Tenants
 
-#: So many pauses may be in force at once. Each worker has them in its memory.
+#: Maximum number of active pauses. Every worker keeps them in memory.
 MOST = 200
-#: The longest name that can be paused.
+#: Maximum length of a paused name.
 LONGEST = 500
-#: Writes more in the transaction of an act, which returns this.
+#: Called inside an action's transaction with its result.
 Then = Callable[[Session, Any], None]
 
 
@@ -47,7 +46,7 @@ class NothingToResume(Refused):
 
 
 class NotInInbox(NotWaiting):
-    """No job of this id waits."""
+    """No job with this ID is waiting."""
 
 
 def pause(
@@ -61,10 +60,18 @@ def pause(
     rate: float | None = None,
     then: Then = lambda session, made: None,
 ) -> Pause:
-    """Pause a job, a queue, a tenant or an ordering key, or change its pause. In force within 5 s, in every worker.
+    """Pause a job, queue, tenant or ordering key, or update its pause. Workers apply it within 5 seconds.
 
-    `until`: a time, or in so many seconds; None: until somebody resumes it. `rate`: a job is not stopped, but so many
-    of its rows a second are sent. Raises ReasonMissing, Refused and DatabaseUnavailable.
+    Args:
+        until: A time, or seconds from now. None pauses until `resume`.
+        rate: Throttle a job to this many per second instead of stopping it.
+
+    Returns:
+        The active pause.
+
+    Raises:
+        Refused: The reason is empty, the job is unknown, or `until` is in the past.
+        DatabaseUnavailable: PostgreSQL is unreachable.
     """
     if not reason.strip():
         raise ReasonMissing("Nothing is paused without a reason. Say why it has to wait.")
@@ -102,9 +109,16 @@ def resume(
     rate: float = RATE,
     then: Then = lambda session, ended: None,
 ) -> Pause:
-    """End a pause; returns it. What has waited goes on, `rate` jobs a second, so that nothing is overrun.
+    """End a pause.
 
-    Raises NothingToResume and DatabaseUnavailable.
+    Args:
+        rate: Held jobs to release per second.
+
+    Returns:
+        The pause that ended.
+
+    Raises:
+        NothingToResume: There is no such pause.
     """
     if not 0 < rate < 1e6:
         raise Refused("The rate is more than 0 jobs a second.")
@@ -119,7 +133,7 @@ def resume(
 
 
 def pauses(harness: Runtime) -> list[Pause]:
-    """The pauses that are in force, the oldest first. Raises DatabaseUnavailable."""
+    """Return the active pauses, oldest first."""
     with harness.database.begin("pauses") as session:
         return harness.store.pauses.in_force(session, harness.settings.service)
 
@@ -172,9 +186,14 @@ def run_now(
     reason: str | None = None,
     then: Then = lambda session, job_ids: None,
 ) -> list[str]:
-    """End the wait of jobs, of these ids or of a task; returns the ids of those that did wait.
+    """Make waiting jobs due now.
 
-    Raises DatabaseUnavailable.
+    Args:
+        job_ids: Only jobs with these IDs.
+        task: Only jobs of this task.
+
+    Returns:
+        The IDs of the jobs that were waiting.
     """
     return _reschedule(harness, Action.run_now, actor, 0.0, job_ids, task, tenants, reason, then)
 
@@ -214,10 +233,13 @@ def postpone(
     reason: str | None = None,
     then: Then = lambda session, job_ids: None,
 ) -> list[str]:
-    """Let waiting jobs wait until a time, or for so many seconds from now; no attempt is spent.
+    """Delay waiting jobs without using an attempt.
 
-    Returns the ids of those that did wait: one that is at work, or with the broker, stays as it is. Raises
-    DatabaseUnavailable.
+    Args:
+        until: A time, or seconds from now.
+
+    Returns:
+        The IDs of the jobs changed. Published and running jobs are skipped.
     """
     return _reschedule(harness, Action.postponed, actor, until, job_ids, task, tenants, reason, then)
 
@@ -265,10 +287,13 @@ def cancel(
     tenants: Tenants = EVERY_ROW,
     then: Callable[[Session], None] = lambda session: None,
 ) -> list[Dead]:
-    """Cancel a job that waits: it becomes a dead letter, `revoked`, which can be replayed.
+    """Turn a waiting job into a `revoked` dead letter, which can be replayed.
 
-    Returns one for each consumer; each has a transaction, and `then` is called in the last one. Raises ReasonMissing,
-    NotWaiting, JobBusy, other `Refused` errors and DatabaseUnavailable.
+    Returns:
+        One outcome per consumer. Each has its own transaction, and `then` runs in the last.
+
+    Raises:
+        Refused: The reason is empty, or the job is not waiting or has callbacks.
     """
     if not reason.strip():
         raise ReasonMissing("No job is cancelled without a reason. Say why it must not run.")
@@ -296,7 +321,7 @@ def cancel(
 
 
 def _tells_others(harness: Runtime, row: InboxRow) -> bool:
-    """Does Celery tell others how the job has ended? Not known of a message that can't be read."""
+    """Return whether the job has callbacks. False if its message cannot be decoded."""
     try:
         payload = payload_of(row.message, harness.accepts)
         embed = payload if isinstance(payload, Mapping) else payload[2]
@@ -308,17 +333,13 @@ def _tells_others(harness: Runtime, row: InboxRow) -> bool:
 # -- beat's schedule ---------------------------------------------------------------------------------------------------
 
 
-#: So many of its last due times are looked at, to find when an entry has run.
+#: Number of past due times checked to find an entry's last run.
 LOOKED_BACK = 20
 
 
 @dataclass(frozen=True, slots=True)
 class Scheduled:
-    """An entry of beat's schedule.
-
-    `last`: when it ran last, where that is known: of a job for as long as its id is remembered. `next`: when it is due;
-    in the past: it has not run.
-    """
+    """An entry of the beat schedule. `last` is its last known run. A `next` in the past means that it is overdue."""
 
     name: str
     task: str
@@ -328,7 +349,7 @@ class Scheduled:
 
 
 def schedule(harness: Runtime) -> list[Scheduled]:
-    """The entries of beat's schedule by name. Raises DatabaseUnavailable."""
+    """Return the beat schedule, sorted by name."""
     entries, now = sorted((harness.app.conf.beat_schedule or {}).items()), datetime.now(UTC)
     service, store = harness.settings.service, harness.store
     with harness.database.begin("schedule") as session:
@@ -336,7 +357,7 @@ def schedule(harness: Runtime) -> list[Scheduled]:
         last = {beat.name: now - timedelta(seconds=beat.age) for beat in beats if beat.role == BEAT}
         for name, entry in entries:
             if getattr(task := harness.app.tasks.get(entry["task"]), "is_job", False):
-                # A firing's id has the time at which it was due.
+                # A scheduled job's ID contains its due time.
                 due = {f"{name}@{at.isoformat()}": at for at in _due_before(harness, entry["schedule"], now)}
                 done = store.fence.known(session, task.spec.consumer, list(due))
                 last |= {name: max(due[job_id] for job_id in done)} if done else {}
@@ -350,9 +371,9 @@ def schedule(harness: Runtime) -> list[Scheduled]:
 
 
 def _due_before(harness: Runtime, when: Any, now: datetime) -> list[datetime]:
-    """The last times at which a schedule was due, the newest first; none where it can't tell."""
+    """Return a schedule's most recent due times, newest first, if they can be computed."""
     found: list[datetime] = []
-    with suppress(Exception):  # a schedule of the project's own class
+    with suppress(Exception):  # a custom schedule class
         when = maybe_schedule(when, app=harness.app)
         while len(found) < LOOKED_BACK:
             now = due_time(when, now - timedelta(days=366), now).astimezone(UTC)
@@ -362,8 +383,8 @@ def _due_before(harness: Runtime, when: Any, now: datetime) -> list[datetime]:
 
 
 def _next(harness: Runtime, when: Any, last: datetime | None) -> datetime | None:
-    """When an entry is due; None where that can't be told."""
-    with suppress(Exception):  # a schedule of the project's own class
+    """Return an entry's next due time, or None if unknown."""
+    with suppress(Exception):  # a custom schedule class
         when = maybe_schedule(when, app=harness.app)
         if isinstance(when, crontab) or last is not None:
             left: timedelta = when.remaining_estimate(last or datetime.now(UTC))
@@ -379,11 +400,16 @@ def run_scheduled(
     *,
     then: Then = lambda session, job_id: None,
 ) -> str:
-    """Run an entry of beat's schedule now, beside its schedule; returns the job's id.
+    """Run an entry of the beat schedule once, now.
 
-    A job goes through the inbox, in one transaction with its audit row and what `then` writes. A plain task is sent
-    after that, and `then` has a transaction of its own. Raises Refused where there is no such entry, and
-    DatabaseUnavailable.
+    A job is enqueued in the transaction of its audit entry. A plain task is published afterwards, and `then` gets its
+    own transaction.
+
+    Returns:
+        The job ID.
+
+    Raises:
+        Refused: There is no such entry.
     """
     found = (harness.app.conf.beat_schedule or {}).get(entry)
     if found is None:

@@ -1,4 +1,4 @@
-"""`alerts list | retry | mute | unmute | test`: what people are told of, and whether it has reached them."""
+"""The `alerts` commands."""
 
 import uuid
 from datetime import UTC, datetime
@@ -30,7 +30,7 @@ ids_argument = click.argument("ids", type=int, nargs=-1, metavar="[ID]...")
 
 @click.group("alerts", epilog=EXIT_CODES)
 def alerts() -> None:
-    """What people are told of, and whether it has reached them."""
+    """List, mute and test alerts."""
 
 
 @alerts.command("list", epilog="Exit codes: 0 done, also if there is none; 1 error; 2 wrong usage.")
@@ -38,9 +38,9 @@ def alerts() -> None:
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @json_option
 def list_(closed: bool, limit: int, as_json: bool) -> None:
-    """List the open alerts, and those of which a channel has not been told everything. The newest first.
+    """List open and undelivered alerts, newest first.
 
-    Each has its number, since when it is open, and what it says; then a line for each channel.
+    Shows the delivery status for each channel.
     """
     harness = _migrated()
     with harness.database.begin("cli") as session:
@@ -74,7 +74,10 @@ def _delivery(delivery: dict[str, Any]) -> str:
 @alerts.command("retry", epilog=EXIT_CODES)
 @ids_argument
 def retry(ids: tuple[int, ...]) -> None:
-    """Send now what has not arrived: of the alerts ID..., or of all. Otherwise it is tried every few minutes."""
+    """Resend undelivered notifications now.
+
+    Applies to the alerts ID..., or to all. They are otherwise retried every few minutes.
+    """
     harness = _migrated()
     with harness.database.begin("cli") as session:
         count = harness.store.alerts.retry(session, harness.settings.service, ids)
@@ -89,9 +92,9 @@ def retry(ids: tuple[int, ...]) -> None:
 @click.option("--reason", required=True, help="Why, for those who wonder about the silence.")
 @actor_option
 def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
-    """Tell nobody of the alerts ID..., or of any alert of the service, for a time.
+    """Mute the alerts ID..., or all alerts, for a time.
 
-    Whatever is still wrong when the time is over is told then.
+    Alerts that are still open are sent when the mute ends.
     """
     _mute(ids, seconds, reason, actor)
     write_line(f"{many(len(ids), 'alert') if ids else 'all alerts'} muted")
@@ -101,7 +104,7 @@ def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
 @ids_argument
 @actor_option
 def unmute(ids: tuple[int, ...], actor: str) -> None:
-    """Tell people again of the alerts ID...; without ID, end the mute of all alerts."""
+    """Unmute the alerts ID..., or end a service-wide mute."""
     _mute(ids, 0.0, "ended", actor)
     write_line(f"{many(len(ids), 'alert') if ids else 'the service'} no longer muted")
 
@@ -124,7 +127,10 @@ def _mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None
 @alerts.command("test", epilog=EXIT_CODES)
 @click.argument("channel")
 def test(channel: str) -> None:
-    """Send a test message to a channel of harness_alerts, from this machine and with its environment."""
+    """Send a test message to an alert channel.
+
+    Uses this machine's environment and the channels in harness_alerts.
+    """
     harness = current_harness()
     channels = {each.label: each for each in harness.settings.alerts}
     if channel not in channels:

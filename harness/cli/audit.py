@@ -1,4 +1,4 @@
-"""`audit list | show | verify | export | erase | seal`: who did what, and the proof that nobody has changed that."""
+"""The `audit` commands."""
 
 import json
 import sys
@@ -50,7 +50,7 @@ class Hash(click.ParamType):  # type: ignore[type-arg]  # not generic in older c
 
 @click.group("audit", epilog=EXIT_CODES)
 def audit() -> None:
-    """Who did what to jobs and dead letters, and the proof that nobody has changed that."""
+    """Read and verify the audit log."""
 
 
 @audit.command("list", epilog="Exit codes: 0 done, also if nothing matches; 1 error; 2 wrong usage.")
@@ -63,9 +63,9 @@ def audit() -> None:
 @click.option("--before", type=int, metavar="ID", help="The next page: only rows that are older than ID.")
 @json_option
 def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
-    """List the rows of the audit log, the newest first.
+    """List audit entries, newest first.
 
-    --json prints one object; `next` is what --before takes for the next page, null on the last one.
+    With --json, pass `next` to --before to get the next page. It is null on the last page.
     """
     rows = current_admin().audit(limit=limit + 1, before=before, **given)
     more, rows = len(rows) > limit, rows[:limit]
@@ -94,7 +94,7 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
 
 
 def _subject(row: dict[str, Any]) -> str:
-    """The job that the row is about; else what else it says."""
+    """Describe an entry's job, or else its details."""
     if row["job_id"] is not None:
         return f"{row['consumer']} {row['job_id']}"
     facts = {"tenant": row.get("tenant")} | row["details"]
@@ -107,9 +107,10 @@ def _subject(row: dict[str, Any]) -> str:
 @reveal_option
 @actor_option
 def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
-    """Show one row of the audit log; for a dead letter with its message and every failure.
+    """Show one audit entry.
 
-    They are here as they were when the job died, also after the dead letter was replayed, discarded or deleted.
+    A `dead_lettered` entry retains the message and failures, even after the dead letter is deleted. Secrets are masked,
+    and the read is audited.
     """
     harness = current_harness()
     with harness.database.begin("cli") as session:
@@ -152,11 +153,11 @@ def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
 @click.option("--reason", required=True, help="Why, for the audit log.")
 @actor_option
 def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
-    """Delete the messages and failures that rows of the audit log keep, for example because somebody asks for it.
+    """Erase the messages retained by audit entries.
 
-    ID is a row `dead_lettered`; all or none are erased. The rows stay, and new ones say who has erased what and why. So
-    the `verify` command finds nothing changed. Only the role that owns the tables may do this. A dead letter that is
-    still there keeps its message until it is closed and pruned.
+    Each ID must be a `dead_lettered` entry; all are erased or none. The entries remain and the erasure is recorded, so
+    the `verify` command still passes. Requires the role that owns the tables. An existing dead letter keeps its own
+    copy until it is closed and pruned.
     """
     harness = current_harness()
     if not reason.strip():
@@ -187,10 +188,10 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
 @json_option
 @click.pass_context
 def verify(ctx: click.Context, heads: tuple[str, ...], as_json: bool) -> None:
-    """Compare the audit log with its seals, and name the first row that differs.
+    """Check the audit log against its seals.
 
-    The log is that of all services in this schema. Who can write the tables can also write new seals: only --head shows
-    that. Rows of the last minute may wait for their seal.
+    Covers every service in the schema. A role that can write the tables can also rewrite the seals, which only --head
+    detects. Entries from the last minute may not be sealed yet.
     """
     harness = current_harness()
     found = audit_seals.verify(harness.database, harness.store, heads, _progress)
@@ -209,7 +210,7 @@ def verify(ctx: click.Context, heads: tuple[str, ...], as_json: bool) -> None:
 
 
 def _progress(rows: int) -> None:
-    """On a terminal only: whoever reads stderr from a file wants errors. The next line takes its place."""
+    """Show progress on a terminal only."""
     if sys.stderr.isatty():
         click.echo(f"{rows} rows read\r", nl=False, err=True)
 
@@ -219,11 +220,11 @@ def _progress(rows: int) -> None:
 @click.option("--messages", is_flag=True, help="With the messages and failures of dead letters.")
 @actor_option
 def export(after: int, messages: bool, actor: str) -> None:
-    """Write the audit log with its seals, one JSON object a line, the oldest row first.
+    """Export the audit log as JSON lines, oldest first.
 
-    `row` is the row, `hash` its seal (null: not sealed yet), `previous` the seal before. Rows of other services in this
-    schema have a `digest` in place of the row, so that the chain can be checked all the same. With --messages,
-    `message` has the four parts of what the log keeps of a dead letter, each in base64.
+    Each line has the `row`, its seal `hash` (null if unsealed) and the `previous` seal. Rows of other services are
+    replaced by a `digest`. With --messages, `message` holds the exact retained content in base64, which is audited as a
+    reveal.
     """
     harness = current_harness()
     service = harness.settings.service
@@ -244,7 +245,10 @@ def export(after: int, messages: bool, actor: str) -> None:
 @audit.command("seal", epilog=EXIT_CODES)
 @json_option
 def seal(as_json: bool) -> None:
-    """Seal the rows that have no seal yet. Beat does the same every harness_seal_every seconds."""
+    """Seal new audit entries now.
+
+    This also runs every harness_seal_every seconds.
+    """
     harness = current_harness()
     count = audit_seals.Sealer()(harness)
     if as_json:

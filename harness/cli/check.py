@@ -1,4 +1,4 @@
-"""`check`: the doctor. `health`: does all that a service needs do its work now?"""
+"""The `check` and `health` commands."""
 
 import re
 import textwrap
@@ -19,10 +19,10 @@ from harness.watch.health import look
 _CODES = (
     "Exit codes: 0 no promise is broken; 1 one is, a server cannot be reached, or a check itself failed; 2 wrong usage."
 )
-#: A command ends at a backquote, or with its line. Its blanks are glued while the text is broken into lines.
+#: A command ends at a backquote or a line end. Its spaces are protected from wrapping.
 _COMMAND, _GLUE = re.compile(r"celery -A [^`\n]+"), "\x00"
 _COLOURS = {Verdict.broken: "red", Verdict.warning: "yellow", Verdict.unknown: "magenta"}
-#: In this order, and so they are counted.
+#: Summary labels, in display order.
 _COUNTED = {
     Verdict.broken: "broken",
     Verdict.warning: "warnings",
@@ -52,11 +52,10 @@ _COUNTED = {
 @json_option
 @click.pass_context
 def check(ctx: click.Context, accept: tuple[str, ...], strict: bool, management: str | None, as_json: bool) -> None:
-    """Look for settings that break a promise, and say what to do.
+    """Check the configuration for unsafe settings.
 
-    Looks at the configuration, the jobs, PostgreSQL and the broker; changes nothing, sends nothing. A worker makes the
-    cheap ones of these checks when it starts, and refuses to where a promise is broken. docs/reference/checks.md has
-    the list of all checks.
+    Inspects the settings, jobs, PostgreSQL and the broker without changing anything. Workers run the cheap checks at
+    startup and exit if a guarantee is broken. See docs/reference/checks.md.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()
@@ -74,10 +73,10 @@ def check(ctx: click.Context, accept: tuple[str, ...], strict: bool, management:
 @json_option
 @click.pass_context
 def health(ctx: click.Context, as_json: bool) -> None:
-    """Say whether the service can work now: database, tables, relay, receivers, broker.
+    """Check that the service can run jobs now.
 
-    It takes a few seconds where a server is away. Containers are better asked at harness_metrics_port: /live and
-    /ready answer in milliseconds.
+    Covers the database, tables, relay, receivers, alert loop and broker, and takes a few seconds if a server is down.
+    For container probes, use /live and /ready on harness_metrics_port.
     """
     parts = look(current_harness())
     well = all(part.well for part in parts)
@@ -101,7 +100,7 @@ def _json(findings: Sequence[Finding], failed: bool) -> dict[str, Any]:
 
 
 def _write(findings: Sequence[Finding]) -> None:
-    """The worst first, each in a paragraph of its own; what is well, and what was not looked at, in a few lines."""
+    """Print problems worst first, then summarise the passed and skipped checks."""
     blind: dict[str, list[str]] = defaultdict(list)
     for finding in findings:
         if finding.verdict is Verdict.unknown and not finding.do:
@@ -132,7 +131,7 @@ def _paragraph(finding: Finding) -> None:
 
 
 def _wrapped(text: str, indent: str = "") -> None:
-    """Write a text in lines that fit. A command is never broken, so that it can be pasted."""
+    """Print wrapped text, keeping each command on one line."""
     whole = _COMMAND.sub(lambda found: found[0].replace(" ", _GLUE), masked(text))
     for part in whole.splitlines():
         lines = textwrap.wrap(

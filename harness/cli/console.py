@@ -1,4 +1,4 @@
-"""`console`: the operators' page and HTTP API, and the tokens with which people and programs use it."""
+"""The `console` command and its token management."""
 
 from importlib.util import find_spec
 from ipaddress import ip_address
@@ -31,19 +31,16 @@ PORT = 8100
 @click.option("--port", type=click.IntRange(0, 65_535), default=PORT, show_default=True, help="0 takes a free one.")
 @click.pass_context
 def console(ctx: click.Context, host: str, port: int) -> None:
-    """Serve the page and the HTTP API on which people find, understand and settle what went wrong.
+    """Serve the web console and HTTP API.
 
-    In the foreground, until Ctrl-C or SIGTERM. On this machine's own address it prints a link that signs you in, once,
-    with every permission. For any other address somebody must be known first: by a token, by the headers of a trusted
-    proxy, or by a function of the project.
-
-    All of it: docs/howto/console-access.md
+    Runs until Ctrl-C or SIGTERM. On a loopback address it prints a one-time sign-in link with every permission. Other
+    addresses require a token, a trusted proxy or harness_console_identify. See docs/howto/console-access.md.
     """
     if ctx.invoked_subcommand is not None:
         return
     if find_spec("fastapi") is None or find_spec("uvicorn") is None:
         refuse("The console comes with an extra: pip install 'celery-job-harness[console]'")
-    from harness.console.serve import serve  # what the extra brings
+    from harness.console.serve import serve  # requires the extra
 
     harness = current_harness()
     _needs_tokens(harness)
@@ -51,7 +48,7 @@ def console(ctx: click.Context, host: str, port: int) -> None:
 
 
 def is_loopback(host: str) -> bool:
-    """Can only this machine reach the address?"""
+    """Return whether the address is reachable only from this machine."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -60,7 +57,7 @@ def is_loopback(host: str) -> bool:
 
 @console.group(epilog=EXIT_CODES)
 def token() -> None:
-    """Make, list and revoke tokens, with which people sign in and programs use the API."""
+    """Create, list and revoke access tokens."""
 
 
 @token.command("create", epilog=EXIT_CODES)
@@ -88,9 +85,9 @@ def create(
     expires: float | None,
     as_json: bool,
 ) -> None:
-    """Make a token for NAME, and print it. It can't be shown again: only its hash is kept.
+    """Create and print a token for NAME.
 
-    The audit log calls its owner NAME.
+    Only its hash is stored, so it cannot be shown again. NAME appears in the audit log.
     """
     if all_tenants and tenants:
         raise click.UsageError("--tenant and --all-tenants: which of them?")
@@ -124,7 +121,7 @@ def create(
 @token.command("list", epilog=EXIT_CODES)
 @json_option
 def list_(as_json: bool) -> None:
-    """List the tokens that can be used, the oldest first."""
+    """List valid tokens, oldest first."""
     harness = current_harness()
     _needs_tokens(harness)
     with harness.database.begin("cli") as session:
@@ -152,7 +149,7 @@ def list_(as_json: bool) -> None:
 @token.command("revoke", epilog=EXIT_CODES)
 @click.argument("token_ids", type=int, nargs=-1, required=True, metavar="ID...")
 def revoke(token_ids: tuple[int, ...]) -> None:
-    """End tokens, and every session that was opened with them. `list` has their ids."""
+    """Revoke tokens and end their sessions."""
     harness = current_harness()
     _needs_tokens(harness)
     with harness.database.begin("cli") as session:

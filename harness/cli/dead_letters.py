@@ -1,4 +1,4 @@
-"""`dead-letters list | show | replay | discard`, and what beat does by itself: `replay-sweep`, `prune`."""
+"""The `dead-letters`, `replay-sweep` and `prune` commands."""
 
 import difflib
 import sys
@@ -60,7 +60,7 @@ LIST_EXIT_CODES = "Exit codes: 0 done, also if no dead letter matches; 1 error; 
 
 
 class DeadLetterId(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
-    """The id of a dead letter. Who gives a job's id is told how to search by it."""
+    """A dead letter ID. For a job ID, the error suggests the `job` command."""
 
     name = "id"
 
@@ -97,7 +97,7 @@ class SearchedArgument(click.ParamType):  # type: ignore[type-arg]  # not generi
         return current_harness().argument(name, text)
 
 
-#: Which dead letters: each option is a field of `Filter`.
+#: Each option is a field of `Filter`.
 filter_options = options(
     click.option(
         "--status",
@@ -122,7 +122,7 @@ filter_options = options(
     click.option("--older", type=Duration(), help="Only older than this: 2h, 7d, 1d12h."),
     click.option("--newer", type=Duration(), help="Only newer than this."),
 )
-#: What `replay` and `discard` have in common.
+#: Options shared by `replay` and `discard`.
 bulk_options = options(
     click.argument("ids", type=DeadLetterId(), nargs=-1, metavar="[ID]..."),
     filter_options,
@@ -137,7 +137,7 @@ bulk_options = options(
 
 @click.group("dead-letters", epilog=EXIT_CODES)
 def dead_letters() -> None:
-    """Find, understand, replay or discard the jobs that did not succeed."""
+    """Inspect, replay or discard failed jobs."""
 
 
 @dead_letters.command("list", epilog=LIST_EXIT_CODES)
@@ -146,12 +146,10 @@ def dead_letters() -> None:
 @click.option("--before", type=DeadLetterId(), metavar="ID", help="The next page: only those that are older than ID.")
 @json_option
 def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
-    """List dead letters, the newest first. Without --status: those that wait for a person (pending_review).
+    """List dead letters, newest first.
 
-    Each has two lines: id, age, reason, attempts and task; then the job's id and its last error. `show` has the rest.
-
-    --json prints one object: `total` is how many match on all pages, `next` what --before takes for the next page, null
-    on the last one.
+    Shows pending ones unless --status is given. With --json, `total` counts all matches, and `next` is the value of
+    --before for the next page, or null.
     """
     harness = current_admin().harness
     service, which = harness.settings.service, _filter(given)
@@ -183,11 +181,10 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @json_option
 def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **given: Any) -> None:
-    """List the causes of the dead letters that wait: the same job, reason and error, from the same place in the code.
+    """Group pending dead letters by cause.
 
-    The most urgent comes first: what still fails, then what blocks other jobs. Each has three lines: how many dead
-    letters, since when, reason and task; then the newest error; then the command for it: to replay them, or to look
-    first.
+    A cause is a task, a reason and the statement that raised. Causes that are still failing or blocking other jobs come
+    first. Each shows its newest error and a suggested command.
     """
     harness = current_harness()
     store, service = harness.store.causes, harness.settings.service
@@ -215,7 +212,7 @@ def _cause_json(cause: Cause) -> dict[str, Any]:
 
 def _cause(cause: Cause, tenant: str | None, now: datetime) -> tuple[Sequence[str], Sequence[str]]:
     since = span((now - cause.first_at).total_seconds()) if cause.first_at else ""
-    if cause.reason in SELDOM_REPLAYED:  # each is a case of its own: look first
+    if cause.reason in SELDOM_REPLAYED:  # these need individual review
         act = command(f"show {cause.newest}").strip()
     else:
         which = f"--task {quote(cause.task)} --reason {cause.reason}"
@@ -239,7 +236,7 @@ def _entry(dead_letter: DeadLetter, now: datetime) -> tuple[Sequence[str], str]:
 
 
 def _note(dead_letter: DeadLetter) -> str:
-    """What sets a dead letter apart from a new one that waits for a person."""
+    """Describe how a dead letter differs from a new pending one."""
     notes = []
     if dead_letter.status != "pending_review":
         notes.append("resolved" if dead_letter.status == "replayed" and dead_letter.resolved_at else dead_letter.status)
@@ -251,7 +248,7 @@ def _note(dead_letter: DeadLetter) -> str:
 
 
 def _nothing_matches(harness: Harness, task: str | None) -> str:
-    """That no dead letter matches; for a task that does not exist also the names that are like it."""
+    """Report an empty result, suggesting similar names for an unknown task."""
     text = "no dead letter matches"
     if task is None:
         return text
@@ -274,9 +271,9 @@ def _nothing_matches(harness: Harness, task: str | None) -> str:
 @actor_option
 @json_option
 def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: bool) -> None:
-    """Show one dead letter: the error, its place in your code, the arguments, the attempts, and what to do.
+    """Show a dead letter's error, arguments and attempts.
 
-    The job's arguments are shown in clear text.
+    Secrets are masked unless --reveal is given. The read is audited.
     """
     harness = current_harness()
     service, store = harness.settings.service, harness.store
@@ -306,14 +303,13 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 @click.option("--to-task", help="Run this job of the app with their messages, because their own task is gone.")
 @click.option("--to-queue", help="Send them to this queue from now on, because their own is gone.")
 def replay(to_task: str | None, to_queue: str | None, **given: Any) -> None:
-    """Run dead jobs again: those of the dead letters ID..., or of all that match the filters.
+    """Run dead jobs again, by ID or filter.
 
-    It is the same job with the same message, and it has all its attempts again. A job that has succeeded meanwhile is
-    not sent; its dead letter is resolved. With filters the command says how many match, and you confirm the number: on
-    the terminal, with --expect or with --yes.
+    Each job keeps its ID and message and gets a full set of attempts. If it has already succeeded, its dead letter is
+    resolved instead. With filters, confirm the number of matches at the prompt, with --expect or with --yes.
 
-    Three reasons are left out by filters. outcome_unknown, too_old: the job may have taken effect. conflict: it would
-    run beside the one that had its id first. Name these by id, or with --reason. A conflict is confirmed even then.
+    Filters skip outcome_unknown and too_old, which may have taken effect, and conflict, which would run in addition to
+    the first job. Select these by ID or with --reason. A conflict always needs confirmation.
     """
     to = current_harness().destination(to_task, to_queue)
     _bulk("replay", partial(Admin.replay_many, to=to), spare=ONE_BY_ONE, **given)
@@ -328,10 +324,10 @@ dead_letters.add_command(retry)
 @bulk_options
 @click.option("--note", required=True, help="Why these jobs need not run, for the audit log.")
 def discard(**given: Any) -> None:
-    """Close dead letters for good: ID..., or all that match the filters. Their jobs will not run again.
+    """Close dead letters permanently, by ID or filter.
 
-    Where a job has succeeded meanwhile, its dead letter is resolved instead. With filters the command says how many
-    match, and you confirm the number: on the terminal, with --expect or with --yes.
+    If a job has already succeeded, its dead letter is resolved instead. With filters, confirm the number of matches at
+    the prompt, with --expect or with --yes.
     """
     _bulk("discard", Admin.discard_many, **given)
 
@@ -399,7 +395,7 @@ def _write_errors(groups: list[ErrorGroup], total: int) -> None:
 
 
 def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
-    """The options as a filter. Without `--status`: the pending ones; with `ids`, these whatever their status."""
+    """Build a filter. The status defaults to pending, or to any if `ids` are given."""
     status = given["status"] or ("all" if ids else "pending_review")
     chosen = {"status": None if status == "all" else status, "arguments": given["arguments"] or ()}
     return Filter(ids=ids, **given | chosen)
@@ -408,10 +404,9 @@ def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
 def _choose(
     harness: Harness, ids: tuple[int, ...], given: dict[str, Any], spare: tuple[Reason, ...]
 ) -> tuple[list[int], bool]:
-    """The dead letters that the command line means, and whether each was named by its id.
+    """Return the selected IDs, and whether all were given explicitly.
 
-    Those that are dead for a reason in `spare` must be named, by id or by that reason. Raises UsageError if the command
-    line says nothing of which.
+    Reasons in `spare` are skipped unless selected by ID or reason. Raises UsageError without IDs or filters.
     """
     if all(value is None for value in given.values()):
         if not ids:
@@ -431,14 +426,14 @@ def _choose(
 
 
 def _conflicts(harness: Harness, ids: list[int]) -> int:
-    """How many of these dead letters came under an id that was another job's."""
+    """Count the ID conflicts among these dead letters."""
     which = Filter(ids=tuple(ids), reason=Reason.conflict, unresolved=True)
     with harness.database.begin("cli") as session:
         return harness.store.dead_letters.count(session, harness.settings.service, which)
 
 
 def _confirm(verb: str, count: int, expect: int | None, *, sure: bool) -> None:
-    """Let the command go on if its user knows how many dead letters match; refuse otherwise, with nothing done."""
+    """Exit unless the user has confirmed the number of matches."""
     what = many(count, "dead letter")
     if expect is not None and expect != count:
         refuse(f"--expect {expect}, but {what} matched. Nothing was done.")
@@ -450,7 +445,7 @@ def _confirm(verb: str, count: int, expect: int | None, *, sure: bool) -> None:
         refuse("Nothing was done.")
 
 
-#: What became of the dead letters that a command was about.
+#: The summary line for each result.
 _DONE = {
     "replayed": "replayed: the relay sends {jobs} to the queue now",
     "discarded": "discarded: {jobs} will not run",
@@ -461,10 +456,10 @@ _DONE = {
 
 
 def _say_results(done: list[tuple[int, Result | Exception]], counts: dict[str, int]) -> None:
-    """A line for each dead letter to which nothing was done, then one for each kind of result."""
+    """Print each failure, then a total per result."""
     troubles = [(dead_letter_id, _result(what)) for dead_letter_id, what in done if isinstance(what, Exception)]
     for dead_letter_id, trouble in troubles[:MOST_SAID]:
-        # What was refused says itself which one it is.
+        # A rejection already names its dead letter.
         which = "" if trouble["result"] == "refused" else f"dead letter {dead_letter_id}: "
         click.echo(escape(f"{trouble['result']}: {which}{trouble['error']}"), err=True)
     if len(troubles) > MOST_SAID:
@@ -475,7 +470,7 @@ def _say_results(done: list[tuple[int, Result | Exception]], counts: dict[str, i
 
 
 def _result(what: Result | Exception) -> dict[str, str]:
-    """What was done to a dead letter, or why nothing was."""
+    """Describe one result or error."""
     if isinstance(what, Result):
         return {"result": what}
     if isinstance(what, Refused):
@@ -495,12 +490,11 @@ def _exit_code(results: list[Result | Exception]) -> int:
 @json_option
 @click.pass_context
 def prune(ctx: click.Context, actor: str, as_json: bool) -> None:
-    """Delete fences and dead letters that nothing can need any more.
+    """Delete expired fences and closed dead letters.
 
-    Fences go when they are older than harness_processed_ttl, or than remember= of their job said, unless the job is in
-    the inbox or has an open dead letter. Dead letters go when they were resolved or discarded longer ago than
-    harness_dead_letters_ttl. A pending one is never deleted. Beat does the same every harness_prune_every seconds. What
-    can't be deleted is logged, and the rest goes on (exit code 4).
+    Fences expire after harness_processed_ttl or the job's remember=, unless the job is waiting or has an open dead
+    letter. Closed dead letters expire after harness_dead_letters_ttl. This also runs every harness_prune_every seconds.
+    Failed batches are logged and skipped (exit code 4).
     """
     counts = run_prune(current_harness(), actor=actor)
     if as_json:
@@ -518,11 +512,10 @@ def prune(ctx: click.Context, actor: str, as_json: bool) -> None:
 @json_option
 @click.pass_context
 def replay_sweep(ctx: click.Context, actor: str, as_json: bool) -> None:
-    """Replay the pending dead letters whose job has a gate (can_replay) that says yes.
+    """Replay the dead letters that can_replay allows.
 
-    If the gate says no, the dead letter stays as it is. One that is too old (max_age) or was replayed too often
-    (max_replays) is surfaced: from then on it waits for a person. Beat does the same every harness_replay_every
-    seconds. Exit code 4: a gate has raised an error.
+    Those past max_age or max_replays are surfaced for an operator instead. This also runs every harness_replay_every
+    seconds. Exit code 4 means that a gate raised.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()

@@ -1,4 +1,4 @@
-"""`enqueue`: a job from the command line, by way of the inbox."""
+"""The `enqueue` command."""
 
 import json
 from typing import Any
@@ -51,11 +51,10 @@ class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older c
 @click.option("--tenant", help="The tenant that it belongs to.")
 @json_option
 def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None, as_json: bool, **options: Any) -> None:
-    """Put a job into the inbox; the relay sends it.
+    """Enqueue a job through the inbox.
 
-    TASK is the name of a job of the app. The arguments are checked as in a worker. If the job is there already,
-    with the same --job-id and arguments, nothing changes and the answer is its state: waiting, done or dead. The same
-    --job-id with other arguments is refused.
+    TASK is a job name, and its arguments are validated. Repeating a --job-id with the same arguments only prints its
+    state: waiting, done or dead. Different arguments are rejected.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()

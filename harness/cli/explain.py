@@ -1,4 +1,4 @@
-"""`explain`: what a reason means, and what to do about it."""
+"""The `explain` command."""
 
 import textwrap
 
@@ -13,7 +13,7 @@ from harness.core.reasons import ADVICE
 @click.command(epilog="Exit codes: 0 done; 2 wrong usage.")
 @click.argument("reason", type=choice(list(Reason)), required=False, metavar="[REASON]")
 def explain(reason: str | None) -> None:
-    """Say what a dead letter's reason means, whether a replay is safe, and what to do. Without REASON: all of them."""
+    """Explain a dead letter reason, or list them all."""
     if reason is None:
         longest = max(map(len, Reason))
         for known, advice in ADVICE.items():

@@ -1,4 +1,4 @@
-"""`inbox`: what waits, run it now, cancel it; `reorder`: after a restore."""
+"""The `inbox` and `reorder` commands."""
 
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -34,14 +34,14 @@ from harness.store.key_locks import HeldKey
 from harness.store.ordering import MOST_COUNTED
 from harness.store.sequences import advance, read_sequences
 
-#: More ids than this are not named on the terminal.
+#: Maximum number of IDs printed.
 MOST_NAMED = 20
 _CODES = "Exit codes: 0 done, also where nothing waits; 1 error; 2 wrong usage."
 task_option = click.option("--task", help="Only this task's job. Required if several tenants use the ID.")
 
 
 class _Inbox(click.Group):
-    """Who gives it the id of a job is told the command for that."""
+    """Suggest the `job` command for an unknown subcommand."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -58,24 +58,18 @@ class _Inbox(click.Group):
 @json_option
 @click.pass_context
 def inbox(ctx: click.Context, limit: int, blocked: bool, as_json: bool) -> None:
-    """List the jobs that wait: for their next attempt, a replay or the broker. `job JOB_ID` shows one of them.
-
-    Each has two lines: when it is due, its failed attempts, queue and task; then the job's id, deliveries and what else
-    is known. The job that is sent next comes first.
+    """List retries and scheduled jobs, next due first.
 
     \b
-    now, in 5m               the relay sends it then
-    sent, again in 5m        with the broker or at work; sent again then if nothing is heard of it
-    claimed, until 03:12:44  at work outside of the database; its claim ends then at the latest (UTC)
-    waits its turn           an older job of its ordering key, or a dead letter, is before it
+    now, in 5m               when the relay will publish it
+    sent, again in 5m        queued or running; republished then if it has no outcome
+    claimed, until 03:12:44  making an external call; its claim expires then (UTC)
+    waits its turn           behind an older job or dead letter with its ordering key
 
-    "relay error" is why the relay could not send it. "last error" is how its last attempt ended; --json has the
-    traceback.
+    "relay error" is why publishing failed. "last error" is from the latest attempt; --json includes the traceback.
 
-    --blocked lists the ordering keys that a dead job blocks (on_dead="block"), the longest blocked first: dead letter,
-    since when, jobs that wait, key; then the dead job. A key goes on when a replay succeeds, or after a discard. Then
-    the keys that wait for an open transaction, because it has enqueued an older job: its pid, user and application,
-    since when it is open, and when its last query began.
+    --blocked lists the ordering keys blocked by a dead letter (on_dead="block"), which resume after a successful replay
+    or a discard, and those waiting for an open transaction that enqueued an older job.
     """
     if ctx.invoked_subcommand is not None:
         return
@@ -93,10 +87,9 @@ def inbox(ctx: click.Context, limit: int, blocked: bool, as_json: bool) -> None:
 @json_option
 @click.pass_context
 def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: str, as_json: bool) -> None:
-    """Run jobs now that wait for their next attempt, or for their eta: JOB_ID..., or those of a task.
+    """Run waiting jobs now, by ID or task.
 
-    The wait ends, the attempts that are spent stay spent. A job that is at work or with the broker is left as it is,
-    and one of an ordering key still waits for its turn.
+    Attempt counts are kept. Published and running jobs are unchanged, and ordered jobs still wait for their turn.
     """
     if not job_ids and task is None:
         raise click.UsageError("Which jobs? Give their ids, or --task.")
@@ -139,10 +132,10 @@ def resend_(ctx: click.Context, queue: str | None, actor: str, as_json: bool) ->
 @json_option
 @task_option
 def cancel_(job_id: str, task: str | None, note: str, actor: str, as_json: bool) -> None:
-    """Cancel a job that waits. It becomes a dead letter, `revoked`, which can be replayed.
+    """Cancel a waiting job.
 
-    Jobs of its ordering key go on without it. A job that is at work can't be cancelled. One that no worker has taken
-    yet is not in the inbox: Celery's own `revoke` keeps it from running.
+    It becomes a `revoked` dead letter, which can be replayed, and its ordering key continues. A running job cannot be
+    cancelled. For a message that is still in the broker, use Celery's `revoke`.
     """
     if not note.strip():
         raise click.UsageError("--note is empty. Say why the job must not run.")
@@ -174,9 +167,9 @@ def postpone_(
     actor: str,
     as_json: bool,
 ) -> None:
-    """Let waiting jobs wait longer: --until a time, or --for a while from now. No attempt is spent.
+    """Delay waiting jobs --until a time or --for a duration.
 
-    A job that is at work or with the broker is left as it is.
+    This does not use an attempt. Published and running jobs are unchanged.
     """
     if until is None:
         raise click.UsageError("Until when? Give --until or --for.")
@@ -195,9 +188,9 @@ def postpone_(
 @json_option
 @click.pass_context
 def received(ctx: click.Context, source: str | None, since: float, limit: int, as_json: bool) -> None:
-    """List what sources have taken in, and what became of it, the newest first.
+    """List received messages and their outcomes.
 
-    Kept where harness_keep_received is set. What could not be read is a dead letter.
+    Requires harness_keep_received. Unreadable messages are dead letters instead.
     """
     harness = current_harness()
     sql, service = harness.store.received, harness.settings.service
@@ -292,7 +285,7 @@ def _blocked_entry(row: dict[str, Any], now: datetime) -> tuple[Sequence[str], s
 
 
 def _held(key: HeldKey) -> dict[str, Any]:
-    """A key that waits for open transactions, as one that a dead letter blocks."""
+    """Describe a key held by open transactions in the same shape as a blocked key."""
     names = ("ordering_key", "task", "job_id", "since", "waiting", "transactions")
     row = {name: getattr(key, name) for name in names}
     return {"dead_letter_id": None, "reason": "open_transaction", "status": None, **row}

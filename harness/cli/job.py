@@ -1,7 +1,4 @@
-"""`job JOB_ID`: what became of a job, whatever its state, and its life in order of time.
-
-`attachment URL`: the content of an argument that is kept outside of its message.
-"""
+"""The `job` and `attachment` commands."""
 
 import hashlib
 from datetime import UTC, datetime
@@ -43,7 +40,7 @@ from harness.core.reasons import is_tracked
 from harness.core.text import masked
 
 _CODES = "Exit codes: 0 done; 1 error; 2 wrong usage; 3 the service does not know this job."
-#: Seconds for the workers to answer, and for the broker to be reached.
+#: Timeouts in seconds for worker replies and for connecting to the broker.
 ANSWERED_WITHIN, CONNECTED_WITHIN = 0.3, 1.0
 
 
@@ -56,9 +53,9 @@ ANSWERED_WITHIN, CONNECTED_WITHIN = 0.3, 1.0
 @reveal_option
 @actor_option
 def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> None:
-    """Say what became of a job: done, waiting, at work, dead or not known; then its life in order of time.
+    """Show a job's state and history.
 
-    JOB_ID is the id of the task, as Flower and the log have it. An id that two tasks have had is shown for both.
+    JOB_ID is the Celery task ID. If several tasks have used it, all are shown.
     """
     harness = current_harness()
     service = harness.settings.service
@@ -154,7 +151,7 @@ def _json(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str]) ->
 
 
 def _who_holds(app: Celery, job_id: str) -> dict[str, str]:
-    """The workers that say they have the job, and what it does there. None answers where the broker is away."""
+    """Return the job's state on each worker that holds it. Empty if the broker is unavailable."""
     try:
         answers = app.control.inspect(timeout=ANSWERED_WITHIN).query_task(job_id) or {}
     except (OperationalError, OSError):
@@ -180,7 +177,7 @@ def _say_unknown(harness: Harness, job_id: str, held: dict[str, str]) -> None:
 
 
 def why_unknown(count: int | None, told: str, remembered: str) -> str:
-    """Why nobody knows a job: the likely reason first. `count` messages wait, as `told` says; None: nobody can tell."""
+    """Explain why a job is unknown. `count` is the number of queued messages, if known, and `told` lists them."""
     rest = f"it was never sent, was done more than {remembered} ago, or is a plain task, of which nothing is kept."
     if count == 0:
         return f"The queues of this app are empty ({told}). So most likely {rest}"
@@ -188,7 +185,7 @@ def why_unknown(count: int | None, told: str, remembered: str) -> str:
 
 
 def _lengths(app: Celery) -> tuple[int | None, str]:
-    """How many messages wait in the app's queues: in all, and in each. None where the broker does not say."""
+    """Return the total queue depth, or None if unknown, and a description per queue."""
     told, count = [], 0
     try:
         with app.connection_for_read() as connection:
@@ -208,10 +205,10 @@ def _lengths(app: Celery) -> tuple[int | None, str]:
 @click.option("--output", type=click.File("wb"), default="-", help="A file to write to.  [default: standard output]")
 @actor_option
 def attachment(url: str, actor: str, output: IO[bytes]) -> None:
-    """Write the content of an argument that is kept outside of its message.
+    """Download an attached argument.
 
-    URL stands among the job's arguments, in `harness_attached`, as the commands `job` and `show` print them. The last
-    line on standard error has the sha256 of what was written, to be compared with the one there.
+    URL is in the job's arguments, next to `harness_attached`. The content's SHA-256 is printed on standard error for
+    comparison. The read is audited.
     """
     current_admin(actor).audit_download("attachments", [masked(url)])
     digest, size = hashlib.sha256(), 0

@@ -1,7 +1,6 @@
-"""The group `harness` and its commands.
+"""The `harness` command group.
 
-Celery loads this at the start of every one of its processes, workers too: a command's module, and Alembic
-with it, is imported when the command is asked for.
+Celery loads this in every process, including workers, so each command's module is imported on demand.
 """
 
 import logging
@@ -21,7 +20,7 @@ from harness.db.errors import DatabaseUnavailable, is_unavailable, sqlstate
 from harness.observe import event_log
 from harness.store.server import explain, first_line
 
-#: The commands that only look.
+#: Commands that change no jobs.
 _READS = ("list", "show", "inbox", "job", "check", "causes", "metrics", "health", "verify", "export")
 #: Each command's module, and its name there.
 _WHERE = {
@@ -53,7 +52,7 @@ _WHERE = {
 
 
 class Guarded(click.Group):
-    """A group whose commands end with a message and a code where they would end with a traceback."""
+    """A group that reports known errors with a message and an exit code instead of a traceback."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -82,12 +81,12 @@ class Guarded(click.Group):
         except DBAPIError as error:
             refuse(_database(ctx, error))
         except ArgumentError as error:
-            # Our own URL is looked at with the settings: this one comes from a module of the project.
+            # The harness's URL is validated with the settings, so this one is the application's.
             refuse(f"While the app was loaded, SQLAlchemy said: {error}")
         except UnicodeEncodeError as error:
             if error.encoding != "utf-8":  # the terminal's
                 raise
-            # What a shell hands over in another encoding, Python keeps as lone surrogates.
+            # Python represents arguments in another encoding with lone surrogates.
             refuse(f"{line(repr(error.object))} can't be searched or stored: it is not UTF-8. Type it in UTF-8.")
 
 
@@ -122,11 +121,10 @@ class _Commands(UserDict[str, Any]):
 
 @click.group(cls=Guarded, epilog=EXIT_CODES, commands=_Commands(_WHERE))
 def harness() -> None:
-    """Jobs that take effect once, or leave evidence.
+    """Operate exactly-once Celery jobs.
 
-    The database is the one of harness_database_url in the app's configuration, or of HARNESS_DATABASE_URL in the
-    environment. Only the rows of the app's own harness_service are shown and touched.
+    Commands use the app's database, or HARNESS_DATABASE_URL if set, and only touch rows of its harness_service.
     """
-    # Where nobody has set up a log, Python writes errors to the terminal: a job that is cancelled, beside the answer.
+    # Without a handler, Python would print events such as a cancellation to the terminal.
     if not event_log.handlers:
         event_log.addHandler(logging.NullHandler())

@@ -1,4 +1,4 @@
-"""`migrate`: the tables, and what a DBA wants to know of them."""
+"""The `migrate` command."""
 
 import math
 from collections.abc import Callable
@@ -23,7 +23,7 @@ _USUAL = Patience()
 
 
 class Seconds(click.FloatRange):
-    """More than none, and as PostgreSQL takes it: milliseconds in 32 bits. What is no number passes a mere range."""
+    """A positive duration within PostgreSQL's limit of 32-bit milliseconds."""
 
     def __init__(self) -> None:
         super().__init__(0, 2_147_483, min_open=True)
@@ -61,10 +61,10 @@ def migrate(
     tries: int,
     as_json: bool,
 ) -> None:
-    """Create the tables, or bring them up to this release.
+    """Create or upgrade the tables.
 
-    They go into the PostgreSQL schema harness_schema (default: core). Does nothing when they are up to date, or when a
-    newer release has migrated them, so it can be run at every deploy; two that run at once go one after the other.
+    They are created in harness_schema (default: core). It is safe to run on every deploy: it does nothing if the tables
+    are current or newer, and concurrent runs are serialised.
     """
     if sum((check, sql, role is not None, down is not None)) > 1:
         raise click.UsageError("--check, --sql, --grants and --down exclude each other.")
@@ -85,7 +85,7 @@ def migrate(
 
 @dataclass(frozen=True)
 class _Tables:
-    """The tables of one schema, and how this command was asked to treat them."""
+    """Migration operations on one schema."""
 
     harness: Harness
     patience: Patience
@@ -100,17 +100,17 @@ class _Tables:
         return where(self.harness)
 
     def revision(self) -> str | None:
-        """Where the schema stands; None without tables."""
+        """Return the schema's revision, or None without tables."""
         return migrations.current_revision(self.harness.database, self.schema)
 
     def write_json(self, before: str | None, current: str | None) -> None:
-        """Where the schema stood before this command, where it stands now, and what this release brings."""
+        """Print the previous, current and newest revisions."""
         status = status_of(current)
         facts = {"schema": self.schema, "before": before, "current": current, "status": status}
         write_json(facts | {"newest": newest_revision(), "oldest": OLDEST})
 
     def write_sql(self, since: str | None) -> None:
-        """The SQL, for a database that need not be reachable."""
+        """Print the migration SQL. With `since`, no connection is needed."""
         start = self.revision() if since is None else None if since == "base" else since
         try:
             click.echo(migrations.migration_sql(self.schema, start, patience=self.patience), nl=False)
@@ -118,7 +118,7 @@ class _Tables:
             refuse(f"There is no way from {start} to {newest_revision()}: {error}.")
 
     def check(self) -> int:
-        """Say where the schema stands; the exit code."""
+        """Report the schema's status and return the exit code."""
         current, newest = self.revision(), newest_revision()
         status = status_of(current)
         good = status in (SchemaStatus.UP_TO_DATE, SchemaStatus.AHEAD)
@@ -137,10 +137,10 @@ class _Tables:
         return OK if good else REFUSED
 
     def change(self, down: str | None, *, yes: bool) -> None:
-        """Migrate, and say from which revision to which."""
+        """Migrate and report the revisions."""
         before, newest = self.revision(), newest_revision()
         if down is None and status_of(before) is SchemaStatus.AHEAD:
-            # A roll-back to this release must not fail here: it works on the tables of the next one.
+            # A rollback to this release must succeed, because it works on newer tables.
             click.echo(
                 f"{self.where} is at {before}, which this release does not know: a newer release has migrated it. "
                 f"Nothing was done. Releases next to each other work on the same tables; this one brings {newest}.",

@@ -1,4 +1,4 @@
-"""`pause`, `resume`: let a job, a queue, a tenant or an ordering key wait; `schedule`: beat's entries, run one now."""
+"""The `pause`, `resume` and `schedule` commands."""
 
 from datetime import datetime
 from typing import Any
@@ -52,11 +52,12 @@ def pause(
     actor: str,
     as_json: bool,
 ) -> None:
-    """Pause WHAT: job:NAME, queue:NAME, tenant:NAME or key:NAME. Without WHAT: list what is paused.
+    """Pause a job, queue, tenant or ordering key.
 
-    Jobs that come meanwhile wait in the inbox and spend no attempt; what is at work ends. A paused queue is not
-    consumed at all. It is in force within 5 s in every worker of the service, and stays until --until, --for or
-    `resume`. Paused again, it has the new reason and time.
+    WHAT is job:NAME, queue:NAME, tenant:NAME or key:NAME. Without it, lists the active pauses.
+
+    Workers apply a pause within 5 seconds. Running jobs finish, and new ones wait without using attempts. A paused
+    queue is not consumed. Pausing again replaces the reason and end time.
     """
     harness = current_harness()
     if what is None:
@@ -80,7 +81,7 @@ def pause(
 @actor_option
 @json_option
 def resume(what: tuple[What, str], rate: float, note: str | None, actor: str, as_json: bool) -> None:
-    """End the pause of WHAT, as `pause` has it. The jobs that have waited go on, --rate a second."""
+    """End a pause and release its jobs."""
     try:
         ended = current_admin(actor).resume(*what, note, rate=rate)
     except steer.NothingToResume as error:
@@ -111,9 +112,9 @@ def _json(pause: Pause) -> dict[str, Any]:
 @actor_option
 @json_option
 def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> None:
-    """List the entries of beat's schedule, with their last run and the next one; --run NAME runs one now.
+    """List the beat schedule, or run an entry now.
 
-    The last run is known where the audit log or a heartbeat has one.
+    The last run is shown if a fence or heartbeat records it.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()

@@ -1,4 +1,4 @@
-"""One job, whole: what `dead-letters show` and `job --full` write, for people and as JSON."""
+"""Format a dead letter or waiting job as text or JSON."""
 
 import base64
 import hashlib
@@ -26,12 +26,12 @@ from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceRow, FenceState
 from harness.store.inbox import InboxRow
 
-#: A body longer than this is shown by its beginning.
+#: Longer bodies are truncated.
 LONGEST_BODY = 20_000
 
 
 def to_do(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) -> list[str]:
-    """What a person can do: sentences, then commands, which stand in; nothing for a dead letter that is closed."""
+    """Return advice and suggested commands for an open dead letter."""
     if dead_letter.resolved_at is not None:
         return []
     replay, discard = (
@@ -58,12 +58,12 @@ def to_do(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) -> list[
 
 
 def command(words: str) -> str:
-    """A command on dead letters that can be pasted, standing in."""
+    """Return an indented `dead-letters` command."""
     return f"{INDENT}celery -A yourapp harness dead-letters {words}"
 
 
 def spent_attempts(dead_letter: DeadLetter) -> int:
-    """Attempts that count: `NotReady` spends none, though the row counts the last call."""
+    """Return the attempts used. The row counts a final `NotReady`, which uses none."""
     return dead_letter.attempts - (dead_letter.reason is Reason.not_ready and dead_letter.attempts > 0)
 
 
@@ -71,7 +71,7 @@ def spent_attempts(dead_letter: DeadLetter) -> int:
 
 
 def dead_letter_json(dead_letter: DeadLetter, *, brief: bool = False) -> dict[str, Any]:
-    """All fields; with `brief` without the message and the long ones."""
+    """Return all fields, or with `brief` only the short ones."""
     left_out = {"id", "payload", "discard_reason", "message"}
     if brief:
         left_out |= {"digest", "failures", "lineage", "traceback"}
@@ -88,14 +88,14 @@ def dead_letter_json(dead_letter: DeadLetter, *, brief: bool = False) -> dict[st
 
 
 def audit_json(trail: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Who did what to a dead letter, when, and why."""
+    """Return a dead letter's audit entries."""
     names = {"at": "at", "action": "action", "actor": "actor", "note": "reason", "details": "details"}
     names |= {column: column for column in AUDIT_COLUMNS}
     return [{name: row[column] for name, column in names.items()} for row in trail]
 
 
 def waiting_json(row: InboxRow, seen: dict[str, Any]) -> dict[str, Any]:
-    """What the list says of a job that waits (`seen`), every failure, and what its message carries."""
+    """Extend a waiting job's list entry, `seen`, with its failures and message."""
     names = ("generation", "sequence", "priority", "correlation_id", "failures")
     more = {name: getattr(row, name) for name in names}
     return seen | more | {"arguments": view_of(row.message), "message": _message_json(row.message)}
@@ -114,7 +114,7 @@ def _message_json(message: Message) -> dict[str, Any]:
 
 
 def _text(body: bytes) -> str | None:
-    """The body as text, None where it is none."""
+    """Decode the body, or return None if it is binary."""
     try:
         return body.decode("utf-8")
     except UnicodeDecodeError:
@@ -133,10 +133,7 @@ def write_dead_letter(
     full: bool,
     blocks: bool = False,
 ) -> None:
-    """Write what decides: error, place, arguments, attempts, what to do. `full`: all that is known.
-
-    `blocks`: the other jobs of its ordering key wait for it.
-    """
+    """Print the error, its location, arguments, attempts and advice. `full` adds the message and history."""
     closed = dead_letter.resolved_at is not None and dead_letter.status == "replayed"
     _write_facts(
         f"dead letter {dead_letter.id}: {dead_letter.task} {dead_letter.job_id}",
@@ -201,7 +198,7 @@ def _write_history(lineage: Sequence[dict[str, Any]], trail: Iterable[dict[str, 
 
 
 def write_waiting(row: InboxRow, seen: dict[str, Any], due: str) -> None:
-    """Write all that is known of a job that waits. `seen`, `due`: what the list says of it."""
+    """Print a waiting job in full. `seen` is its list entry."""
     _write_facts(
         f"job {row.job_id}: {row.task}",
         ("due", f"{due} ({moment(row.available_at)})"),
@@ -235,7 +232,7 @@ def _write_facts(title: str, *facts: tuple[str, Any]) -> None:
 
 
 def _write_job(arguments: Any, failures: Sequence[dict[str, Any]], *, full: bool) -> None:
-    """What dead letters and jobs that wait have in common. `full`: with the traceback of each failure."""
+    """Print arguments and failures, with tracebacks if `full`."""
     say("\narguments")
     _write_value(_filled(arguments))
     say("\n" + many(len(failures), "failure"))
@@ -251,7 +248,7 @@ def _write_job(arguments: Any, failures: Sequence[dict[str, Any]], *, full: bool
 
 
 def _filled(arguments: Any) -> Any:
-    """A view of arguments without its empty half."""
+    """Omit an empty `args` or `kwargs`."""
     if isinstance(arguments, dict) and arguments.keys() == {"args", "kwargs"}:
         return {name: value for name, value in arguments.items() if value} or arguments
     return arguments

@@ -1,4 +1,4 @@
-"""What every command shares: the app's harness, options, exit codes, and how text and JSON are written."""
+"""Shared CLI helpers: options, exit codes, and text and JSON output."""
 
 import json
 import os
@@ -21,19 +21,19 @@ from harness.core.text import masked, with_app
 from harness.db.urls import parse_url
 from harness.deprecated.names import with_old_json_keys
 
-#: The exit codes, as every --help says them.
+#: Exit codes.
 OK, REFUSED, USAGE, NOTHING, PARTLY = 0, 1, 2, 3, 4
 EXIT_CODES = "Exit codes: 0 done; 1 error or refused; 2 wrong usage; 3 nothing matched; 4 some of it failed."
 
-#: Where the name of the command is kept.
+#: Context key of the command name.
 COMMAND = "harness.command"
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
-#: How far the second line of an entry stands in.
+#: Indentation of an entry's detail lines.
 INDENT = "    "
 
 
 def current_harness() -> Harness:
-    """The harness of the app behind `celery -A`. Raises UsageError without an app."""
+    """Return the harness of the `celery -A` app. Raises UsageError without an app."""
     context = click.get_current_context()
     root = context.find_root()
     if "app" in root.params and root.params["app"] is None:
@@ -56,14 +56,14 @@ def current_admin(actor: str | None = None) -> Admin:
 
 
 def where(harness: Harness) -> str:
-    """The tables that a command works on, without the password of their database."""
+    """Describe the schema and database, without the password."""
     settings = harness.settings
     url = parse_url(harness.database_url).render_as_string(hide_password=True)
     return f"schema {settings.schema_name!r} of {masked(url)}"
 
 
 def again(*more: object) -> str:
-    """The command that this process runs, with more options, to be pasted."""
+    """Return the current command line with additional options."""
     return " ".join(map(quote, ["celery", *sys.argv[1:], *map(str, more)]))
 
 
@@ -84,7 +84,7 @@ def refuse(message: str, code: int = REFUSED) -> NoReturn:
 
 
 def os_user() -> str:
-    """Who runs this command, for the audit log."""
+    """Return the OS user name, the default audit actor."""
     try:
         return pwd.getpwuid(os.getuid()).pw_name
     except KeyError:
@@ -99,7 +99,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Write JSON i
 
 
 def options(*several: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Several options or arguments as one decorator, in this order."""
+    """Combine option decorators, preserving their order."""
 
     def add(function: Any) -> Any:
         for option in reversed(several):
@@ -110,7 +110,7 @@ def options(*several: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
-    """`90s`, `15m`, `2h`, `7d`, `1d12h`: seconds."""
+    """A duration such as `90s` or `1h 30m`, converted to seconds."""
 
     name = "duration"
 
@@ -124,7 +124,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # not generic in old
 
 
 class Moment(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
-    """A time in ISO 8601. Without a zone it is this machine's."""
+    """A time such as `2027-01-02 18:00 UTC`. The default zone is local."""
 
     name = "time"
 
@@ -141,7 +141,7 @@ def choice(values: Iterable[str]) -> Any:
 
 
 def until_options(function: Any) -> Any:
-    """--until TIME or --for DURATION, as the one argument `until`: a time, seconds from now, or None."""
+    """Add --until and --for, passed as `until`: a time, seconds from now, or None."""
 
     @click.option("--until", type=Moment(), help="Until this time, in ISO 8601: 2026-12-24T18:00.")
     @click.option("--for", "span", type=Duration(), metavar="DURATION", help="For so long from now: 15m, 2h, 1d12h.")
@@ -158,7 +158,7 @@ def until_options(function: Any) -> Any:
 
 
 def say(text: str = "") -> None:
-    """Write text for people."""
+    """Print text, escaping control characters other than line breaks and tabs."""
     click.echo(with_app(plain(text)))
 
 
@@ -168,7 +168,7 @@ def write_line(text: str = "") -> None:
 
 
 def write_json(value: Any) -> None:
-    """Write a value for machines: times in ISO 8601, bytes in hexadecimal."""
+    """Print JSON, with times in ISO 8601 and bytes in hexadecimal."""
     command = click.get_current_context().command_path.rpartition("harness ")[2]
     value = with_old_json_keys(command.replace(" retry", " replay"), value)
     click.echo(
@@ -177,28 +177,28 @@ def write_json(value: Any) -> None:
 
 
 def width(otherwise: int = 160) -> int:
-    """Of the terminal, or of COLUMNS; `otherwise` where the output goes elsewhere."""
+    """Return the terminal width, or `otherwise` if output is redirected."""
     return shutil.get_terminal_size((otherwise, 0)).columns
 
 
 def plain(text: str) -> str:
-    """`text` without what would steer the terminal: payloads and errors come from strangers."""
+    """Escape terminal control characters in untrusted text."""
     return "".join(c if c.isprintable() or c in "\n\t" else f"\\x{ord(c):02x}" for c in text)
 
 
 def line(text: str, longest: int = 80) -> str:
-    """The beginning of `text` on one line."""
+    """Truncate `text` to one line."""
     flat = " ".join(plain(text).split())
     return flat if len(flat) <= longest else flat[: max(longest, 1) - 1] + "…"
 
 
 def short(error_type: str) -> str:
-    """The name of an error without its module: where there is little room, its message has it."""
+    """Return an exception's class name without its module."""
     return error_type.rpartition(".")[2]
 
 
 def span(seconds: float) -> str:
-    """A length of time in its two largest units: `2h 5m`."""
+    """Format a duration in its two largest units: `2h 5m`."""
     left, words = round(abs(seconds)), []
     for unit in "dhms":
         count, left = divmod(left, _UNITS[unit])
@@ -208,7 +208,7 @@ def span(seconds: float) -> str:
 
 
 def moment(value: datetime | None) -> str:
-    """A time to the second, with its zone."""
+    """Format a time to the second, with its offset."""
     return "" if value is None else value.isoformat(sep=" ", timespec="seconds")
 
 
@@ -219,10 +219,10 @@ def many(count: int, noun: str) -> str:
 
 
 def write_entries(head: Sequence[str], rows: Iterable[tuple[Sequence[str], str | Sequence[str]]]) -> None:
-    """Write a list: short values below the names of `head`, then a text, or several lines that are whole already.
+    """Print a table in which each row is followed by detail lines.
 
-    A name that begins with `>` stands at the right of its column. The last column may be as long as it likes, so that
-    it can be copied whole; the text is cut at the width of the terminal.
+    A heading that starts with `>` is right-aligned. A detail string is truncated to the terminal width; a list of lines
+    is printed whole.
     """
     made = [([" ".join(escape(value).split()) for value in values], detail) for values, detail in rows]
     names = [name.removeprefix(">") for name in head]

@@ -1,1 +1,1 @@
-"""The operators' page and HTTP API."""
+"""The web console and HTTP API."""

@@ -1,6 +1,6 @@
-"""Who asks: a bearer token, a function of the project, a trusted proxy's headers, or a session of the browser.
+"""Authenticate requests by bearer token, `harness_console_identify`, a trusted proxy's headers or a session.
 
-Begin at `Access.identify`. A session is opened with a token, or with the one-time link that `harness console` prints.
+A session starts with a token, or with the one-time link that `harness console` prints.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from harness.core.errors import ConfigError, HarnessError
 from harness.runtime import Runtime
 from harness.store.console import NO_TOKEN, Token
 
-#: Seconds that a session lasts.
+#: Session lifetime in seconds.
 SESSION = 12 * 3600.0
-#: So many wrong secrets may one address show in so many seconds.
+#: Invalid credentials allowed per address, and the window in seconds.
 MOST_WRONG, WITHIN = 10, 60.0
-#: Connections of the console's own; it answers many people at once.
+#: Size of the console's connection pool.
 CONNECTIONS = 8
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1", "[::1]")
 
 
 class Unknown(HarnessError):
-    """Nobody knows who asks."""
+    """The request is not authenticated."""
 
 
 class TooManyWrong(HarnessError):
-    """An address has shown too many wrong secrets."""
+    """An address has sent too many invalid credentials."""
 
 
 class Access:
-    """What one console knows of those who use it."""
+    """The authentication state of one console."""
 
     def __init__(self, harness: Runtime) -> None:
         self.harness, settings = harness, harness.settings
@@ -66,14 +66,14 @@ class Access:
 
     @property
     def is_configured(self) -> bool:
-        """Can anybody be known without a one-time link?"""
+        """Whether users can sign in without a one-time link."""
         if self.harness.settings.console_identify is not None or self.proxies:
             return True
         with self.database.begin("console") as session:
             return bool(self.tokens.all(session, self.service))
 
     def identify(self, request: Request) -> Identity:
-        """Who asks. Raises Unknown, TooManyWrong or DatabaseUnavailable."""
+        """Return the caller's identity. Raises Unknown, TooManyWrong or DatabaseUnavailable."""
         scheme, _, secret = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer":
             return _identity(self._known(request, secret.strip(), is_session=False))
@@ -95,13 +95,13 @@ class Access:
         return self._open(_identity(token), token.id)
 
     def link(self, name: str) -> str:
-        """The secret of a link that signs `name` in once, with every permission."""
+        """Return the secret of a one-time link that signs in `name` with every permission."""
         secret = secrets.token_urlsafe(32)
         self._links[secret] = Identity.superuser(name)
         return secret
 
     def follow(self, request: Request, secret: str) -> str:
-        """Open a session with such a link; returns the session's secret."""
+        """Open a session with a one-time link and return the session's secret."""
         identity = self._links.pop(secret, None)
         if identity is None:
             self._count_wrong(request)
@@ -131,13 +131,13 @@ class Access:
         with self.database.begin("console") as session:
             found = self.tokens.find(session, self.service, secret, is_session=is_session)
         if found is None:
-            if not is_session:  # an old cookie is no attack
+            if not is_session:  # an expired cookie is not an attack
                 self._count_wrong(request)
             raise Unknown("This session has ended." if is_session else "This token is not known, or was revoked.")
         return found
 
     def _from_proxy(self, request: Request) -> Identity | None:
-        """Who a trusted proxy says it is. The same headers from anybody else count for nothing."""
+        """Return the identity in a trusted proxy's headers. They are ignored from any other address."""
         if not self.proxies or request.client is None:
             return None
         try:
@@ -179,7 +179,7 @@ def _identity(token: Token) -> Identity:
 
 
 def _group(name: str, given: Any) -> Identity:
-    """What a group may, from the setting. Raises ConfigError for what is misspelt."""
+    """Parse an entry of `harness_console_groups`. Raises ConfigError."""
     try:
         if not isinstance(given, Mapping):
             raise TypeError(f"{given!r} is no dict")
@@ -200,13 +200,13 @@ def _group(name: str, given: Any) -> Identity:
 
 
 def identity(request: Request) -> Identity:
-    """Who asks; for `Depends`."""
+    """Provide the caller's identity as a dependency."""
     access: Access = request.app.state.access
     return access.identify(request)
 
 
 def reader(request: Request, who: Annotated[Identity, Depends(identity)]) -> Admin:
-    """What they see; for `Depends`."""
+    """Provide the caller's `Admin` as a dependency."""
     access: Access = request.app.state.access
     return Admin(access.harness, who, access.database, access.recent)
 
@@ -222,7 +222,7 @@ router = APIRouter(include_in_schema=False)
 
 @router.get("/sign-in")
 def ask_to_sign_in(request: Request, link: str = "") -> Response:
-    """The form; with the one-time link that was printed at the start, the way past it."""
+    """Show the sign-in form, or follow a one-time link."""
     if not link:
         root, text = _root(request).rstrip("/"), "With the token that somebody has made for you."
         return HTMLResponse(plain_page(root, "Sign in", text, signs_in=True))
@@ -248,7 +248,7 @@ def sign_out(request: Request) -> Response:
 def _with_session(request: Request, secret: str) -> Response:
     access: Access = request.app.state.access
     response = RedirectResponse(_root(request), status_code=303)
-    # A browser takes a secure cookie over HTTPS only. On this machine there is none.
+    # Browsers accept secure cookies only over HTTPS, which localhost does not use.
     is_local = request.url.scheme == "http" and request.headers.get("host", "").rsplit(":", 1)[0] in _LOOPBACK_NAMES
     response.set_cookie(
         access.cookie,
@@ -263,5 +263,5 @@ def _with_session(request: Request, secret: str) -> Response:
 
 
 def _root(request: Request) -> str:
-    """The path under which the console is mounted, with a slash at its end."""
+    """Return the console's mount path, with a trailing slash."""
     return str(request.scope.get("root_path", "")).rstrip("/") + "/"

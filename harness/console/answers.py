@@ -1,7 +1,4 @@
-"""What the pages say of a cause, a dead letter and a job: its state, and the four answers.
-
-What happened, what it means, what to do, and whether a replay is safe. What a reason means is in `core.reasons`.
-"""
+"""Describe causes, dead letters and jobs: status, impact, next action and replay safety."""
 
 from __future__ import annotations
 
@@ -31,14 +28,14 @@ from harness.store.bulk import BulkAct
 from harness.store.causes import Cause, State
 
 RED, AMBER, GREEN, INK = "red", "amber", "green", ""
-#: So many are replayed as a probe.
+#: Number of dead letters in a probe replay.
 PROBE = 10
 _PUBLISHED = "The task was sent again. If it fails, its dead letter reopens."
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """A state: its `word` in its `colour`, a few words for a list (`brief`), and the `rest` of its sentence."""
+    """A status label with its colour, a `brief` note for lists and the `rest` of its description."""
 
     word: str
     colour: str
@@ -48,7 +45,7 @@ class Standing:
 
 @dataclass(frozen=True, slots=True)
 class Answers:
-    """The four answers. `safe`: the first words of the last one, in their `colour`; then the `rest`."""
+    """The summary of a failure. `safe` is highlighted in `colour` and followed by `rest`."""
 
     happened: str
     means: str
@@ -59,18 +56,18 @@ class Answers:
 
     @property
     def is_safe(self) -> bool:
-        """Is a replay what one would do now?"""
+        """Whether a replay is the recommended action."""
         return self.colour == GREEN
 
 
 # -- a cause -----------------------------------------------------------------------------------------------------------
 
-#: What gets worse while it waits.
+#: States listed first on the overview.
 URGENT = (State.still_failing, State.blocked, State.failed_again)
 
 
 def standing_of_cause(cause: Cause, clock: Clock, bars: Sequence[int] = ()) -> Standing:
-    """How a cause stands. `bars`: its deaths by five minutes, the newest last."""
+    """Describe a cause's status. `bars` holds its failures per five minutes, newest last."""
     last = clock.mark(cause.died_at)
     match cause.state:
         case State.still_failing:
@@ -114,7 +111,7 @@ def _sentence(*parts: str) -> str:
 
 
 def answers_of_cause(cause: Cause) -> Answers:
-    """The four answers for all open dead letters of a cause."""
+    """Summarise a cause's open dead letters."""
     if cause.state is State.closed:
         done = f"{many(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
         return Answers(done, "Nothing is left to decide.", "Nothing.", "Nothing to replay", INK, ".")
@@ -144,7 +141,7 @@ def _is_ongoing(cause: Cause) -> bool:
 
 
 def _safe(advice: Advice) -> tuple[str, str, str]:
-    """May it be replayed? The answer, its colour, and what follows."""
+    """Split the replay advice into its label, colour and explanation."""
     text = advice.safe
     if text.startswith("Yes"):
         word, _, condition = text.partition(", ")
@@ -155,7 +152,7 @@ def _safe(advice: Advice) -> tuple[str, str, str]:
 
 
 def bulk_told(act: BulkAct) -> str:
-    """How far an act on many dead letters is, and how it goes."""
+    """Describe a bulk operation's progress."""
     if act.action == "discard":
         done = f"{number(act.discarded)} of {many(act.total, 'dead letter')} discarded"
         return f"{done}, {number(act.waiting)} to go." if act.waiting else f"{done}."
@@ -177,7 +174,7 @@ def bulk_told(act: BulkAct) -> str:
 
 
 def standing_of_letter(letter: Details, clock: Clock, behind: int = 0, cause: Cause | None = None) -> Standing:
-    """How a dead letter stands; the first that fits. `behind`: so many jobs of its key wait for it."""
+    """Describe a dead letter's status. `behind` is the number of jobs that it blocks."""
     row = letter.row
     if row.status == "discarded":
         who, when = letter.reviewer, _when(row.resolved_at, clock)
@@ -221,7 +218,7 @@ def _when(at: datetime | None, clock: Clock) -> str:
 
 
 def answers_of_letter(letter: Details, cause: Cause | None = None) -> Answers:
-    """The four answers for one dead letter. What fence and inbox know comes before its reason."""
+    """Summarise one dead letter. Its fence and inbox state take precedence over its reason."""
     row, reason = letter.row, Reason(letter.row.reason)
     what = f"{letter.advice.said}."
     if row.attempts > 1:
@@ -247,7 +244,7 @@ def answers_of_letter(letter: Details, cause: Cause | None = None) -> Answers:
 
 
 def key_at_other_side(letter: Details) -> str | None:
-    """The idempotency key under which the other side knows a call that may have taken effect."""
+    """Return the idempotency key of an external call whose outcome is unknown."""
     if letter.row.reason != Reason.outcome_unknown or letter.row.job_id is None:
         return None
     return idempotency_key(letter.row.consumer, letter.row.job_id)
@@ -257,7 +254,7 @@ def key_at_other_side(letter: Details) -> str | None:
 
 
 def where_is(job: JobLife, clock: Clock) -> tuple[str, str]:
-    """Where a job is now: the answer, and a sentence after it."""
+    """Return a heading and a sentence about a job's current state."""
     letter = job.dead_letter
     match job.state:
         case JobState.done if is_tracked(job.consumer):

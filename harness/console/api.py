@@ -1,7 +1,6 @@
-"""The HTTP API, `/api/v1`: what the command line does, for other systems.
+"""The HTTP API at `/api/v1`. Every route goes through `Admin`.
 
-Each route reads through `Admin`, or calls the function that the command of the same name calls. An act with an
-`Idempotency-Key` is done once: who sends it again gets the first answer.
+A request that repeats an `Idempotency-Key` receives the first response and is not executed again.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ def _storable(value: str) -> str:
 
 def _utc(value: datetime) -> datetime:
     try:
-        return value.astimezone(UTC)  # PostgreSQL does not know every displacement
+        return value.astimezone(UTC)  # PostgreSQL rejects some offsets
     except OverflowError:
         raise ValueError("there is no such time in UTC") from None
 
@@ -69,7 +68,7 @@ Before = Annotated[Id | None, Query(description="The next page: only those that 
 
 
 class Problem(BaseModel):
-    """An error, as RFC 9457 has it."""
+    """An error in RFC 9457 format."""
 
     type: str
     title: str
@@ -77,7 +76,7 @@ class Problem(BaseModel):
     detail: str
 
 
-#: What each route may answer beside its own answer.
+#: Error responses common to all routes.
 ERRORS: dict[int | str, dict[str, Any]] = {
     status: {"description": text, "content": {"application/problem+json": {"schema": Problem.model_json_schema()}}}
     for status, text in {
@@ -101,7 +100,7 @@ LONGEST_BODY = 20_000
 
 @dataclass(frozen=True, slots=True)
 class MessageView:
-    """A message for people. `text`: the beginning of its body, None where that is no text. `size` in bytes."""
+    """A message for display. `text` is the start of its body, or null if binary. `size` is in bytes."""
 
     queue: str
     content_type: str | None
@@ -123,10 +122,10 @@ class MessageView:
 
 
 class DeadLetter(BaseModel):
-    """One dead letter. Without `view_payload`, `traceback` and `message` are empty, and `failures` have no texts.
+    """One dead letter. Without `view_payload`, it has no traceback, message or error messages.
 
-    `fence`: the state of its job's fence. `in_inbox`: it is being tried again. `blocks`: the other jobs of its key wait
-    for it. `audit`: who did what to it, oldest first.
+    `in_inbox` means that it is being replayed, `blocks` that its ordering key waits for it, and `masked` that secrets
+    were hidden. `audit` is oldest first.
     """
 
     model_config = ConfigDict(from_attributes=True)
@@ -151,7 +150,7 @@ class DeadLetter(BaseModel):
 
 
 def _act(row: dict[str, Any]) -> dict[str, Any]:
-    """A row of the audit log, with the names that the command line has for them."""
+    """Return an audit entry with the CLI's field names."""
     names = {"audit_id": "id", "at": "at", "action": "action", "actor": "actor", "dead_letter_id": "letter_id"}
     names |= {"consumer": "consumer", "job_id": "job_id", "note": "reason", "details": "details"}
     return {name: row[column] for name, column in names.items()}
@@ -181,7 +180,7 @@ def chosen(
         Query(description="`name:value`, the value in JSON or as plain text: `account_id:7`. Needs view_payload."),
     ] = None,
 ) -> Filter:
-    """The dead letters that a request is about."""
+    """Build a filter from the query parameters."""
     return Filter(
         status=None if status == "all" else status,
         reason=reason,
@@ -207,7 +206,7 @@ def _argument(given: str) -> tuple[str, str]:
 
 
 class BadRequest(HarnessError):
-    """The request asks for something that can't be."""
+    """The request is invalid."""
 
 
 Chosen = Annotated[Filter, Depends(chosen)]
@@ -222,7 +221,7 @@ def list_dead_letters(
     before: Before = None,
     after: Annotated[Id | None, Query(description="The page before: only those that are newer than this id.")] = None,
 ) -> Page:
-    """`X-Total-Count` has how many of them you see on all pages, up to 1000. `X-Truncated: true`: there may be more."""
+    """`X-Total-Count` counts the visible matches, up to 1000. `X-Truncated: true` means that there may be more."""
     page = read.dead_letters(which, limit=limit, before=None if after else before, after=after)
     response.headers["X-Total-Count"] = str(page.total)
     if page.truncated:
@@ -236,7 +235,7 @@ def show_dead_letter(
     read: Read,
     reveal: Annotated[bool, Query(description="Show masked values. Audited.")] = False,
 ) -> DeadLetter:
-    """The audit log gets a row that says who has looked at it."""
+    """Secrets are masked. The read is audited."""
     found = read.dead_letter(dead_letter_id, reveal=reveal)
     shown = {field.name: getattr(found, field.name) for field in fields(found)}
     shown["message"] = found.message and MessageView.of(found.message)
@@ -245,7 +244,7 @@ def show_dead_letter(
 
 @router.get("/dead-letters/{dead_letter_id}/message", response_class=Response, summary="Its message, byte for byte")
 def show_message(dead_letter_id: DeadLetterId, read: Read) -> Response:
-    """Always as a file of bytes: what a stranger has sent is never a page of the console."""
+    """The exact bytes, as a download. If they contain secrets, this is audited as a reveal."""
     name = f'attachment; filename="dead-letter-{dead_letter_id}.bin"'
     body = read.message(dead_letter_id).body
     return Response(body, media_type="application/octet-stream", headers={"Content-Disposition": name})
@@ -259,7 +258,7 @@ def show_attached(
     sha256: Annotated[str, Path(pattern="^[0-9a-f]{64}$", description="As the argument has it.")],
     read: Read,
 ) -> Response:
-    """What an argument refers to, as a file of bytes. If it is not what was sent, the answer breaks off."""
+    """Served as a download. The response is aborted if the checksum does not match."""
     content = read.attached(dead_letter_id, sha256)
     name = f'attachment; filename="dead-letter-{dead_letter_id}-{sha256[:8]}.bin"'
     headers = {"Content-Disposition": name, "Content-Length": str(content.size)}
@@ -268,7 +267,7 @@ def show_attached(
 
 
 def _checked(file: IO[bytes], wanted: str) -> Iterator[bytes]:
-    """The file in parts. The last one is held back until the sha256 of all is the one that is `wanted`."""
+    """Stream a file, withholding the last chunk until its SHA-256 is verified."""
     digest, last = hashlib.sha256(), b""
     with file:
         while part := file.read(1 << 20):
@@ -291,14 +290,14 @@ def list_causes(
     error: Annotated[Text | None, Query(description="A part of the newest error. Needs view_payload.")] = None,
     closed: Annotated[bool, Query(description="Only causes without an open dead letter.")] = False,
 ) -> list[Cause]:
-    """The same job, reason and error, from the same place in the code. The most urgent come first."""
+    """A cause groups failures by task, reason and raising statement. The most urgent come first."""
     which = {"task": task, "reason": reason, "words": error}
     return CauseReader(read).find(tenant=tenant, closed=closed, limit=limit, offset=offset, **which)
 
 
 @router.get("/jobs/{job_id:path}", summary="Where is my job?")
 def show_job(job_id: Annotated[Text, Path(description="The id of the job.")], read: Read) -> list[JobLife]:
-    """What became of the job of each task that has had this id, and its life in order of time."""
+    """The state and timeline of each task's job with this ID."""
     return read.job(job_id)
 
 
@@ -306,7 +305,7 @@ After = Annotated[Text | None, Query(description="The next page. The header `Lin
 
 
 def _cursor(after: str | None) -> PageCursor | None:
-    """Where a page begins. Raises BadRequest."""
+    """Parse a page cursor. Raises BadRequest."""
     if after is None:
         return None
     at, _, number = after.partition("~")
@@ -321,7 +320,7 @@ def _cursor(after: str | None) -> PageCursor | None:
 def _page(
     request: Request, response: Response, rows: list[dict[str, Any]], limit: int, cursor: Callable[[Any], PageCursor]
 ) -> list[dict[str, Any]]:
-    """The first `limit` rows. If there are more, `Link` leads to the next page, whatever comes or goes meanwhile."""
+    """Return the first `limit` rows, and set a `Link` header if there are more."""
     if len(rows) > limit:
         at, number = cursor(rows[limit - 1])
         following = request.url.include_query_params(after=f"{at.isoformat()}~{number}")
@@ -338,7 +337,7 @@ def list_inbox(
     after: After = None,
     ordering_key: Annotated[Text | None, Query(description="Only jobs of this key. Needs view_payload.")] = None,
 ) -> list[dict[str, Any]]:
-    """For their next attempt, a replay, their turn, or the broker."""
+    """Includes retries, replays, scheduled jobs and jobs that wait for their ordering key."""
     rows = read.inbox(limit=limit + 1, ordering_key=ordering_key, after=_cursor(after))
     page = _page(request, response, rows, limit, lambda row: row["cursor"])
     return [{name: value for name, value in row.items() if name != "cursor"} for row in page]
@@ -348,7 +347,7 @@ def list_inbox(
 def list_keys(
     request: Request, response: Response, read: Read, limit: Limit = 50, after: After = None
 ) -> list[dict[str, Any]]:
-    """The longest blocked first. A key goes on when a replay of its dead letter succeeds, or when it is discarded."""
+    """Oldest first. A key resumes when its dead letter is replayed successfully or discarded."""
     rows = read.blocked_keys(limit=limit + 1, after=_cursor(after))
     page = _page(request, response, rows, limit, lambda row: (row["since"], row["letter_id"]))
     return [{"dead_letter_id": row.pop("letter_id"), **row} for row in page]
@@ -356,19 +355,19 @@ def list_keys(
 
 @router.get("/heartbeats", summary="When relays, receivers and beat were last at work")
 def list_heartbeats(read: Read) -> list[Heartbeat]:
-    """The newest first, ages in seconds."""
+    """Newest first. Ages are in seconds."""
     return read.heartbeats()
 
 
 @router.get("/schedule", summary="List what beat sends")
 def list_schedule(read: Read) -> list[Scheduled]:
-    """With the last and the next time, where they are known."""
+    """Includes the last and next run, where known."""
     return read.schedule()
 
 
 @router.get("/checks", summary="What the `check` command finds")
 def list_checks(read: Read) -> list[dict[str, Any]]:
-    """The worst first. Needs platform. It asks PostgreSQL and the broker, which may take seconds."""
+    """Worst first. Requires `platform`. Querying PostgreSQL and the broker may take seconds."""
     return [{**asdict(finding), "verdict": str(finding.verdict)} for finding in run_checks(read)]
 
 
@@ -381,14 +380,14 @@ def list_audit(
     action: Annotated[Text | None, Query(description="Only this: replayed, discarded, viewed, …")] = None,
     dead_letter_id: Annotated[Id | None, Query(description="Only of this dead letter.")] = None,
 ) -> list[dict[str, Any]]:
-    """The newest first."""
+    """Newest first."""
     rows = read.audit(limit=limit, before=before, actor=actor, action=action, letter_id=dead_letter_id)
     return [_act(row) for row in rows]
 
 
 @router.get("/metrics", response_class=Response, summary="The metrics for Prometheus")
 def show_metrics(request: Request, read: Read) -> Response:
-    """Of all tenants: needs platform."""
+    """Covers all tenants, so it requires `platform`."""
     read.need(Permission.view, Permission.platform)
     text = request.app.state.metrics()
     return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
@@ -402,13 +401,13 @@ class KeyUsed(HarnessError):
 
 
 class Once:
-    """An act that is done once for each `Idempotency-Key` of its actor. Without a key it is just done."""
+    """Execute an action once per actor and `Idempotency-Key`, or unconditionally without a key."""
 
     def __init__(self, read: Admin, key: str | None, digest: bytes) -> None:
         self.read, self.key, self.digest = read, key, digest
 
     def __call__(self, act: Callable[..., Any], answer: Callable[[Any], dict[str, Any]], status: int) -> Response:
-        """Do it. `act` is given what it has to call in its transaction; `answer` makes the body from its result."""
+        """Run `act`, storing the response through its `then` argument. `answer` builds the body from its result."""
         if (kept := self._kept()) is not None:
             return kept
 
@@ -417,14 +416,14 @@ class Once:
 
         try:
             result = act(then=keep)
-        except (Refused, IntegrityError):  # the same request may have been faster, in another process
+        except (Refused, IntegrityError):  # a concurrent duplicate may have committed first
             if (kept := self._kept()) is not None:
                 return kept
             raise
         return JSONResponse(answer(result), status)
 
     def keep(self, session: Session, answer: dict[str, Any]) -> None:
-        """Keep the answer with what the act has written."""
+        """Store the response in the action's transaction."""
         if self.key is not None:
             read = self.read
             read.store.requests.keep(session, read.service, read.identity.name, self.key, self.digest, answer)
@@ -475,15 +474,15 @@ DoOnce = Annotated[Once, Depends(once)]
 
 
 class Body(BaseModel):
-    """What a request brings. A misspelt field is an error."""
+    """A request body. Unknown fields are rejected."""
 
     model_config = ConfigDict(extra="forbid")
 
 
 class Replay(Body):
-    """`seen`: how many replays the dead letter had when you decided; somebody may have been faster.
+    """`seen` is the replay count that you last saw; the request fails if it has changed.
 
-    `to_task`, `to_queue`: where it goes from now on, because its own task or queue is gone. They need `edit`.
+    `to_task` and `to_queue` redirect the job, and require `edit`.
     """
 
     note: Text | None = None
@@ -493,7 +492,7 @@ class Replay(Body):
 
 
 class Edit(Body):
-    """`arguments`: all arguments of the job by name. `note`: why they are changed."""
+    """`arguments` holds all arguments by name; masked values keep their originals. `note` gives the reason."""
 
     arguments: dict[str, Any]
     note: Annotated[Text, Field(min_length=1)]
@@ -501,7 +500,7 @@ class Edit(Body):
 
 
 class Edited(BaseModel):
-    """`job_id`: the new job, whose id names the old one."""
+    """`job_id` identifies the new job."""
 
     dead_letter_id: int
     job_id: str
@@ -509,7 +508,7 @@ class Edited(BaseModel):
 
 @router.get("/dead-letters/{dead_letter_id}/form", summary="The form for its arguments")
 def show_form(dead_letter_id: DeadLetterId, read: Read) -> Form:
-    """Their JSON schema, from the signature of the handler, and their values. 409: they can't be changed."""
+    """The handler's JSON schema and the current values, with secrets masked. Returns 409 if they cannot be edited."""
     return read.form(dead_letter_id)
 
 
@@ -520,7 +519,7 @@ def show_form(dead_letter_id: DeadLetterId, read: Read) -> Form:
     response_model=Edited,
 )
 def edit_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Edit) -> Response:
-    """A new job runs with them, and this dead letter is closed. 422: the handler would not take them."""
+    """Creates a new job and closes the dead letter. Returns 422 for invalid arguments."""
     read.need(Permission.view, Permission.view_payload, Permission.edit)
     act = partial(read.edit, dead_letter_id, given.arguments, given.note, seen=given.seen)
     return do(act, lambda job_id: {"dead_letter_id": dead_letter_id, "job_id": job_id}, 202)
@@ -534,7 +533,7 @@ class Discard(Body):
 
 
 class Acted(BaseModel):
-    """What was done with a dead letter. `resolved`: its job had succeeded meanwhile, and it was only closed."""
+    """The result of an action. `resolved` means that the job had already succeeded."""
 
     dead_letter_id: int
     result: Result
@@ -543,7 +542,7 @@ class Acted(BaseModel):
 @router.post("/dead-letters/{dead_letter_id}/retry", status_code=202, summary="Alias of replay", response_model=Acted)
 @router.post("/dead-letters/{dead_letter_id}/replay", status_code=202, summary="Run it again", response_model=Acted)
 def replay_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Replay | None = None) -> Response:
-    """The same job with the same message, and all its attempts again. The dead letter tells how it ended."""
+    """Runs the same message with a full set of attempts. Poll the dead letter for the outcome."""
     read.need(Permission.view, Permission.replay)
     asked = given or Replay()
     if asked.to_task or asked.to_queue:

@@ -1,6 +1,6 @@
-"""The console as an ASGI app: `create_app`, the headers of its answers, and what its errors say.
+"""The console's ASGI app, security headers and error responses.
 
-`celery -A yourapp harness console` serves it; a project may also mount it in an app of its own.
+Serve it with `celery -A yourapp harness console`, or mount it in another app.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from harness.watch.metrics import ServiceMetrics, exposition
 
 log = logging.getLogger("harness")
 API = "/api/v1"
-#: Nothing is loaded from elsewhere, no script or style stands in a page, nobody frames it.
+#: No external resources, inline scripts or styles, or framing.
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; "
     "frame-ancestors 'none'; base-uri 'none'"
@@ -44,18 +44,28 @@ HEADERS = {
 }
 #: The methods that change nothing.
 SAFE = ("GET", "HEAD", "OPTIONS")
-#: Bytes of the largest request.
+#: Maximum request size in bytes.
 LARGEST = 4_000_000
 #: SQLSTATEs: undefined_table, undefined_column, insufficient_privilege.
 NO_TABLE = ("42P01", "42703", "42501")
-#: Seconds after which it is worth asking again while PostgreSQL is away.
+#: `Retry-After` in seconds while PostgreSQL is unavailable.
 RETRY_AFTER = 5
-#: The routers of the pages stand here, in front of the one that signs in.
+#: In matching order.
 ROUTERS = (pages.router, access.router, bulk.router, api.router, steering.router)
 
 
 def create_app(harness: Runtime) -> FastAPI:
-    """The console of the service of `harness`. Raises ConfigError for settings that can't be."""
+    """Create the console.
+
+    Args:
+        harness: The service to show.
+
+    Returns:
+        An ASGI app.
+
+    Raises:
+        ConfigError: A console setting is invalid.
+    """
     harness.app.loader.import_default_modules()
     app = FastAPI(
         title="Celery job harness",
@@ -76,10 +86,7 @@ def create_app(harness: Runtime) -> FastAPI:
 
 
 class Guard:
-    """Refuses what another site has a browser send, and puts the security headers on each answer.
-
-    Who has changed something sees it at once: `recent` answers are forgotten before the answer is sent.
-    """
+    """Reject cross-site requests, add security headers, and clear the cache after each change."""
 
     def __init__(self, app: ASGIApp, recent: Recent) -> None:
         self.app, self.recent = app, recent
@@ -122,7 +129,7 @@ def _limit_body(receive: Receive) -> Receive:
 
 
 def is_forged(method: str, headers: Headers) -> bool:
-    """Has another site made a browser send this? Browsers say where a request comes from; programs say nothing."""
+    """Return whether a browser sent this request from another site. API clients send no origin."""
     if method in SAFE or headers.get("authorization", "").lower().startswith("bearer "):
         return False
     if (site := headers.get("sec-fetch-site")) is not None:
@@ -135,7 +142,7 @@ def is_forged(method: str, headers: Headers) -> bool:
 
 
 def answer_error(request: Request, error: Exception) -> Response:
-    """The answer to an error: problem details for programs, a page for people."""
+    """Map an exception to a response."""
     match error:
         case access.Unknown():
             if not is_api(request) and request.method == "GET" and not request.url.path.endswith("/sign-in"):
@@ -183,7 +190,7 @@ def is_api(request: Request) -> bool:
 def answer(
     request: Request, status: int, title: str, detail: str, headers: Mapping[str, str] | None = None, **more: Any
 ) -> Response:
-    """An error as problem details (RFC 9457), or as a page."""
+    """Render an error as RFC 9457 problem details, or as a page."""
     detail = with_app(detail)
     if is_api(request):
         body = {"type": "about:blank", "title": title, "status": status, "detail": detail, **more}

@@ -1,4 +1,4 @@
-"""The HTTP API for acts on many dead letters: begin one, see how far it is, stop it."""
+"""API routes to start, inspect and stop bulk operations."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ router = APIRouter(prefix="/api/v1", responses=ERRORS)
 
 
 class Bulk(Body):
-    """An act on all dead letters that the filter in the address chooses and that wait for a decision.
+    """An operation on the pending dead letters that match the query parameters.
 
-    `expect`: how many you have seen; if fewer are left, nothing is done. `newest`: the highest id that you have seen:
-    later ones are left alone. `limit`: only the oldest ones, ten as a probe. `ids`: only these. `rate`: at most so many
-    a second. `stop_after`: so many jobs that fail again end it. `note`: why; a discard needs it.
+    `expect` must equal the number of matches. `newest` excludes higher IDs, `ids` selects specific ones, and `limit`
+    takes only the oldest. `rate` is the maximum per second, and `stop_after` the number of new failures that stops a
+    replay. A discard requires a `note`.
     """
 
     action: Literal["replay", "retry", "discard"]
@@ -43,10 +43,9 @@ class Bulk(Body):
 
 @router.post("/dead-letters/bulk", status_code=202, summary="Replay or discard many", response_model=BulkAct)
 def begin_bulk(read: Read, which: Chosen, do: DoOnce, given: Bulk) -> Response:
-    """The set is frozen now; `harness watch` works on it. `Location` tells how far it is.
+    """Freezes the selection for the watch process. Poll `Location` for progress.
 
-    A replay leaves out what may have taken effect (`outcome_unknown`, `too_old`) and what would run beside another job
-    (`conflict`), unless `ids` names them.
+    A replay skips `outcome_unknown`, `too_old` and `conflict` unless `ids` names them.
     """
     action = Permission.discard if given.action == "discard" else Permission.replay
     read.need(Permission.view, action, Permission.bulk)
@@ -61,13 +60,13 @@ def begin_bulk(read: Read, which: Chosen, do: DoOnce, given: Bulk) -> Response:
 
 @router.get("/bulk", summary="List acts on many dead letters")
 def list_acts(read: Read, limit: Limit = 50) -> list[BulkAct]:
-    """The newest first: yours, or with `platform` those of everybody."""
+    """Newest first: your own, or all with `platform`."""
     return read.acts(limit=limit)
 
 
 @router.get("/bulk/{act_id}", summary="How far is it?")
 def show_act(act_id: Annotated[int, Path(ge=1, lt=2**63, description="The id of the act.")], read: Read) -> BulkAct:
-    """One act, and how many of its dead letters had which result."""
+    """Includes the number of dead letters with each result."""
     found = read.acts(act_id)
     if not found:
         raise NotFound("No such act.")
@@ -78,7 +77,7 @@ def show_act(act_id: Annotated[int, Path(ge=1, lt=2**63, description="The id of 
 def cancel_bulk(
     act_id: Annotated[int, Path(ge=1, lt=2**63, description="The id of the act.")], read: Read, do: DoOnce
 ) -> Response:
-    """What has not had its turn stays a dead letter. What was replayed goes on."""
+    """The remaining dead letters stay open. Jobs already replayed continue."""
     read.need(Permission.view, Permission.bulk)
     act = partial(read.stop_bulk, act_id)
     do(act, lambda _: {"id": act_id}, 200)

@@ -1,4 +1,4 @@
-"""How the pages write times, numbers, bars, arguments and addresses."""
+"""Format times, numbers, charts, arguments and URLs."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from zoneinfo import ZoneInfo
 
 from markupsafe import Markup
 
-#: Bars of five minutes: the three hours that all rows share.
+#: Charts show three hours in five-minute bars.
 BARS, BAR = 36, timedelta(minutes=5)
-#: A longer body is shown by its beginning.
+#: Longer bodies are truncated.
 LONGEST_BODY = 20_000
 _UNITS = (("day", 86_400), ("h", 3600), ("min", 60), ("s", 1))
 
 
 def number(value: float | None) -> str:
-    """`1,284`; not known is `–`."""
+    """Format as `1,284`, or `–` if unknown."""
     return "–" if value is None else f"{value:,.0f}"
 
 
@@ -30,14 +30,14 @@ def many(count: int, noun: str, several: str | None = None) -> str:
 
 
 def span(seconds: float) -> str:
-    """A length of time for people: `9 s`, `2 min 48 s`, `26 min`, `3 h 5 min`, `6 days`."""
+    """Format a duration: `9 s`, `2 min 48 s`, `26 min`, `3 h 5 min`, `6 days`."""
     left = max(round(seconds), 0)
     parts: list[tuple[int, str]] = []
     for name, size in _UNITS:
         count, rest = divmod(left, size)
         if count or parts:
             parts.append((count, "days" if name == "day" and count != 1 else name))
-            # The second unit says nothing beside many of the first.
+            # Drop the second unit when it is insignificant.
             if len(parts) == 2 or count >= 10 or name == "day":
                 break
         left = rest
@@ -45,7 +45,7 @@ def span(seconds: float) -> str:
 
 
 def zone_of(name: str | None) -> tzinfo:
-    """The time zone that a browser names; UTC where it names none, or one that is not known here."""
+    """Parse the browser's time zone, falling back to UTC."""
     try:
         return ZoneInfo(unquote(name)) if name else UTC
     except (ValueError, OSError, KeyError):
@@ -54,7 +54,7 @@ def zone_of(name: str | None) -> tzinfo:
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """What the viewer's clock says: `now`, in the viewer's zone."""
+    """Format times relative to `now`, in the viewer's zone."""
 
     now: datetime
     zone: tzinfo = UTC
@@ -81,24 +81,24 @@ class Clock:
         return f"{there.day} {there:%b}" + ("" if there.year == today.year else f" {there.year}")
 
     def mark(self, at: datetime | None, *, exact: bool = False) -> str:
-        """The same as HTML: the full time is in its title, and a script lets `2 s ago` count on."""
+        """Return a `<time>` element with the full time as its title. The script keeps `2 s ago` current."""
         if at is None:
             return "–"
         there = self.local(at)
         full = f"{there:%Y-%m-%d %H:%M:%S} {there.tzname()}"
         live = " data-ago" if not exact and 0 <= self.age(at) < 60 else ""
-        # A list has hundreds of these, and nothing that a time is made of has to be escaped.
+        # Times need no escaping, and a list has hundreds of them.
         told = self.text(at, exact=exact)
         return Markup(f'<time datetime="{there.isoformat()}" title="{full}"{live}>{told}</time>')
 
     def until(self, at: datetime) -> str:
-        """`2 min 48 s`: how long it is until then. A script counts on what is less than an hour."""
+        """Return a countdown, which the script updates during the last hour."""
         left = max(0.0, -self.age(at))
         live = Markup(" data-in") if left < 3600 else ""
         return Markup('<time datetime="{}"{}>{}</time>').format(at.isoformat(), live, span(left))
 
     def ticking(self) -> str:
-        """The time now, which a script counts on."""
+        """Return the current time, which the script updates."""
         return Markup("<time data-now>{}</time>").format(f"{self.local(self.now):%H:%M:%S}")
 
 
@@ -106,12 +106,12 @@ class Clock:
 
 
 def bars(counts: Sequence[int], *, width: int, height: int, hot: bool = False) -> str:
-    """One bar for each count, the newest at the right end. Sizes are attributes: the page may have no inline style."""
+    """Return one SVG bar per count, newest on the right. The CSP forbids inline styles."""
     step, most, kind = width / BARS, max(counts, default=0), ' class="hot"' if hot else ""
     drawn = []
     for place, count in enumerate(counts, BARS - len(counts)):
         if count:
-            # Not in proportion, so that one dead letter can be seen beside hundreds.
+            # A sublinear scale keeps one failure visible next to hundreds.
             tall = max(3.0, (height - 2 if height < 50 else height - 16) * (count / most) ** 0.6)
             at, wide = round(place * step + step / 6, 1), round(step * 5 / 6, 1)
             drawn.append(f'<rect x="{at:g}" y="{height - tall:.1f}" width="{wide:g}" height="{tall:.1f}"{kind}/>')
@@ -119,7 +119,7 @@ def bars(counts: Sequence[int], *, width: int, height: int, hot: bool = False) -
 
 
 def told(counts: Sequence[int], clock: Clock) -> str:
-    """What the bars show, as a sentence for those who can't see them."""
+    """Describe a chart for screen readers."""
     seen = [place for place, count in enumerate(counts) if count]
     if not seen:
         return "None in the last 3 hours"
@@ -139,10 +139,10 @@ def told(counts: Sequence[int], clock: Clock) -> str:
 
 
 def value_text(value: Any, *, indent: int | None = None) -> str:
-    """A value of JSON as it is written there. `indent`: one that has others in it may stand on several lines."""
+    """Format a value as JSON. With `indent`, long nested values span several lines."""
     plain = json.dumps(value, ensure_ascii=False, default=str)
     parts: list[Any] = value if isinstance(value, list) else []
-    # A list of plain values is read as a line, however long it is.
+    # Keep flat lists on one line.
     nested = isinstance(value, dict) or any(isinstance(part, (dict, list)) for part in parts)
     if indent is None or len(plain) < 80 or not nested:
         return plain
@@ -150,7 +150,7 @@ def value_text(value: Any, *, indent: int | None = None) -> str:
 
 
 def arguments(payload: Any) -> list[tuple[str, Any]]:
-    """Names and values of a payload's arguments. Those that were sent by position have their number."""
+    """Return a payload's (name, value) pairs. Positional arguments are numbered."""
     if isinstance(payload, Mapping) and set(payload) <= {"args", "kwargs"}:
         positional, named = payload.get("args") or [], payload.get("kwargs") or {}
         return [(str(place), value) for place, value in enumerate(positional, 1)] + list(named.items())
@@ -166,13 +166,13 @@ def in_one_line(payload: Any, longest: int = 120) -> str:
 
 
 def cut(text: str, longest: int) -> str:
-    """The beginning of a text, on one line."""
+    """Truncate a string to one line."""
     flat = " ".join(text[: longest * 4].split())
     return flat if len(flat) <= longest else flat[: longest - 1] + "…"
 
 
 def body_text(body: bytes) -> str:
-    """The beginning of a message's body: as text, or as Python writes bytes where it is none."""
+    """Return the start of a message body, as text or as a bytes literal."""
     try:
         text = body.decode()
     except UnicodeDecodeError:
@@ -184,7 +184,7 @@ def body_text(body: bytes) -> str:
 
 
 def address(path: str, query: Mapping[str, Any] | None = None, /, **changed: Any) -> str:
-    """`path` with a query string; what is None or empty is left out."""
+    """Build a URL, omitting empty parameters."""
     together = {**(query or {}), **changed}
     pairs = [(name, value) for name, value in together.items() if value not in (None, "", ())]
     return path + (f"?{urlencode(pairs, doseq=True, quote_via=quote)}" if pairs else "")

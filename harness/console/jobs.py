@@ -1,4 +1,4 @@
-"""The pages Job and Inbox: where is job X, and what is stuck behind what?"""
+"""The job, search and inbox pages."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from harness.core.reasons import ADVICE
 from harness.store.dead_letters import Filter
 from harness.store.pauses import Pause, What
 
-#: So many dead letters, and so many jobs of the inbox, are shown beside a job with the same correlation id.
+#: Maximum number of related dead letters, and of related waiting jobs.
 MOST_RELATED = 20
-#: How a job's life says what happened: the colour of the dot, by the beginning of the words.
+#: The CSS class of a timeline event, by its first words.
 _KINDS = {
     "attempt": "bad",
     "not ready": "",
@@ -33,7 +33,7 @@ _KINDS = {
 
 
 def job(view: View) -> Shown:
-    """A job by its id, whatever its state."""
+    """Show the job with this ID, or search results if there is none."""
     job_id = view.query.get("id", "").strip()
     model: dict[str, Any] = {
         "job_id": job_id,
@@ -100,7 +100,7 @@ def _life(view: View, job: JobLife) -> dict[str, Any]:
 
 
 def _related(view: View, jobs: list[JobLife]) -> list[dict[str, str]]:
-    """Other jobs with the same correlation id that are dead letters or wait. Of those done nothing is kept."""
+    """Return the dead or waiting jobs with the same correlation ID."""
     known = [
         job.dead_letter.correlation_id if job.dead_letter else (job.waits or {}).get("correlation_id") for job in jobs
     ]
@@ -140,9 +140,9 @@ def _acts(view: View, job: JobLife) -> list[Act]:
 
 # -- inbox -------------------------------------------------------------------------------------------------------------
 
-#: What can be paused. Who does not see all tenants can pause their own.
+#: Pause targets. Users without `platform` are offered only tenants.
 KINDS = ((str(What.job), "Job"), (str(What.queue), "Queue"), (str(What.tenant), "Tenant"), (str(What.key), "Key"))
-#: Why jobs wait: the words, what is added to them, and whether a person should look.
+#: Wait reasons: key, label, explanation, and whether to highlight it.
 WAITS = (
     ("attempt", "Their next attempt", "an earlier one has failed", False),
     ("time", "Their time", "chosen by their sender", False),
@@ -154,7 +154,7 @@ WAITS = (
 
 
 def inbox(view: View) -> Shown:
-    """Keys that stand still, what is paused, and why the others wait."""
+    """Show blocked ordering keys, pauses and waiting jobs."""
     stuck = [key for key in view.reader.blocked_keys(limit=ROWS) if key["waiting"]]
     before = Filter(ids=tuple(key["letter_id"] for key in stuck))
     errors = {row.id: row.error_message for row in view.reader.dead_letters(before, look=False).rows} if stuck else {}
@@ -201,7 +201,7 @@ def _paused(view: View, pause: Pause) -> dict[str, Any]:
 
 
 def kind_of(row: dict[str, Any]) -> str:
-    """What a job in the inbox waits for, as `counts.waits` has it."""
+    """Classify an inbox row in the same way as `counts.waits`."""
     if row.get("paused"):
         return "pause"
     if row["waits_for"]:

@@ -1,4 +1,4 @@
-"""The pages of dead letters: by cause, one by one, one cause, one dead letter."""
+"""The list and detail pages for causes and dead letters."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ from harness.store.bulk import BulkAct
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter
 
-#: What the filter offers as "since", in seconds.
+#: Choices of the "since" filter, in seconds.
 SINCE = {"3600": "Last hour", "86400": "Last 24 hours", "604800": "Last 7 days"}
-#: A text is searched in the dead letters of so many seconds, unless a longer time is chosen.
+#: Default window of a text search, in seconds.
 SEARCHED = 86_400
-#: Until when something is paused, muted or postponed, in seconds.
+#: Choices for the duration of a pause, mute or postponement, in seconds.
 UNTIL = (("3600", "In 1 hour"), ("28800", "In 8 hours"), ("86400", "In 24 hours"), ("604800", "In 7 days"))
-#: In a list an error has this many characters at most.
+#: Maximum length of an error in a list.
 LONGEST_ERROR = 240
 
 
@@ -47,7 +47,7 @@ LONGEST_ERROR = 240
 
 
 def causes(view: View) -> Shown:
-    """The causes of all open dead letters, the most urgent first."""
+    """List causes, most urgent first."""
     which = view.query.get("which", "")
     reason = _reason(view)
     offset = view.number("from") or 0
@@ -89,7 +89,7 @@ def causes(view: View) -> Shown:
 
 
 def matching(view: View, at: datetime | None = None) -> Filter:
-    """The dead letters that the address of a list chooses. `at`: when the list was drawn, for "the last hour"."""
+    """Build a filter from the URL. `at` anchors relative times to when the list was rendered."""
     if view.query.get("since", "") not in ("", "all") and not 0 < (view.number("since") or 0) < 10**10:
         raise UsageError(f"since must be a number of seconds or 'all', got {view.query['since']!r}.")
     since = view.number("since") or (SEARCHED if view.query.get("q") and not view.query.get("since") else None)
@@ -106,7 +106,7 @@ def matching(view: View, at: datetime | None = None) -> Filter:
 
 
 def letters(view: View, asked: Sequence[int] = ()) -> Shown:
-    """Dead letters one by one, the newest first. `asked`: these were ticked, and shall be discarded."""
+    """List dead letters, newest first. `asked` holds the IDs whose discard needs confirmation."""
     job, correlation, closed = view.query.get("job"), view.query.get("correlation"), view.query.get("which") == "closed"
     which = matching(view)
     page = view.reader.dead_letters(
@@ -140,7 +140,7 @@ def letters(view: View, asked: Sequence[int] = ()) -> Shown:
 
 
 def _all(view: View) -> dict[str, Any]:
-    """All that match the filter and wait for a decision, as they are now: for an act on them."""
+    """Prepare a bulk action on every pending match."""
     at = datetime.now(UTC)
     found = _preview(view, matching(view, at), view.do.rpartition("-")[0])
     count, whole = number(found["count"]), "The oldest" if found["count"] == MOST_OF_ACT else "All"
@@ -156,7 +156,7 @@ def _all(view: View) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class _Pages:
-    """Where the pages beside this one are; "" where there is none."""
+    """Links to the adjacent pages, or ""."""
 
     newer: str
     older: str
@@ -188,17 +188,17 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
 
 
 def _brief(standing: Standing, cause: Cause) -> Standing:
-    """Since when it is quiet stands in a column of its own."""
+    """Omit a quiet cause's time, which has its own column."""
     return replace(standing, brief="") if cause.state is State.quiet else standing
 
 
 def title_of(cause: Cause) -> str:
-    """The job, and the beginning of its newest error."""
+    """Return the task name and the start of the newest error."""
     return f"{cause.task}: {first_line(cause.error_message) or cause.error_type}"
 
 
 def first_line(error: str | None) -> str:
-    """The first line of an error. The others are for who looks at it alone."""
+    """Return the first line of an error, truncated."""
     return cut((error or "").strip().partition("\n")[0], LONGEST_ERROR)
 
 
@@ -242,7 +242,7 @@ def _nothing(view: View, what: str) -> str:
 
 
 def _around_list(view: View, here: str, filtered: bool) -> dict[str, Any]:
-    """Tabs and filter, which keep what is chosen."""
+    """Build the tabs and the filter form, preserving the selection."""
     names = ("job", "reason", "tenant", "since", "q")
     query = {name: view.query[name] for name in names if view.query.get(name)}
     tabs = (
@@ -275,7 +275,7 @@ def _around_list(view: View, here: str, filtered: bool) -> dict[str, Any]:
 
 
 def pick(view: View, name: str, label: str, choices: list[tuple[str, str]]) -> dict[str, Any]:
-    """A choice of the filter. What the address names stays, even if it is not among the usual ones."""
+    """Build a select box that includes the URL's current value."""
     value = view.query.get(name, "")
     if value and value not in [each for each, _ in choices]:
         choices = [*choices, (value, value)]
@@ -286,7 +286,7 @@ def pick(view: View, name: str, label: str, choices: list[tuple[str, str]]) -> d
 
 
 def cause(view: View, cause_id: int) -> Shown:
-    """One cause: is it still happening, to whom, may I replay?"""
+    """Show one cause."""
     found = view.causes.get(cause_id)
     bars = view.causes.bars([found]).get(found.id, [])
     standing, said = standing_of_cause(found, view.clock, bars), answers_of_cause(found)
@@ -352,13 +352,13 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
 
 
 def under_way(view: View) -> BulkAct | None:
-    """The act on many dead letters that was begun here."""
+    """Return the bulk operation that was started from this page."""
     number = view.number("act")
     return next(iter(view.reader.acts(number)), None) if number is not None else None
 
 
 def acts_of_cause(view: View, found: Cause, safe: bool) -> list[Act]:
-    """The buttons for all dead letters of a cause. What may take effect a second time is never replayed in bulk."""
+    """Return a cause's buttons. Jobs that could take effect twice are never replayed in bulk."""
     acts = []
     bulk, left = view.may("bulk"), found.pending
     if left and view.may("replay") and found.reason not in ONE_BY_ONE:
@@ -379,7 +379,7 @@ def acts_of_cause(view: View, found: Cause, safe: bool) -> list[Act]:
 
 
 def acts_on_history(view: View, found: Cause) -> list[Act]:
-    """Notes and muting, for who may replay."""
+    """Return the note and mute buttons."""
     if not view.may("replay"):
         return []
     mute = Act("unmute", "Send alerts again") if found.muted_until else Act("mute", "Mute…", asks=True)
@@ -387,7 +387,7 @@ def acts_on_history(view: View, found: Cause) -> list[Act]:
 
 
 def may_not(view: View, permission: str) -> str:
-    """A sentence that names the permission that is missing; "" if it is there."""
+    """Return a sentence that names a missing permission, or ""."""
     if view.may(permission):
         return ""
     return f"You may look at dead letters, and not {permission} them. The permission is called {permission}."
@@ -409,7 +409,7 @@ def _history_of_cause(found: Cause) -> list[dict[str, Any]]:
 
 
 def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[str, str]] | None = None) -> Shown:
-    """One dead letter: is it safe to replay this one?"""
+    """Show one dead letter."""
     found = view.reader.dead_letter(letter_id, look=not view.live, reveal=reveal)
     row = found.row
     cause = view.causes.of(row)
@@ -440,7 +440,7 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
 
 
 def _behind(view: View, letter_id: int) -> int:
-    """How many jobs wait behind a dead letter of their key."""
+    """Count the jobs that a dead letter blocks."""
     return next((key["waiting"] for key in view.reader.blocked_keys(limit=MOST) if key["letter_id"] == letter_id), 0)
 
 
@@ -458,7 +458,7 @@ class _Whole:
 
 
 def acts_of_letter(view: View, found: Details, safe: bool) -> list[Act]:
-    """The buttons for one dead letter."""
+    """Return a dead letter's buttons."""
     row = found.row
     if row.resolved_at is not None or found.in_inbox:
         return []
@@ -490,7 +490,7 @@ _DONE = {
 
 
 def _history_of_letter(found: Details) -> list[dict[str, Any]]:
-    """Attempts and acts in order of time. Looks are left to the audit page."""
+    """Return attempts and actions in chronological order, without views."""
     told = []
     for failure in found.failures:
         if failure.get("at"):
@@ -514,11 +514,11 @@ def _history_of_letter(found: Details) -> list[dict[str, Any]]:
 
 
 def chosen(values: Iterable[str]) -> tuple[int, ...]:
-    """The ids of the rows that were ticked."""
+    """Parse the IDs of the selected rows."""
     return tuple(sorted({int(value) for value in values if value.isascii() and value.isdecimal() and len(value) < 19}))
 
 
 def given_until(form: Mapping[str, str]) -> float:
-    """Seconds that a form asks for."""
+    """Return the duration selected in a form, in seconds."""
     value = form.get("until", "")
     return float(value) if value in [seconds for seconds, _ in UNTIL] else float(UNTIL[0][0])

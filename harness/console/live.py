@@ -1,7 +1,6 @@
-"""Live pages: one stream for each open page sends the parts that have changed, as server-sent events.
+"""Stream a page's changes as server-sent events.
 
-The page is drawn again at most once a second, and once for all who look at the same with the same rights. Only the
-parts that its template marks (`live_part`) are sent.
+The page is rendered at most once a second per user, and only changed `live_part` blocks are sent.
 """
 
 from __future__ import annotations
@@ -18,19 +17,19 @@ from starlette.concurrency import run_in_threadpool
 from harness.admin.cache import EVERY
 from harness.db.errors import DatabaseUnavailable
 
-#: Seconds after which something is sent in any case: a page that hears nothing for ten seconds is not live.
+#: Keep-alive interval in seconds. The script reports a lost stream after ten.
 SIGN = 4.0
-#: Seconds until the browser has to ask again, and to say anew who it is.
+#: Seconds after which the browser must reconnect and authenticate again.
 LONGEST = 300.0
 
-#: A time that counts on in the browser is no change.
+#: The browser updates relative times itself.
 _TIMES = re.compile(r"(<time [^>]*>)[^<]*(?=</time>)")
 
 Pieces = dict[str, str]
 
 
 def changed(before: Pieces, now: Pieces) -> Pieces:
-    """The parts that are new or differ, but for times that count on by themselves."""
+    """Return the parts that are new or have changed, ignoring relative times."""
     return {name: text for name, text in now.items() if name not in before or _still(before[name]) != _still(text)}
 
 
@@ -39,7 +38,7 @@ def _still(text: str) -> str:
 
 
 async def events(request: Request, look: Callable[[], Pieces]) -> AsyncIterator[str]:
-    """The stream of one page. `look` returns its changing parts, and may block."""
+    """Yield one page's events. `look` renders its parts and may block."""
     known: Pieces | None = None
     end, sign = time.monotonic() + LONGEST, 0.0
     yield "retry: 3000\n\n"
@@ -60,5 +59,5 @@ async def events(request: Request, look: Callable[[], Pieces]) -> AsyncIterator[
 
 
 def event(name: str, data: object) -> str:
-    """One server-sent event."""
+    """Encode a server-sent event."""
     return f"event: {name}\ndata: {json.dumps(data, ensure_ascii=False)}\n\n"

@@ -1,4 +1,4 @@
-"""The first page: does anything need me now? And what is known of the processes, which the page System shows, too."""
+"""The overview page, and the process list that it shares with the system page."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from harness.store.dead_letters import Filter
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, receiver_of
 from harness.watch.alerts import ALERTING
 
-#: A process has a heartbeat every 15 seconds, beat one a minute. Seconds after which it is silent.
+#: Seconds without a heartbeat after which a process is reported missing.
 SILENT = {RELAY: 120.0, RECEIVER: 120.0, BEAT: 240.0}
-#: A job that has been due for so many seconds, and was not sent, needs a person.
+#: Seconds after which a due but unpublished job is a problem.
 OVERDUE = 300.0
 DAY = 86_400.0
-#: So many causes have a row of their own.
+#: Maximum number of causes with their own row.
 MOST = 20
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A row of the overview. `count`: how many jobs wait for it; None where that says nothing."""
+    """A row of the overview. `count` is the number of affected jobs, if that applies."""
 
     name: str
     standing: Standing
@@ -45,7 +45,7 @@ class Item:
 
 
 def overview(view: View) -> Shown:
-    """What gets worse while it waits, then what keeps."""
+    """Show urgent problems, other open causes and live activity."""
     causes = view.causes.find(muted=False, limit=200)
     bars = view.causes.bars(causes)
     heard = processes(view)
@@ -78,7 +78,7 @@ def _queue_problems(activity: dict[str, Any]) -> list[Item]:
 
 
 def _is_now(cause: Cause) -> bool:
-    # Blocked keys have one row for all of them.
+    # Blocked keys share one row.
     return cause.state in URGENT and cause.state is not State.blocked
 
 
@@ -112,7 +112,7 @@ def _of_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
 
 
 def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]]) -> list[Item]:
-    """One row for all of them, unless it is only one."""
+    """Collapse several quiet causes into one row."""
     if len(quiet) < 2:
         return [_of_cause(view, cause, bars.get(cause.id, [])) for cause in quiet]
     newest = max(quiet, key=lambda cause: (cause.died_at is not None, cause.died_at))
@@ -180,7 +180,7 @@ def _overdue(view: View) -> list[Item]:
 
 
 def _of_alerts(view: View) -> list[Item]:
-    """What the watch process alone can tell: a broken audit log, and alerts that reach nobody."""
+    """Report a modified audit log, a failing alert loop and undelivered alerts."""
     opened, undelivered = view.reader.alerts()
     items = []
     if "audit" in opened:
@@ -204,7 +204,7 @@ def _of_alerts(view: View) -> list[Item]:
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """Processes of one kind. `at`: when one of them was last heard of. `names`: who they are."""
+    """Processes of one kind. `at` is their latest heartbeat."""
 
     role: str
     what: str
@@ -214,7 +214,7 @@ class Process:
 
 
 def processes(view: View) -> list[Process]:
-    """Who was heard of: relays, receivers by their source, and beat. The silent ones first."""
+    """Group heartbeats by role and source, missing processes first."""
     found = []
     signs = sorted(view.reader.heartbeats(), key=_kind)
     for (role, source), theirs in groupby(signs, key=_kind):
@@ -233,7 +233,7 @@ def _kind(sign: Heartbeat) -> tuple[str, str]:
     return sign.role, receiver_of(sign.name)[0] if sign.role == RECEIVER else ""
 
 
-#: What a silent process means, and what to do.
+#: The impact of a missing process, and the fix.
 MEANS = {
     RELAY: ("Retries and replays are not sent.", "Start a worker, or a relay."),
     RECEIVER: ("The messages of its source stay in their queue.", "Start a worker, or a receiver."),

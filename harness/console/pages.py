@@ -1,7 +1,6 @@
-"""The pages: one router for what people look at, and for the forms in it.
+"""Routes for the HTML pages and their forms.
 
-Each page is a function of a `View`, in the chapter of its subject: `overview`, `letters`, `jobs`, `system`. The stream
-of changes (`live`) draws the same functions again.
+Each page is a function of a `View`. The live stream renders the same functions.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ FILES = {
     "htmx.min.js": "text/javascript",
     "icon.svg": "image/svg+xml",
 }
-#: Seconds that a browser keeps a choice, or the name of its time zone.
+#: Lifetime of preference cookies, in seconds.
 YEAR = 365 * 86_400
 KEYS = (
     (("/",), "Find a job"),
@@ -57,7 +56,7 @@ def shortcuts(view: View) -> Shown:
 
 
 Page = Callable[..., Shown]
-#: Each page by its path. A number in the path is handed to its function.
+#: Pages by path. An ID in the path is passed to the function.
 PAGES: dict[str, Page] = {
     "/": overview.overview,
     "/causes": letters.causes,
@@ -74,7 +73,7 @@ _PATTERNS = [(compile_path(path)[0], page) for path, page in PAGES.items()]
 
 
 def page_at(path: str) -> Callable[[View], Shown]:
-    """The page at a path. Raises NotFound."""
+    """Return the page function for a path. Raises NotFound."""
     for pattern, page in _PATTERNS:
         if match := pattern.match(path):
             numbers = [int(number) for number in match.groups() if len(number) < 19]
@@ -84,7 +83,7 @@ def page_at(path: str) -> Callable[[View], Shown]:
 
 
 def view_of(request: Request, reader: Admin, **more: Any) -> View:
-    """This look at this page."""
+    """Build the view for a request."""
     root = str(request.scope.get("root_path", "")).rstrip("/")
     cookies = request.cookies
     theme = cookies.get("harness_theme", "")
@@ -105,7 +104,7 @@ def view_of(request: Request, reader: Admin, **more: Any) -> View:
 
 
 def show(request: Request, reader: Read) -> Response:
-    """Draw a page."""
+    """Render a page."""
     view = view_of(request, reader)
     shown = page_at(view.path)(view)
     return HTMLResponse(view.draw(shown), shown.status)
@@ -113,7 +112,7 @@ def show(request: Request, reader: Read) -> Response:
 
 # -- forms -------------------------------------------------------------------------------------------------------------
 
-#: What is said after an act, by the word that the address has for it.
+#: Notices shown after an action, by the URL's `told` parameter.
 TOLD = {
     "replayed": Told(
         "Replayed. The job is in the inbox, and is sent to the queue now. What becomes of it, you see here."
@@ -144,7 +143,7 @@ Sent = Annotated[FormData, Depends(_form)]
 
 
 def act(request: Request, reader: Read, form: Sent) -> Response:
-    """Do what a form asks for, then show the page again. After a refusal it says why, and keeps what was typed."""
+    """Run a form's action and redirect. If it is rejected, show why and keep the input."""
     view = view_of(request, reader, told=None)
     given = {name: clean(value) for name, value in form.items() if isinstance(value, str)}
     if len(request.query_params.multi_items()) > len(view.query):
@@ -169,7 +168,7 @@ def act(request: Request, reader: Read, form: Sent) -> Response:
 
 
 def _done_before(reader: Admin, once: str) -> dict[str, str] | None:
-    """Where the same form has led to, if the browser has sent it twice."""
+    """Return the earlier result if this form was already submitted."""
     if not once:
         return None
     with reader.begin() as session:
@@ -179,7 +178,7 @@ def _done_before(reader: Admin, once: str) -> dict[str, str] | None:
 
 @router.get("/live")
 async def stream(request: Request, reader: Read, page: str) -> Response:
-    """What changes in a page, while somebody looks at it."""
+    """Stream a page's changes."""
     path, _, query = page.partition("?")
     draw = page_at(path)
     who = reader.identity
@@ -216,7 +215,7 @@ for _path in ("/", "/causes/{number:int}", "/dead-letters", "/dead-letters/{numb
 
 
 def _keep(name: str, values: tuple[str, ...], request: Request, reader: Read, form: Sent) -> Response:
-    """Keep a choice in a cookie, and go back to where it was made."""
+    """Store a preference in a cookie and redirect back."""
     root, back = str(request.scope.get("root_path", "")).rstrip("/"), str(form.get("back", ""))
     inside = back.startswith(f"{root}/") and not back.startswith("//") and "\\" not in back
     response = RedirectResponse(back if inside else f"{root}/", status_code=303)
@@ -237,7 +236,7 @@ def keep_shortcuts(request: Request, reader: Read, form: Sent) -> Response:
 
 @router.get("/static/{name}")
 def static(name: str) -> Response:
-    """A file that pages load. It may be kept: its address has the version."""
+    """Serve a static file, cacheable for a day."""
     if name not in FILES:
         raise NotFound("No such file.")
     return FileResponse(STATIC / name, media_type=FILES[name], headers={"Cache-Control": "public, max-age=86400"})

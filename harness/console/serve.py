@@ -1,4 +1,4 @@
-"""The console in a process of its own, for `celery -A yourapp harness console`."""
+"""Run the console as a standalone server."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ from harness.runtime import Runtime
 
 
 def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
-    """Answer at this address until SIGTERM or Ctrl-C.
+    """Serve until SIGTERM or Ctrl-C.
 
-    `owner`: who gets a one-time link, because only this machine can reach the address. Raises ConfigError where nobody
-    could sign in.
+    On a loopback address, `owner` gets a one-time link. Raises ConfigError if no sign-in method is available.
     """
     app = create_app(harness)
     access = app.state.access
@@ -33,7 +32,7 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         listening.bind((host, port))
-        listening.listen(128)  # from now on a browser waits for the server to be ready
+        listening.listen(128)  # connections queue until the server is ready
     except OSError as error:
         listening.close()
         raise ConfigError(f"Nobody can be answered at {host}, port {port}: {error}. Choose another.") from None
@@ -41,8 +40,8 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
     click.echo(f"console of service {harness.settings.service!r} at {at}; Ctrl-C or SIGTERM ends it", err=True)
     if owner is not None:
         click.echo(f"sign in once with {at}sign-in?link={access.link(owner)}", err=True)
-    # Without `proxy_headers`: an address that a header names would pass for the proxy's own. Without a log of requests:
-    # it would have the secret of the link.
+    # `proxy_headers` would let a header impersonate the trusted proxy, and an access log would record the link's
+    # secret.
     config = uvicorn.Config(
         app,
         proxy_headers=False,
@@ -58,7 +57,7 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
 
 
 class _Server(uvicorn.Server):
-    """Ends with exit code 0 on a signal, as the other commands do. uvicorn's own would end by the signal."""
+    """Exit with code 0 on a signal, like the other commands. uvicorn would re-raise it."""
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:

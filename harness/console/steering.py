@@ -1,4 +1,4 @@
-"""The HTTP API for what waits: run now, postpone, cancel; pause and resume; run an entry of beat's schedule."""
+"""API routes for waiting jobs, pauses and the beat schedule."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ router = APIRouter(prefix="/api/v1", responses=ERRORS)
 
 
 class Waiting(Body):
-    """A job that waits in the inbox."""
+    """A waiting job. `task` is required if several tenants use the ID."""
 
     job_id: Text
     task: Text | None = None
@@ -37,9 +37,9 @@ class Postpone(Waiting):
 
 
 class PauseThis(Body):
-    """`what` and `name`: a job, queue, tenant or ordering key. `until`: None: until somebody resumes it.
+    """`what` and `name` select a job, queue, tenant or ordering key. Without `until`, it stays paused until resumed.
 
-    `rate`: a job is not stopped, but so many a second are sent.
+    `rate` throttles a job to that many per second instead.
     """
 
     what: What
@@ -50,7 +50,7 @@ class PauseThis(Body):
 
 
 class ResumeThis(Body):
-    """`rate`: so many of the jobs that have waited go on each second."""
+    """`rate` is the number of held jobs released per second."""
 
     what: What
     name: Annotated[Text, Field(min_length=1, max_length=500)]
@@ -59,14 +59,14 @@ class ResumeThis(Body):
 
 
 class RunEntry(Body):
-    """`name`: of the entry in beat's schedule."""
+    """`name` is an entry of the beat schedule."""
 
     name: Text
     note: Text | None = None
 
 
 class Changed(BaseModel):
-    """The jobs that did wait, or that run now."""
+    """The affected jobs."""
 
     job_ids: list[str]
 
@@ -77,7 +77,7 @@ def _job_ids(job_ids: list[str]) -> dict[str, list[str]]:
 
 @router.post("/inbox/run-now", summary="End the wait of a job", response_model=Changed)
 def run_job_now(read: Read, do: DoOnce, given: Waiting) -> Response:
-    """Its next attempt is sent now. One that is at work, or with the broker, stays as it is."""
+    """A job that is already published or running is unchanged."""
     read.need(Permission.view, Permission.steer)
     act = partial(read.run_now, [given.job_id], given.note, task=given.task)
     return do(act, _job_ids, 200)
@@ -85,7 +85,7 @@ def run_job_now(read: Read, do: DoOnce, given: Waiting) -> Response:
 
 @router.post("/inbox/postpone", summary="Let a job wait longer", response_model=Changed)
 def postpone_job(read: Read, do: DoOnce, given: Postpone) -> Response:
-    """No attempt is spent."""
+    """This does not use an attempt."""
     read.need(Permission.view, Permission.steer)
     until = given.until if given.seconds is None else given.seconds
     if until is None or (given.until and given.seconds):
@@ -96,7 +96,7 @@ def postpone_job(read: Read, do: DoOnce, given: Postpone) -> Response:
 
 @router.post("/inbox/cancel", summary="Cancel a job that waits", response_model=Changed)
 def cancel_job(read: Read, do: DoOnce, given: Waiting) -> Response:
-    """It becomes a dead letter, `revoked`, which can be replayed. Needs a note."""
+    """The job becomes a `revoked` dead letter, which can be replayed. Requires a note."""
     read.need(Permission.view, Permission.steer)
     act = partial(read.cancel, given.job_id, given.note or "", task=given.task)
     return do(act, lambda _: _job_ids([given.job_id]), 200)
@@ -104,13 +104,13 @@ def cancel_job(read: Read, do: DoOnce, given: Waiting) -> Response:
 
 @router.get("/pauses", summary="List what is paused")
 def list_pauses(read: Read) -> list[Pause]:
-    """The oldest first: of jobs and queues, and of your tenants. Others need platform."""
+    """Oldest first. Without `platform`, only pauses of jobs, queues and your own tenants."""
     return read.pauses()
 
 
 @router.post("/pauses", summary="Pause a job, a queue, a tenant or an ordering key", response_model=Pause)
 def pause_this(read: Read, do: DoOnce, given: PauseThis) -> Response:
-    """In force everywhere within 5 s. What comes meanwhile waits in the inbox and spends no attempt."""
+    """Applies within 5 seconds. Held jobs use no attempts. For an unknown queue, the response has a `warning`."""
     act = partial(read.pause, given.what, given.name, given.note, until=given.until, rate=given.rate)
     warning = steer.get_pause_warning(read.harness, given.what, given.name)
     return do(act, lambda pause: jsonable_encoder(pause) | ({"warning": warning} if warning else {}), 200)
@@ -118,12 +118,12 @@ def pause_this(read: Read, do: DoOnce, given: PauseThis) -> Response:
 
 @router.post("/pauses/resume", summary="End a pause", response_model=Pause)
 def resume_this(read: Read, do: DoOnce, given: ResumeThis) -> Response:
-    """What has waited goes on, `rate` jobs a second, so that nothing is overrun."""
+    """Held jobs are released at `rate` per second."""
     return do(partial(read.resume, given.what, given.name, given.note, rate=given.rate), jsonable_encoder, 200)
 
 
 @router.post("/schedule/run", summary="Run an entry of beat's schedule now", response_model=Changed)
 def run_entry(read: Read, do: DoOnce, given: RunEntry) -> Response:
-    """Once, beside its schedule. Needs platform."""
+    """The schedule itself is unchanged. Requires `platform`."""
     read.need(Permission.view, Permission.steer, Permission.platform)
     return do(partial(read.run_scheduled, given.name, given.note), lambda job_id: _job_ids([job_id]), 200)

@@ -1,4 +1,4 @@
-"""The pages System and Audit: are all parts there? Who did what, and is the log whole?"""
+"""The system and audit pages."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from harness.store.pauses import What
 from harness.store.tables import EVERY_ROW
 from harness.watch.audit_seals import verify
 
-#: So many seconds after its time a job of the schedule was missed.
+#: Seconds after which an overdue schedule entry counts as missed.
 LATE = 120.0
 #: Seconds for which stale check and seal results are shown while they are recomputed.
 CHECKS_GRACE = 60.0
 DAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
-#: What each act is called behind the name of who did it; `{}` is what it was done to.
+#: The description of each action. `{}` is its subject.
 ACTS = {
     Action.dead_lettered: "wrote {}",
     Action.replayed: "replayed {}",
@@ -49,7 +49,7 @@ ACTS = {
     Action.cancelled: "cancelled {}",
     Action.erased: "deleted the message of {} from the log",
 }
-#: What the page shows first: what people did. Deaths and looks are many.
+#: The default filter omits the high-volume actions.
 OF_PEOPLE = tuple(act for act in Action if act not in (Action.dead_lettered, Action.viewed, Action.resolved))
 
 
@@ -60,7 +60,7 @@ def run_checks(reader: Admin) -> list[Finding]:
 
 
 def system(view: View) -> Shown:
-    """Processes, checks and the schedule."""
+    """Show processes, checks and the schedule."""
     heard = processes(view)
     silent = [process for process in heard if process.silent]
     found = run_checks(view.reader) if view.reader.tenants == EVERY_ROW else []
@@ -122,7 +122,7 @@ def _warning(finding: Finding) -> dict[str, str]:
 
 
 def audit(view: View) -> Shown:
-    """The audit log, the newest first. Looks are hidden until they are asked for."""
+    """Show the audit log, newest first."""
     action, actor = view.query.get("what"), view.query.get("who") or None
     rows = view.reader.audit(
         limit=ROWS + 1,
@@ -195,7 +195,7 @@ class _Older:
 
 
 def _together(row: dict[str, Any]) -> tuple[Any, ...]:
-    """What was done in one go has one entry: the same act of the same person, for the same reason, in one minute."""
+    """Group entries with the same actor, action, reason and minute."""
     return row["actor"], row["action"], row["reason"], row["at"].replace(second=0, microsecond=0)
 
 

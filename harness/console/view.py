@@ -1,4 +1,4 @@
-"""One look at one page: who looks, at what, when; and how that becomes HTML."""
+"""The context of a page request, and template rendering."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from harness.console.answers import bulk_told
 from harness.console.format import Clock, address
 from harness.core.text import with_app
 
-#: What belongs to one look, and not to the page that it looks at.
+#: Query parameters that links do not preserve.
 PASSING = ("do", "told")
-#: A field of a form, in HTML.
+#: Form values in rendered HTML.
 _FIELD = (' value="', "<textarea")
 _FIELDS = re.compile('( value="[^"]*"|<textarea[^<]*)')
-#: So many rows has a page of a list.
+#: Rows per page.
 ROWS = 50
 
 
 @dataclass(frozen=True, slots=True)
 class Here:
-    """The address of the page, without what was asked or told there: links and forms lead back to it."""
+    """The page's URL without transient parameters."""
 
     path: str
     query: Mapping[str, str]
@@ -44,7 +44,7 @@ class Here:
 
 @dataclass(frozen=True, slots=True)
 class Act:
-    """A button. `asks`: it opens a question in the page, which has the button that acts. `href`: it leads there."""
+    """A button. With `asks` it opens a confirmation, and with `href` it is a link."""
 
     name: str
     text: str
@@ -57,7 +57,7 @@ class Act:
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """What a notice says: the first `word` in its `colour`, then the `rest`."""
+    """A notice: `word` highlighted in `colour`, followed by `rest`."""
 
     rest: str
     word: str = ""
@@ -66,22 +66,21 @@ class Told:
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """A page to be drawn: the name of its template, and what that is given."""
+    """A template name and its context."""
 
     template: str
     model: dict[str, Any]
-    #: Which page of the navigation it belongs to.
+    #: The active navigation item.
     page: str = ""
     status: int = 200
 
 
 @dataclass(slots=True)
 class View:
-    """One look at one page.
+    """One request for a page.
 
-    `root`: where the console is mounted. `path`: the page, below it. `query`: its filters and what was asked.
-    `told`: what is to be said first. `given`: what was typed into a form that is shown again. `live`: it is drawn for
-    the stream of a page that is open already. `leaves`: there is a session to end.
+    `root` is the mount path and `path` is relative to it. `told` is a notice, and `given` the input of a redisplayed
+    form. `live` is set when rendering for the stream, and `leaves` when there is a session to sign out of.
     """
 
     reader: Admin
@@ -129,24 +128,24 @@ class View:
 
     @property
     def do(self) -> str:
-        """The question that is open in the page."""
+        """The name of the open confirmation."""
         return self.query.get("do", "")
 
     def asks(self, acts: Sequence[Act]) -> str:
-        """The question that is open, if one of these buttons asks it."""
+        """Return the open confirmation if it belongs to one of these buttons."""
         return self.do if any(act.asks and act.name == self.do for act in acts) else ""
 
     def number(self, name: str) -> int | None:
-        """A number of the query; None where it is none."""
+        """Return a numeric query parameter, or None."""
         text = self.query.get(name, "")
         return int(text) if text.isascii() and text.isdecimal() and len(text) < 19 else None
 
     def link(self, **changed: Any) -> str:
-        """This page with a changed query."""
+        """Return this page's URL with changed parameters."""
         return address(self.here.path, self.here.query, **changed)
 
     def draw(self, shown: Shown) -> str:
-        """The page as HTML. `pieces` has its changing parts afterwards."""
+        """Render the page, and collect its live parts in `pieces`."""
         stream = "" if shown.status != 200 else address(f"{self.root}/live", page=address(self.path, self.here.query))
         model = {
             "service": self.reader.service,
@@ -171,11 +170,11 @@ class View:
         return named(templates().get_template(shown.template).render(model | shown.model))
 
     def _hidden(self) -> str:
-        """What each form carries: a name for this one act, so that it is not done twice."""
+        """Return a form's idempotency token."""
         return Markup('<input type="hidden" name="once" value="{}">').format(secrets.token_urlsafe(12))
 
     def _live_part(self, name: str, tag: str = "span", kind: str = "", *, caller: Callable[[], str]) -> str:
-        """For `{% call live_part("total") %}…{% endcall %}`: a part that the page's stream renews."""
+        """Mark a block that the stream updates: `{% call live_part("total") %}…{% endcall %}`."""
         text = Markup(with_app(caller()))
         self.pieces[name] = text
         css = Markup(' class="{}"').format(kind) if kind else ""
@@ -183,21 +182,18 @@ class View:
 
 
 def named(page: str) -> str:
-    """A page whose commands name the app. What stands in fields is somebody's own text, and goes back as it is."""
+    """Insert the app's name into suggested commands, leaving form values untouched."""
     return "".join([part if part.startswith(_FIELD) else with_app(part) for part in _FIELDS.split(page)])
 
 
 def plain_page(root: str, title: str, detail: str, *, again: int = 0, signs_in: bool = False) -> str:
-    """A page for who is not known yet, or while the database is away: an error, or the way in.
-
-    `again`: it loads itself again after so many seconds.
-    """
+    """Render an error or sign-in page, which needs no identity or database. It reloads after `again` seconds."""
     given = {"root": root, "title": title, "detail": detail, "again": again, "signs_in": signs_in}
     return with_app(templates().get_template("plain.html").render(given))
 
 
 class _Given(dict[str, str]):
-    """What was typed; nothing for a field that was not there."""
+    """Submitted values, with "" for missing fields."""
 
     def __missing__(self, name: str) -> str:
         return ""
@@ -211,7 +207,7 @@ def _time(context: Context, at: Any, exact: bool = False) -> str:
 
 @lru_cache
 def templates() -> Environment:
-    """The templates of the package. What they are given is escaped; a name that is missing is an error."""
+    """Return the Jinja environment, with autoescaping and strict undefined names."""
     made = Environment(
         loader=PackageLoader("harness.console"),
         autoescape=True,

@@ -1,4 +1,4 @@
-"""What each reason of a dead letter means to a person: the command line, the runbook and the page say the same."""
+"""Operator advice for each dead letter reason, shared by the CLI, console, alerts and runbook."""
 
 from dataclasses import dataclass, replace
 
@@ -7,9 +7,10 @@ from harness.core.failure import Reason
 
 @dataclass(frozen=True, slots=True)
 class Advice:
-    """`said`: what happened. `safe`: may it be replayed? `do`: what to do first. `more`: what helps to decide.
+    """Advice for one reason.
 
-    `many`: what happened, of several jobs: "12 jobs …".
+    `said` describes one failure, and `many` completes "12 jobs …". `safe` states whether a replay is safe, `do` is the
+    first step, and `more` adds detail.
     """
 
     said: str
@@ -116,11 +117,11 @@ ADVICE = {
 
 #: Failures that usually end with an outage, without a change to code or data.
 TRANSIENT = (Reason.exhausted, Reason.timed_out, Reason.not_ready)
-#: Whether these jobs took effect, nobody can tell: a person must look before they are replayed.
+#: These jobs may have taken effect, so an operator must check before replaying.
 LOOK_FIRST = (Reason.outcome_unknown, Reason.too_old)
-#: A replay of these may take effect a second time. A replay of many leaves them out, unless a person names them.
+#: Replaying these could take effect twice, so bulk replays skip them unless they are named.
 ONE_BY_ONE = (*LOOK_FIRST, Reason.conflict)
-#: Of these a replay is not the first thing to try: somebody did not want them to run, or it does no good or some harm.
+#: A replay is not the first remedy for these.
 SELDOM_REPLAYED = (
     Reason.invalid_payload,
     Reason.undecodable,
@@ -130,7 +131,7 @@ SELDOM_REPLAYED = (
     Reason.expired,
     Reason.revoked,
 )
-#: These can't be sent again with other arguments: the job that they may double is another one, or at another side.
+#: These cannot be edited, because a new job could duplicate another job or an external call.
 NOT_TO_EDIT = (Reason.conflict, Reason.outcome_unknown)
 
 #: With the prefix `outside:`, relays publish a replay once and do not wait for a job's outcome.
@@ -158,12 +159,12 @@ def advice_for(reason: Reason, consumer: str) -> Advice:
 
 
 def happened(reason: Reason, count: int) -> str:
-    """What happened to so many jobs, as a sentence."""
+    """Describe the failure of `count` jobs."""
     return f"{ADVICE[reason].said}." if count == 1 else f"{count:,} jobs {ADVICE[reason].many}."
 
 
 def means(reason: Reason, count: int, consumer: str = "") -> str:
-    """What it means that so many jobs are dead, as sentences."""
+    """Describe the impact of `count` dead jobs."""
     if is_tracked(consumer):
         return REPLAY_WARNING
     if reason in LOOK_FIRST:

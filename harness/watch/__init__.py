@@ -1,1 +1,1 @@
-"""What an operator watches: figures of the service, and the audit log that proves itself."""
+"""Monitoring: alerts, metrics, health and audit seals."""

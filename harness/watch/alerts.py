@@ -1,12 +1,11 @@
-"""Alerts: what people are told of, and how it reaches them.
+"""Open, close and deliver alerts.
 
-`watch_alerts` runs every second. It counts what has changed in dead letters, opens and closes alerts in the same
-transaction, and delivers what is due. So nothing is lost when a process dies between two steps; what may have been sent
-already is sent again with the same key. Any number of processes may do this at once.
+`watch_alerts` runs every second, in any number of processes. It updates counters and alerts in one transaction, then
+delivers notifications at least once, with a stable key.
 
-An alert has a subject. `cause:17` has open dead letters; `surfaced:17` has some that no machine replays any more;
-`blocked` are ordering keys that stand still; `inbox`: a job waits for too long; `silent:relay`: a process is missing;
-`audit`: the log's chain is broken.
+Subjects are `cause:ID` (open dead letters), `surfaced:ID` (no longer replayed automatically), `blocked` (ordering
+keys), `inbox` (an old job), `silent:ROLE` (a missing process), `audit` (a broken chain) and `alerting` (this loop
+fails).
 """
 
 import logging
@@ -44,29 +43,29 @@ from harness.watch.channels import NotSent, events_of, send
 
 log = logging.getLogger("harness.alerts")
 
-#: Seconds between two looks at what changes with time alone.
+#: Seconds between evaluations of time-based alerts.
 LOOK_EVERY = 15.0
-#: The fewest seconds between two updates of an alert.
+#: Minimum seconds between updates of an alert.
 UPDATE_EVERY = 60.0
 #: Minimum seconds between chat messages about an alert that grows slowly.
 CHAT_UPDATE_EVERY = 900.0
 #: The subject of the alert that is open while the alert loop itself fails.
 ALERTING = "alerting"
-#: So many causes of a service have alerts of their own; all others share one.
+#: Maximum number of causes with their own alert. The rest share one.
 MOST_CAUSES = 100
 #: Seconds after which a relay or receiver is missing. They leave a heartbeat every 15 s.
 SILENT_AFTER = 120.0
-#: So many seals are looked at regularly. `harness audit verify` looks at all.
+#: Number of seals verified periodically. `harness audit verify` checks all.
 NEWEST_SEALS = 10_000
-#: Seconds that `deliver` waits for its channels. One that takes longer is left to its thread.
+#: Seconds that `deliver` waits. Slower channels finish in the background.
 PATIENCE = 2.0
-#: The wait between two attempts to deliver a message, as `backoff` is for jobs.
+#: Backoff between delivery attempts.
 WAIT = backoff(base=5, cap=300)
 
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """What somebody should know now. `count` is how many there are of what `title` says."""
+    """A current problem. `count` is the number of affected items."""
 
     subject: str
     severity: str
@@ -78,9 +77,9 @@ class Alert:
 
 
 def watch_alerts(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]:
-    """Count causes, open and close alerts, deliver messages; returns how many were `sent`, and how many `failed`.
+    """Evaluate and deliver alerts, and count the messages `sent` and `failed`.
 
-    When nothing has changed this is one short query. `patience`: as in `deliver`. Raises DatabaseUnavailable.
+    An error other than DatabaseUnavailable fails the health check until a later run succeeds.
     """
     try:
         return _run_once(harness, patience)
@@ -121,12 +120,12 @@ def _run_once(harness: Runtime, patience: float) -> dict[str, int]:
     return counts
 
 
-#: When each app's service is looked at again.
+#: The time of each app's next full evaluation.
 _next_look: "WeakKeyDictionary[Runtime, float]" = WeakKeyDictionary()
 
 
 def look(harness: Runtime, *, thorough: bool = True) -> bool:
-    """Open, update and close alerts. Without `thorough` only those of dead letters. Raises DatabaseUnavailable."""
+    """Open, update and close alerts; without `thorough`, only for dead letters. False if another process is doing so."""
     settings, store = harness.settings, harness.store
     with harness.database.begin("alerts") as session:
         if not store.causes.take_turn(session, settings.service):
@@ -142,7 +141,7 @@ def look(harness: Runtime, *, thorough: bool = True) -> bool:
 
 
 def check_audit(harness: Runtime) -> None:
-    """Look at the newest part of the audit log's chain; a difference is an alert. Raises DatabaseUnavailable."""
+    """Verify the newest audit seals, and alert on any difference."""
     store, settings = harness.store, harness.settings
     findings = verify(harness.database, store, newest=NEWEST_SEALS)
     found = []
@@ -161,11 +160,11 @@ def check_audit(harness: Runtime) -> None:
 
 
 def settle(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Collection[str]) -> None:
-    """Make `found` the open alerts of these kinds, and have the channels told. A subject's kind ends at its `:`."""
+    """Make `found` the open alerts of these kinds and queue notifications. A kind is a subject's prefix."""
     settings, alerts = harness.settings, harness.store.alerts
     service = settings.service
     open_ = alerts.open(session, service)
-    # The name of a task that nobody knows may be anything.
+    # An unknown task's name is untrusted.
     plain = (
         replace(alert, title=bounded(escape(" ".join(alert.title.split())), 200), text=with_app(alert.text))
         for alert in found
@@ -190,7 +189,7 @@ def settle(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Co
 
 
 def _tell(session: Session, harness: Runtime, current: dict[int, Alert], over: list[Any]) -> None:
-    """Write a message for each channel that has to know something new."""
+    """Queue a message for each channel that is out of date."""
     settings, alerts = harness.settings, harness.store.alerts
     told = alerts.told(session, [*current, *(row["id"] for row in over)])
     muted = alerts.muted(session, settings.service)
@@ -236,7 +235,7 @@ def _get_peak_title(row: Any) -> str:
 
 
 def mute(session: Session, store: Store, service: str, subject: str, by: str, reason: str, seconds: float) -> bool:
-    """Tell nobody of a subject for so long, `ALL` for every one; 0 ends that. False if there is no such cause."""
+    """Mute a subject, or `ALL`, for `seconds`. 0 ends the mute. Returns False for an unknown cause."""
     kind, _, number = subject.partition(":")
     if kind in ("cause", "surfaced"):
         if not store.causes.mute(session, service, int(number), by, reason, seconds):
@@ -248,7 +247,7 @@ def mute(session: Session, store: Store, service: str, subject: str, by: str, re
     return True
 
 
-#: What is said at the end of an alert, by its kind; for the others it is about dead letters.
+#: Closing messages by kind, for alerts that are not about dead letters.
 _OVER = {
     "blocked": "No key waits for a dead letter any more.",
     "inbox": "No job has waited for so long any more.",
@@ -342,7 +341,7 @@ def _of_inbox(session: Session, harness: Runtime) -> Iterator[Alert]:
 
 
 def _of_heartbeats(session: Session, harness: Runtime) -> Iterator[Alert]:
-    """Who was at work, and is not any more. Who never was is a matter for `harness check`."""
+    """Alert on processes whose heartbeats stopped. `harness check` reports those that never ran."""
     settings = harness.settings
     ages: dict[tuple[str, str], float] = {}
     for seen in harness.store.heartbeats.seen(session, settings.service):
@@ -383,7 +382,7 @@ def _see(settings: Settings, cause: Cause) -> str:
 
 
 def _where(settings: Settings, path: str, command: str) -> str:
-    """The page of the console, where there is one, and the command."""
+    """Return the console URL, if configured, and the command."""
     url = _url(settings, path)
     return f"{f'{url} or ' if url else ''}{command}"
 
@@ -398,15 +397,12 @@ def _many(count: int, noun: str) -> str:
 
 # -- delivery ----------------------------------------------------------------------------------------------------------
 
-#: The channels of each app that are being sent to.
+#: The running sender threads of each app, by channel.
 _sending: "WeakKeyDictionary[Runtime, dict[str, threading.Thread]]" = WeakKeyDictionary()
 
 
 def deliver(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]:
-    """Send what is due, to all channels at once; returns how many messages were `sent` and `failed` by now.
-
-    Each channel has a thread, so that a slow one holds up no other. Raises DatabaseUnavailable.
-    """
+    """Send due messages, one thread per channel, and count those `sent` and `failed` within the timeout."""
     settings = harness.settings
     sending = _sending.setdefault(harness, {})
     free = {each.label: each for each in settings.alerts if each.label not in sending}
@@ -425,7 +421,7 @@ def deliver(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]:
 
 
 def _send_all(harness: Runtime, channel: AlertChannel, deliveries: list[Delivery], counts: Counter[str]) -> None:
-    """Send them one after another. When the channel is down, or the lease runs out, the rest is left for later."""
+    """Send messages in order. Defer the rest if the channel is down or the lease is running out."""
     end, down = time.monotonic() + LEASE / 2, None
     try:
         for delivery in deliveries:
@@ -445,14 +441,14 @@ def _send_all(harness: Runtime, channel: AlertChannel, deliveries: list[Delivery
             if is_tried:
                 counts["failed" if error else "sent"] += 1
                 harness.events.emit(AlertSent(channel.label, error is not None, harness.settings.service))
-    except Exception as error:  # the lease ends, and they are sent again, with the same keys
+    except Exception as error:  # they are resent with the same keys when the lease expires
         log.warning("alerts: what became of messages to %s can't be noted: %s", channel.label, error)
     finally:
         _sending.get(harness, {}).pop(channel.label, None)
 
 
 def _attempt(channel: AlertChannel, delivery: Delivery) -> tuple[str | None, NotSent | None]:
-    """Send one message: what the channel calls the alert, or why it was not sent."""
+    """Send one message. Return the channel's reference for the alert, or the error."""
     try:
         return send(channel, delivery), None
     except NotSent as error:

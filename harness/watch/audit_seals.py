@@ -1,7 +1,7 @@
-"""The seals of the audit log: a chain of hashes that shows what was changed, deleted or put in afterwards.
+"""A hash chain that exposes modified, deleted and inserted audit entries.
 
-Each row has a seal, sha256 over the seal before it and the row's canonical bytes. docs/howto/audit.md has the exact
-rules, and a script that checks an export by them: change neither without the other.
+Each seal is a SHA-256 over the previous seal and the row. docs/howto/audit.md specifies the format and includes a
+verifier, so change both together.
 """
 
 import json
@@ -29,7 +29,7 @@ from harness.store.store import Store
 from harness.store.tables import Tables, tables_of
 
 log = logging.getLogger("harness.audit")
-# Celery's workers log warnings only, unless told otherwise. The heads must be in the log all the same.
+# Chain heads must be logged even at Celery's default level, WARNING.
 log.setLevel(logging.INFO)
 
 #: Rows that one transaction seals, or one query reads.
@@ -38,7 +38,7 @@ BATCH = 5000
 MOST = 50_000
 #: Seconds to wait for transactions that have written to the audit log and are still open.
 PATIENCE = 2.0
-#: Differences that are kept with their text; all are counted.
+#: Maximum number of differences described. All are counted.
 MOST_NAMED = 20
 #: No id is smaller.
 BEGIN = -(2**63)
@@ -46,10 +46,9 @@ BEGIN = -(2**63)
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A row of the audit log and its seal. `row` is None where the row is gone, `hash` where it has no seal.
+    """An audit row and its seal. `row` is None if deleted, and `hash` if unsealed.
 
-    `message`: the sha256 of what the log keeps of a dead letter, as it is now; None: it keeps nothing. `erased`: by
-    whom it was erased, and why.
+    `message` is the current SHA-256 of the retained message. `erased` names the actor and reason of an erasure.
     """
 
     id: int
@@ -71,9 +70,8 @@ def link(previous: bytes | None, row: dict[str, Any]) -> bytes:
     return sha256((previous or b"") + digest(row)).digest()
 
 
-# Whole rows, as PostgreSQL has them: a release that does not know a new column seals it all the same. `details` stays
-# text, so that nothing depends on how a language writes its numbers. OFFSET 0 has PostgreSQL look each id up: a join
-# could read the whole log for each page.
+# Read whole rows, so that columns from newer releases are sealed too. `details` stays text to avoid differences in
+# number formatting. OFFSET 0 forces an index lookup per ID instead of a join over the whole log.
 _PAGE = """
     SET LOCAL timezone = 'UTC';
     SELECT page.id, a.whole, s.previous, s.hash{columns}
@@ -92,7 +90,7 @@ _PAGE = """
     {joins}
     ORDER BY page.id
 """
-# With the messages. They are hashed where they lie: only their hashes are sent.
+# Messages are hashed on the server.
 _MESSAGES = {
     "columns": ", m.made, e.erased",
     "orphans": """UNION
@@ -114,7 +112,7 @@ _MESSAGES = {
 
 
 def _page(session: Session, tables: Tables, after: int, messages: bool = False) -> list[Entry]:
-    """The next rows and seals; with `messages`, which the schema must have, also what became of these."""
+    """Read the next rows and seals, and with `messages` the state of their retained messages."""
     names = {"log": tables.audit_log.fullname, "seals": tables.audit_seals.fullname}
     names["messages"] = tables.audit_messages.fullname
     more = {name: sql.format(**names) if messages else "" for name, sql in _MESSAGES.items()}
@@ -123,7 +121,7 @@ def _page(session: Session, tables: Tables, after: int, messages: bool = False) 
 
 
 def _filled(row: str | None) -> dict[str, Any] | None:
-    """The row without what is NULL: a column that is added later changes no seal."""
+    """Drop NULL columns, so that adding a column changes no seal."""
     if row is None:
         return None
     return {name: value for name, value in json.loads(row).items() if value is not None}
@@ -137,10 +135,7 @@ def _bytes(value: Any) -> bytes | None:
 
 
 def seal(database: Database, store: Store, most: int = MOST) -> int:
-    """Seal up to about `most` rows that have no seal; returns how many. The head of the chain goes to the log.
-
-    Any number may run at once: one of them seals, the others return 0. Raises DatabaseUnavailable.
-    """
+    """Seal up to about `most` rows, log the chain head and return their number. Concurrent callers return 0."""
     count, made = 0, BATCH
     while made == BATCH and count < most:
         with database.begin("seal") as session:
@@ -153,17 +148,17 @@ def seal(database: Database, store: Store, most: int = MOST) -> int:
 
 
 def _seal_batch(session: Session, tables: Tables) -> list[dict[str, Any]]:
-    """Seal the rows behind the last seal, in the order of their ids.
+    """Seal the rows after the last seal, in ID order.
 
-    Ids are given before the commit, so a row may appear behind younger ones. A row is sealed only when none with a
-    smaller id can come any more. So a row that appears among sealed ones was put in by hand.
+    IDs are assigned before commit, so a row is sealed only once no smaller ID can still appear. An unsealed row among
+    sealed ones therefore indicates tampering.
     """
     audit, seals = tables.audit_log, tables.audit_seals
     if not session.scalar(select(func.pg_try_advisory_xact_lock(func.hashtextextended(seals.fullname, 0)))):
         return []
     newest = select(seals.c.last_id, seals.c.hash).order_by(seals.c.last_id.desc()).limit(1)
     last, head = session.execute(newest).first() or (0, None)
-    # In this order. Whoever has a smaller id than `top` has committed by the end of the wait, and is seen by the page.
+    # Read `top` first: writers of smaller IDs have committed by the end of the wait.
     top = session.scalar(select(func.max(audit.c.id))) or 0
     complete = top <= last or _wait_for_writers(session, audit.fullname)
     made: list[dict[str, Any]] = []
@@ -188,7 +183,7 @@ _WRITERS = text("""
 
 
 def _wait_for_writers(session: Session, table: str) -> bool:
-    """Wait until those who write to the audit log now have ended. False if some are still open after PATIENCE."""
+    """Wait for the current audit writers to finish. Return False on timeout."""
     until, before = time.monotonic() + PATIENCE, None
     while before := [*session.execute(_WRITERS, {"table": table, "before": before}).scalars()]:
         if time.monotonic() > until:
@@ -198,7 +193,7 @@ def _wait_for_writers(session: Session, table: str) -> bool:
 
 
 def newest_head(database: Database, store: Store) -> tuple[int, str] | None:
-    """The newest sealed row and the hash of its seal. None: nothing is sealed. Raises DatabaseUnavailable."""
+    """Return the ID and hash of the newest seal, or None."""
     seals = tables_of(store.schema).audit_seals
     with database.begin("audit") as session:
         row = session.execute(select(seals.c.last_id, seals.c.hash).order_by(seals.c.last_id.desc()).limit(1)).first()
@@ -206,10 +201,7 @@ def newest_head(database: Database, store: Store) -> tuple[int, str] | None:
 
 
 class Sealer:
-    """Seals the log of an app, and brings the head of the chain to `harness_audit_head`, beside the log.
-
-    It does so when this process begins, after each of its seals, and again where that has failed.
-    """
+    """Seal the log and publish its head to `harness_audit_head`: at startup, after sealing and after a failure."""
 
     def __init__(self) -> None:
         self._owes = True
@@ -233,7 +225,7 @@ class Sealer:
 
 
 def _bring(place: str, head: str) -> None:
-    """Post the head to an address, or add it to a file as a line. A password in the address is sent as Basic."""
+    """POST the head to a URL, using its credentials for Basic auth, or append it to a file."""
     if place.startswith(("http://", "https://")):
         scheme, user, host = re.fullmatch(r"(https?://)(?:([^/@]*)@)?(.*)", place, re.DOTALL).groups()  # type: ignore
         headers = {"Content-Type": "application/json"}
@@ -252,11 +244,7 @@ def _bring(place: str, head: str) -> None:
 
 @dataclass
 class Findings:
-    """What `verify` found: rows that are `sealed`, rows that `wait` for their seal, the `head` of the chain.
-
-    `erased`: messages that were erased, each with a row that says so. `differences`: how many; `named`: the first of
-    them in words.
-    """
+    """The result of `verify`: row counts, the chain `head`, and the first `differences` described in `named`."""
 
     sealed: int = 0
     waiting: int = 0
@@ -273,7 +261,7 @@ class Findings:
 
 @contextmanager
 def reading(database: Database) -> Iterator[Session]:
-    """A transaction that sees rows and seals as they are at its start, however long it reads."""
+    """Open a read-only transaction with a stable snapshot."""
     with database.begin("audit") as session:
         session.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"))
         yield session
@@ -282,7 +270,7 @@ def reading(database: Database) -> Iterator[Session]:
 def chain(
     session: Session, store: Store, after: int = BEGIN, progress: Callable[[int], None] = lambda rows: None
 ) -> Iterator[Entry]:
-    """All rows and seals behind the id `after`, in their order. `progress` is told how many it has read."""
+    """Yield the rows and seals after an ID. `progress` receives the running count."""
     tables, rows, messages = tables_of(store.schema), 0, store.audit.has_messages(session)
     while page := _page(session, tables, after, messages):
         yield from page
@@ -297,11 +285,10 @@ def verify(
     progress: Callable[[int], None] = lambda rows: None,
     newest: int | None = None,
 ) -> Findings:
-    """Compare every row with its seal, and every seal with the one before. `heads` must be in the chain.
+    """Check each row against its seal, and each seal against its predecessor.
 
-    `newest`: only so many seals, and as many of the rows behind them: nobody may have sealed for long.
-
-    Who can write the tables can write a new chain over changed rows. Only a head that was kept elsewhere shows that.
+    `newest` limits the check to that many sealed and unsealed rows. `heads` must occur in the chain: only a head stored
+    elsewhere exposes a chain that was rewritten entirely.
     """
     found, missing, head = Findings(), dict.fromkeys(heads), None
     with reading(database) as session:
@@ -333,7 +320,7 @@ def verify(
 
 
 def _trouble(entry: Entry, head: bytes | None) -> str | None:
-    """How a row and its seal differ from what was sealed. `head`: the hash of the seal before."""
+    """Describe a mismatch between a row, its seal and the previous seal `head`."""
     if entry.hash is None and entry.row is None:
         return "there is a message, but no row"
     if entry.hash is None:
@@ -348,7 +335,7 @@ def _trouble(entry: Entry, head: bytes | None) -> str | None:
 
 
 def _trouble_of_message(entry: Entry) -> str | None:
-    """How the message that the row keeps differs from the one that it was written with."""
+    """Describe a change to a row's retained message."""
     sealed = None if entry.row is None else entry.row.get("message_sha256")
     if sealed == entry.message or entry.erased:
         return None

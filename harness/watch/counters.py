@@ -1,8 +1,7 @@
-"""What a worker counts: kept by its main process, told by its watch process, where `harness_metrics_port` is set.
+"""Worker metrics for `harness_metrics_port`, aggregated in the main process and served by the watch process.
 
-The main process learns what became of a job from the reply of the pool's process (`WorkerCounts.job`). Relay, receiver
-and pool send it what they do besides (`EventCounter`). It hands its totals on to the watch process. All this goes
-through pipes that never block: what does not fit now is sent later, so no count is lost for good.
+Job outcomes come from pool replies (`WorkerCounts.job`), other events from `EventCounter`. They travel through
+non-blocking pipes; anything that does not fit is sent later.
 """
 
 import json
@@ -19,9 +18,9 @@ from harness.core.outcome import Event
 
 #: Upper bounds of the histograms, in seconds. A last one, infinity, follows.
 BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0)
-#: The system writes so many bytes into a pipe at once, or none of them.
+#: Maximum size of an atomic pipe write.
 LONGEST_LINE = 4096
-#: An example's job id may be so long: OpenMetrics has 128 characters for name and value.
+#: Maximum job ID length in an exemplar. OpenMetrics allows 128 characters for name and value.
 LONGEST_ID = 100
 
 JOBS, RETRIES, DEATHS = "harness_jobs_total", "harness_job_retries_total", "harness_job_deaths_total"
@@ -36,13 +35,13 @@ RECLAIMED = "harness_reclaimed_entries_total"
 GATES, ALERTS = "harness_replay_gates_total", "harness_alert_messages_total"
 #: The histograms of a job: its delay, then its `Times`.
 OF_JOB = (DELAY, FENCE, HANDLER, COMMIT)
-#: What became of a dead letter whose gate was asked.
+#: Outcomes of a replay gate.
 ANSWERS = ("replayed", "not_yet", "surfaced", "failed")
 
-#: What a receiver of a stream says of entries that others had left, see `Reclaimed`.
+#: Outcomes for stream entries. See `Reclaimed`.
 TAKEN_OVER = ("reclaimed", "reprocessed_ok", "reprocessed_fail", "dead_lettered")
 
-#: So the consumers are counted together that the app has no job for.
+#: The label for consumers that are not jobs of this app.
 OTHERS = "others"
 #: A metric's name and the values of its labels.
 Key = tuple[str, ...]
@@ -50,7 +49,7 @@ Key = tuple[str, ...]
 
 @dataclass(slots=True)
 class Histogram:
-    """How many values there were up to each bound, and their sum. `examples`: of a bucket, job id, value and time."""
+    """Bucket counts and their sum. `examples` maps a bucket to a job ID, value and time."""
 
     counts: list[int] = field(default_factory=lambda: [0] * (len(BUCKETS) + 1))
     total: float = 0.0
@@ -93,7 +92,7 @@ class Counts:
         self.unsent.add(key)
 
     def send(self, pipe: "Pipe", *, forget: bool = False) -> None:
-        """Write what has changed until the pipe is full. `forget` it then: the reader adds it up."""
+        """Write changed values until the pipe is full. With `forget`, send deltas."""
         for key in list(self.unsent):
             if not pipe.write(self._line(key)):
                 return
@@ -103,7 +102,7 @@ class Counts:
                 self.histograms.pop(key, None)
 
     def read(self, pipe: "Pipe", *, add: bool = False) -> None:
-        """Take in what others have written: totals, or what is to be added to those that are here."""
+        """Read totals from the pipe, or deltas with `add`."""
         for key, value in pipe.read():
             if isinstance(value, list):
                 counts, total, examples = value
@@ -126,7 +125,7 @@ class Counts:
 
 
 class Pipe:
-    """Lines of JSON between processes that are forked from one. Neither end ever blocks."""
+    """A non-blocking pipe of JSON lines between forked processes."""
 
     def __init__(self) -> None:
         self.reader, self.writer = os.pipe()
@@ -134,7 +133,7 @@ class Pipe:
         os.set_blocking(self.writer, False)
 
     def write(self, line: bytes) -> bool:
-        """Write a whole line; False if the pipe is full. One that is too long is left out: its labels are absurd."""
+        """Write a line atomically, or return False if the pipe is full. Oversized lines are dropped."""
         if len(line) >= LONGEST_LINE:
             return True
         try:
@@ -144,7 +143,7 @@ class Pipe:
         return True
 
     def read(self) -> Iterator[Any]:
-        """All that has been written so far."""
+        """Yield all available lines."""
         rest = b""
         while True:
             try:
@@ -166,10 +165,10 @@ class WorkerCounts(Counts):
         super().__init__()
         self.service = service
         self.inward, self.outward = Pipe(), Pipe()
-        #: Of each consumer, in the order of `OF_JOB`; and whose have changed since the last hand-over.
+        #: Histograms per consumer, in `OF_JOB` order, and the consumers with unsent changes.
         self._histograms: dict[str, list[Histogram]] = {}
         self._measured: set[str] = set()
-        # A pool of threads replies from several of them.
+        # The threads pool replies concurrently.
         self._lock = threading.Lock()
 
     def job(
@@ -184,7 +183,7 @@ class WorkerCounts(Counts):
         redelivered: bool = False,
         held: bool = False,
     ) -> None:
-        """Count one delivery that has ended. `cause`: why it was deferred or is dead. `times`: see `Times`."""
+        """Count a finished delivery. `cause` is the reason for a retry or dead letter."""
         with self._lock:
             self.add((JOBS, self.service, consumer, outcome))
             if cause:
@@ -198,7 +197,7 @@ class WorkerCounts(Counts):
             histograms = self._histograms.get(consumer) or self._make_histograms(consumer)
             at, has_example = time.time(), len(job_id) <= LONGEST_ID
             for histogram, seconds in zip(histograms, (delay, *(times or ())), strict=False):
-                if seconds is not None:  # as `Histogram.add` does it; a call for each would cost as much again
+                if seconds is not None:  # inlined `Histogram.add`, because the call would double the cost
                     bucket = bisect_left(BUCKETS, seconds)
                     histogram.counts[bucket] += 1
                     histogram.total += seconds
@@ -212,10 +211,10 @@ class WorkerCounts(Counts):
         return made
 
     def pass_on(self, busy: int, size: int, *, works_itself: bool = False) -> None:
-        """Take in what the worker's other processes have counted, and hand all totals on to the watch process.
+        """Merge the other processes' counts and send the totals to the watch process.
 
-        Called from the event loop, every two seconds: the watch process knows by it that the loop turns. It may stand
-        still in a worker that `works_itself`, without a pool of processes or threads.
+        The event loop calls this every two seconds, which doubles as its liveness signal. A solo worker
+        (`works_itself`) may block the loop.
         """
         with self._lock:
             self.read(self.inward, add=True)
@@ -227,23 +226,20 @@ class WorkerCounts(Counts):
             self.send(self.outward)
 
     def connects(self) -> None:
-        """The event loop stands still until the broker answers, which is no fault of the worker."""
+        """Suspend the liveness check while the worker connects to the broker."""
         self.outward.write(json.dumps([[TURNED], MAY_STAND]).encode())
 
     def send_all_again(self) -> None:
-        """For a new watch process, which knows nothing."""
+        """Resend every total to a restarted watch process."""
         self.unsent = {*self.numbers, *self.histograms}
 
 
-#: Not a metric: when the event loop has turned last (`time.monotonic()`, the same in all processes), or MAY_STAND.
+#: Not a metric: the monotonic time of the event loop's last tick, or MAY_STAND.
 TURNED, MAY_STAND = "turned", -1.0
 
 
 class EventCounter:
-    """A subscriber of a worker's events. Its processes send what they count to the main one, which adds it up.
-
-    What does not fit into the pipe goes with the next event of the process.
-    """
+    """Count events and send the deltas to the worker's main process. Overflow is sent with the next event."""
 
     def __init__(self, pipe: Pipe) -> None:
         self.pipe, self.counts = pipe, Counts()

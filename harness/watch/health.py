@@ -1,7 +1,4 @@
-"""How a service stands: can its jobs run, and does what runs beside the workers do its work?
-
-`look` asks the servers. `celery -A app harness health` prints what it finds; a worker's port answers /ready with it.
-"""
+"""Health checks, used by `harness health` and a worker's /ready endpoint."""
 
 from dataclasses import dataclass
 
@@ -16,15 +13,15 @@ from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, receiver_of
 from harness.store.revisions import VERSION_TABLE, SchemaStatus, status_of
 from harness.watch.alerts import ALERTING
 
-#: Seconds for a connection to a server, and for each statement.
+#: Connection and statement timeout in seconds.
 PATIENCE = 2
-#: Who was seen in the last so many seconds is at work.
+#: Maximum age of a healthy heartbeat, in seconds.
 FRESH = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One thing that a service needs. `text` says how it stands, without any password."""
+    """The health of one component. `text` contains no passwords."""
 
     name: str
     well: bool
@@ -32,7 +29,7 @@ class Part:
 
 
 def look(harness: Runtime) -> list[Part]:
-    """Database, tables, relay, a receiver for each source, broker. What can't be known counts as not well."""
+    """Check the database, tables, relay, receivers, alert loop and broker. Unknown counts as unhealthy."""
     database = harness.database.clone(connect_timeout=PATIENCE)
     try:
         with database.begin("health") as session:

@@ -1,7 +1,4 @@
-"""The metrics of a service's tables and queues, read when somebody asks for them.
-
-Begin with `ServiceMetrics`, which prometheus_client calls at each scrape. That library comes with the extra `metrics`.
-"""
+"""Prometheus metrics for a service's tables and queues, read at scrape time. Requires the `metrics` extra."""
 
 import asyncio
 import logging
@@ -35,23 +32,23 @@ from harness.watch.counters import OTHERS
 
 log = logging.getLogger("harness")
 
-#: Seconds for which a scrape is kept: whoever asks again meanwhile is answered from memory.
+#: Seconds for which a scrape is cached.
 KEPT = 3.0
-#: Seconds that a scrape waits for PostgreSQL and the broker, both at once. Prometheus gives up after ten.
+#: Scrape timeout in seconds. Prometheus's default is ten.
 PATIENCE = 8.0
-#: Seconds for a connection to either of them, and for each statement.
+#: Connection and statement timeouts in seconds.
 CONNECTED_WITHIN, READ_WITHIN = 2, 5
 #: The statuses of an open dead letter. One that is replayed is open until its job has succeeded.
 OPEN_STATUSES = ("pending_review", "replayed")
-#: A heartbeat of the last so many seconds means that its process is at work.
+#: Maximum age of a live worker's heartbeat, in seconds.
 ALIVE = 60.0
-#: So many consumers are named that the app has no job for; the others are counted together.
+#: Maximum number of unknown consumers with their own label.
 MOST_OTHERS = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """One metric. `part`: which part of a scrape reads it, a table or the queues; a part that fails is left out."""
+    """A metric definition. `part` is the table or queue source that it is read from."""
 
     name: str
     part: str
@@ -59,7 +56,7 @@ class Figure:
     text: str
 
     def family(self) -> CounterMetricFamily | GaugeMetricFamily:
-        """The metric without any value."""
+        """Return an empty metric family."""
         if self.name.endswith("_total"):
             return CounterMetricFamily(self.name, self.text, labels=self.labels)
         unit = "seconds" if self.name.endswith("_seconds") else ""
@@ -186,7 +183,7 @@ Sample = tuple[Figure, tuple[str, ...], float]
 
 @dataclass
 class Answers:
-    """What one scrape has got so far. `read`: the parts that are complete; `errors`: why others are not."""
+    """A scrape's partial results: the completed parts in `read`, and `errors` for the others."""
 
     samples: list[Sample] = field(default_factory=list)
     read: set[str] = field(default_factory=set)
@@ -194,10 +191,7 @@ class Answers:
 
 
 class ServiceMetrics(Collector):
-    """The metrics of one app's service, to be registered with a registry of prometheus_client.
-
-    Each scrape reads the tables and asks the broker. What does not answer in time is left out, and counted as failed.
-    """
+    """A prometheus_client collector for one service. Parts that time out are omitted and counted as failures."""
 
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
@@ -211,11 +205,11 @@ class ServiceMetrics(Collector):
         self._imported = False
 
     def describe(self) -> Iterable[Metric]:
-        """The metrics without values: a registry wants to know the names, and must not cause a scrape for it."""
+        """Return the metric names without triggering a scrape."""
         return [figure.family() for figure in FIGURES]
 
     def collect(self) -> Iterable[Metric]:
-        """The metrics with their values, at most `KEPT` seconds old."""
+        """Return the metrics, at most `KEPT` seconds old."""
         with self._lock:
             if time.monotonic() >= self._kept_until:
                 self._import_jobs()
@@ -224,7 +218,7 @@ class ServiceMetrics(Collector):
             return self._kept
 
     def _import_jobs(self) -> None:
-        """Know every job of the app: a process that only sends some of them has not imported the others."""
+        """Import all jobs, which a producer may not have done."""
         if self._imported:
             return
         self._imported = True
@@ -266,30 +260,30 @@ class ServiceMetrics(Collector):
 
 
 class Asked:
-    """A server that is asked in a thread, so that nobody waits for one that does not answer."""
+    """Query a server in a thread, so that an unresponsive one cannot block the scrape."""
 
     def __init__(self, ask: Callable[[Answers], None]) -> None:
         self.ask = ask
         self._thread: threading.Thread | None = None
 
     def begin(self, answers: Answers) -> None:
-        """Ask, unless it still has to answer an earlier scrape."""
+        """Start the query, unless an earlier one is still running."""
         if self._thread is None or not self._thread.is_alive():
             self._thread = threading.Thread(target=self.ask, args=(answers,), daemon=True, name="harness-metrics")
             self._thread.start()
 
     def wait(self, end: float) -> None:
-        """Wait for the answer, at most until `end`."""
+        """Wait for the result until `end`."""
         assert self._thread is not None
         self._thread.join(max(0.0, end - time.monotonic()))
 
 
 class Tables:
-    """Reads the tables, each in a transaction of its own: one that takes too long keeps no other from being read."""
+    """Read each table in its own transaction, so that a slow one does not affect the others."""
 
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
-        #: What may take long comes last.
+        #: Slowest last.
         self.parts = {
             "presence": self._heartbeats,
             "processed_jobs": self._fences,
@@ -301,7 +295,7 @@ class Tables:
         }
 
     def __call__(self, answers: Answers) -> None:
-        """Add what each table has to `answers`."""
+        """Add each table's samples to `answers`."""
         try:
             for part, read in self.parts.items():
                 try:
@@ -317,7 +311,7 @@ class Tables:
                 answers.samples += samples
                 answers.read.add(part)
         finally:
-            self._database.dispose()  # a new connection shows at once whether the server is there
+            self._database.dispose()  # a fresh connection detects an outage immediately
 
     @cached_property
     def _database(self) -> Database:
@@ -401,22 +395,22 @@ class Tables:
         return self.harness.settings.service
 
     def _named(self, seen: Iterable[str]) -> list[str]:
-        """The consumers that get metrics of their own. A task that nobody knows may have any name, and come often."""
+        """Return the consumers that get their own label, bounding the cardinality of unknown tasks."""
         own = {job.consumer for job in self.harness.jobs().values()}
         own |= {source.spec.consumer for source in self.harness.sources.values()}
         return sorted(own.union(sorted(set(seen) - own)[:MOST_OTHERS]))
 
 
 class Queues:
-    """Asks the broker how many messages wait."""
+    """Read queue depths from the broker."""
 
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
         self._seen: dict[str, float] = {}
-        """Since when each source has had messages that should not be there (`time.monotonic()`)."""
+        """The monotonic time since which each source has had a backlog."""
 
     def __call__(self, answers: Answers) -> None:
-        """Add what waits in each queue to `answers`. A queue that can't be asked keeps no other from being asked."""
+        """Add each queue's samples to `answers`. A failing queue does not affect the others."""
         service, samples, refused = self.harness.settings.service, list[Sample](), list[str]()
         try:
             asked: list[tuple[Figure, tuple[str, ...]]] = [(QUEUE, (service, name)) for name in self._of_jobs()]
@@ -463,7 +457,7 @@ class Queues:
         for task in self.harness.tasks():
             try:
                 queue = app.amqp.router.route(dict(task._get_exec_options()), task.name, task_type=task).get("queue")
-            except Exception as error:  # a router of the project, which may look at the arguments
+            except Exception as error:  # a custom router may need the arguments
                 log.debug("metrics: no queue is known for %s: %r", task.name, error)
                 continue
             if queue is not None:
@@ -476,37 +470,37 @@ def _first_line(error: BaseException) -> str:
 
 
 def exposition(metrics: ServiceMetrics, *, openmetrics: bool = False) -> bytes:
-    """The metrics as text, in Prometheus' own format or as OpenMetrics."""
+    """Render the metrics in Prometheus or OpenMetrics format."""
     encode, _ = choose_encoder("application/openmetrics-text" if openmetrics else "")
     return encode(metrics)
 
 
 def start_server(metrics: ServiceMetrics, host: str, port: int) -> WSGIServer:
-    """Answer with the metrics, in threads, until its `shutdown()`. Raises OSError if the port can't be had."""
+    """Serve the metrics in threads until `shutdown()`. Raises OSError if the port is unavailable."""
     server, _ = start_http_server(port, host, _registry(metrics))
     return server
 
 
 def wsgi_app(harness: Runtime) -> Any:
-    """A WSGI app that answers with the metrics, to be mounted in Flask or Django."""
+    """Return a WSGI app that serves the metrics, for Flask or Django."""
     return make_wsgi_app(_registry(ServiceMetrics(harness)))
 
 
 def _registry(metrics: ServiceMetrics) -> CollectorRegistry:
-    """It has these metrics and nothing else: none of the process that answers."""
+    """Return a registry without the default process metrics."""
     made = CollectorRegistry()
     made.register(metrics)
     return made
 
 
 class AsgiApp:
-    """An ASGI app that answers with the metrics, to be mounted in FastAPI or Starlette."""
+    """An ASGI app that serves the metrics, for FastAPI or Starlette."""
 
     def __init__(self, harness: Runtime) -> None:
         self.metrics = ServiceMetrics(harness)
         self._answer = make_asgi_app(_registry(self.metrics))
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        # In a thread: the event loop must not wait for the servers. The answer is then made from memory.
+        # Scrape in a thread to keep the event loop free. The response then uses the cached result.
         await asyncio.to_thread(self.metrics.collect)
         await self._answer(scope, receive, send)

@@ -1,7 +1,6 @@
-"""The port of a worker (`harness_metrics_port`): what the worker has counted, and its health for container probes.
+"""A worker's `harness_metrics_port`, served from memory by its watch process.
 
-Its watch process answers, from memory. /metrics: the counts; the figures of tables and queues come from `harness
-metrics` alone. /live: the worker's event loop has turned lately. /ready: the service's jobs can run here.
+/metrics has the worker's counters, /live checks its event loop, and /ready checks the service's health.
 """
 
 import json
@@ -27,15 +26,15 @@ from harness.watch.metrics import Figure
 
 log = logging.getLogger("harness")
 
-#: Seconds after which an event loop that has not turned is no longer live.
+#: Seconds without an event loop tick after which /live fails.
 STUCK = 60.0
-#: How often, in seconds, the servers are asked for /ready, and when an answer is too old.
+#: Interval and maximum age of the /ready checks, in seconds.
 LOOK_EVERY, LOOKED_WITHIN = 10.0, 60.0
-#: Seconds until a port that somebody else has is tried again.
+#: Seconds between attempts to bind a port that is in use.
 TAKEN = 15.0
 
 OUTCOMES = ("completed", "duplicate", "stale", "deferred", "dead")
-#: Why a job may be tried again.
+#: Retry reasons.
 RETRIED = (Kind.transient, Kind.retry_later, Kind.not_ready, Kind.crashed, Kind.timed_out)
 _JOB = ("service", "consumer")
 FIGURES = (
@@ -77,7 +76,7 @@ HISTOGRAMS = (*counters.OF_JOB, counters.RELAY_DELAY, counters.SOURCE_DELAY)
 
 
 class WorkerMetrics(Collector):
-    """The counts of one worker. Each label set that its app knows is there from the start."""
+    """Collect one worker's counters. Known label sets start at zero."""
 
     def __init__(self, harness: Runtime, counts: Counts, lock: threading.Lock) -> None:
         self.counts, self._lock = counts, lock
@@ -106,7 +105,7 @@ def _family(figure: Figure) -> CounterMetricFamily | GaugeMetricFamily | Histogr
 
 
 def _buckets(found: Histogram) -> Iterator[Any]:
-    """Upper bound and number of values up to it, with an example where there is one."""
+    """Yield cumulative buckets, with exemplars where available."""
     count = 0
     for bucket, bound in enumerate((*map(str, BUCKETS), "+Inf")):
         count += found.counts[bucket]
@@ -138,7 +137,7 @@ def _known(harness: Runtime) -> Iterator[Key]:
 
 
 class Port:
-    """Answers for one worker, in threads, until the process ends. `pipe` brings the worker's counts."""
+    """Serve one worker's endpoints in threads. `pipe` delivers its counters."""
 
     def __init__(self, harness: Runtime, pipe: Pipe) -> None:
         self.harness, self.pipe, self.counts = harness, pipe, Counts()
@@ -150,7 +149,7 @@ class Port:
         self._metrics = make_wsgi_app(registry)
 
     def open(self) -> None:
-        """Begin to answer. A port that is taken is tried again, until it is free."""
+        """Start serving, retrying until the port is free."""
         for work in (self._read, self._look, self._serve):
             threading.Thread(target=work, daemon=True, name=f"harness-port{work.__name__}").start()
 
@@ -198,7 +197,7 @@ class Port:
         return [json.dumps(body).encode() + b"\n"]
 
     def is_live(self) -> tuple[bool, str]:
-        """Has the worker's event loop turned lately? It may stand still while the worker starts or connects."""
+        """Return whether the event loop has run recently. It may block during startup and reconnection."""
         turned = self.counts.numbers.get((TURNED,), MAY_STAND)
         if turned == MAY_STAND:
             return True, "it may stand still: the worker connects to the broker, or runs a job in this process"
@@ -212,4 +211,4 @@ class _Server(ThreadingMixIn, WSGIServer):
 
 class _Silent(WSGIRequestHandler):
     def log_message(self, format: str, *args: Any) -> None:
-        """Probes come every few seconds."""
+        """Suppress the access log, which probes would flood."""
