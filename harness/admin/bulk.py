@@ -89,7 +89,7 @@ def cancel_act(
     """Stop an operation, leaving its remaining dead letters open. Raises Ended if it is not running."""
     with database.begin("bulk") as session:
         if not store.bulk.stop(session, service, act_id, ActState.cancelled):
-            raise Ended(f"The act {act_id} does not run any more.")
+            raise Ended(f"Bulk operation {act_id} is not running.")
         then(session)
 
 
@@ -164,7 +164,7 @@ def _together(database: Database, store: Store, service: str, events: Events, ac
             store.fence.bound_waits(session, WAIT_MS_OF_MANY)
             letters = store.bulk.take(session, act.id, most)
             if letters is None:
-                raise Ended("The act has ended.")
+                raise Ended("The bulk operation has ended.")
             ids = [letter.id for letter in letters]
             if not ids:
                 return 0
@@ -184,7 +184,7 @@ def _together(database: Database, store: Store, service: str, events: Events, ac
                 store.dead_letters.discard(session, ids, actor=act.actor, reason=reason)
             store.bulk.note_all(session, act.id, ids, str(Result.replayed if replays else Result.discarded))
     except DBAPIError as error:  # a lock timed out; handling them individually isolates it
-        log.info("bulk act %d: not together: %s", act.id, error.orig)
+        log.info("bulk operation %d: batch failed: %s", act.id, error.orig)
         return 0
     for key in {letter.ordering_key for letter in letters} - {None}:
         store.wake.next_of(database, service, key)
@@ -198,7 +198,7 @@ def _turn(
 ) -> None:
     def note(session: Session, result: Result) -> None:
         if not store.bulk.note(session, act.id, letter_id, str(result)):
-            raise Ended("The act has ended.")
+            raise Ended("The bulk operation has ended.")
 
     where = (database, store, service, letter_id, act.actor, events)
     try:
@@ -210,7 +210,7 @@ def _turn(
         raise
     except Exception as error:  # one failure must not block the rest
         if not isinstance(error, Refused):
-            log.warning("bulk act %d: dead letter %d: %s: %s", act.id, letter_id, type(error).__name__, error)
+            log.warning("bulk operation %d: dead letter %d: %s: %s", act.id, letter_id, type(error).__name__, error)
         with database.begin("bulk") as session:
             if not store.bulk.note(session, act.id, letter_id, "refused", str(error)[:1000]):
-                raise Ended("The act has ended.") from error
+                raise Ended("The bulk operation has ended.") from error

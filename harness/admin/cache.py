@@ -27,7 +27,7 @@ class _Answer:
     until: float = -inf
 
 
-class Recent:
+class QueryCache:
     """Recent results by key. Keys must include the caller's rights."""
 
     def __init__(self) -> None:

@@ -46,11 +46,11 @@ def cancel(
         store.fence.bound_waits(session, WAIT_MS)
         state = lock_fence(session, store, row.key, WAIT_MS)
         if state is FenceState.CLAIMED:
-            raise NotWaiting(f"Job {row.job_id} is at work outside of the database: its call can't be taken back.")
+            raise NotWaiting(f"Job {row.job_id} is making an external call and cannot be cancelled.")
         known = None if state is FenceState.DONE else store.inbox.find(session, row.key)
         held = known and store.inbox.lock(session, row.key, known.generation)
         if held is None:
-            raise NotWaiting(f"Job {row.job_id} does not wait any more. What became of it: {look}")
+            raise NotWaiting(f"Job {row.job_id} does not wait any more. See: {look}")
         if held.letter_id is None and store.dead_letters.open_of(session, row.key) is not None:
             # This row has different arguments, but the open dead letter would keep the first message.
             raise NotWaiting(f"Job {row.job_id} is dead already. To see it: {look}")
@@ -75,7 +75,7 @@ def cancel(
     except DBAPIError as error:
         if not is_lock_timeout(error):
             raise
-        raise JobBusy(f"Job {row.job_id} is at work: its rows were locked for {WAIT_MS / 1000:g} s.") from error
+        raise JobBusy(f"Job {row.job_id} is running: its rows were locked for {WAIT_MS / 1000:g} s.") from error
     assert isinstance(ended, Dead), "`take` has the fence and the row"
     report(database, store, events, event_of(row.arrival, ended))
     if row.position is not None and row.ordering_key is not None:

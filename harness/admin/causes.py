@@ -167,7 +167,7 @@ class CauseReader:
         rows = self.reader.dead_letters(which, limit=1, look=False).rows
         return (rows[0].error_message or "")[:LONGEST_MESSAGE] if rows else ""
 
-    # -- for who does not see every level ------------------------------------------------------------------------------
+    # -- limited clearance ---------------------------------------------------------------------------------------------
 
     def _rows(self) -> list[Row]:
         """Return the visible open dead letters."""

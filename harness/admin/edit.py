@@ -35,7 +35,7 @@ from harness.store.fence import FenceState
 from harness.store.inbox import Arrival
 
 #: Headers that are not copied to the new message.
-_OF_OLD = ("eta", "expires", "compression", "argsrepr", "kwargsrepr", "retries")
+_DROPPED_HEADERS = ("eta", "expires", "compression", "argsrepr", "kwargsrepr", "retries")
 
 
 class NotToEdit(Refused):
@@ -129,7 +129,7 @@ def edit(
         if locked.done:
             raise NotToEdit(f"The job of dead letter {letter_id} has succeeded meanwhile. A replay only closes it.")
         if seen is not None and (letter.replays, letter.status) != (seen, "pending_review"):
-            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by somebody else.")
+            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by another operator.")
         shown = build_form(harness, letter).values
         arrival = _changed(harness, letter, arguments, shown)
         store.fence.set_state(session, letter.key, FenceState.DEAD, store.remember(letter.task))
@@ -203,7 +203,7 @@ def _payload(harness: Runtime, letter: DeadLetter) -> tuple[Sequence[Any], Mappi
         args, kwargs, embed = payload_of(letter.message, harness.accepts)
         return list(args), dict(kwargs), embed
     except Exception as error:
-        text = "Its message can't be read, so there is nothing to change. Have its sender send it again, then discard."
+        text = "Its message can't be read, so there is nothing to change. Have the producer resend it, then discard."
         raise NotToEdit(text) from error
 
 
@@ -257,7 +257,7 @@ def _changed(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any],
     serializer = registry.type_to_name.get(letter.message.content_type, "json")
     content_type, encoding, body = dumps([list(args), dict(kwargs), embed], serializer=serializer)
     now = datetime.now(UTC).isoformat(timespec="milliseconds")
-    headers = {name: value for name, value in letter.message.headers.items() if name not in _OF_OLD}
+    headers = {name: value for name, value in letter.message.headers.items() if name not in _DROPPED_HEADERS}
     if hidden := {name for name, value in shown.items() if MASK in repr(value)}:
         public = _call(spec.signature, {name: MASK if name in hidden else value for name, value in arguments.items()})
         headers |= {"argsrepr": saferepr(public[0], harness.app.amqp.argsrepr_maxsize)}

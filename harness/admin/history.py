@@ -117,7 +117,7 @@ def waiting(
             "paused": None,
         }
         if row["relay_error"] == PAUSED:
-            holds = next((str(pause) for pause in pauses if pause.holds(row)), "it goes on soon after a pause")
+            holds = next((str(pause) for pause in pauses if pause.holds(row)), "resuming after a pause")
             row |= {"paused": holds, "waits_for": holds}
         key = row["ordering_key"]
         if row["relay_error"] != WAITS_ITS_TURN or key is None:

@@ -67,7 +67,7 @@ def prune(
         raise ConfigError(
             f"processed_ttl = {processed_ttl:g} s and dead_letters_ttl = {dead_letters_ttl:g} s are refused. "
             "Both are a day at least: without its fence a late delivery would run its job again, and without the dead "
-            "letter nobody could tell what was done about it."
+            "letter its history would be lost."
         )
     run = _Run(
         database, store, service, timedelta(seconds=processed_ttl), timedelta(seconds=dead_letters_ttl), progress, actor
@@ -231,7 +231,7 @@ class _Run:
         except Exception as error:
             log.log(
                 logging.INFO if quiet else logging.ERROR,
-                "prune: %s can't be deleted, going on with the rest: %s",
+                "prune: %s can't be deleted, continuing: %s",
                 what,
                 error,
                 exc_info=not quiet,

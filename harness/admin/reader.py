@@ -328,7 +328,7 @@ class Reader(Scope):
         return [row if self.may(Permission.view_payload, row["tenant"]) else row | hidden for row in rows]
 
     def waits(self) -> dict[str, Any]:
-        """Count waiting jobs by what they wait for. Empty with limited clearance, as counts would disclose hidden jobs."""
+        """Count waiting jobs by state. Empty with limited clearance, as counts would disclose hidden jobs."""
         self.need(Permission.view)
         if not self.sees_all_levels:
             return {}

@@ -102,7 +102,7 @@ def replay(
         if locked.done:
             _resolve(store, locked, actor, reason)
         elif _has_changed(locked.letter, seen):
-            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by somebody else.")
+            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by another operator.")
         elif locked.letter.has_no_message:
             raise NoMessage(
                 f"Dead letter {letter_id} is a next step of which no message could be made: nothing can be replayed. "
@@ -110,7 +110,7 @@ def replay(
                 f"harness dead-letters show {letter_id}"
             )
         else:
-            _give_back(store, locked, actor, reason, to or Destination())
+            _requeue(store, locked, actor, reason, to or Destination())
         if then is not None:
             then(locked.session, Result.resolved if locked.done else Result.replayed)
     _wake_key(database, store, locked.letter)
@@ -120,7 +120,7 @@ def replay(
     return Result.replayed
 
 
-def _give_back(store: Store, locked: Locked, actor: str, reason: str | None, to: Destination) -> None:
+def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: Destination) -> None:
     letter, session = locked.letter, locked.session
     failpoint("replay_held", letter.job_id)
     arrival, changes = _redirected(letter.arrival, to)
@@ -183,7 +183,7 @@ def discard(
         if locked.done:
             _resolve(store, locked, actor, reason)
         elif _has_changed(locked.letter, seen):
-            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by somebody else, and failed again.")
+            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by another operator, and failed again.")
         else:
             # Restart the retention period. The process that wrote the fence may not have known `remember=`.
             remember = store.remember(locked.letter.task)
@@ -206,7 +206,7 @@ def _has_changed(letter: DeadLetter, seen: int | None) -> bool:
 def check_reason(reason: str) -> str:
     """Return the stripped reason. Raises ReasonMissing if it is empty."""
     if not reason or not reason.strip():
-        raise ReasonMissing("A dead letter is discarded only with a reason. Say why its job need not run.")
+        raise ReasonMissing("A reason is required for the audit log.")
     return reason.strip()
 
 
@@ -370,7 +370,7 @@ def lock_dead_letter(
         if not is_lock_timeout(error):
             raise
         raise JobBusy(
-            f"The job of dead letter {letter_id} is at work: its rows were locked for {wait_ms / 1000:g} s. Try again "
+            f"The job of dead letter {letter_id} is running: its rows were locked for {wait_ms / 1000:g} s. Try again "
             "later."
         ) from error
 
@@ -466,7 +466,7 @@ def _sweep_one(
         letter = store.dead_letters.claim(session, job.service, letter_id)
         if letter is None:
             return "skipped"
-        if why := _needs_a_person(session, job, letter):
+        if why := _get_review_reason(session, job, letter):
             return _surface(database, store, letter, actor, why)
         try:
             arguments = arguments_of(job, letter.message, decode)
@@ -485,7 +485,7 @@ def _sweep_one(
             return "skipped"
 
 
-def _needs_a_person(session: Session, job: JobSpec, letter: DeadLetter) -> str | None:
+def _get_review_reason(session: Session, job: JobSpec, letter: DeadLetter) -> str | None:
     """Return why the sweep must leave this dead letter to an operator, or None."""
     if letter.reason is Reason.outcome_unknown:
         return "its call may have taken effect: no machine may make it again (outcome_unknown)"

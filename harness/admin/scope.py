@@ -14,7 +14,7 @@ from sqlalchemy import insert, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.admin.cache import GRACE, Recent
+from harness.admin.cache import GRACE, QueryCache
 from harness.admin.clearance import Clearance, JobData
 from harness.admin.errors import Forbidden, NotFound, QueryTimeout, requiring_audit
 from harness.admin.identity import HIGHEST, Identity, Permission
@@ -53,7 +53,7 @@ class Scope:
         harness: Runtime,
         identity: Identity,
         database: Database | None = None,
-        recent: Recent | None = None,
+        recent: QueryCache | None = None,
         *,
         timeout: int = TIMEOUT,
     ) -> None:
@@ -195,9 +195,10 @@ class Scope:
         return found[:limit]
 
     def _audit_read(self, session: Session, letter: DeadLetter, *, reveal: bool = False) -> None:
-        details = {"status": letter.status, "reason": str(letter.reason)}
         action = Action.revealed if reveal else Action.viewed
-        self.store.dead_letters.acted(session, letter, self.identity.name, action, **details)
+        self.store.dead_letters.acted(
+            session, letter, self.identity.name, action, str(letter.reason), status=letter.status
+        )
 
     def _audit_list(
         self, session: Session, key: str, rows: Iterable[tuple[str | None, Any]], *, reveal: bool = False

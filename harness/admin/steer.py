@@ -74,11 +74,11 @@ def pause(
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
     if not reason.strip():
-        raise ReasonMissing("Nothing is paused without a reason. Say why it has to wait.")
+        raise ReasonMissing("A reason is required to pause.")
     if rate is not None and (what is not What.job or not 0 < rate < 1e6):
-        raise Refused("Only a job can be slowed down, to more than 0 a second.")
+        raise Refused("rate applies only to jobs, and must be between 0 and 1,000,000 per second.")
     if not name or len(name) > LONGEST:
-        raise Refused(f"A name has 1 to {LONGEST} characters.")
+        raise Refused(f"The name must have 1 to {LONGEST} characters.")
     if what is What.job and name not in harness.app.tasks:
         raise Refused(f"The app has no job {name!r}. To list them: celery -A yourapp inspect registered")
     with harness.database.begin("pause") as session:
@@ -121,7 +121,7 @@ def resume(
         NothingToResume: There is no such pause.
     """
     if not 0 < rate < 1e6:
-        raise Refused("The rate is more than 0 jobs a second.")
+        raise Refused("rate must be between 0 and 1,000,000 per second.")
     with harness.database.begin("resume") as session:
         _need_table(harness, session)
         ended = harness.store.pauses.end(session, harness.settings.service, what, name, rate=rate)
@@ -296,17 +296,15 @@ def cancel(
         Refused: The reason is empty, or the job is not waiting or has callbacks.
     """
     if not reason.strip():
-        raise ReasonMissing("No job is cancelled without a reason. Say why it must not run.")
+        raise ReasonMissing("A reason is required to cancel a job.")
     with harness.database.begin("cancel") as session:
         find = partial(harness.store.inbox.rows_of, session, harness.settings.service, job_id)
         rows = [row for row in find(tenants) if task in (None, row.task)]
         is_shared = len(find()) > len(rows)
     name = quote_positional(job_id)
     if not rows:
-        raise NotInInbox(
-            f"Job {escape(job_id)} does not wait in the inbox. What became of it: celery -A yourapp harness job {name}"
-        )
-    if any(_tells_others(harness, row) for row in rows):
+        raise NotInInbox(f"Job {escape(job_id)} does not wait in the inbox. See: celery -A yourapp harness job {name}")
+    if any(_has_callbacks(harness, row) for row in rows):
         raise Refused(
             f"Job {escape(job_id)} has callbacks or is part of a chord, which only a worker can notify. Run "
             f"`celery -A yourapp control revoke {name}`, then celery -A yourapp harness inbox now {name}"
@@ -320,7 +318,7 @@ def cancel(
     return dead
 
 
-def _tells_others(harness: Runtime, row: InboxRow) -> bool:
+def _has_callbacks(harness: Runtime, row: InboxRow) -> bool:
     """Return whether the job has callbacks. False if its message cannot be decoded."""
     try:
         payload = payload_of(row.message, harness.accepts)
@@ -334,7 +332,7 @@ def _tells_others(harness: Runtime, row: InboxRow) -> bool:
 
 
 #: Number of past due times checked to find an entry's last run.
-LOOKED_BACK = 20
+LOOKBACK = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -375,7 +373,7 @@ def _due_before(harness: Runtime, when: Any, now: datetime) -> list[datetime]:
     found: list[datetime] = []
     with suppress(Exception):  # a custom schedule class
         when = maybe_schedule(when, app=harness.app)
-        while len(found) < LOOKED_BACK:
+        while len(found) < LOOKBACK:
             now = due_time(when, now - timedelta(days=366), now).astimezone(UTC)
             found.append(now)
             now -= timedelta(microseconds=1)

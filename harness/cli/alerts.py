@@ -34,7 +34,7 @@ def alerts() -> None:
 
 
 @alerts.command("list", epilog="Exit codes: 0 done, also if there is none; 1 error; 2 wrong usage.")
-@click.option("--closed", is_flag=True, help="Also those that are over.")
+@click.option("--closed", is_flag=True, help="Include resolved alerts.")
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @json_option
 def list_(closed: bool, limit: int, as_json: bool) -> None:
@@ -53,7 +53,7 @@ def list_(closed: bool, limit: int, as_json: bool) -> None:
             [
                 (
                     (str(alert["id"]), moment(alert["opened_at"]), alert["title"]),
-                    [*map(_delivery, alert["deliveries"])] or ["nobody was told"],
+                    [*map(_delivery, alert["deliveries"])] or ["no channel was notified"],
                 )
                 for alert in found
             ],
@@ -83,13 +83,13 @@ def retry(ids: tuple[int, ...]) -> None:
         count = harness.store.alerts.retry(session, harness.settings.service, ids)
     if not count:
         refuse("Nothing waits to be sent.", NOTHING)
-    write_line(f"{many(count, 'message')} due: a worker sends them now, or whoever runs the `watch` command")
+    write_line(f"{many(count, 'message')} due: the watch process will send them")
 
 
 @alerts.command("mute", epilog=EXIT_CODES)
 @ids_argument
 @click.option("--for", "seconds", type=Duration(), required=True, help="For how long: 30m, 2h, 1d.")
-@click.option("--reason", required=True, help="Why, for those who wonder about the silence.")
+@click.option("--reason", required=True, help="The reason, for the audit log.")
 @actor_option
 def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
     """Mute the alerts ID..., or all alerts, for a time.
@@ -141,7 +141,7 @@ def test(channel: str) -> None:
         "subject": "test",
         "severity": "normal",
         "title": f"{harness.settings.service}: a test",
-        "text": "Somebody has tried whether alerts arrive here. They do. There is nothing to do.",
+        "text": "This is a test alert. No action is needed.",
         "count": 0,
         "url": harness.settings.console_url,
         "at": datetime.now(UTC).isoformat(),

@@ -44,7 +44,9 @@ class Hash(click.ParamType):  # type: ignore[type-arg]  # not generic in older c
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         found = str(value).strip().lower()
         if len(found) != 64 or set(found) - set("0123456789abcdef"):
-            self.fail(f"{value!r} is no head. One has 64 hexadecimal digits: see the log, 'audit log: sealed'.")
+            self.fail(
+                f"{value!r} is not a chain head, which has 64 hexadecimal digits: see the log, 'audit log: sealed'."
+            )
         return found
 
 
@@ -54,11 +56,11 @@ def audit() -> None:
 
 
 @audit.command("list", epilog="Exit codes: 0 done, also if nothing matches; 1 error; 2 wrong usage.")
-@click.option("--dead-letter", "letter_id", type=int, metavar="ID", help="Only what was done to this dead letter.")
-@click.option("--job-id", help="Only what concerns this job.")
-@click.option("--actor", help="Only what this person, worker or task did.")
+@click.option("--dead-letter", "letter_id", type=int, metavar="ID", help="Filter by dead letter.")
+@click.option("--job-id", help="Filter by job ID.")
+@click.option("--actor", help="Filter by actor.")
 @click.option("--action", type=choice([*Action]), metavar="WHAT", help=f"Only this: {', '.join(Action)}.")
-@click.option("--tenant", help="Only what concerns this tenant.")
+@click.option("--tenant", help="Filter by tenant.")
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @click.option("--before", type=int, metavar="ID", help="The next page: only rows that are older than ID.")
 @json_option
@@ -150,7 +152,7 @@ def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
 
 @audit.command("erase", epilog=EXIT_CODES)
 @click.argument("audit_ids", type=int, nargs=-1, required=True, metavar="ID...")
-@click.option("--reason", required=True, help="Why, for the audit log.")
+@click.option("--reason", required=True, help="The reason, for the audit log.")
 @actor_option
 def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
     """Erase the messages retained by audit entries.
@@ -161,7 +163,7 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
     """
     harness = current_harness()
     if not reason.strip():
-        raise click.UsageError("--reason is empty. Say why the messages must go.")
+        raise click.UsageError("--reason is empty. Give a reason for the audit log.")
     try:
         with harness.database.begin("erase") as session:
             for audit_id in dict.fromkeys(audit_ids):

@@ -27,7 +27,7 @@ PORT = 8100
 
 
 @click.group(invoke_without_command=True, epilog=EXIT_CODES)
-@click.option("--host", default="127.0.0.1", show_default=True, help="The address to answer at; 0.0.0.0 for all.")
+@click.option("--host", default="127.0.0.1", show_default=True, help="The address to bind; 0.0.0.0 for all.")
 @click.option("--port", type=click.IntRange(0, 65_535), default=PORT, show_default=True, help="0 takes a free one.")
 @click.pass_context
 def console(ctx: click.Context, host: str, port: int) -> None:
@@ -69,12 +69,12 @@ def token() -> None:
     multiple=True,
     default=["view"],
     show_default=True,
-    help="What its owner may do. May be given several times.",
+    help="A permission to grant. May be given several times.",
 )
 @click.option("--tenant", "tenants", multiple=True, help="Only the rows of this tenant. May be given several times.")
 @click.option("--all-tenants", is_flag=True, help="The rows of every tenant. Rows without one need `platform`.")
 @click.option("--clearance", type=click.IntRange(0, HIGHEST), default=0, show_default=True, help="See harness_levels.")
-@click.option("--expires", type=Duration(), help="It ends after this: 12h, 90d.")
+@click.option("--expires", type=Duration(), help="The token's lifetime: 12h, 90d.")
 @json_option
 def create(
     name: str,
@@ -90,7 +90,7 @@ def create(
     Only its hash is stored, so it cannot be shown again. NAME appears in the audit log.
     """
     if all_tenants and tenants:
-        raise click.UsageError("--tenant and --all-tenants: which of them?")
+        raise click.UsageError("Specify --tenant or --all-tenants, not both.")
     if tenants and "platform" in permissions:
         raise click.UsageError("--permission platform gives access to every tenant. Remove it, or remove --tenant.")
     if "all" in permissions:
@@ -99,7 +99,7 @@ def create(
         hint = "Use --tenant, --all-tenants or --permission platform."
         click.echo(f"Warning: this token has no tenants, so it will see no jobs. {hint}", err=True)
     if not name.strip():
-        raise click.UsageError("NAME is empty. Say whose token it is.")
+        raise click.UsageError("NAME is empty. Name the token's owner.")
     harness = current_harness()
     _needs_tokens(harness)
     with harness.database.begin("cli") as session:

@@ -55,7 +55,7 @@ from harness.store.dead_letters import Argument, DeadLetter, Filter
 from harness.store.tables import DEAD_LETTER_STATUSES
 from harness.watch.schedule import run_prune, run_sweep
 
-MOST_SAID = 20
+MAX_ERRORS_SHOWN = 20
 LIST_EXIT_CODES = "Exit codes: 0 done, also if no dead letter matches; 1 error; 2 wrong usage."
 
 
@@ -79,7 +79,7 @@ reason_option = click.option(
     "--reason",
     type=choice(list(Reason)),
     metavar="REASON",
-    help="Only those that are dead for this reason: exhausted, permanent, …",
+    help="Filter by reason: exhausted, permanent, …",
 )
 
 
@@ -93,7 +93,7 @@ class SearchedArgument(click.ParamType):  # type: ignore[type-arg]  # not generi
             return value
         name, equals, text = str(value).partition("=")
         if not (name and equals):
-            self.fail(f"{value!r} is no argument with its value. Write it like account_id=7.", param, ctx)
+            self.fail(f"{value!r} is not a name=value pair. Write it like account_id=7.", param, ctx)
         return current_harness().argument(name, text)
 
 
@@ -102,22 +102,22 @@ filter_options = options(
     click.option(
         "--status",
         type=choice([*DEAD_LETTER_STATUSES, "all"]),
-        help="Only with this status.  [default: pending_review; with IDs: all]",
+        help="Filter by status.  [default: pending_review; with IDs: all]",
     ),
-    click.option("--task", help="Only of this task."),
+    click.option("--task", help="Filter by task."),
     reason_option,
-    click.option("--job-id", help="Only of this job."),
+    click.option("--job-id", help="Filter by job ID."),
     click.option(
         "--fingerprint", help="Only with this fingerprint: the same error, raised at the same place in the code."
     ),
-    click.option("--tenant", help="Only of this tenant."),
+    click.option("--tenant", help="Filter by tenant."),
     click.option(
         "--argument",
         "arguments",
         type=SearchedArgument(),
         multiple=True,
         callback=lambda ctx, param, found: found or None,
-        help="Only of jobs with this argument: account_id=7. May be given several times.",
+        help="Filter by argument: account_id=7. May be given several times.",
     ),
     click.option("--older", type=Duration(), help="Only older than this: 2h, 7d, 1d12h."),
     click.option("--newer", type=Duration(), help="Only newer than this."),
@@ -127,9 +127,9 @@ bulk_options = options(
     click.argument("ids", type=DeadLetterId(), nargs=-1, metavar="[ID]..."),
     filter_options,
     click.option("--limit", type=click.IntRange(1), help="At most this many, the oldest first."),
-    click.option("--expect", type=click.IntRange(0), metavar="N", help="Go on only if exactly N dead letters match."),
-    click.option("--yes", is_flag=True, help="Go on without a question, however many match."),
-    click.option("--dry-run", is_flag=True, help="Only say which dead letters match; change nothing."),
+    click.option("--expect", type=click.IntRange(0), metavar="N", help="Proceed only if exactly N dead letters match."),
+    click.option("--yes", is_flag=True, help="Skip the confirmation."),
+    click.option("--dry-run", is_flag=True, help="List the matches without changing them."),
     actor_option,
     json_option,
 )
@@ -173,7 +173,7 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
 
 
 @dead_letters.command("causes", epilog=LIST_EXIT_CODES)
-@click.option("--task", help="Only of this task.")
+@click.option("--task", help="Filter by task.")
 @reason_option
 @click.option("--fingerprint", help="Only this one: the same error, raised at the same place in the code.")
 @click.option("--tenant", help="Count only the dead letters of this tenant.")
@@ -193,7 +193,7 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
             refuse("The tables of causes are missing. Make them: celery -A yourapp harness migrate")
     count_causes(harness.database, harness.store, service)
     with harness.database.begin("cli") as session:
-        which = {"reason": None if reason is None else Reason(reason), "limit": limit, **given}
+        which: dict[str, Any] = {"reason": None if reason is None else Reason(reason), "limit": limit, **given}
         now = session.execute(select(func.now())).scalar_one()
     found = [cause for cause in CauseReader(current_admin()).find(tenant=tenant, **which) if cause.pending]
     if as_json:
@@ -266,7 +266,7 @@ def _nothing_matches(harness: Harness, task: str | None) -> str:
 
 @dead_letters.command("show", epilog=EXIT_CODES)
 @click.argument("dead_letter_id", type=DeadLetterId(), metavar="ID")
-@click.option("--full", is_flag=True, help="Show all that is known: tracebacks, the message, its history.")
+@click.option("--full", is_flag=True, help="Include tracebacks, the message and the history.")
 @reveal_option
 @actor_option
 @json_option
@@ -300,8 +300,8 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 @dead_letters.command("replay", epilog=EXIT_CODES)
 @bulk_options
 @click.option("--note", help="Why you replay them, for the audit log.")
-@click.option("--to-task", help="Run this job of the app with their messages, because their own task is gone.")
-@click.option("--to-queue", help="Send them to this queue from now on, because their own is gone.")
+@click.option("--to-task", help="Redirect them to this job, if their task was renamed or removed.")
+@click.option("--to-queue", help="Redirect them to this queue.")
 def replay(to_task: str | None, to_queue: str | None, **given: Any) -> None:
     """Run dead jobs again, by ID or filter.
 
@@ -368,7 +368,7 @@ def _bulk(
     beside = _conflicts(harness, found) if spare and named and not yes else 0
     if beside:
         which = many(beside, "job")
-        click.echo(f"{which} would run beside another one that had the same id first, and not instead of it.", err=True)
+        click.echo(f"{which} would run in addition to the first job with the same ID.", err=True)
     _confirm(verb, len(found), expect, sure=(named and not beside) or yes)
     done: list[tuple[int, Result | Exception]] = []
     counts = act(
@@ -381,7 +381,7 @@ def _bulk(
         results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
         write_json({"matched": len(done), "dry_run": False, **counts, "results": results})
     else:
-        _say_results(done, counts)
+        _write_results(done, counts)
     ctx.exit(_exit_code([what for _, what in done]))
 
 
@@ -411,7 +411,7 @@ def _choose(
     if all(value is None for value in given.values()):
         if not ids:
             all_open = again("--status", "pending_review")
-            raise click.UsageError(f"Which dead letters? Give ids or filters. All that are open: {all_open}")
+            raise click.UsageError(f"Specify IDs or filters. For all pending dead letters: {all_open}")
         return list(dict.fromkeys(ids)), True
     service, letters, which = harness.settings.service, harness.store.dead_letters, _filter(given, ids)
     with harness.database.begin("cli") as session:
@@ -440,7 +440,7 @@ def _confirm(verb: str, count: int, expect: int | None, *, sure: bool) -> None:
     if sure or expect is not None:
         return
     if not sys.stdin.isatty():
-        refuse(f"This would {verb} {what}. Nothing was done. To go on: {again('--expect', count)}")
+        refuse(f"This would {verb} {what}. Nothing was done. To confirm: {again('--expect', count)}")
     if not click.confirm(f"{verb.capitalize()} {what}?", err=True):
         refuse("Nothing was done.")
 
@@ -455,15 +455,15 @@ _DONE = {
 }
 
 
-def _say_results(done: list[tuple[int, Result | Exception]], counts: dict[str, int]) -> None:
+def _write_results(done: list[tuple[int, Result | Exception]], counts: dict[str, int]) -> None:
     """Print each failure, then a total per result."""
     troubles = [(dead_letter_id, _result(what)) for dead_letter_id, what in done if isinstance(what, Exception)]
-    for dead_letter_id, trouble in troubles[:MOST_SAID]:
+    for dead_letter_id, trouble in troubles[:MAX_ERRORS_SHOWN]:
         # A rejection already names its dead letter.
         which = "" if trouble["result"] == "refused" else f"dead letter {dead_letter_id}: "
         click.echo(escape(f"{trouble['result']}: {which}{trouble['error']}"), err=True)
-    if len(troubles) > MOST_SAID:
-        click.echo(f"… and {len(troubles) - MOST_SAID} more; --json has them all", err=True)
+    if len(troubles) > MAX_ERRORS_SHOWN:
+        click.echo(f"… and {len(troubles) - MAX_ERRORS_SHOWN} more; --json has them all", err=True)
     for kind, count in counts.items():
         if count:
             write_line(f"{many(count, 'dead letter')} {_DONE[kind].format(jobs=many(count, 'job'))}")

@@ -54,7 +54,7 @@ class _Inbox(click.Group):
 
 @click.group(cls=_Inbox, invoke_without_command=True, epilog=_CODES)
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
-@click.option("--blocked", is_flag=True, help="List the ordering keys that stand still instead, and why.")
+@click.option("--blocked", is_flag=True, help="List blocked ordering keys instead.")
 @json_option
 @click.pass_context
 def inbox(ctx: click.Context, limit: int, blocked: bool, as_json: bool) -> None:
@@ -82,7 +82,7 @@ def inbox(ctx: click.Context, limit: int, blocked: bool, as_json: bool) -> None:
 
 @inbox.command("now", epilog=EXIT_CODES)
 @click.argument("job_ids", metavar="[JOB_ID]...", nargs=-1)
-@click.option("--task", help="All that wait of this task.")
+@click.option("--task", help="Select this task's waiting jobs.")
 @actor_option
 @json_option
 @click.pass_context
@@ -92,7 +92,7 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
     Attempt counts are kept. Published and running jobs are unchanged, and ordered jobs still wait for their turn.
     """
     if not job_ids and task is None:
-        raise click.UsageError("Which jobs? Give their ids, or --task.")
+        raise click.UsageError("Specify job IDs or --task.")
     due = current_admin(actor).run_now(job_ids or None, task=task)
     if as_json:
         write_json({"due": due})
@@ -101,7 +101,7 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
     else:
         write_line(
             "none of them waits in the inbox"
-            + (f"; what became of it: celery -A yourapp harness job {quote_positional(job_ids[0])}" if job_ids else "")
+            + (f"; see: celery -A yourapp harness job {quote_positional(job_ids[0])}" if job_ids else "")
         )
     ctx.exit(OK if due else NOTHING)
 
@@ -138,7 +138,7 @@ def cancel_(job_id: str, task: str | None, note: str, actor: str, as_json: bool)
     cancelled. For a message that is still in the broker, use Celery's `revoke`.
     """
     if not note.strip():
-        raise click.UsageError("--note is empty. Say why the job must not run.")
+        raise click.UsageError("--note is empty. Give a reason for the audit log.")
     try:
         dead = current_admin(actor).cancel(job_id, note, task=task)
     except NotInInbox as error:
@@ -154,7 +154,7 @@ def cancel_(job_id: str, task: str | None, note: str, actor: str, as_json: bool)
 @click.argument("job_ids", metavar="JOB_ID...", nargs=-1, required=True)
 @task_option
 @until_options
-@click.option("--note", help="Why, for the audit log.")
+@click.option("--note", help="The reason, for the audit log.")
 @actor_option
 @json_option
 @click.pass_context
@@ -172,7 +172,7 @@ def postpone_(
     This does not use an attempt. Published and running jobs are unchanged.
     """
     if until is None:
-        raise click.UsageError("Until when? Give --until or --for.")
+        raise click.UsageError("Specify --until or --for.")
     moved = current_admin(actor).postpone(job_ids, until, note, task=task)
     if as_json:
         write_json({"postponed": moved})
@@ -182,9 +182,9 @@ def postpone_(
 
 
 @inbox.command("received", epilog=EXIT_CODES)
-@click.option("--source", metavar="NAME", help="Only of this source.")
+@click.option("--source", metavar="NAME", help="Filter by source.")
 @click.option("--since", type=Duration(), default="1d", show_default=True, help="How far back: 90m, 36h, 7d.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="At most so many, the newest.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @json_option
 @click.pass_context
 def received(ctx: click.Context, source: str | None, since: float, limit: int, as_json: bool) -> None:
@@ -292,7 +292,7 @@ def _held(key: HeldKey) -> dict[str, Any]:
 
 
 @click.command(epilog=EXIT_CODES)
-@click.option("--yes", is_flag=True, help="Do it. Without --yes: only say how many jobs it would be.")
+@click.option("--yes", is_flag=True, help="Apply the change. The default is a dry run.")
 @json_option
 @click.pass_context
 def reorder(ctx: click.Context, yes: bool, as_json: bool) -> None:

@@ -41,14 +41,12 @@ from harness.core.text import masked
 
 _CODES = "Exit codes: 0 done; 1 error; 2 wrong usage; 3 the service does not know this job."
 #: Timeouts in seconds for worker replies and for connecting to the broker.
-ANSWERED_WITHIN, CONNECTED_WITHIN = 0.3, 1.0
+REPLY_TIMEOUT, CONNECT_TIMEOUT = 0.3, 1.0
 
 
 @click.command(epilog=_CODES)
 @click.argument("job_id")
-@click.option(
-    "--full", is_flag=True, help="Also all that the inbox has of it: arguments, every traceback, its message."
-)
+@click.option("--full", is_flag=True, help="Include a waiting job's arguments, tracebacks and message.")
 @json_option
 @reveal_option
 @actor_option
@@ -65,7 +63,7 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
         conflicts = harness.store.dead_letters.conflicts_of(session, service, job_id)
     held = {}
     if not found or any(each.state is JobState.sent for each in found):
-        held = _who_holds(harness.app, job_id)
+        held = _find_workers(harness.app, job_id)
     if as_json:
         known = [_json(each, seen.get(each.consumer), held) for each in found] or _unknown_json(held)
         write_json(known)
@@ -75,10 +73,10 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
             _write(each, seen.get(each.consumer), held, full)
         for letter_id, status in conflicts:
             then = "" if status == "pending_review" else f", {status}"
-            say(f"\nAnother message with this id and other content is dead letter {letter_id}{then}:")
+            say(f"\nA message with this ID and different arguments is dead letter {letter_id}{then}:")
             write_line(command(f"show {letter_id}"))
     else:
-        _say_unknown(harness, job_id, held)
+        _report_unknown(harness, job_id, held)
 
 
 def _write(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str], full: bool) -> None:
@@ -107,7 +105,7 @@ def _answer(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str]) 
         case JobState.done:
             return "replay published" if is_tracked(job.consumer) else "done"
         case JobState.claimed:
-            return "at work, outside of the database"
+            return "running an external call"
         case JobState.sent:
             where = next(iter(held.items()), None)
             return f"{where[1]} on {where[0]}" if where else "sent; with the broker, or just taken by a worker"
@@ -150,13 +148,13 @@ def _json(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str]) ->
 # -- a job that the database does not know -----------------------------------------------------------------------------
 
 
-def _who_holds(app: Celery, job_id: str) -> dict[str, str]:
+def _find_workers(app: Celery, job_id: str) -> dict[str, str]:
     """Return the job's state on each worker that holds it. Empty if the broker is unavailable."""
     try:
-        answers = app.control.inspect(timeout=ANSWERED_WITHIN).query_task(job_id) or {}
+        answers = app.control.inspect(timeout=REPLY_TIMEOUT).query_task(job_id) or {}
     except (OperationalError, OSError):
         return {}
-    doing = {"active": "at work", "reserved": "waits for a free process", "scheduled": "waits for its eta"}
+    doing = {"active": "running", "reserved": "waits for a free process", "scheduled": "waits for its eta"}
     return {node: doing.get(known[job_id][0], "held") for node, known in answers.items() if job_id in (known or {})}
 
 
@@ -164,7 +162,7 @@ def _unknown_json(held: dict[str, str]) -> list[dict[str, Any]]:
     return [{"state": "held", "held_by": held}] if held else []
 
 
-def _say_unknown(harness: Harness, job_id: str, held: dict[str, str]) -> None:
+def _report_unknown(harness: Harness, job_id: str, held: dict[str, str]) -> None:
     if held:
         for node, what in held.items():
             write_line(f"{job_id}: {what} on {node}, for the first time")
@@ -189,7 +187,7 @@ def _lengths(app: Celery) -> tuple[int | None, str]:
     told, count = [], 0
     try:
         with app.connection_for_read() as connection:
-            connection.ensure_connection(max_retries=1, timeout=CONNECTED_WITHIN)
+            connection.ensure_connection(max_retries=1, timeout=CONNECT_TIMEOUT)
             channel = connection.channel()
             for name in app.amqp.queues:
                 waits = waiting_in(channel, name)

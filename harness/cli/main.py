@@ -75,7 +75,7 @@ class Guarded(click.Group):
         except AuditUnavailable as error:
             refuse(f"{error}. Nothing was shown or changed.")
         except DatabaseUnavailable as error:
-            refuse(_away(ctx, str(error)))
+            refuse(_describe_outage(ctx, str(error)))
         except HarnessError as error:
             refuse(str(error))
         except DBAPIError as error:
@@ -93,7 +93,7 @@ class Guarded(click.Group):
 def _database(ctx: click.Context, error: DBAPIError) -> str:
     first = first_line(error)
     if is_unavailable(error):
-        return _away(ctx, first)
+        return _describe_outage(ctx, first)
     harness = Harness.of(ctx.obj.app)
     role = harness.database.url.username or "ROLE"
     if (text := explain(error, where(harness), role)) is not None:
@@ -101,7 +101,7 @@ def _database(ctx: click.Context, error: DBAPIError) -> str:
     return f"PostgreSQL refused ({sqlstate(error)}): {first}"
 
 
-def _away(ctx: click.Context, why: str) -> str:
+def _describe_outage(ctx: click.Context, why: str) -> str:
     why = " ".join(part if part.endswith((".", "?", "!")) else f"{part}." for part in map(str.strip, why.splitlines()))
     lost = "" if ctx.meta.get(COMMAND) in _READS else " What was under way is not committed."
     return (

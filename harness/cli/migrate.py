@@ -10,6 +10,7 @@ from alembic.util import CommandError
 
 from harness.app import Harness
 from harness.cli.terminal import OK, REFUSED, current_harness, json_option, refuse, say, where, write_json
+from harness.core.durations import coerce_duration
 from harness.store import migrations
 from harness.store.migrations import MigrationBlocked, Patience, grants
 from harness.store.revisions import OLDEST, SchemaStatus, newest_revision, revisions, status_of
@@ -29,6 +30,10 @@ class Seconds(click.FloatRange):
         super().__init__(0, 2_147_483, min_open=True)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        try:
+            value = coerce_duration(value) or 0
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
         seconds = float(super().convert(value, param, ctx))
         if math.isnan(seconds):
             self.fail(f"{value!r} is not a number of seconds.", param, ctx)

@@ -39,9 +39,9 @@ class Named(click.ParamType):  # type: ignore[type-arg]  # not generic in older 
 
 @click.command("pause", epilog=EXIT_CODES)
 @click.argument("what", type=Named(), required=False)
-@click.option("--reason", help="Why, for the audit log and for who asks why a job waits.")
+@click.option("--reason", help="The reason, shown on held jobs and in the audit log.")
 @until_options
-@click.option("--rate", type=float, metavar="N", help="Don't stop the job: let N a second go on.")
+@click.option("--rate", type=float, metavar="N", help="Throttle the job to N per second instead.")
 @actor_option
 @json_option
 def pause(
@@ -64,7 +64,7 @@ def pause(
         _list(steer.pauses(harness), as_json)
         return
     if reason is None:
-        raise click.UsageError("Why? Give --reason.")
+        raise click.UsageError("--reason is required.")
     made = current_admin(actor).pause(*what, reason, until=until, rate=rate)
     if warning := steer.get_pause_warning(harness, *what):
         click.echo(f"Warning: {warning}", err=True)
@@ -76,8 +76,8 @@ def pause(
 
 @click.command("resume", epilog=EXIT_CODES)
 @click.argument("what", type=Named())
-@click.option("--rate", type=float, default=RATE, show_default=True, help="So many waiting jobs a second go on.")
-@click.option("--note", help="Why, for the audit log.")
+@click.option("--rate", type=float, default=RATE, show_default=True, help="Held jobs to release per second.")
+@click.option("--note", help="The reason, for the audit log.")
 @actor_option
 @json_option
 def resume(what: tuple[What, str], rate: float, note: str | None, actor: str, as_json: bool) -> None:
@@ -89,7 +89,7 @@ def resume(what: tuple[What, str], rate: float, note: str | None, actor: str, as
     if as_json:
         write_json(_json(ended))
     else:
-        write_line(f"{ended.what} {ended.name} goes on")
+        write_line(f"{ended.what} {ended.name} resumed")
 
 
 def _list(found: list[Pause], as_json: bool) -> None:
@@ -107,8 +107,8 @@ def _json(pause: Pause) -> dict[str, Any]:
 
 
 @click.command("schedule", epilog=EXIT_CODES)
-@click.option("--run", "entry", metavar="NAME", help="Run this entry now, beside its schedule.")
-@click.option("--note", help="Why, for the audit log.")
+@click.option("--run", "entry", metavar="NAME", help="Run this entry once, now.")
+@click.option("--note", help="The reason, for the audit log.")
 @actor_option
 @json_option
 def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> None:

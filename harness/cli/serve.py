@@ -39,9 +39,9 @@ def relay(loglevel: str) -> None:
 
 @click.command(epilog=EXIT_CODES)
 @click.option(
-    "--source", "sources", multiple=True, metavar="NAME", help="Only of this source. May be given several times."
+    "--source", "sources", multiple=True, metavar="NAME", help="Filter by source. May be given several times."
 )
-@click.option("--http", is_flag=True, help="Answer the requests of the sources that are webhooks, and read no others.")
+@click.option("--http", is_flag=True, help="Serve the webhook sources only.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="With --http: the address; 0.0.0.0 for all.")
 @click.option(
     "--port", type=click.IntRange(0, 65_535), default=8080, show_default=True, help="With --http; 0 takes a free one."
@@ -77,7 +77,7 @@ def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel
     try:
         serve(harness, sources, host, port)
     except OSError as error:
-        refuse(f"Nobody can be answered at {host}, port {port}: {error}. Choose another --port or --host.")
+        refuse(f"Cannot listen on {host}, port {port}: {error}. Choose another --port or --host.")
 
 
 @click.command(epilog=EXIT_CODES)
@@ -97,14 +97,14 @@ def watch(loglevel: str) -> None:
 
 
 @click.command(epilog=EXIT_CODES)
-@click.option("--port", type=click.IntRange(0, 65_535), help="Answer HTTP requests at this port; 0 takes a free one.")
+@click.option("--port", type=click.IntRange(0, 65_535), help="Serve HTTP on this port; 0 takes a free one.")
 @click.option(
     "--host",
     default="127.0.0.1",
     show_default=True,
-    help="The address to answer at; 0.0.0.0 for all. Whoever reaches it can read the metrics.",
+    help="The address to bind; 0.0.0.0 for all. There is no authentication.",
 )
-@click.option("--openmetrics", is_flag=True, help="Print OpenMetrics. Over HTTP, the one who asks chooses the format.")
+@click.option("--openmetrics", is_flag=True, help="Print OpenMetrics. Over HTTP, the client chooses the format.")
 @click.pass_context
 def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) -> None:
     """Print or serve Prometheus metrics.
@@ -130,7 +130,7 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
     try:
         server = start_server(service, host, port)
     except OSError as error:
-        refuse(f"Nobody can be answered at {host}, port {port}: {error}. Choose another --port or --host.")
+        refuse(f"Cannot listen on {host}, port {port}: {error}. Choose another --port or --host.")
     at = f"http://{f'[{host}]' if ':' in host else host}:{server.server_port}/metrics"
     click.echo(f"metrics of service {harness.settings.service!r} at {at}; Ctrl-C or SIGTERM ends it", err=True)
     stop.wait()
@@ -143,7 +143,7 @@ def _needs_tables(harness: Harness, then: str = "waiting for it") -> None:
         with harness.database.begin("cli") as session:
             harness.store.inbox.waiting(session, harness.settings.service)
     except DatabaseUnavailable as error:
-        click.echo(f"PostgreSQL is away, {then}: {error}", err=True)
+        click.echo(f"PostgreSQL is unavailable, {then}: {error}", err=True)
 
 
 @click.command(epilog=EXIT_CODES)

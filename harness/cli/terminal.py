@@ -92,7 +92,7 @@ def os_user() -> str:
 
 
 actor_option = click.option(
-    "--actor", default=os_user, show_default="the OS user", help="Who you are, for the audit log."
+    "--actor", default=os_user, show_default="the OS user", help="The name to record in the audit log."
 )
 reveal_option = click.option("--reveal", is_flag=True, help="Show masked values. This is recorded in the audit log.")
 json_option = click.option("--json", "as_json", is_flag=True, help="Write JSON instead of text.")
@@ -143,8 +143,8 @@ def choice(values: Iterable[str]) -> Any:
 def until_options(function: Any) -> Any:
     """Add --until and --for, passed as `until`: a time, seconds from now, or None."""
 
-    @click.option("--until", type=Moment(), help="Until this time, in ISO 8601: 2026-12-24T18:00.")
-    @click.option("--for", "span", type=Duration(), metavar="DURATION", help="For so long from now: 15m, 2h, 1d12h.")
+    @click.option("--until", type=Moment(), help="Until this time: '2027-01-02 18:00 UTC'.")
+    @click.option("--for", "span", type=Duration(), metavar="DURATION", help="For this duration: 15m, 2h, 1d12h.")
     @wraps(function)
     def read(*args: Any, until: datetime | None, span: float | None, **more: Any) -> Any:
         if until is not None and span is not None:

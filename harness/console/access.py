@@ -19,7 +19,7 @@ from anyio import from_thread
 from fastapi import APIRouter, Depends, Form, Request
 from fastapi.responses import HTMLResponse, RedirectResponse, Response
 
-from harness.admin.cache import Recent
+from harness.admin.cache import QueryCache
 from harness.admin.identity import Identity, Permission
 from harness.admin.service import Admin
 from harness.console.view import plain_page
@@ -30,17 +30,17 @@ from harness.store.console import NO_TOKEN, Token
 #: Session lifetime in seconds.
 SESSION = 12 * 3600.0
 #: Invalid credentials allowed per address, and the window in seconds.
-MOST_WRONG, WITHIN = 10, 60.0
+MAX_INVALID, WITHIN = 10, 60.0
 #: Size of the console's connection pool.
 CONNECTIONS = 8
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1", "[::1]")
 
 
-class Unknown(HarnessError):
+class Unauthenticated(HarnessError):
     """The request is not authenticated."""
 
 
-class TooManyWrong(HarnessError):
+class TooManyAttempts(HarnessError):
     """An address has sent too many invalid credentials."""
 
 
@@ -59,7 +59,7 @@ class Access:
                 f"harness_console_proxies: {error}. Write addresses like 10.0.0.5 or 10.1.0.0/16."
             ) from None
         self.groups = {name: _group(name, given) for name, given in settings.console_groups.items()}
-        self.recent = Recent()
+        self.recent = QueryCache()
         self._links: dict[str, Identity] = {}
         self._wrong: dict[str, deque[float]] = defaultdict(deque)
         self._lock = threading.Lock()
@@ -73,7 +73,7 @@ class Access:
             return bool(self.tokens.all(session, self.service))
 
     def identify(self, request: Request) -> Identity:
-        """Return the caller's identity. Raises Unknown, TooManyWrong or DatabaseUnavailable."""
+        """Return the caller's identity. Raises Unauthenticated, TooManyAttempts or DatabaseUnavailable."""
         scheme, _, secret = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer":
             return _identity(self._known(request, secret.strip(), is_session=False))
@@ -87,7 +87,7 @@ class Access:
             return found
         if secret := request.cookies.get(self.cookie, ""):
             return _identity(self._known(request, secret, is_session=True))
-        raise Unknown("Nobody is signed in.")
+        raise Unauthenticated("Sign in, or send a bearer token.")
 
     def sign_in(self, request: Request, secret: str) -> str:
         """Open a session with a token; returns the session's secret."""
@@ -105,9 +105,7 @@ class Access:
         identity = self._links.pop(secret, None)
         if identity is None:
             self._count_wrong(request)
-            raise Unknown(
-                "This link has been used, or is of an earlier start. The console prints a new one when it starts."
-            )
+            raise Unauthenticated("This link was already used or has expired. Restart the console for a new one.")
         return self._open(identity, NO_TOKEN)
 
     def sign_out(self, request: Request) -> None:
@@ -133,7 +131,9 @@ class Access:
         if found is None:
             if not is_session:  # an expired cookie is not an attack
                 self._count_wrong(request)
-            raise Unknown("This session has ended." if is_session else "This token is not known, or was revoked.")
+            raise Unauthenticated(
+                "This session has ended." if is_session else "The token is unknown, expired or revoked."
+            )
         return found
 
     def _from_proxy(self, request: Request) -> Identity | None:
@@ -160,8 +160,8 @@ class Access:
             wrong = self._wrong[_host(request)]
             while wrong and wrong[0] < now - WITHIN:
                 wrong.popleft()
-            if len(wrong) >= MOST_WRONG:
-                raise TooManyWrong("Too many invalid tokens from this address. Valid tokens still work.")
+            if len(wrong) >= MAX_INVALID:
+                raise TooManyAttempts("Too many invalid tokens from this address. Valid tokens still work.")
             wrong.append(now)
 
 
@@ -182,7 +182,7 @@ def _group(name: str, given: Any) -> Identity:
     """Parse an entry of `harness_console_groups`. Raises ConfigError."""
     try:
         if not isinstance(given, Mapping):
-            raise TypeError(f"{given!r} is no dict")
+            raise TypeError(f"expected a dict, got {given!r}")
         more = dict(given)
         permissions = frozenset(Permission(each) for each in more.pop("permissions", ()))
         tenants, clearance = more.pop("tenants", ()), int(more.pop("clearance", 0))
@@ -196,7 +196,7 @@ def _group(name: str, given: Any) -> Identity:
     return Identity(name, permissions, None if tenants is None else frozenset(tenants), clearance)
 
 
-# -- what routes ask for ----------------------------------------------------------------------------------------------
+# -- dependencies -----------------------------------------------------------------------------------------------------
 
 
 def identity(request: Request) -> Identity:
@@ -224,7 +224,7 @@ router = APIRouter(include_in_schema=False)
 def ask_to_sign_in(request: Request, link: str = "") -> Response:
     """Show the sign-in form, or follow a one-time link."""
     if not link:
-        root, text = _root(request).rstrip("/"), "With the token that somebody has made for you."
+        root, text = _root(request).rstrip("/"), "Enter your access token."
         return HTMLResponse(plain_page(root, "Sign in", text, signs_in=True))
     access: Access = request.app.state.access
     return _with_session(request, access.follow(request, link))

@@ -16,7 +16,7 @@ from harness.console.answers import PROBE
 from harness.console.editing import build_diff, parse_arguments
 from harness.console.format import many, span
 from harness.console.letters import cause_filter, chosen, given_until, letter, letters, matching
-from harness.console.view import ROWS, Shown, Told, View
+from harness.console.view import ROWS, Notice, Rendering, View
 from harness.core.errors import (
     AlreadyReplayed,
     DeadLetterChanged,
@@ -33,7 +33,7 @@ from harness.store.pauses import What
 
 Form = Mapping[str, str]
 #: Takes the view, the form, and the ID in the path or the selected IDs.
-Handler = Callable[[View, Form, Sequence[int]], str | Shown]
+Handler = Callable[[View, Form, Sequence[int]], str | Rendering]
 _FIELDS = {"act", "once", "id", "reason", "seen", "newest", "at", "number", "rate", "stop", "until", "kind", "name"}
 _NAVIGATION = {"do", "told", "act", "before", "after"}
 #: The query parameters that each page's forms may be posted with.
@@ -44,7 +44,7 @@ _FILTERS = {
 }
 
 
-def act(view: View, form: Form, ids: Sequence[str]) -> str | Shown:
+def act(view: View, form: Form, ids: Sequence[str]) -> str | Rendering:
     """Run a form's action, and return the key of its notice or a page that asks for confirmation."""
     page, _, number = view.path.strip("/").partition("/")
     handler = HANDLERS.get(f"/{page}/{{id}}" if number else f"/{page}", {}).get(form.get("act", ""))
@@ -58,15 +58,15 @@ def act(view: View, form: Form, ids: Sequence[str]) -> str | Shown:
     return handler(view, form, [int(number)] if number else [*chosen(ids)])
 
 
-def refusal(view: View, error: Refused | InvalidPayload) -> Told:
+def refusal(view: View, error: Refused | InvalidPayload) -> Notice:
     """Build the notice for a rejected action, naming the operator who acted first if there is one."""
     match error:
         case InvalidPayload():
-            return Told(str(error).partition(": ")[2], "Invalid arguments.", "amber")
+            return Notice(str(error).partition(": ")[2], "Invalid arguments.", "amber")
         case PartlyDone():
-            return Told(str(error), "Some were skipped.", "amber")
+            return Notice(str(error), "Some were skipped.", "amber")
         case FewerLeft():
-            return Told(f"Some were handled in the meantime. {error}", "The list has changed.", "amber")
+            return Notice(f"Some were handled in the meantime. {error}", "The list has changed.", "amber")
         case AlreadyReplayed() | DeadLetterChanged() | DeadLetterClosed():
             number = view.path.rpartition("/")[2]
             if view.path.startswith("/dead-letters/") and number.isdecimal():
@@ -75,9 +75,9 @@ def refusal(view: View, error: Refused | InvalidPayload) -> Told:
                     did = "discarded" if found.row.status == "discarded" else "replayed"
                     before = span(view.clock.age(found.reviewed_at))
                     then = "It runs once." if did == "replayed" else "It will not run."
-                    return Told(f"{found.reviewer} {did} this dead letter {before} before you. {then}")
-            return Told(str(error), "Nothing was done.", "amber")
-    return Told(str(error), "Nothing was done.", "red")
+                    return Notice(f"{found.reviewer} {did} this dead letter {before} before you. {then}")
+            return Notice(str(error), "Nothing was done.", "amber")
+    return Notice(str(error), "Nothing was done.", "red")
 
 
 class PartlyDone(Refused):
@@ -107,11 +107,11 @@ def _discard(view: View, form: Form, ids: Sequence[int]) -> str:
     return str(view.reader.discard(ids[0], form.get("reason", ""), seen=_number(form, "seen")))
 
 
-def _reveal(view: View, form: Form, ids: Sequence[int]) -> Shown:
+def _reveal(view: View, form: Form, ids: Sequence[int]) -> Rendering:
     return letter(view, ids[0], reveal=True)
 
 
-def _review(view: View, form: Form, ids: Sequence[int]) -> Shown:
+def _review(view: View, form: Form, ids: Sequence[int]) -> Rendering:
     """Validate the edited arguments and show the differences. Nothing is sent yet."""
     original = view.reader.form(ids[0])
     arguments = parse_arguments(original, form)
@@ -158,7 +158,7 @@ def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
     return "replaying"
 
 
-def _ask_discard(view: View, form: Form, ids: Sequence[int]) -> Shown:
+def _ask_discard(view: View, form: Form, ids: Sequence[int]) -> Rendering:
     view.reader.need(Permission.discard)
     _check_selection(ids)
     return letters(view, asked=ids)

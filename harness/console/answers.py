@@ -34,7 +34,7 @@ _PUBLISHED = "The task was sent again. If it fails, its dead letter reopens."
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class Status:
     """A status label with its colour, a `brief` note for lists and the `rest` of its description."""
 
     word: str
@@ -66,15 +66,15 @@ class Answers:
 URGENT = (State.still_failing, State.blocked, State.failed_again)
 
 
-def standing_of_cause(cause: Cause, clock: Clock, bars: Sequence[int] = ()) -> Standing:
+def get_cause_status(cause: Cause, clock: Clock, bars: Sequence[int] = ()) -> Status:
     """Describe a cause's status. `bars` holds its failures per five minutes, newest last."""
     last = clock.mark(cause.died_at)
     match cause.state:
         case State.still_failing:
             recent = sum(bars[-2:])
-            died = f"{many(recent, 'job')} died in the last 10 minutes" if recent else "It goes on"
+            died = f"{many(recent, 'job')} failed in the last 10 minutes" if recent else "Jobs keep failing"
             begun = clock.mark(cause.first_at)
-            return Standing(
+            return Status(
                 "Still failing",
                 RED,
                 Markup("since {}").format(begun),
@@ -82,35 +82,35 @@ def standing_of_cause(cause: Cause, clock: Clock, bars: Sequence[int] = ()) -> S
             )
         case State.blocked:
             keys = many(cause.blocks, "key")
-            stand = "stands" if cause.blocks == 1 else "stand"
-            return Standing("Blocked", RED, keys, f"{keys} {stand} still behind its dead letters.")
+            verb = "is" if cause.blocks == 1 else "are"
+            return Status("Blocked", RED, keys, f"{keys} {verb} blocked by its dead letters.")
         case State.failed_again:
             jobs = many(cause.failed_again, "job")
-            return Standing("Failed again", RED, jobs, f"{jobs} failed after a replay, and nobody has acted since.")
+            return Status("Failed again", RED, jobs, f"{jobs} failed again after a replay.")
         case State.in_doubt:
-            text = "These jobs may have taken effect. They do not run again without you."
-            return Standing("In doubt", AMBER, "look first", text)
+            text = "These jobs may have taken effect. They are not retried automatically."
+            return Status("In doubt", AMBER, "look first", text)
         case State.replaying:
             jobs = number(cause.replaying)
             are = "is" if cause.replaying == 1 else "are"
-            return Standing("Replaying", INK, f"{jobs} to go", f"{jobs} of its jobs {are} being tried again.")
+            return Status("Replaying", INK, f"{jobs} to go", f"{jobs} of its jobs {are} being tried again.")
         case State.probe_worked if is_tracked(cause.consumer):
-            return Standing("Replayed", INK, f"{number(cause.resolved)} sent", "None has failed again so far.")
+            return Status("Replayed", INK, f"{number(cause.resolved)} sent", "None has failed again so far.")
         case State.probe_worked:
-            text = _sentence("What was replayed has succeeded", "and nothing has died since", last)
-            return Standing("Probe worked", GREEN, f"{number(cause.resolved)} succeeded", text)
+            text = _sentence("The replayed jobs succeeded", "and none has failed since", last)
+            return Status("Probe worked", GREEN, f"{number(cause.resolved)} succeeded", text)
         case State.closed:
-            return Standing("Closed", INK, "", "None of its dead letters is open.")
+            return Status("Closed", INK, "", "None of its dead letters is open.")
         case State.quiet:
-            text = Markup("No job has died of it since {}.").format(last)
-            return Standing("Quiet", INK, Markup("since {}").format(last), text)
+            text = Markup("No new failures since {}.").format(last)
+            return Status("Quiet", INK, Markup("since {}").format(last), text)
 
 
 def _sentence(*parts: str) -> str:
     return Markup("{}, {} {}.").format(*parts)
 
 
-def answers_of_cause(cause: Cause) -> Answers:
+def summarize_cause(cause: Cause) -> Answers:
     """Summarise a cause's open dead letters."""
     if cause.state is State.closed:
         done = f"{many(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
@@ -122,7 +122,7 @@ def answers_of_cause(cause: Cause) -> Answers:
     safe, colour, rest = _safe(advice)
     do = advice.do
     if not cause.pending:
-        do = "Nothing now. What becomes of them, you see here."
+        do = "Wait for the replay. This page shows its result."
     elif cause.state is State.probe_worked and colour == GREEN:
         do, rest = f"Replay the other {number(cause.pending)}.", ". None can take effect twice."
     elif cause.pending > PROBE and colour == GREEN and cause.reason not in SELDOM_REPLAYED:
@@ -151,14 +151,14 @@ def _safe(advice: Advice) -> tuple[str, str, str]:
     return text, INK, "."
 
 
-def bulk_told(act: BulkAct) -> str:
+def describe_bulk(act: BulkAct) -> str:
     """Describe a bulk operation's progress."""
     if act.action == "discard":
         done = f"{number(act.discarded)} of {many(act.total, 'dead letter')} discarded"
         return f"{done}, {number(act.waiting)} to go." if act.waiting else f"{done}."
     left, how = act.waiting + act.replayed, f"{number(act.succeeded + act.resolved)} succeeded"
     how += f", {number(act.failed_again)} failed again" if act.failed_again else ""
-    how += f", {number(act.refused)} were settled by others" if act.refused else ""
+    how += f", {number(act.refused)} were handled elsewhere" if act.refused else ""
     if act.state == "running" or (act.state == "done" and act.replayed):
         rate = f", {act.rate:g} a second" if act.rate and act.total > act.rate else ""
         soon = f", about {span(act.waiting / act.rate)}" if act.rate and act.waiting > act.rate else ""
@@ -173,39 +173,39 @@ def bulk_told(act: BulkAct) -> str:
 # -- a dead letter -----------------------------------------------------------------------------------------------------
 
 
-def standing_of_letter(letter: Details, clock: Clock, behind: int = 0, cause: Cause | None = None) -> Standing:
+def get_letter_status(letter: Details, clock: Clock, behind: int = 0, cause: Cause | None = None) -> Status:
     """Describe a dead letter's status. `behind` is the number of jobs that it blocks."""
     row = letter.row
     if row.status == "discarded":
         who, when = letter.reviewer, _when(row.resolved_at, clock)
-        text = Markup("{} did so {}: {}").format(who, when, letter.discard_reason)
-        return Standing("Discarded", INK, rest=text)
+        text = Markup("By {} {}: {}").format(who, when, letter.discard_reason)
+        return Status("Discarded", INK, rest=text)
     if row.resolved_at is not None:
         if letter.lineage and letter.lineage[-1].get("event") == "superseded":
-            return Standing("Closed", INK, rest="Another dead letter of the same job has taken its place.")
+            return Status("Closed", INK, rest="Another dead letter of the same job has taken its place.")
         if is_tracked(row.consumer):
-            return Standing("Replayed", INK, rest=_PUBLISHED)
-        text = Markup("It did so {}. The dead letter is closed.").format(_when(row.resolved_at, clock))
-        return Standing("Succeeded", GREEN, rest=text)
+            return Status("Replayed", INK, rest=_PUBLISHED)
+        text = Markup("It completed {}. The dead letter is closed.").format(_when(row.resolved_at, clock))
+        return Status("Succeeded", GREEN, rest=text)
     if letter.fence == "done":
-        return Standing("Succeeded", GREEN, rest="Somebody has run the job meanwhile. The dead letter is still open.")
+        return Status("Succeeded", GREEN, rest="Another delivery completed the job. The dead letter is still open.")
     if letter.in_inbox:
-        return Standing("Replaying", INK, rest="The job is being tried again. What becomes of it, you see here.")
+        return Status("Replaying", INK, rest="The job is being retried. This page shows its result.")
     if letter.blocks and behind:
         jobs = f"{many(behind, 'job')} of {row.ordering_key or 'its key'} {'waits' if behind == 1 else 'wait'}"
-        return Standing("Blocked", RED, rest=Markup("{} behind it since {}.").format(jobs, clock.mark(row.updated_at)))
+        return Status("Blocked", RED, rest=Markup("{} behind it since {}.").format(jobs, clock.mark(row.updated_at)))
     if row.replays:
         what = "Its replay failed" if row.replays == 1 else f"{row.replays} replays have failed, the last one"
-        return Standing("Failed again", RED, rest=Markup("{} {}.").format(what, _when(row.updated_at, clock)))
+        return Status("Failed again", RED, rest=Markup("{} {}.").format(what, _when(row.updated_at, clock)))
     if row.reason in LOOK_FIRST:
-        return Standing("In doubt", AMBER, rest="This job may have taken effect. It does not run again without you.")
+        return Status("In doubt", AMBER, rest="This job may have taken effect. It is not retried automatically.")
     if row.surfaced:
-        return Standing("Needs a person", AMBER, rest=f"It is not replayed by itself: {row.surfaced}")
+        return Status("Needs review", AMBER, rest=f"Automatic replay stopped: {row.surfaced}")
     if cause is not None and cause.state is State.still_failing:
         others = cause.open - 1
-        also = f"{many(others, 'other job')} {'is' if others == 1 else 'are'} dead of the same cause." if others else ""
-        return Standing("Still failing", RED, rest=also or Markup("It died {}.").format(_when(row.died_at, clock)))
-    return Standing("Quiet", INK, rest=Markup("It died {}. Nothing waits for it.").format(_when(row.died_at, clock)))
+        also = f"{many(others, 'other job')} failed with the same cause." if others else ""
+        return Status("Still failing", RED, rest=also or Markup("It failed {}.").format(_when(row.died_at, clock)))
+    return Status("Quiet", INK, rest=Markup("It failed {}. It blocks no other jobs.").format(_when(row.died_at, clock)))
 
 
 def _when(at: datetime | None, clock: Clock) -> str:
@@ -217,7 +217,7 @@ def _when(at: datetime | None, clock: Clock) -> str:
     return Markup("at {}" if is_today else "on {}").format(mark)
 
 
-def answers_of_letter(letter: Details, cause: Cause | None = None) -> Answers:
+def summarize_letter(letter: Details, cause: Cause | None = None) -> Answers:
     """Summarise one dead letter. Its fence and inbox state take precedence over its reason."""
     row, reason = letter.row, Reason(letter.row.reason)
     what = f"{letter.advice.said}."
@@ -235,7 +235,7 @@ def answers_of_letter(letter: Details, cause: Cause | None = None) -> Answers:
     safe, colour, rest = _safe(letter.advice)
     then = means(reason, 1, row.consumer)
     if letter.blocks:
-        then += " The jobs behind it go on when it has succeeded, or when it is discarded."
+        then += " The jobs behind it resume when it succeeds or is discarded."
     if cause is not None and _is_ongoing(cause) and cause.open > 1 and colour == GREEN:
         safe, colour, rest = _TOO_EARLY
     return Answers(
@@ -243,7 +243,7 @@ def answers_of_letter(letter: Details, cause: Cause | None = None) -> Answers:
     )
 
 
-def key_at_other_side(letter: Details) -> str | None:
+def get_external_key(letter: Details) -> str | None:
     """Return the idempotency key of an external call whose outcome is unknown."""
     if letter.row.reason != Reason.outcome_unknown or letter.row.job_id is None:
         return None
@@ -253,18 +253,18 @@ def key_at_other_side(letter: Details) -> str | None:
 # -- a job -------------------------------------------------------------------------------------------------------------
 
 
-def where_is(job: JobLife, clock: Clock) -> tuple[str, str]:
+def describe_job(job: JobLife, clock: Clock) -> tuple[str, str]:
     """Return a heading and a sentence about a job's current state."""
     letter = job.dead_letter
     match job.state:
         case JobState.done if is_tracked(job.consumer):
             return "Replayed", _PUBLISHED
         case JobState.done:
-            return "It is done", Markup("It took effect {}, once.").format(_when(job.since, clock))
+            return "Completed", Markup("It took effect {}, once.").format(_when(job.since, clock))
         case JobState.claimed:
-            return "It is at work", "Its handler calls another service."
+            return "Running", "Its handler calls another service."
         case JobState.sent:
-            return "It is with a worker", Markup("It was sent {}.").format(_when(job.since, clock))
+            return "Queued or running", Markup("It was sent {}.").format(_when(job.since, clock))
         case JobState.discarded:
             return "It will not run", "Its dead letter was discarded."
         case JobState.dead if letter is not None:
@@ -285,11 +285,11 @@ def _waits(job: JobLife, clock: Clock) -> tuple[str, str]:
         rest += f" {many(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"
         rest += f": {seen['error_message']}" if seen.get("error_message") else "."
     if paused := seen.get("paused"):
-        return "It waits for a pause to end", f"{rest} {paused[:1].upper()}{paused[1:]}."
+        return "Paused", f"{rest} {paused[:1].upper()}{paused[1:]}."
     if behind := seen.get("waits_for"):
-        return "It waits for its turn", f"{rest} {'Its turn is next.' if 'next' in behind else f'It is {behind}.'}"
+        return "Waiting for its turn", f"{rest} {'Its turn is next.' if 'next' in behind else f'It is {behind}.'}"
     if seen.get("relay_error"):
-        return "It can’t be sent", f"{rest} The relay says: {seen['relay_error']}"
+        return "It can’t be sent", f"{rest} Relay error: {seen['relay_error']}"
     at = seen.get("available_at") or clock.now + timedelta(seconds=due)
     when = "due now" if due <= 0 else Markup("in {}").format(clock.until(at))
-    return Markup("It waits for its {} attempt, {}").format("next" if attempts else "first", when), rest
+    return Markup("Waiting for its {} attempt, {}").format("next" if attempts else "first", when), rest

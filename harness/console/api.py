@@ -43,7 +43,7 @@ from harness.store.tables import PageCursor
 
 def _storable(value: str) -> str:
     if "\0" in value or any("\ud800" <= character <= "\udfff" for character in value):
-        raise ValueError("PostgreSQL stores no NUL and no half of a character")
+        raise ValueError("must not contain NUL or an unpaired surrogate")
     return value
 
 
@@ -80,19 +80,19 @@ class Problem(BaseModel):
 ERRORS: dict[int | str, dict[str, Any]] = {
     status: {"description": text, "content": {"application/problem+json": {"schema": Problem.model_json_schema()}}}
     for status, text in {
-        401: "Nobody knows who asks.",
+        401: "The token is missing or invalid.",
         403: "A permission is missing.",
-        404: "There is no such thing, or it is not for who asks.",
-        409: "Somebody was faster, or it is settled already.",
-        422: "The request can't be read, or can't be done.",
+        404: "The object does not exist or is hidden from the caller.",
+        409: "The state has changed, or does not allow the action.",
+        422: "The request is invalid.",
         429: "Too many wrong tokens came from this address.",
-        503: "PostgreSQL does not answer, or the audit log can't be written. `Retry-After` says when to ask again.",
+        503: "PostgreSQL or the audit log is unavailable. See `Retry-After`.",
     }.items()
 }
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
 
 
-# -- what is answered -------------------------------------------------------------------------------------------------
+# -- responses --------------------------------------------------------------------------------------------------------
 
 #: Bytes of a message's body that are shown as text.
 LONGEST_BODY = 20_000
@@ -162,15 +162,15 @@ def _act(row: dict[str, Any]) -> dict[str, Any]:
 def chosen(
     read: Read,
     status: Annotated[
-        Literal["pending_review", "replayed", "discarded", "all"], ANY_CASE, Query(description="Only with this status.")
+        Literal["pending_review", "replayed", "discarded", "all"], ANY_CASE, Query(description="Filter by status.")
     ] = "pending_review",
     reason: Annotated[Reason | None, ANY_CASE, Query(description="Why the job is dead.")] = None,
     task: Annotated[Text | None, Query(description="Celery's name of the task.")] = None,
     consumer: Annotated[Text | None, Query(description="`service/task`.")] = None,
     queue: Annotated[Text | None, Query(description="The queue that it came from.")] = None,
-    tenant: Annotated[Text | None, Query(description="Whose job it is.")] = None,
+    tenant: Annotated[Text | None, Query(description="The job's tenant.")] = None,
     fingerprint: Annotated[Text | None, Query(description="The same error, from the same place in the code.")] = None,
-    correlation_id: Annotated[Text | None, Query(description="What ties it to the request that it came from.")] = None,
+    correlation_id: Annotated[Text | None, Query(description="The job's correlation ID.")] = None,
     job_id: Annotated[Text | None, Query(description="The id of the job.")] = None,
     since: Annotated[When | None, Query(description="Not written before this time.")] = None,
     until: Annotated[When | None, Query(description="Written before this time.")] = None,
@@ -229,7 +229,7 @@ def list_dead_letters(
     return page
 
 
-@router.get("/dead-letters/{dead_letter_id}", summary="One dead letter")
+@router.get("/dead-letters/{dead_letter_id}", summary="Get a dead letter")
 def show_dead_letter(
     dead_letter_id: DeadLetterId,
     read: Read,
@@ -242,7 +242,9 @@ def show_dead_letter(
     return DeadLetter(**shown | {"audit": [_act(row) for row in found.audit]})
 
 
-@router.get("/dead-letters/{dead_letter_id}/message", response_class=Response, summary="Its message, byte for byte")
+@router.get(
+    "/dead-letters/{dead_letter_id}/message", response_class=Response, summary="Download a dead letter's message"
+)
 def show_message(dead_letter_id: DeadLetterId, read: Read) -> Response:
     """The exact bytes, as a download. If they contain secrets, this is audited as a reveal."""
     name = f'attachment; filename="dead-letter-{dead_letter_id}.bin"'
@@ -251,7 +253,7 @@ def show_message(dead_letter_id: DeadLetterId, read: Read) -> Response:
 
 
 @router.get(
-    "/dead-letters/{dead_letter_id}/attached/{sha256}", response_class=Response, summary="An attached content of it"
+    "/dead-letters/{dead_letter_id}/attached/{sha256}", response_class=Response, summary="Download an attachment"
 )
 def show_attached(
     dead_letter_id: DeadLetterId,
@@ -283,7 +285,7 @@ def _checked(file: IO[bytes], wanted: str) -> Iterator[bytes]:
 def list_causes(
     read: Read,
     limit: Limit = 50,
-    offset: Annotated[int, Query(ge=0, le=10_000, description="Leave out so many.")] = 0,
+    offset: Annotated[int, Query(ge=0, le=10_000, description="Number of causes to skip.")] = 0,
     task: Annotated[Text | None, Query(description="Celery's name of the task.")] = None,
     reason: Annotated[Reason | None, ANY_CASE, Query(description="Why the jobs are dead.")] = None,
     tenant: Annotated[Text | None, Query(description="Count only its jobs.")] = None,
@@ -295,7 +297,7 @@ def list_causes(
     return CauseReader(read).find(tenant=tenant, closed=closed, limit=limit, offset=offset, **which)
 
 
-@router.get("/jobs/{job_id:path}", summary="Where is my job?")
+@router.get("/jobs/{job_id:path}", summary="Get a job")
 def show_job(job_id: Annotated[Text, Path(description="The id of the job.")], read: Read) -> list[JobLife]:
     """The state and timeline of each task's job with this ID."""
     return read.job(job_id)
@@ -328,7 +330,7 @@ def _page(
     return rows[:limit]
 
 
-@router.get("/inbox", summary="List the jobs that wait, the next first")
+@router.get("/inbox", summary="List waiting jobs, next due first")
 def list_inbox(
     request: Request,
     response: Response,
@@ -343,7 +345,7 @@ def list_inbox(
     return [{name: value for name, value in row.items() if name != "cursor"} for row in page]
 
 
-@router.get("/keys", summary="List the ordering keys that wait for a dead letter")
+@router.get("/keys", summary="List blocked ordering keys")
 def list_keys(
     request: Request, response: Response, read: Read, limit: Limit = 50, after: After = None
 ) -> list[dict[str, Any]]:
@@ -353,25 +355,25 @@ def list_keys(
     return [{"dead_letter_id": row.pop("letter_id"), **row} for row in page]
 
 
-@router.get("/heartbeats", summary="When relays, receivers and beat were last at work")
+@router.get("/heartbeats", summary="List process heartbeats")
 def list_heartbeats(read: Read) -> list[Heartbeat]:
     """Newest first. Ages are in seconds."""
     return read.heartbeats()
 
 
-@router.get("/schedule", summary="List what beat sends")
+@router.get("/schedule", summary="List the beat schedule")
 def list_schedule(read: Read) -> list[Scheduled]:
     """Includes the last and next run, where known."""
     return read.schedule()
 
 
-@router.get("/checks", summary="What the `check` command finds")
+@router.get("/checks", summary="Run the configuration checks")
 def list_checks(read: Read) -> list[dict[str, Any]]:
     """Worst first. Requires `platform`. Querying PostgreSQL and the broker may take seconds."""
     return [{**asdict(finding), "verdict": str(finding.verdict)} for finding in run_checks(read)]
 
 
-@router.get("/audit", summary="Who did what to which dead letter")
+@router.get("/audit", summary="List audit entries")
 def list_audit(
     read: Read,
     limit: Limit = 50,
@@ -385,7 +387,7 @@ def list_audit(
     return [_act(row) for row in rows]
 
 
-@router.get("/metrics", response_class=Response, summary="The metrics for Prometheus")
+@router.get("/metrics", response_class=Response, summary="Get Prometheus metrics")
 def show_metrics(request: Request, read: Read) -> Response:
     """Covers all tenants, so it requires `platform`."""
     read.need(Permission.view, Permission.platform)
@@ -393,7 +395,7 @@ def show_metrics(request: Request, read: Read) -> Response:
     return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
 
-# -- acts -------------------------------------------------------------------------------------------------------------
+# -- actions ----------------------------------------------------------------------------------------------------------
 
 
 class KeyUsed(HarnessError):
@@ -437,7 +439,7 @@ class Once:
         if found is None:
             return None
         if found[0] != self.digest:
-            raise KeyUsed("This Idempotency-Key was used for another request. Take a new one for each act.")
+            raise KeyUsed("This Idempotency-Key was used for another request. Use a new key for each action.")
         return JSONResponse(found[1]["body"], found[1]["status"])
 
 
@@ -445,7 +447,7 @@ async def once(
     request: Request,
     read: Read,
     idempotency_key: Annotated[
-        Text | None, Header(description="Any text of your own. The same request with the same key is done once.")
+        Text | None, Header(description="A unique string. A repeated request with this key runs only once.")
     ] = None,
 ) -> Once:
     """Guard a mutating route: reject parameters that it would ignore, and honour `Idempotency-Key`."""
@@ -506,7 +508,7 @@ class Edited(BaseModel):
     job_id: str
 
 
-@router.get("/dead-letters/{dead_letter_id}/form", summary="The form for its arguments")
+@router.get("/dead-letters/{dead_letter_id}/form", summary="Get editable arguments")
 def show_form(dead_letter_id: DeadLetterId, read: Read) -> Form:
     """The handler's JSON schema and the current values, with secrets masked. Returns 409 if they cannot be edited."""
     return read.form(dead_letter_id)
@@ -515,7 +517,7 @@ def show_form(dead_letter_id: DeadLetterId, read: Read) -> Form:
 @router.post(
     "/dead-letters/{dead_letter_id}/edit-and-replay",
     status_code=202,
-    summary="Change its arguments",
+    summary="Edit and replay a dead letter",
     response_model=Edited,
 )
 def edit_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Edit) -> Response:
@@ -540,7 +542,9 @@ class Acted(BaseModel):
 
 
 @router.post("/dead-letters/{dead_letter_id}/retry", status_code=202, summary="Alias of replay", response_model=Acted)
-@router.post("/dead-letters/{dead_letter_id}/replay", status_code=202, summary="Run it again", response_model=Acted)
+@router.post(
+    "/dead-letters/{dead_letter_id}/replay", status_code=202, summary="Replay a dead letter", response_model=Acted
+)
 def replay_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Replay | None = None) -> Response:
     """Runs the same message with a full set of attempts. Poll the dead letter for the outcome."""
     read.need(Permission.view, Permission.replay)
@@ -554,7 +558,7 @@ def replay_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, giv
     return done
 
 
-@router.post("/dead-letters/{dead_letter_id}/discard", summary="Close it for good", response_model=Acted)
+@router.post("/dead-letters/{dead_letter_id}/discard", summary="Discard a dead letter", response_model=Acted)
 def discard_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Discard) -> Response:
     """Its job will not run again."""
     read.need(Permission.view, Permission.discard)

@@ -18,7 +18,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from harness.admin.cache import Recent
+from harness.admin.cache import QueryCache
 from harness.admin.errors import AuditUnavailable, Forbidden, NotFound
 from harness.console import access, api, bulk, pages, steering
 from harness.console.view import plain_page
@@ -88,7 +88,7 @@ def create_app(harness: Runtime) -> FastAPI:
 class Guard:
     """Reject cross-site requests, add security headers, and clear the cache after each change."""
 
-    def __init__(self, app: ASGIApp, recent: Recent) -> None:
+    def __init__(self, app: ASGIApp, recent: QueryCache) -> None:
         self.app, self.recent = app, recent
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -107,7 +107,7 @@ class Guard:
             await send(message)
 
         if is_forged(scope["method"], Headers(scope=scope)):
-            refusal = answer(Request(scope), 403, "Another site has sent this", "Nothing was done.")
+            refusal = answer(Request(scope), 403, "Cross-site request rejected", "Nothing was done.")
             await refusal(scope, receive, send_with_headers)
         else:
             await self.app(scope, _limit_body(receive), send_with_headers)
@@ -144,18 +144,18 @@ def is_forged(method: str, headers: Headers) -> bool:
 def answer_error(request: Request, error: Exception) -> Response:
     """Map an exception to a response."""
     match error:
-        case access.Unknown():
+        case access.Unauthenticated():
             if not is_api(request) and request.method == "GET" and not request.url.path.endswith("/sign-in"):
                 return RedirectResponse(f"{request.scope.get('root_path', '')}/sign-in", status_code=303)
-            return answer(request, 401, "Nobody knows who you are", str(error), {"WWW-Authenticate": "Bearer"})
-        case access.TooManyWrong():
-            return answer(request, 429, "Too many tries", str(error), {"Retry-After": str(int(access.WITHIN))})
+            return answer(request, 401, "Invalid token", str(error), {"WWW-Authenticate": "Bearer"})
+        case access.TooManyAttempts():
+            return answer(request, 429, "Too many attempts", str(error), {"Retry-After": str(int(access.WITHIN))})
         case Forbidden():
             return answer(request, 403, "Not allowed", str(error))
         case NotFound() | NoSuchDeadLetter():
-            return answer(request, 404, "Not found", "There is no such thing, or it is not for you.")
+            return answer(request, 404, "Not found", "It does not exist, or you do not have access to it.")
         case InvalidPayload():
-            return answer(request, 422, "The handler would not take this", error.message, errors=error.errors)
+            return answer(request, 422, "Invalid arguments", error.message, errors=error.errors)
         case ReasonMissing():
             return answer(request, 422, "A reason is missing", str(error))
         case Refused():
@@ -165,22 +165,22 @@ def answer_error(request: Request, error: Exception) -> Response:
             return answer(request, 503, "The tables are older than this release", what, {"Retry-After": "60"})
         case DBAPIError() if not is_unavailable(error):
             log.error("console: %s %s: %s", request.method, request.url.path, error.orig)
-            return answer(request, 500, "PostgreSQL refuses this", "The console's log says why.")
+            return answer(request, 500, "Database error", "See the console's log.")
         case AuditUnavailable():
             log.error("console: %s", error)
             what = "Nothing was shown or changed. See the console's log."
             return answer(request, 503, "Audit log unavailable", what, {"Retry-After": str(RETRY_AFTER)})
         case DatabaseUnavailable() | DBAPIError():
-            what = "Nothing is lost: workers hold their messages, and go on when it is back."
-            return answer(request, 503, "The database does not answer", what, {"Retry-After": str(RETRY_AFTER)})
+            what = "Nothing is lost: workers hold their messages and resume when it recovers."
+            return answer(request, 503, "Database unavailable", what, {"Retry-After": str(RETRY_AFTER)})
         case RequestValidationError():
             wrong = [{"where": list(each["loc"]), "what": each["msg"]} for each in error.errors()]
-            return answer(request, 422, "This can't be read", "See errors.", errors=wrong)
+            return answer(request, 422, "Invalid request", "See errors.", errors=wrong)
         case HTTPException():
             if error.status_code == 404:
-                return answer(request, 404, "Not found", "There is no such thing, or it is not for you.")
+                return answer(request, 404, "Not found", "It does not exist, or you do not have access to it.")
             return answer(request, error.status_code, str(error.detail), "", error.headers)
-    return answer(request, 422, "This can't be done", str(error))
+    return answer(request, 422, "Invalid request", str(error))
 
 
 def is_api(request: Request) -> bool:

@@ -41,7 +41,7 @@ class Bulk(Body):
     note: Text | None = None
 
 
-@router.post("/dead-letters/bulk", status_code=202, summary="Replay or discard many", response_model=BulkAct)
+@router.post("/dead-letters/bulk", status_code=202, summary="Start a bulk replay or discard", response_model=BulkAct)
 def begin_bulk(read: Read, which: Chosen, do: DoOnce, given: Bulk) -> Response:
     """Freezes the selection for the watch process. Poll `Location` for progress.
 
@@ -58,24 +58,26 @@ def begin_bulk(read: Read, which: Chosen, do: DoOnce, given: Bulk) -> Response:
     return JSONResponse(jsonable_encoder(show_act(act_id, read)), 202, headers={"Location": f"/api/v1/bulk/{act_id}"})
 
 
-@router.get("/bulk", summary="List acts on many dead letters")
+@router.get("/bulk", summary="List bulk operations")
 def list_acts(read: Read, limit: Limit = 50) -> list[BulkAct]:
     """Newest first: your own, or all with `platform`."""
     return read.acts(limit=limit)
 
 
-@router.get("/bulk/{act_id}", summary="How far is it?")
-def show_act(act_id: Annotated[int, Path(ge=1, lt=2**63, description="The id of the act.")], read: Read) -> BulkAct:
+@router.get("/bulk/{act_id}", summary="Get a bulk operation")
+def show_act(
+    act_id: Annotated[int, Path(ge=1, lt=2**63, description="The bulk operation's ID.")], read: Read
+) -> BulkAct:
     """Includes the number of dead letters with each result."""
     found = read.acts(act_id)
     if not found:
-        raise NotFound("No such act.")
+        raise NotFound("No such bulk operation.")
     return found[0]
 
 
-@router.post("/bulk/{act_id}/cancel", summary="Stop it", response_model=BulkAct)
+@router.post("/bulk/{act_id}/cancel", summary="Stop a bulk operation", response_model=BulkAct)
 def cancel_bulk(
-    act_id: Annotated[int, Path(ge=1, lt=2**63, description="The id of the act.")], read: Read, do: DoOnce
+    act_id: Annotated[int, Path(ge=1, lt=2**63, description="The bulk operation's ID.")], read: Read, do: DoOnce
 ) -> Response:
     """The remaining dead letters stay open. Jobs already replayed continue."""
     read.need(Permission.view, Permission.bulk)

@@ -44,7 +44,7 @@ def span(seconds: float) -> str:
     return " ".join(f"{count} {name}" for count, name in parts if count) or "0 s"
 
 
-def zone_of(name: str | None) -> tzinfo:
+def parse_zone(name: str | None) -> tzinfo:
     """Parse the browser's time zone, falling back to UTC."""
     try:
         return ZoneInfo(unquote(name)) if name else UTC

@@ -10,17 +10,17 @@ from harness.admin.errors import NotFound
 from harness.admin.history import JobState
 from harness.admin.reader import MOST
 from harness.admin.records import JobLife
-from harness.console.answers import where_is
+from harness.console.answers import describe_job
 from harness.console.format import address, cut, many, number, span
 from harness.console.letters import UNTIL, build_row, first_line
-from harness.console.view import ROWS, Act, Shown, View
+from harness.console.view import ROWS, Button, Rendering, View
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
 from harness.store.dead_letters import Filter
 from harness.store.pauses import Pause, What
 
 #: Maximum number of related dead letters, and of related waiting jobs.
-MOST_RELATED = 20
+MAX_RELATED = 20
 #: The CSS class of a timeline event, by its first words.
 _KINDS = {
     "attempt": "bad",
@@ -32,7 +32,7 @@ _KINDS = {
 }
 
 
-def job(view: View) -> Shown:
+def job(view: View) -> Rendering:
     """Show the job with this ID, or search results if there is none."""
     job_id = view.query.get("id", "").strip()
     model: dict[str, Any] = {
@@ -47,31 +47,31 @@ def job(view: View) -> Shown:
     }
     model["sees"] = view.may("view_payload")
     if not job_id:
-        return Shown("job.html", model)
+        return Rendering("job.html", model)
     try:
         found = view.reader.job(job_id, look=not view.live)
     except NotFound:
         if model["sees"] and not view.live and any(results := view.reader.search(job_id, limit=ROWS)):
             rows = [build_row(view, row, by_error=False) for row in results[0]]
             listed = {"words": job_id, "letters": rows, "waiting": [_waiting(row) for row in results[1]]}
-            return Shown("search.html", listed | {"is_cut": max(map(len, results)) >= ROWS, "live": ""})
-        model["answer"] = "No job has this id"
+            return Rendering("search.html", listed | {"is_cut": max(len(rows), len(results[1])) >= ROWS, "live": ""})
+        model["answer"] = "No matching job"
         model["lead"] = (
-            "Either it was never sent, or it still waits in its queue for a worker, or it was done so long ago that "
-            "its id is forgotten."
+            "The job may be queued in the broker or running its first attempt. Otherwise it was never sent, or "
+            "its record has been pruned."
         )
-        return Shown("job.html", model, status=404)
+        return Rendering("job.html", model, status=404)
     view.query = {**view.query, "id": job_id}
     found.sort(key=lambda each: each.state is not JobState.waiting)  # the buttons belong to the first
     model["jobs"] = [_life(view, each) for each in found]
     model["related"] = _related(view, found)
     model["acts"] = _acts(view, found[0])
     model["do"] = view.asks(model["acts"])
-    return Shown("job.html", model)
+    return Rendering("job.html", model)
 
 
 def _life(view: View, job: JobLife) -> dict[str, Any]:
-    answer, lead = where_is(job, view.clock)
+    answer, lead = describe_job(job, view.clock)
     steps = [_step(step.at, step.what, step.error) for step in job.steps]
     waits = job.waits
     if job.state in (JobState.waiting, JobState.sent, JobState.claimed, JobState.dead):
@@ -106,10 +106,10 @@ def _related(view: View, jobs: list[JobLife]) -> list[dict[str, str]]:
     ]
     found = {}
     for correlation in {*known} - {None}:
-        for row in view.reader.dead_letters(Filter(correlation_id=correlation), limit=MOST_RELATED, look=False).rows:
+        for row in view.reader.dead_letters(Filter(correlation_id=correlation), limit=MAX_RELATED, look=False).rows:
             ended = "discarded" if row.status == "discarded" else "succeeded"
             found[str(row.job_id), row.task] = "is a dead letter" if row.resolved_at is None else ended
-        for each in view.reader.inbox(correlation_id=correlation, limit=MOST_RELATED, look=False):
+        for each in view.reader.inbox(correlation_id=correlation, limit=MAX_RELATED, look=False):
             found[each["job_id"], each["task"]] = "waits"
     mine = {job.job_id for job in jobs}
     return [{"job_id": job, "task": task, "state": state} for (job, task), state in found.items() if job not in mine]
@@ -126,15 +126,15 @@ def _step(at: Any, what: str, error: str) -> dict[str, Any]:
     return {"at": at, "what": what[:1].upper() + what[1:], "kind": kind, "error": cut(error, 300)}
 
 
-def _acts(view: View, job: JobLife) -> list[Act]:
+def _acts(view: View, job: JobLife) -> list[Button]:
     if job.dead_letter is not None and job.state is JobState.dead:
-        return [Act("look", "Look at the dead letter", href=f"/dead-letters/{job.dead_letter.id}")]
+        return [Button("look", "View the dead letter", href=f"/dead-letters/{job.dead_letter.id}")]
     if job.state is not JobState.waiting or not view.may("steer"):
         return []
     return [
-        Act("now", "Run now", fields={"task": job.task}),
-        Act("postpone", "Postpone…", asks=True),
-        Act("cancel", "Cancel…", asks=True, apart=True),
+        Button("now", "Run now", fields={"task": job.task}),
+        Button("postpone", "Postpone…", asks=True),
+        Button("cancel", "Cancel…", asks=True, apart=True),
     ]
 
 
@@ -144,16 +144,16 @@ def _acts(view: View, job: JobLife) -> list[Act]:
 KINDS = ((str(What.job), "Job"), (str(What.queue), "Queue"), (str(What.tenant), "Tenant"), (str(What.key), "Key"))
 #: Wait reasons: key, label, explanation, and whether to highlight it.
 WAITS = (
-    ("attempt", "Their next attempt", "an earlier one has failed", False),
-    ("time", "Their time", "chosen by their sender", False),
-    ("turn", "Their turn", "behind another job of their key", False),
-    ("pause", "A pause to end", "", False),
-    ("worker", "A worker to finish", "sent, or at work", False),
-    ("relay", "The relay", "due, and not sent yet", True),
+    ("attempt", "Retrying", "an earlier attempt failed", False),
+    ("time", "Scheduled", "with an ETA or countdown", False),
+    ("turn", "Ordered", "behind another job with the same key", False),
+    ("pause", "Paused", "", False),
+    ("worker", "In flight", "queued or running", False),
+    ("relay", "Due", "not yet published by the relay", True),
 )
 
 
-def inbox(view: View) -> Shown:
+def inbox(view: View) -> Rendering:
     """Show blocked ordering keys, pauses and waiting jobs."""
     stuck = [key for key in view.reader.blocked_keys(limit=ROWS) if key["waiting"]]
     before = Filter(ids=tuple(key["letter_id"] for key in stuck))
@@ -165,14 +165,14 @@ def inbox(view: View) -> Shown:
     told = ""
     if key or kind:
         found = view.reader.inbox(ordering_key=key or None, limit=ROWS if key else MOST, look=False)
-        jobs = [job for job in found if key or kind_of(job) == kind][:ROWS]
+        jobs = [job for job in found if key or get_wait_kind(job) == kind][:ROWS]
         told = f"Jobs of the key {key}" if key else next((what for name, what, *_ in WAITS if name == kind), "Jobs")
     steers, paused = view.may("steer"), view.reader.pauses()
-    heading = "No key stands still"
-    lead = "Jobs wait here for their next attempt, their time or their turn. They go on by themselves."
+    heading = "Retries and scheduled"
+    lead = "These jobs run automatically when they are due. No ordering key is blocked."
     if stuck:
-        heading = f"{many(len(stuck), 'key')} {'stands' if len(stuck) == 1 else 'stand'} still"
-        lead = "Each waits behind a dead letter, until that is replayed with success or discarded."
+        heading = f"{many(len(stuck), 'blocked ordering key')}"
+        lead = "A key resumes when its dead letter is replayed successfully or discarded."
     model = {
         "heading": heading,
         "lead": lead,
@@ -182,12 +182,12 @@ def inbox(view: View) -> Shown:
         "paused": [_paused(view, each) for each in paused],
         "until": UNTIL,
         "kinds": KINDS if view.may("platform") else [kind for kind in KINDS if kind[0] == What.tenant],
-        "total_told": f"{many(total, 'job')} {'waits' if total == 1 else 'wait'}" if total else "Nothing waits",
+        "total_told": f"{many(total, 'job')} waiting" if total else "No waiting jobs to show",
         "reasons": [_reason(*each, waits.get(each[0])) for each in WAITS] if total else [],
         "jobs": None if jobs is None else [_waiting(each) for each in jobs],
         "jobs_told": told,
     }
-    return Shown("inbox.html", model, "inbox")
+    return Rendering("inbox.html", model, "inbox")
 
 
 def _paused(view: View, pause: Pause) -> dict[str, Any]:
@@ -200,7 +200,7 @@ def _paused(view: View, pause: Pause) -> dict[str, Any]:
     }
 
 
-def kind_of(row: dict[str, Any]) -> str:
+def get_wait_kind(row: dict[str, Any]) -> str:
     """Classify an inbox row in the same way as `counts.waits`."""
     if row.get("paused"):
         return "pause"
@@ -241,7 +241,7 @@ def _reason(name: str, what: str, more: str, bad: bool, seen: Any) -> dict[str, 
 
 def _waiting(row: dict[str, Any]) -> dict[str, Any]:
     due = row["due_in"]
-    when = "at work" if row["claimed"] else "sent" if row["leased"] else "now" if due <= 0 else f"in {span(due)}"
+    when = "running" if row["claimed"] else "sent" if row["leased"] else "now" if due <= 0 else f"in {span(due)}"
     error = f"{row['error_type']}: {row['error_message']}" if row["error_type"] and row["error_message"] else ""
     return {
         "task": row["task"],

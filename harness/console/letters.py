@@ -8,23 +8,23 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
-from harness.admin.bulk import MOST as MOST_OF_ACT
+from harness.admin.bulk import MOST as MAX_BULK
 from harness.admin.identity import Permission
 from harness.admin.reader import MOST
 from harness.admin.records import Details, Page, Row
 from harness.console.answers import (
     PROBE,
     URGENT,
-    Standing,
-    answers_of_cause,
-    answers_of_letter,
-    key_at_other_side,
-    standing_of_cause,
-    standing_of_letter,
+    Status,
+    get_cause_status,
+    get_external_key,
+    get_letter_status,
+    summarize_cause,
+    summarize_letter,
 )
 from harness.console.editing import build_fields
 from harness.console.format import address, cut, in_one_line, many, number
-from harness.console.view import ROWS, Act, Shown, View
+from harness.console.view import ROWS, Button, Rendering, View
 from harness.core.errors import UsageError
 from harness.core.failure import Reason, own_frames
 from harness.core.message import attached_in
@@ -46,7 +46,7 @@ LONGEST_ERROR = 240
 # -- lists -------------------------------------------------------------------------------------------------------------
 
 
-def causes(view: View) -> Shown:
+def causes(view: View) -> Rendering:
     """List causes, most urgent first."""
     which = view.query.get("which", "")
     reason = _reason(view)
@@ -74,7 +74,7 @@ def causes(view: View) -> Shown:
         heading = f"{many(len(shown), 'muted cause')}{plus}"
     elif not shown:
         heading = "No dead letter matches" if filtered or view.scope_warning else "No dead letters"
-    lead = "Each is a job that did not succeed. It is kept with all it needs, and does not run until it is replayed."
+    lead = "Failed jobs are kept with their messages until they are replayed or discarded."
     model = {
         "heading": heading,
         "lead": lead,
@@ -85,7 +85,7 @@ def causes(view: View) -> Shown:
         ),
         "nothing": _nothing(view, "cause"),
     }
-    return Shown("causes.html", model | _around_list(view, which or "causes", filtered), "dead-letters")
+    return Rendering("causes.html", model | _around_list(view, which or "causes", filtered), "dead-letters")
 
 
 def matching(view: View, at: datetime | None = None) -> Filter:
@@ -105,7 +105,7 @@ def matching(view: View, at: datetime | None = None) -> Filter:
     )
 
 
-def letters(view: View, asked: Sequence[int] = ()) -> Shown:
+def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
     """List dead letters, newest first. `asked` holds the IDs whose discard needs confirmation."""
     job, correlation, closed = view.query.get("job"), view.query.get("correlation"), view.query.get("which") == "closed"
     which = matching(view)
@@ -116,13 +116,13 @@ def letters(view: View, asked: Sequence[int] = ()) -> Shown:
     choose = not closed and (view.may("replay") or view.may("discard"))
     more = choose and view.may("bulk") and (page.truncated or page.total > len(page.rows))
     count = f"more than {number(MOST)} dead letters" if page.truncated else many(page.total, "dead letter")
-    first = "The newest first"
+    first = "Newest first"
     if view.query.get("q") and not view.query.get("since"):
-        first = "Of the last 24 hours, the newest first"
+        first = "Last 24 hours, newest first"
     of = f" of {job}" if job else f" of the correlation {correlation}" if correlation else ""
     model = {
         "heading": (count[0].upper() + count[1:] + of) if page.rows else "No dead letter matches",
-        "lead": f"{first}. Choose some to settle them together." if page.rows else "",
+        "lead": f"{first}. Select rows to replay or discard them." if page.rows else "",
         "letters": [build_row(view, row, by_error=True) for row in page.rows],
         "asked": asked,
         "warning": REPLAY_WARNING if any(is_tracked(row.consumer) for row in page.rows) else "",
@@ -130,22 +130,22 @@ def letters(view: View, asked: Sequence[int] = ()) -> Shown:
         "second": "Error",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
         "choose": choose,
-        "choose_all": f"Choose all{'' if page.truncated else f' {number(page.total)}'} that match" if more else "",
+        "choose_all": f"Select all{'' if page.truncated else f' {number(page.total)}'} that match" if more else "",
         "all": _all(view) if more and view.do in ("all", "replay-all", "discard-all") else None,
-        "under_way": under_way(view),
+        "active_bulk": active_bulk(view),
         "pages": _pages(view, page),
         "nothing": _nothing(view, "dead letter"),
     }
-    return Shown("letters.html", model | _around_list(view, "letters", filtered), "dead-letters")
+    return Rendering("letters.html", model | _around_list(view, "letters", filtered), "dead-letters")
 
 
 def _all(view: View) -> dict[str, Any]:
     """Prepare a bulk action on every pending match."""
     at = datetime.now(UTC)
     found = _preview(view, matching(view, at), view.do.rpartition("-")[0])
-    count, whole = number(found["count"]), "The oldest" if found["count"] == MOST_OF_ACT else "All"
-    acts = [Act("replay-all", f"Replay {count}…", asks=True)] if view.may("replay") else []
-    acts += [Act("discard-all", f"Discard {count}…", asks=True, apart=bool(acts))] if view.may("discard") else []
+    count, whole = number(found["count"]), "The oldest" if found["count"] == MAX_BULK else "All"
+    acts = [Button("replay-all", f"Replay {count}…", asks=True)] if view.may("replay") else []
+    acts += [Button("discard-all", f"Discard {count}…", asks=True, apart=bool(acts))] if view.may("discard") else []
     return found | {
         "told": f"{whole} {count} that match",
         "acts": acts if found["count"] else [],
@@ -176,9 +176,9 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
     return {
         "id": cause.id,
         "href": f"/causes/{cause.id}",
-        "title": title_of(cause),
+        "title": get_title(cause),
         "said": advice_for(cause.reason, cause.consumer).said,
-        "standing": _brief(standing_of_cause(cause, view.clock, bars), cause),
+        "standing": _brief(get_cause_status(cause, view.clock, bars), cause),
         "urgent": cause.state in URGENT,
         "bars": bars,
         "open": cause.open,
@@ -187,12 +187,12 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
     }
 
 
-def _brief(standing: Standing, cause: Cause) -> Standing:
+def _brief(standing: Status, cause: Cause) -> Status:
     """Omit a quiet cause's time, which has its own column."""
     return replace(standing, brief="") if cause.state is State.quiet else standing
 
 
-def title_of(cause: Cause) -> str:
+def get_title(cause: Cause) -> str:
     """Return the task name and the start of the newest error."""
     return f"{cause.task}: {first_line(cause.error_message) or cause.error_type}"
 
@@ -206,13 +206,13 @@ def build_row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
     error = first_line(row.error_message) or row.error_type
     standing = None
     if row.status == "replayed" and is_tracked(row.consumer):
-        standing = Standing("Replayed", "")
+        standing = Status("Replayed", "")
     elif row.resolved_at is not None:
-        standing = Standing("Discarded", "") if row.status == "discarded" else Standing("Succeeded", "green")
+        standing = Status("Discarded", "") if row.status == "discarded" else Status("Succeeded", "green")
     elif row.status == "replayed":
-        standing = Standing("Replaying", "")
+        standing = Status("Replaying", "")
     elif row.replays:
-        standing = Standing("Failed again", "red")
+        standing = Status("Failed again", "red")
     return {
         "id": row.id,
         "job_id": row.job_id or f"dead letter {row.id}",
@@ -247,7 +247,7 @@ def _around_list(view: View, here: str, filtered: bool) -> dict[str, Any]:
     query = {name: view.query[name] for name in names if view.query.get(name)}
     tabs = (
         ("causes", "By cause", address("/causes", query)),
-        ("letters", "One by one", address("/dead-letters", query)),
+        ("letters", "All", address("/dead-letters", query)),
         ("muted", "Muted", "/causes?which=muted"),
         ("closed", "Closed", "/causes?which=closed"),
     )
@@ -285,18 +285,18 @@ def pick(view: View, name: str, label: str, choices: list[tuple[str, str]]) -> d
 # -- one cause ---------------------------------------------------------------------------------------------------------
 
 
-def cause(view: View, cause_id: int) -> Shown:
+def cause(view: View, cause_id: int) -> Rendering:
     """Show one cause."""
     found = view.causes.get(cause_id)
     bars = view.causes.bars([found]).get(found.id, [])
-    standing, said = standing_of_cause(found, view.clock, bars), answers_of_cause(found)
+    standing, said = get_cause_status(found, view.clock, bars), summarize_cause(found)
     which = replace(cause_filter(found), unresolved=found.state is not State.closed)
     page = view.reader.dead_letters(
         which, limit=ROWS // 2, before=view.number("before"), after=view.number("after"), look=not view.live
     )
     affected = view.causes.affected(found)
-    acts = acts_of_cause(view, found, said.is_safe)
-    notes = acts_on_history(view, found)
+    acts = get_cause_buttons(view, found, said.is_safe)
+    notes = get_note_buttons(view, found)
     hours = [f"{view.clock.local(view.clock.now - timedelta(hours=ago)):%H:%M}" for ago in (3, 2, 1)]
     asked = view.asks([*acts, *notes])
     readable = [row.id for row in page.rows if row.error_message is not None and not view.live]
@@ -314,19 +314,19 @@ def cause(view: View, cause_id: int) -> Shown:
         "hours": hours,
         "acts": acts,
         "do": asked,
-        "under_way": under_way(view),
+        "active_bulk": active_bulk(view),
         "may_not": may_not(view, "replay") if found.pending else "",
         "notes": notes,
         "until": UNTIL,
         "affected": affected if affected != [(None, found.open)] else [],
-        "history": _history_of_cause(found),
+        "history": _build_cause_history(found),
         "letters": [build_row(view, row, by_error=False) for row in page.rows],
         "second": "Arguments",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
         "choose": False,
         "pages": _pages(view, page),
     }
-    return Shown("cause.html", model, "dead-letters")
+    return Rendering("cause.html", model, "dead-letters")
 
 
 def cause_filter(cause: Cause) -> Filter:
@@ -340,7 +340,7 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
     if action and view.may("bulk"):
         scope = scope.narrowed(Permission.bulk)
     which = replace(which, without=ONE_BY_ONE if action == "replay" else ())
-    ids = [letter_id for letter_id, _ in scope.chosen(which, MOST_OF_ACT)]
+    ids = [letter_id for letter_id, _ in scope.chosen(which, MAX_BULK)]
     errors = scope.distinct_errors(ids) if action else []
     warning = REPLAY_WARNING if action == "replay" and scope.has_tracked(ids) else ""
     return {
@@ -351,49 +351,49 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
     }
 
 
-def under_way(view: View) -> BulkAct | None:
+def active_bulk(view: View) -> BulkAct | None:
     """Return the bulk operation that was started from this page."""
     number = view.number("act")
     return next(iter(view.reader.acts(number)), None) if number is not None else None
 
 
-def acts_of_cause(view: View, found: Cause, safe: bool) -> list[Act]:
+def get_cause_buttons(view: View, found: Cause, safe: bool) -> list[Button]:
     """Return a cause's buttons. Jobs that could take effect twice are never replayed in bulk."""
     acts = []
     bulk, left = view.may("bulk"), found.pending
     if left and view.may("replay") and found.reason not in ONE_BY_ONE:
         if left == 1:
-            acts.append(Act("replay-one", "Replay", first=safe))
+            acts.append(Button("replay-one", "Replay", first=safe))
         elif bulk:
             worked = found.state is State.probe_worked
             if left > PROBE and not worked:
-                acts.append(Act("probe", f"Replay {PROBE} as a probe", first=safe))
+                acts.append(Button("probe", f"Replay {PROBE} as a probe", first=safe))
             text = f"Replay the other {number(left)}…" if worked else f"Replay all {number(left)}…"
-            acts.append(Act("replay", text, asks=True, first=safe and (worked or left <= PROBE)))
+            acts.append(Button("replay", text, asks=True, first=safe and (worked or left <= PROBE)))
     if found.state is State.still_failing and view.may("steer") and view.may("platform"):
-        acts.append(Act("pause", "Pause the job…", asks=True))
+        acts.append(Button("pause", "Pause the job…", asks=True))
     if left and view.may("discard") and (bulk or left == 1):
         text = "Discard…" if left == 1 else f"Discard all {number(left)}…"
-        acts.append(Act("discard", text, asks=True, apart=bool(acts)))
+        acts.append(Button("discard", text, asks=True, apart=bool(acts)))
     return acts
 
 
-def acts_on_history(view: View, found: Cause) -> list[Act]:
+def get_note_buttons(view: View, found: Cause) -> list[Button]:
     """Return the note and mute buttons."""
     if not view.may("replay"):
         return []
-    mute = Act("unmute", "Send alerts again") if found.muted_until else Act("mute", "Mute…", asks=True)
-    return [Act("note", "Add a note…", asks=True), *[mute] * view.reader.may_mute]
+    mute = Button("unmute", "Unmute") if found.muted_until else Button("mute", "Mute…", asks=True)
+    return [Button("note", "Add a note…", asks=True), *[mute] * view.reader.may_mute]
 
 
 def may_not(view: View, permission: str) -> str:
     """Return a sentence that names a missing permission, or ""."""
     if view.may(permission):
         return ""
-    return f"You may look at dead letters, and not {permission} them. The permission is called {permission}."
+    return f"You cannot {permission} dead letters. This requires the permission {permission}."
 
 
-def _history_of_cause(found: Cause) -> list[dict[str, Any]]:
+def _build_cause_history(found: Cause) -> list[dict[str, Any]]:
     history = []
     if found.first_at:
         history.append({"at": found.first_at, "what": "First dead letter", "kind": "bad"})
@@ -408,21 +408,21 @@ def _history_of_cause(found: Cause) -> list[dict[str, Any]]:
 # -- one dead letter ---------------------------------------------------------------------------------------------------
 
 
-def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[str, str]] | None = None) -> Shown:
+def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[str, str]] | None = None) -> Rendering:
     """Show one dead letter."""
     found = view.reader.dead_letter(letter_id, look=not view.live, reveal=reveal)
     row = found.row
     cause = view.causes.of(row)
     behind = _behind(view, row.id) if found.blocks else 0
-    said = answers_of_letter(found, cause)
-    failures, acts = found.failures, acts_of_letter(view, found, said.is_safe)
+    said = summarize_letter(found, cause)
+    failures, acts = found.failures, get_letter_buttons(view, found, said.is_safe)
     model = {
         "letter": _Whole(found),
         "cause": cause,
         "error": first_line(row.error_message) or row.error_type,
-        "standing": standing_of_letter(found, view.clock, behind, cause),
+        "standing": get_letter_status(found, view.clock, behind, cause),
         "said": said,
-        "key": key_at_other_side(found),
+        "key": get_external_key(found),
         "in_doubt": row.reason in LOOK_FIRST and row.resolved_at is None and not found.in_inbox,
         "acts": acts,
         "do": view.asks(acts),
@@ -434,9 +434,9 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "attached": attached_in(found.message) if found.message else [],
         "frames": own_frames(found.traceback),
         "worker": failures[-1].get("worker") if failures else None,
-        "history": _history_of_letter(found),
+        "history": _build_letter_history(found),
     }
-    return Shown("letter.html", model, "dead-letters")
+    return Rendering("letter.html", model, "dead-letters")
 
 
 def _behind(view: View, letter_id: int) -> int:
@@ -457,7 +457,7 @@ class _Whole:
         return getattr(found if name in Details.__dataclass_fields__ else found.row, name)
 
 
-def acts_of_letter(view: View, found: Details, safe: bool) -> list[Act]:
+def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
     """Return a dead letter's buttons."""
     row = found.row
     if row.resolved_at is not None or found.in_inbox:
@@ -465,18 +465,18 @@ def acts_of_letter(view: View, found: Details, safe: bool) -> list[Act]:
     acts, may = [], partial(view.reader.may, tenant=row.tenant)
     if row.reason in LOOK_FIRST and found.fence != "done":
         if may(Permission.discard):
-            acts.append(Act("there", "It took effect…", asks=True))
+            acts.append(Button("there", "It took effect…", asks=True))
         if may(Permission.replay):
-            acts.append(Act("absent", "It did not…", asks=True))
-        return [*acts, Act("leave", "I can’t tell: leave it", href="/causes")] if acts else []
+            acts.append(Button("absent", "It did not…", asks=True))
+        return [*acts, Button("leave", "Not sure: leave it open", href="/causes")] if acts else []
     if may(Permission.replay) and row.reason == Reason.conflict and found.fence != "done":
-        acts.append(Act("beside", "Run it as well…", asks=True))
+        acts.append(Button("beside", "Run it as well…", asks=True))
     elif may(Permission.replay):
-        acts.append(Act("replay", "Replay", first=safe, fields={"seen": row.replays}))
+        acts.append(Button("replay", "Replay", first=safe, fields={"seen": row.replays}))
     if may(Permission.edit) and may(Permission.view_payload) and row.known and row.reason not in NOT_TO_EDIT:
-        acts.append(Act("change", "Change and replay…", asks=True))
+        acts.append(Button("change", "Edit and replay…", asks=True))
     if may(Permission.discard):
-        acts.append(Act("discard", "Discard…", asks=True, apart=bool(acts)))
+        acts.append(Button("discard", "Discard…", asks=True, apart=bool(acts)))
     return acts
 
 
@@ -485,11 +485,11 @@ _DONE = {
     "replayed": ("Replayed", ""),
     "resolved": ("Succeeded", "good"),
     "discarded": ("Discarded", ""),
-    "viewed": ("Looked at", ""),
+    "viewed": ("Viewed", ""),
 }
 
 
-def _history_of_letter(found: Details) -> list[dict[str, Any]]:
+def _build_letter_history(found: Details) -> list[dict[str, Any]]:
     """Return attempts and actions in chronological order, without views."""
     told = []
     for failure in found.failures:

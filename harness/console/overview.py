@@ -11,10 +11,10 @@ from typing import Any
 from markupsafe import Markup
 
 from harness.console.activity import build_activity
-from harness.console.answers import URGENT, Standing, answers_of_cause, standing_of_cause
+from harness.console.answers import URGENT, Status, get_cause_status, summarize_cause
 from harness.console.format import cut, many, span
-from harness.console.letters import first_line, title_of
-from harness.console.view import Shown, View
+from harness.console.letters import first_line, get_title
+from harness.console.view import Rendering, View
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, receiver_of
@@ -34,7 +34,7 @@ class Item:
     """A row of the overview. `count` is the number of affected jobs, if that applies."""
 
     name: str
-    standing: Standing
+    standing: Status
     title: str
     href: str
     detail: str = ""
@@ -44,36 +44,36 @@ class Item:
     urgent: bool = True
 
 
-def overview(view: View) -> Shown:
+def overview(view: View) -> Rendering:
     """Show urgent problems, other open causes and live activity."""
     causes = view.causes.find(muted=False, limit=200)
     bars = view.causes.bars(causes)
     heard = processes(view)
-    now = [_of_cause(view, cause, bars.get(cause.id, [])) for cause in [*filter(_is_now, causes)][:MOST]]
+    now = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in [*filter(_is_now, causes)][:MOST]]
     now += _blocked(view)
     now += [_silent(view, process) for process in heard if process.silent]
-    now += [*_overdue(view), *_of_alerts(view)]
+    now += [*_overdue(view), *_alert_problems(view)]
     activity = build_activity(view)
     now += _queue_problems(activity)
     kept = [cause for cause in causes if not _is_now(cause) and cause.state is not State.blocked]
     doubtful = [cause for cause in kept if cause.state is not State.quiet][:MOST]
-    later = [_of_cause(view, cause, bars.get(cause.id, [])) for cause in doubtful]
+    later = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in doubtful]
     later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars)
-    verdict, lead = _verdict(view, now, later)
+    verdict, lead = _headline(view, now, later)
     model: dict[str, Any] = {"verdict": verdict, "lead": lead, "now": now, "later": later, "heard": heard}
     model["activity"] = activity
     recent = [act for act in view.reader.acts(limit=10) if view.clock.age(act.created_at) < DAY]
     model["replays"] = replays = [act for act in recent if act.action == "replay"]
     named = {act.cause_id for act in replays} - {None}
-    model["causes"] = {each.id: title_of(each) for each in view.causes.find(ids=named)} if named else {}
-    return Shown("overview.html", model, "overview")
+    model["causes"] = {each.id: get_title(each) for each in view.causes.find(ids=named)} if named else {}
+    return Rendering("overview.html", model, "overview")
 
 
 def _queue_problems(activity: dict[str, Any]) -> list[Item]:
     queues = activity["queues"] or []
     if queues and all(queue["depth"] is None for queue in queues):
         title, do = "The broker is not responding", "Check the broker, and the console’s connection to it."
-        return [Item("broker", Standing("Unavailable", "red"), title, "/system", do=do)]
+        return [Item("broker", Status("Unavailable", "red"), title, "/system", do=do)]
     return []
 
 
@@ -82,7 +82,7 @@ def _is_now(cause: Cause) -> bool:
     return cause.state in URGENT and cause.state is not State.blocked
 
 
-def _verdict(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[str, str]:
+def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[str, str]:
     kept = "Dead letters are kept until they are replayed or discarded."
     if now:
         return f"{many(len(now), 'problem')} {'needs' if len(now) == 1 else 'need'} attention", kept
@@ -101,11 +101,11 @@ def _verdict(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[st
     return "All clear", "No open dead letters, blocked ordering keys or missing processes."
 
 
-def _of_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
-    standing = standing_of_cause(cause, view.clock, bars)
+def _describe_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
+    standing = get_cause_status(cause, view.clock, bars)
     urgent = cause.state in URGENT
-    do = answers_of_cause(cause).do if cause.pending else ""
-    title = title_of(cause)
+    do = summarize_cause(cause).do if cause.pending else ""
+    title = get_title(cause)
     return Item(
         f"cause-{cause.id}", standing, title, f"/causes/{cause.id}", standing.rest, do, bars, cause.open, urgent
     )
@@ -114,7 +114,7 @@ def _of_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
 def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]]) -> list[Item]:
     """Collapse several quiet causes into one row."""
     if len(quiet) < 2:
-        return [_of_cause(view, cause, bars.get(cause.id, [])) for cause in quiet]
+        return [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in quiet]
     newest = max(quiet, key=lambda cause: (cause.died_at is not None, cause.died_at))
     jobs = list(dict.fromkeys(cause.task for cause in quiet))
     names = ", ".join(jobs[:3]) + (f" and {many(len(jobs) - 3, 'other job')}" if len(jobs) > 3 else "")
@@ -123,8 +123,8 @@ def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]]) -> li
     return [
         Item(
             "quiet",
-            Standing("Quiet", "", brief=_since(since)),
-            f"{many(len(quiet), 'cause')} of which nothing new dies",
+            Status("Quiet", "", brief=_since(since)),
+            f"{many(len(quiet), 'cause')} with no recent failures",
             "/causes",
             f"{names}.",
             bars=together,
@@ -143,19 +143,19 @@ def _blocked(view: View) -> list[Item]:
     if not keys:
         return []
     longest, behind = keys[0], sum(key["waiting"] for key in keys)
-    name = longest["ordering_key"] or "One of them"
+    name = longest["ordering_key"] or "a hidden key"
     rows = view.reader.dead_letters(Filter(ids=(longest["letter_id"],)), look=False).rows
-    stand = "1 key stands still behind a dead letter"
+    stand = "1 ordering key is blocked by a dead letter"
     if len(keys) > 1:
-        stand = f"{many(len(keys), 'key')} stand still behind dead letters"
+        stand = f"{many(len(keys), 'ordering key')} are blocked by dead letters"
     return [
         Item(
             "blocked",
-            Standing("Blocked", "red", _since(view.clock.mark(longest["since"]))),
+            Status("Blocked", "red", _since(view.clock.mark(longest["since"]))),
             stand,
             "/inbox",
-            f"{name} the longest: {first_line(rows[0].error_message) or longest['task'] if rows else longest['task']}",
-            "Settle the dead letter in front. The jobs behind it go on by themselves.",
+            f"Oldest is {name}: {first_line(rows[0].error_message) or longest['task'] if rows else longest['task']}",
+            "Replay or discard the dead letter to release the jobs behind it.",
             count=behind,
         )
     ]
@@ -169,33 +169,35 @@ def _overdue(view: View) -> list[Item]:
     return [
         Item(
             "overdue",
-            Standing("Not sent", "red", f"for {span(relay.late)}"),
+            Status("Not sent", "red", f"for {span(relay.late)}"),
             f"{many(due, 'job')} {'is' if due == 1 else 'are'} due, and not sent",
             "/inbox",
-            "The relay sends what is due, and something keeps it from that.",
-            "Look at the relay in System, and at its log.",
+            "The relay is not publishing due jobs.",
+            "Check the relay’s heartbeat and log.",
             count=due,
         )
     ]
 
 
-def _of_alerts(view: View) -> list[Item]:
+def _alert_problems(view: View) -> list[Item]:
     """Report a modified audit log, a failing alert loop and undelivered alerts."""
     opened, undelivered = view.reader.alerts()
     items = []
     if "audit" in opened:
         since = _since(view.clock.mark(opened["audit"]))
         title = "The audit log was changed"
-        do = "Keep a copy of the database, then look at all of it: celery -A yourapp harness audit verify"
-        items.append(Item("audit", Standing("Changed", "red", since), title, "/audit", "A seal does not fit.", do))
+        do = "Take a backup, then verify the whole log: celery -A yourapp harness audit verify"
+        items.append(
+            Item("audit", Status("Changed", "red", since), title, "/audit", "An entry does not match its seal.", do)
+        )
     if ALERTING in opened:
-        standing = Standing("Failing", "red", _since(view.clock.mark(opened[ALERTING])))
+        standing = Status("Failing", "red", _since(view.clock.mark(opened[ALERTING])))
         do = "Check the log of the watch process."
         items.append(Item(ALERTING, standing, "The alert loop is failing", "/system", "No alerts are sent.", do))
     for channel, count, error in undelivered:
         title = f"{many(count, 'alert')} did not reach {channel}"
-        do = "Mend what the error names. They are sent again by themselves."
-        items.append(Item(f"alerts-{channel}", Standing("Not sent", "red"), title, "/system", cut(error, 200), do))
+        do = "Fix the channel. Delivery is retried automatically."
+        items.append(Item(f"alerts-{channel}", Status("Not sent", "red"), title, "/system", cut(error, 200), do))
     return items
 
 
@@ -246,5 +248,5 @@ def _silent(view: View, process: Process) -> Item:
     since = _since(view.clock.mark(process.at))
     age = span(view.clock.age(process.at))
     what = process.what if process.role != RELAY else "The relay"
-    title = f"{what} has not been heard of for {age}"
-    return Item(f"silent-{process.role}", Standing("Silent", "red", since), title, "/system", means, do)
+    title = f"{what} has not been seen for {age}"
+    return Item(f"silent-{process.role}", Status("Silent", "red", since), title, "/system", means, do)

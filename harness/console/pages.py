@@ -18,13 +18,13 @@ from sqlalchemy.exc import IntegrityError
 from starlette.datastructures import FormData
 from starlette.routing import compile_path
 
-from harness.admin.cache import Recent
+from harness.admin.cache import QueryCache
 from harness.admin.errors import NotFound
 from harness.admin.service import Admin
 from harness.console import acts, jobs, letters, live, overview, system
 from harness.console.access import Read
-from harness.console.format import Clock, zone_of
-from harness.console.view import Shown, Told, View
+from harness.console.format import Clock, parse_zone
+from harness.console.view import Notice, Rendering, View
 from harness.core.errors import InvalidPayload, Refused, UsageError
 from harness.core.text import clean
 
@@ -44,18 +44,18 @@ KEYS = (
     (("g o", "g d", "g i", "g s", "g a"), "Overview, dead letters, inbox, system, audit"),
     (("j", "k"), "Next row, previous row"),
     (("Enter",), "Open the row"),
-    (("x",), "Choose the row"),
-    (("r", "d"), "Go to the button Replay, Discard; it is you who presses it"),
-    (("Esc",), "Close what is open"),
+    (("x",), "Select the row"),
+    (("r", "d"), "Focus the Replay or Discard button"),
+    (("Esc",), "Close the confirmation"),
     (("?",), "This list"),
 )
 
 
-def shortcuts(view: View) -> Shown:
-    return Shown("shortcuts.html", {"keys": KEYS})
+def shortcuts(view: View) -> Rendering:
+    return Rendering("shortcuts.html", {"keys": KEYS})
 
 
-Page = Callable[..., Shown]
+Page = Callable[..., Rendering]
 #: Pages by path. An ID in the path is passed to the function.
 PAGES: dict[str, Page] = {
     "/": overview.overview,
@@ -72,7 +72,7 @@ PAGES: dict[str, Page] = {
 _PATTERNS = [(compile_path(path)[0], page) for path, page in PAGES.items()]
 
 
-def page_at(path: str) -> Callable[[View], Shown]:
+def page_at(path: str) -> Callable[[View], Rendering]:
     """Return the page function for a path. Raises NotFound."""
     for pattern, page in _PATTERNS:
         if match := pattern.match(path):
@@ -82,7 +82,7 @@ def page_at(path: str) -> Callable[[View], Shown]:
     raise NotFound("No such page.")
 
 
-def view_of(request: Request, reader: Admin, **more: Any) -> View:
+def build_view(request: Request, reader: Admin, **more: Any) -> View:
     """Build the view for a request."""
     root = str(request.scope.get("root_path", "")).rstrip("/")
     cookies = request.cookies
@@ -90,11 +90,11 @@ def view_of(request: Request, reader: Admin, **more: Any) -> View:
     given = {
         "path": request.url.path.removeprefix(root) or "/",
         "query": {name: clean(value) for name, value in request.query_params.items()},
-        "told": TOLD.get(request.query_params.get("told", "")),
+        "told": NOTICES.get(request.query_params.get("told", "")),
     }
     return View(
         reader,
-        Clock(datetime.now(UTC), zone_of(cookies.get("harness_zone"))),
+        Clock(datetime.now(UTC), parse_zone(cookies.get("harness_zone"))),
         root=root,
         theme=theme if theme in ("light", "dark") else "",
         shortcuts=cookies.get("harness_shortcuts") != "off",
@@ -105,7 +105,7 @@ def view_of(request: Request, reader: Admin, **more: Any) -> View:
 
 def show(request: Request, reader: Read) -> Response:
     """Render a page."""
-    view = view_of(request, reader)
+    view = build_view(request, reader)
     shown = page_at(view.path)(view)
     return HTMLResponse(view.draw(shown), shown.status)
 
@@ -113,25 +113,23 @@ def show(request: Request, reader: Read) -> Response:
 # -- forms -------------------------------------------------------------------------------------------------------------
 
 #: Notices shown after an action, by the URL's `told` parameter.
-TOLD = {
-    "replayed": Told(
-        "Replayed. The job is in the inbox, and is sent to the queue now. What becomes of it, you see here."
-    ),
-    "replaying": Told("Replaying them, the oldest first. What becomes of them, you see here."),
-    "resolved": Told("The job had succeeded meanwhile. The dead letter is closed.", "Nothing was sent.", "green"),
-    "changed": Told("A new job with these arguments is in the inbox. This dead letter is closed."),
-    "discarded": Told("Discarded. The job will not run."),
-    "discarding": Told("Discarded. These jobs will not run."),
-    "noted": Told("The note is in the history."),
-    "muted": Told("Muted. Its jobs stay as they are."),
-    "unmuted": Told("It sends alerts again."),
-    "now": Told("Its next attempt is sent to the queue now."),
-    "postponed": Told("Postponed. No attempt is spent."),
-    "cancelled": Told("Cancelled. The job is a dead letter now, and can be replayed."),
-    "paused": Told("Paused. Jobs that come wait in the inbox."),
-    "unknown-queue": Told("The app has no queue of this name. Check the spelling.", "Paused.", "amber"),
-    "run": Told("It is sent now, once. The schedule goes on as before."),
-    "resumed": Told("Resumed. What has waited is sent now."),
+NOTICES = {
+    "replayed": Notice("Replayed. The job is in the inbox, and this page will show its result."),
+    "replaying": Notice("Replaying the selected jobs, oldest first."),
+    "resolved": Notice("The job had succeeded meanwhile. The dead letter is closed.", "Nothing was sent.", "green"),
+    "changed": Notice("A new job with these arguments is in the inbox. This dead letter is closed."),
+    "discarded": Notice("Discarded. The job will not run."),
+    "discarding": Notice("Discarded. These jobs will not run."),
+    "noted": Notice("The note is in the history."),
+    "muted": Notice("Muted. Its jobs stay as they are."),
+    "unmuted": Notice("Unmuted."),
+    "now": Notice("Its next attempt is sent to the queue now."),
+    "postponed": Notice("Postponed. No attempt is spent."),
+    "cancelled": Notice("Cancelled. The job is a dead letter now, and can be replayed."),
+    "paused": Notice("Paused. New jobs will wait."),
+    "unknown-queue": Notice("The app has no queue of this name. Check the spelling.", "Paused.", "amber"),
+    "run": Notice("Sent. The schedule is unchanged."),
+    "resumed": Notice("Resumed. Held jobs are being released."),
 }
 
 
@@ -144,7 +142,7 @@ Sent = Annotated[FormData, Depends(_form)]
 
 def act(request: Request, reader: Read, form: Sent) -> Response:
     """Run a form's action and redirect. If it is rejected, show why and keep the input."""
-    view = view_of(request, reader, told=None)
+    view = build_view(request, reader, told=None)
     given = {name: clean(value) for name, value in form.items() if isinstance(value, str)}
     if len(request.query_params.multi_items()) > len(view.query):
         raise UsageError("A query parameter is repeated. Nothing was done.")
@@ -157,7 +155,7 @@ def act(request: Request, reader: Read, form: Sent) -> Response:
         view.told, view.given = acts.refusal(view, error), given
         view.query = {**view.query, "do": given.get("act", "").replace("review", "change")}  # keep the form open
         return HTMLResponse(view.draw(page_at(view.path)(view)), 409)
-    if isinstance(done, Shown):
+    if isinstance(done, Rendering):
         return HTMLResponse(view.draw(done))
     name, _, number = done.partition("=")
     told = {name: number} if number else {"told": done}
@@ -187,7 +185,7 @@ async def stream(request: Request, reader: Read, page: str) -> Response:
     def look() -> live.Pieces:
         view = View(
             reader,
-            Clock(datetime.now(UTC), zone_of(zone)),
+            Clock(datetime.now(UTC), parse_zone(zone)),
             path,
             {name: clean(value) for name, value in parse_qsl(query)},
             root,
@@ -197,7 +195,7 @@ async def stream(request: Request, reader: Read, page: str) -> Response:
         return view.pieces
 
     key = ("page", page, who, zone)
-    recent: Recent = request.app.state.access.recent
+    recent: QueryCache = request.app.state.access.recent
     return StreamingResponse(
         live.events(request, lambda: recent.get(key, look)),
         media_type="text/event-stream",
@@ -211,7 +209,7 @@ for _path in ("/", "/causes/{number:int}", "/dead-letters", "/dead-letters/{numb
     router.add_api_route(_path, act, methods=["POST"])
 
 
-# -- what the browser keeps --------------------------------------------------------------------------------------------
+# -- preferences -------------------------------------------------------------------------------------------------------
 
 
 def _keep(name: str, values: tuple[str, ...], request: Request, reader: Read, form: Sent) -> Response:

@@ -24,7 +24,7 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
     access = app.state.access
     if owner is None and not access.is_configured:
         raise ConfigError(
-            f"Nobody could sign in at {host}: no token exists, and neither harness_console_identify nor "
+            f"No sign-in method for {host}: no token exists, and neither harness_console_identify nor "
             "harness_console_proxies is set. Make a token first: celery -A yourapp harness console token create NAME"
         )
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -35,7 +35,7 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
         listening.listen(128)  # connections queue until the server is ready
     except OSError as error:
         listening.close()
-        raise ConfigError(f"Nobody can be answered at {host}, port {port}: {error}. Choose another.") from None
+        raise ConfigError(f"Cannot listen on {host}, port {port}: {error}. Choose another.") from None
     at = f"http://{f'[{host}]' if ':' in host else host}:{listening.getsockname()[1]}/"
     click.echo(f"console of service {harness.settings.service!r} at {at}; Ctrl-C or SIGTERM ends it", err=True)
     if owner is not None:

@@ -75,7 +75,7 @@ def _job_ids(job_ids: list[str]) -> dict[str, list[str]]:
     return {"job_ids": job_ids}
 
 
-@router.post("/inbox/run-now", summary="End the wait of a job", response_model=Changed)
+@router.post("/inbox/run-now", summary="Run a waiting job now", response_model=Changed)
 def run_job_now(read: Read, do: DoOnce, given: Waiting) -> Response:
     """A job that is already published or running is unchanged."""
     read.need(Permission.view, Permission.steer)
@@ -83,18 +83,18 @@ def run_job_now(read: Read, do: DoOnce, given: Waiting) -> Response:
     return do(act, _job_ids, 200)
 
 
-@router.post("/inbox/postpone", summary="Let a job wait longer", response_model=Changed)
+@router.post("/inbox/postpone", summary="Postpone a waiting job", response_model=Changed)
 def postpone_job(read: Read, do: DoOnce, given: Postpone) -> Response:
     """This does not use an attempt."""
     read.need(Permission.view, Permission.steer)
     until = given.until if given.seconds is None else given.seconds
     if until is None or (given.until and given.seconds):
-        raise BadRequest("Until when? Give until or seconds.")
+        raise BadRequest("Specify either until or seconds.")
     act = partial(read.postpone, [given.job_id], until, given.note, task=given.task)
     return do(act, _job_ids, 200)
 
 
-@router.post("/inbox/cancel", summary="Cancel a job that waits", response_model=Changed)
+@router.post("/inbox/cancel", summary="Cancel a waiting job", response_model=Changed)
 def cancel_job(read: Read, do: DoOnce, given: Waiting) -> Response:
     """The job becomes a `revoked` dead letter, which can be replayed. Requires a note."""
     read.need(Permission.view, Permission.steer)
@@ -102,7 +102,7 @@ def cancel_job(read: Read, do: DoOnce, given: Waiting) -> Response:
     return do(act, lambda _: _job_ids([given.job_id]), 200)
 
 
-@router.get("/pauses", summary="List what is paused")
+@router.get("/pauses", summary="List pauses")
 def list_pauses(read: Read) -> list[Pause]:
     """Oldest first. Without `platform`, only pauses of jobs, queues and your own tenants."""
     return read.pauses()

@@ -16,7 +16,7 @@ from harness.checks.run import diagnose
 from harness.console.format import many, span
 from harness.console.letters import pick
 from harness.console.overview import MEANS, processes
-from harness.console.view import ROWS, Shown, View
+from harness.console.view import ROWS, Rendering, View
 from harness.store.audit import Action
 from harness.store.pauses import What
 from harness.store.tables import EVERY_ROW
@@ -33,24 +33,24 @@ ACTS = {
     Action.replayed: "replayed {}",
     Action.resolved: "closed {}: its job has succeeded",
     Action.superseded: "closed {}: another one has taken its place",
-    Action.surfaced: "left {} to a person",
+    Action.surfaced: "flagged {} for review",
     Action.discarded: "discarded {}",
-    Action.viewed: "looked at {}",
+    Action.viewed: "viewed {}",
     Action.revealed: "revealed the masked values of {}",
     Action.bulk_stopped: "stopped a bulk operation",
     Action.edited: "changed {}, and sent it as a new job",
-    Action.bulk: "began an act on many dead letters",
+    Action.bulk: "started a bulk operation",
     Action.muted: "muted {}",
     Action.purged: "deleted old closed dead letters",
     Action.paused: "paused {}",
     Action.resumed: "resumed {}",
     Action.postponed: "postponed {}",
-    Action.run_now: "had {} run now",
+    Action.run_now: "ran {} early",
     Action.cancelled: "cancelled {}",
     Action.erased: "deleted the message of {} from the log",
 }
 #: The default filter omits the high-volume actions.
-OF_PEOPLE = tuple(act for act in Action if act not in (Action.dead_lettered, Action.viewed, Action.resolved))
+OPERATOR_ACTIONS = tuple(act for act in Action if act not in (Action.dead_lettered, Action.viewed, Action.resolved))
 
 
 def run_checks(reader: Admin) -> list[Finding]:
@@ -59,21 +59,21 @@ def run_checks(reader: Admin) -> list[Finding]:
     return reader.shared(partial(diagnose, reader.harness), "checks", grace=CHECKS_GRACE)
 
 
-def system(view: View) -> Shown:
+def system(view: View) -> Rendering:
     """Show processes, checks and the schedule."""
     heard = processes(view)
     silent = [process for process in heard if process.silent]
     found = run_checks(view.reader) if view.reader.tenants == EVERY_ROW else []
     bad = [each for each in found if each.verdict in (Verdict.broken, Verdict.warning, Verdict.unknown)]
-    heading, lead = "All parts are there", "Every process has been heard of."
+    heading, lead = "All processes are running", "Every known process has a recent heartbeat."
     if silent:
         means, do = MEANS.get(silent[0].role, ("", "Start it again."))
         heading = f"{silent[0].what} is silent" if len(silent) == 1 else f"{len(silent)} kinds of processes are silent"
         lead = f"{means} {do}"
     elif any(each.verdict is Verdict.broken for each in bad):
-        heading, lead = "A promise does not hold", "The first check below says which, and what to do."
+        heading, lead = "A configuration check failed", "See the first check below for the fix."
     elif not heard:
-        heading, lead = "No process has been heard of", "Start a worker: it brings its relay along."
+        heading, lead = "No process has been seen", "Start a worker, which also starts a relay."
     schedule = [
         {
             "name": each.name,
@@ -95,7 +95,7 @@ def system(view: View) -> Shown:
         "schedule": schedule,
         "steers": view.may("steer") and view.may("platform"),
     }
-    return Shown("system.html", model, "system")
+    return Rendering("system.html", model, "system")
 
 
 def when_text(schedule: str) -> str:
@@ -121,14 +121,14 @@ def _warning(finding: Finding) -> dict[str, str]:
     return {"colour": colour, "what": finding.what or finding.name, "means": finding.means, "do": finding.do}
 
 
-def audit(view: View) -> Shown:
+def audit(view: View) -> Rendering:
     """Show the audit log, newest first."""
     action, actor = view.query.get("what"), view.query.get("who") or None
     rows = view.reader.audit(
         limit=ROWS + 1,
         before=view.number("before"),
         actor=actor,
-        action=action if action in list(Action) else OF_PEOPLE,
+        action=action if action in list(Action) else OPERATOR_ACTIONS,
         job_id=view.query.get("q") or None,
     )
     heading, lead = _describe_integrity(view.reader)
@@ -139,19 +139,22 @@ def audit(view: View) -> Shown:
         "lead": lead,
         "entries": [_entry([*same]) for _, same in groupby(shown, key=_together)],
         "pages": _Older(view.link(before=shown[-1]["id"]) if len(rows) > ROWS else ""),
-        "search": {"name": "q", "value": view.query.get("q", ""), "text": "Id of a job"},
+        "search": {"name": "q", "value": view.query.get("q", ""), "text": "Job ID"},
         "kept": {},
         "picks": [
-            pick(view, "what", "What", [("", "Acts of people"), *_CHOICES]),
+            pick(view, "what", "What", [("", "Operator actions"), *_CHOICES]),
             pick(
-                view, "who", "Who", [("", "Everybody"), *((who, who) for who in sorted({row["actor"] for row in rows}))]
+                view,
+                "who",
+                "Who",
+                [("", "All actors"), *((who, who) for who in sorted({row["actor"] for row in rows}))],
             ),
         ],
-        "nothing": "No entry matches the filter." if filtered else "Nobody has done anything yet.",
+        "nothing": "No entry matches the filter." if filtered else "No operator actions yet.",
         "filtered": filtered,
         "clear": view.here.path,
     }
-    return Shown("audit.html", model, "audit")
+    return Rendering("audit.html", model, "audit")
 
 
 def _describe_integrity(reader: Admin) -> tuple[str, str]:
@@ -182,8 +185,8 @@ def _describe_subject(details: dict[str, Any]) -> str:
 _CHOICES = (
     (str(Action.replayed), "Replays"),
     (str(Action.discarded), "Discards"),
-    (str(Action.dead_lettered), "Deaths"),
-    (str(Action.viewed), "Looks"),
+    (str(Action.dead_lettered), "Failures"),
+    (str(Action.viewed), "Views"),
 )
 
 

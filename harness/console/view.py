@@ -17,12 +17,12 @@ from harness.admin.causes import CauseReader
 from harness.admin.identity import Permission
 from harness.admin.service import Admin
 from harness.console import format as formats
-from harness.console.answers import bulk_told
+from harness.console.answers import describe_bulk
 from harness.console.format import Clock, address
 from harness.core.text import with_app
 
 #: Query parameters that links do not preserve.
-PASSING = ("do", "told")
+TRANSIENT_PARAMETERS = ("do", "told")
 #: Form values in rendered HTML.
 _FIELD = (' value="', "<textarea")
 _FIELDS = re.compile('( value="[^"]*"|<textarea[^<]*)')
@@ -43,7 +43,7 @@ class Here:
 
 
 @dataclass(frozen=True, slots=True)
-class Act:
+class Button:
     """A button. With `asks` it opens a confirmation, and with `href` it is a link."""
 
     name: str
@@ -56,7 +56,7 @@ class Act:
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class Notice:
     """A notice: `word` highlighted in `colour`, followed by `rest`."""
 
     rest: str
@@ -65,7 +65,7 @@ class Told:
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class Rendering:
     """A template name and its context."""
 
     template: str
@@ -91,7 +91,7 @@ class View:
     theme: str = ""
     shortcuts: bool = True
     leaves: bool = False
-    told: Told | None = None
+    told: Notice | None = None
     given: Mapping[str, str] = field(default_factory=dict)
     live: bool = False
     pieces: dict[str, str] = field(default_factory=dict)
@@ -123,7 +123,7 @@ class View:
 
     @property
     def here(self) -> Here:
-        kept = {name: value for name, value in self.query.items() if name not in PASSING and value}
+        kept = {name: value for name, value in self.query.items() if name not in TRANSIENT_PARAMETERS and value}
         return Here(self.root + self.path, kept)
 
     @property
@@ -131,7 +131,7 @@ class View:
         """The name of the open confirmation."""
         return self.query.get("do", "")
 
-    def asks(self, acts: Sequence[Act]) -> str:
+    def asks(self, acts: Sequence[Button]) -> str:
         """Return the open confirmation if it belongs to one of these buttons."""
         return self.do if any(act.asks and act.name == self.do for act in acts) else ""
 
@@ -144,7 +144,7 @@ class View:
         """Return this page's URL with changed parameters."""
         return address(self.here.path, self.here.query, **changed)
 
-    def draw(self, shown: Shown) -> str:
+    def draw(self, shown: Rendering) -> str:
         """Render the page, and collect its live parts in `pieces`."""
         stream = "" if shown.status != 200 else address(f"{self.root}/live", page=address(self.path, self.here.query))
         model = {
@@ -222,5 +222,5 @@ def templates() -> Environment:
         "arguments": formats.arguments,
     }
     names = ("many", "address", "bars", "told", "body_text")
-    made.globals |= {name: getattr(formats, name) for name in names} | {"bulk_told": bulk_told}
+    made.globals |= {name: getattr(formats, name) for name in names} | {"describe_bulk": describe_bulk}
     return made

@@ -25,41 +25,41 @@ ADVICE = {
         "Each of its attempts failed",
         "failed on each of their attempts",
         "Yes",
-        "Leave it until the cause is over, then replay.",
+        "Check the service or data named in the error, and replay once it has recovered.",
     ),
     Reason.timed_out: Advice(
         "Its last attempt ran into its time limit",
         "ran into their time limit on the last attempt",
         "Yes",
-        "Slow once: replay. Again and again: leave it to the developers.",
+        "Replay if it was a one-off. If it recurs, raise the time limit or split the job.",
     ),
     Reason.crashed: Advice(
         "Its process died, or its connection to PostgreSQL broke, too often",
         "lost their process, or their connection to PostgreSQL, too often",
         "Yes, one first",
-        "Look at the workers' memory, replay one, watch.",
-        "The error says what broke. If it was a connection, raise the time-out that the server names. If it dies "
-        "again, leave it.",
+        "Check the workers' memory, then replay one job and watch it.",
+        "If the error is a lost connection, raise the timeout that it names. If the job crashes "
+        "again, fix it before replaying.",
     ),
     Reason.permanent: Advice(
-        "No attempt can help",
-        "failed, and no attempt can help",
+        "It failed permanently",
+        "failed permanently",
         "Yes",
-        "Mend what the error names, then replay.",
-        "Nothing can be mended? Leave it, or discard it if someone who knows the business says so.",
+        "Fix the code or data named in the error, then replay.",
+        "Waiting will not help. Discard it if the job is no longer needed.",
     ),
     Reason.invalid_payload: Advice(
         "Its arguments do not fit the code",
         "have arguments that do not fit the code",
         "Yes, once the code fits",
-        "Deploy the right code, then replay.",
-        "If the message is wrong, its sender sends it again under a new id; then discard this one.",
+        "Edit the arguments, or deploy code that accepts them, then replay.",
+        "Alternatively, have the producer resend it with a new ID, and discard this one.",
     ),
     Reason.undecodable: Advice(
         "Its message can't be read",
         "have a message that can't be read",
         "No use: the same bytes",
-        "Have its sender send it again, then discard.",
+        "Have the producer resend it, then discard.",
     ),
     Reason.unknown_task: Advice(
         "No worker knows its task",
@@ -68,22 +68,22 @@ ADVICE = {
         "Deploy the code that has the task, or correct the queue, then replay.",
     ),
     Reason.not_ready: Advice(
-        "What it waited for did not come in time",
-        "waited for something that did not come in time",
+        "Its precondition was not met in time",
+        "timed out waiting for a precondition",
         "Yes",
-        "Replay when it is there.",
+        "Replay once the precondition is met.",
     ),
     Reason.too_old: Advice(
-        "It came so late that nobody can tell whether it ran before",
-        "came so late that nobody can tell whether they ran before",
+        "It arrived too late to be deduplicated",
+        "arrived too late to be deduplicated",
         "Look first",
-        "Look in the data for its effect. It is there: discard. It is not: replay.",
+        "Check whether it took effect. Discard it if so, and replay it if not.",
     ),
     Reason.conflict: Advice(
-        "Its id was used before, with other content",
-        "have an id that was used before, with other content",
-        "It would run beside the first",
-        "Leave it to the developers.",
+        "Its ID was already used with different arguments",
+        "reuse an ID with different arguments",
+        "Both jobs would take effect",
+        "Find the producer that reused the ID.",
         "Two producers use the same id, or one of them changed what it had sent. The id of this job is the first one's "
         "with a # and a digest. The first job is not touched.",
     ),
@@ -91,27 +91,27 @@ ADVICE = {
         "Its call to another service may have taken effect",
         "have called another service, which may have taken effect",
         "Look first",
-        "Look at the other side for its idempotency key.",
-        "It is there: discard. It is not, and nothing is on its way: replay; the handler calls again, with the same "
-        "key. You can't tell: leave it, or ask the other side. If that honours the key, a replay does no harm.",
+        "Look up its idempotency key in the other service.",
+        "Discard it if the call succeeded. If it did not and is no longer in flight, replay it with the same "
+        "key. If unsure, leave it open. A replay is safe if the service deduplicates by that key.",
     ),
     Reason.expired: Advice(
-        "It came after its time (expires=)",
-        "came after their time (expires=)",
+        "It expired before it ran",
+        "expired before they ran",
         "Yes, it runs without the limit",
         "Usually discard.",
     ),
     Reason.revoked: Advice(
-        "Somebody revoked or cancelled it",
+        "It was revoked or cancelled",
         "were revoked or cancelled",
         "Yes",
-        "Ask who, and why. Then usually discard.",
+        "Confirm that this was intended, then discard.",
     ),
     Reason.broker: Advice(
-        "The broker gave it up, or does not take this next step of a job",
-        "were given up by the broker, or not taken as the next step of a job",
+        "The broker dead-lettered it, or rejected it as a callback",
+        "were dead-lettered by the broker, or rejected as callbacks",
         "Yes",
-        "Mend the queue or its limits, then replay.",
+        "Fix the queue or its limits, then replay.",
     ),
 }
 
@@ -168,7 +168,7 @@ def means(reason: Reason, count: int, consumer: str = "") -> str:
     if is_tracked(consumer):
         return REPLAY_WARNING
     if reason in LOOK_FIRST:
-        return f"Nothing here can tell whether {'it' if count == 1 else 'they'} took effect. It does no harm to wait."
+        return f"It is unknown whether {'it' if count == 1 else 'they'} took effect. It does no harm to wait."
     if reason is Reason.conflict:
         return "The first job with the id is not touched. This one has not run."
     if count == 1:

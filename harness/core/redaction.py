@@ -56,7 +56,7 @@ def mask_by_hint(value: Any, hint: Any) -> Any:
 def _field_hints(cls: type) -> dict[str, Any]:
     """Return the hints of a model, dataclass, TypedDict or NamedTuple, by field name and alias."""
     if issubclass(cls, BaseModel):
-        hints = {}
+        hints: dict[str, Any] = {}
         for name, field in cls.model_fields.items():
             choices = getattr(field.validation_alias, "choices", [field.validation_alias])
             aliases = (name, field.alias, field.serialization_alias, *choices)

@@ -125,16 +125,16 @@ _next_look: "WeakKeyDictionary[Runtime, float]" = WeakKeyDictionary()
 
 
 def look(harness: Runtime, *, thorough: bool = True) -> bool:
-    """Open, update and close alerts; without `thorough`, only for dead letters. False if another process is doing so."""
+    """Open, update and close alerts; without `thorough`, only for dead letters. False if already in progress."""
     settings, store = harness.settings, harness.store
     with harness.database.begin("alerts") as session:
         if not store.causes.take_turn(session, settings.service):
             return False
         store.causes.count(session, settings.service)
-        found = list(_of_causes(session, harness))
+        found = list(_cause_alerts(session, harness))
         kinds = {"cause", "causes", "surfaced", "blocked"}
         if thorough:
-            found += [*_of_inbox(session, harness), *_of_heartbeats(session, harness)]
+            found += [*_inbox_alerts(session, harness), *_heartbeat_alerts(session, harness)]
             kinds |= {"inbox", "silent"}
         settle(session, harness, found, kinds)
     return True
@@ -185,10 +185,10 @@ def settle(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Co
     for row in over:
         alerts.end(session, row["id"])
     if settings.alerts and (current or over):
-        _tell(session, harness, current, over)
+        _queue_notifications(session, harness, current, over)
 
 
-def _tell(session: Session, harness: Runtime, current: dict[int, Alert], over: list[Any]) -> None:
+def _queue_notifications(session: Session, harness: Runtime, current: dict[int, Alert], over: list[Any]) -> None:
     """Queue a message for each channel that is out of date."""
     settings, alerts = harness.settings, harness.store.alerts
     told = alerts.told(session, [*current, *(row["id"] for row in over)])
@@ -216,7 +216,7 @@ def _tell(session: Session, harness: Runtime, current: dict[int, Alert], over: l
                 content = {name: row[name] for name in ("service", "subject", "severity")} | {
                     "at": moment.isoformat(),
                     "title": f"Resolved: {_get_peak_title(row)}",
-                    "text": _OVER.get(row["subject"].partition(":")[0], "All its dead letters are closed."),
+                    "text": _RESOLVED.get(row["subject"].partition(":")[0], "All its dead letters are closed."),
                     "count": 0,
                     "url": None,
                 }
@@ -248,29 +248,29 @@ def mute(session: Session, store: Store, service: str, subject: str, by: str, re
 
 
 #: Closing messages by kind, for alerts that are not about dead letters.
-_OVER = {
-    "blocked": "No key waits for a dead letter any more.",
-    "inbox": "No job has waited for so long any more.",
-    "silent": "It is at work again.",
-    "audit": "The chain is whole again.",
+_RESOLVED = {
+    "blocked": "No ordering key is blocked.",
+    "inbox": "No job exceeds the age limit.",
+    "silent": "The process is running again.",
+    "audit": "The seals match again.",
 }
 
 
-# -- what is an alert --------------------------------------------------------------------------------------------------
+# -- conditions --------------------------------------------------------------------------------------------------------
 
 
-def _of_causes(session: Session, harness: Runtime) -> Iterator[Alert]:
+def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     settings = harness.settings
     causes = sorted(harness.store.causes.find(session, settings.service, limit=None), key=lambda cause: cause.id)
     for cause in causes[:MOST_CAUSES]:
-        yield _of_cause(cause, settings)
+        yield _describe_cause(cause, settings)
     if others := causes[MOST_CAUSES:]:
         letters = sum(cause.open for cause in others)
         yield Alert(
             "causes",
             "urgent",
             f"{settings.service}: {_many(letters, 'dead letter')} of {_many(len(others), 'further cause')}",
-            "So many causes have no alerts of their own. See "
+            "There are too many causes for individual alerts. See "
             + _where(settings, "/causes", "celery -A yourapp harness dead-letters causes"),
             letters,
             _url(settings, "/causes"),
@@ -280,8 +280,8 @@ def _of_causes(session: Session, harness: Runtime) -> Iterator[Alert]:
             yield Alert(
                 f"surfaced:{cause.id}",
                 _severity(settings, cause),
-                f"{cause.task}: {_many(cause.surfaced, 'dead letter')} left to people",
-                "No machine replays them any more: they are too old, or were replayed too often.\n"
+                f"{cause.task}: {_many(cause.surfaced, 'dead letter')} to review",
+                "Automatic replay has stopped: they are too old, or were replayed too often.\n"
                 f"What to do: replay or discard them. {_see(settings, cause)}",
                 cause.surfaced,
                 _url(settings, f"/causes/{cause.id}"),
@@ -300,7 +300,7 @@ def _of_causes(session: Session, harness: Runtime) -> Iterator[Alert]:
         )
 
 
-def _of_cause(cause: Cause, settings: Settings) -> Alert:
+def _describe_cause(cause: Cause, settings: Settings) -> Alert:
     advice = advice_for(cause.reason, cause.consumer)
     safe = advice.safe
     if cause.state is State.still_failing and cause.reason in TRANSIENT and safe.startswith("Yes"):
@@ -321,7 +321,7 @@ def _of_cause(cause: Cause, settings: Settings) -> Alert:
     )
 
 
-def _of_inbox(session: Session, harness: Runtime) -> Iterator[Alert]:
+def _inbox_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     settings = harness.settings
     query = f"""
         SELECT extract(epoch FROM now() - min(CASE attempts
@@ -340,7 +340,7 @@ def _of_inbox(session: Session, harness: Runtime) -> Iterator[Alert]:
         )
 
 
-def _of_heartbeats(session: Session, harness: Runtime) -> Iterator[Alert]:
+def _heartbeat_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     """Alert on processes whose heartbeats stopped. `harness check` reports those that never ran."""
     settings = harness.settings
     ages: dict[tuple[str, str], float] = {}
@@ -350,7 +350,7 @@ def _of_heartbeats(session: Session, harness: Runtime) -> Iterator[Alert]:
     every = {"harness.prune": settings.prune_every, "harness.replay": settings.replay_every}
     means = {
         RELAY: "Retries, replays and enqueued jobs are not sent. Start a worker, or a relay.",
-        RECEIVER: "The messages of its source are not taken in. Start a worker, or a receiver.",
+        RECEIVER: "The messages of its source are not ingested. Start a worker, or a receiver.",
         BEAT: "Scheduled tasks are not running; watch processes cover only maintenance. Start beat.",
     }
     for (role, name), age in ages.items():
@@ -360,7 +360,7 @@ def _of_heartbeats(session: Session, harness: Runtime) -> Iterator[Alert]:
         yield Alert(
             f"silent:{role}:{name}".rstrip(":"),
             "urgent",
-            f"{settings.service}: no {role} is at work{f' for {name}' if name else ''}",
+            f"{settings.service}: no {role} is running{f' for {name}' if name else ''}",
             f"{means[role]}\nSee {_where(settings, '/system', 'celery -A yourapp harness check')}",
             1,
             _url(settings, "/system"),
@@ -442,7 +442,7 @@ def _send_all(harness: Runtime, channel: AlertChannel, deliveries: list[Delivery
                 counts["failed" if error else "sent"] += 1
                 harness.events.emit(AlertSent(channel.label, error is not None, harness.settings.service))
     except Exception as error:  # they are resent with the same keys when the lease expires
-        log.warning("alerts: what became of messages to %s can't be noted: %s", channel.label, error)
+        log.warning("alerts: cannot record deliveries to %s: %s", channel.label, error)
     finally:
         _sending.get(harness, {}).pop(channel.label, None)
 
@@ -454,7 +454,7 @@ def _attempt(channel: AlertChannel, delivery: Delivery) -> tuple[str | None, Not
     except NotSent as error:
         found = error
     except Exception as error:
-        log.exception("alerts: a fault in the channel %s", channel.label)
+        log.exception("alerts: unexpected error in channel %s", channel.label)
         found = NotSent(type(error).__name__)
     log.warning("alert %d not sent to %s, attempt %d: %s", delivery.alert_id, channel.label, delivery.attempts, found)
     return None, found

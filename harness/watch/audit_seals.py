@@ -216,7 +216,7 @@ class Sealer:
             schema, now = harness.settings.schema_name, datetime.now(UTC).isoformat(timespec="seconds")
             head = {"at": now, "service": harness.settings.service, "schema": schema, "row": newest[0]}
             try:
-                _bring(place, json.dumps(head | {"head": newest[1]}))
+                _publish_head(place, json.dumps(head | {"head": newest[1]}))
             except (OSError, HTTPException) as error:
                 log.error("audit log: the head was not taken by %s, it is sent again: %s", masked(place), error)
                 return count
@@ -224,7 +224,7 @@ class Sealer:
         return count
 
 
-def _bring(place: str, head: str) -> None:
+def _publish_head(place: str, head: str) -> None:
     """POST the head to a URL, using its credentials for Basic auth, or append it to a file."""
     if place.startswith(("http://", "https://")):
         scheme, user, host = re.fullmatch(r"(https?://)(?:([^/@]*)@)?(.*)", place, re.DOTALL).groups()  # type: ignore

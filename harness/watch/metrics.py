@@ -37,7 +37,7 @@ KEPT = 3.0
 #: Scrape timeout in seconds. Prometheus's default is ten.
 PATIENCE = 8.0
 #: Connection and statement timeouts in seconds.
-CONNECTED_WITHIN, READ_WITHIN = 2, 5
+CONNECT_TIMEOUT, READ_TIMEOUT = 2, 5
 #: The statuses of an open dead letter. One that is replayed is open until its job has succeeded.
 OPEN_STATUSES = ("pending_review", "replayed")
 #: Maximum age of a live worker's heartbeat, in seconds.
@@ -73,7 +73,7 @@ SURFACED = Figure(
     "harness_dead_letters_surfaced",
     "dead_letters",
     ("service", "consumer"),
-    "Dead letters that wait for a person, because no machine replays them any more.",
+    "Dead letters that are no longer replayed automatically.",
 )
 OLDEST_DEAD_LETTER = Figure(
     "harness_dead_letters_oldest_age_seconds",
@@ -86,7 +86,7 @@ INBOX = Figure(
     "inbox",
     ("service", "consumer", "state"),
     "Jobs in the inbox. waiting: for their next attempt, their eta or their turn; due: the relay sends them now; "
-    f"overdue: due for more than {counts.OVERDUE} seconds; leased: with the broker or at work.",
+    f"overdue: due for more than {counts.OVERDUE} seconds; leased: queued or running.",
 )
 OLDEST_JOB = Figure(
     "harness_inbox_oldest_age_seconds",
@@ -101,7 +101,7 @@ HEARTBEAT = Figure(
     "harness_heartbeat_age_seconds",
     "presence",
     ("service", "role", "name", "host"),
-    "Time since a relay, receiver or beat was seen at work. name: a receiver's source, or the task that beat has sent. "
+    "Time since a relay, receiver or beat was last seen. name: a receiver's source, or the task that beat has sent. "
     "+Inf: none was ever seen.",
 )
 WORKERS = Figure(
@@ -177,7 +177,7 @@ FIGURES = (
 )  # fmt: skip
 PARTS = tuple(dict.fromkeys(figure.part for figure in FIGURES if figure.part))
 #: The first words of alerts' subjects.
-KINDS = ("cause", "causes", "surfaced", "blocked", "inbox", "silent", "audit")
+KINDS = ("cause", "causes", "surfaced", "blocked", "inbox", "silent", "audit", "alerting")
 Sample = tuple[Figure, tuple[str, ...], float]
 
 
@@ -198,7 +198,7 @@ class ServiceMetrics(Collector):
         #: The parts that the last scrape had to leave out.
         self.failing: set[str] = set()
         self._failures: Counter[str] = Counter()
-        self._servers = (Asked(Tables(harness)), Asked(Queues(harness)))
+        self._servers = (BackgroundQuery(Tables(harness)), BackgroundQuery(Queues(harness)))
         self._lock = threading.Lock()
         self._kept: list[Metric] = []
         self._kept_until = -math.inf
@@ -259,7 +259,7 @@ class ServiceMetrics(Collector):
         self.failing = set(errors)
 
 
-class Asked:
+class BackgroundQuery:
     """Query a server in a thread, so that an unresponsive one cannot block the scrape."""
 
     def __init__(self, ask: Callable[[Answers], None]) -> None:
@@ -300,7 +300,7 @@ class Tables:
             for part, read in self.parts.items():
                 try:
                     with self._database.begin("metrics") as session:
-                        session.execute(text(f"SET LOCAL statement_timeout = '{READ_WITHIN}s'"))
+                        session.execute(text(f"SET LOCAL statement_timeout = '{READ_TIMEOUT}s'"))
                         samples = list(read(session))
                 except DatabaseUnavailable as error:
                     answers.errors |= dict.fromkeys(self.parts.keys() - answers.read, _first_line(error))
@@ -315,7 +315,7 @@ class Tables:
 
     @cached_property
     def _database(self) -> Database:
-        return self.harness.database.clone(connect_timeout=CONNECTED_WITHIN)
+        return self.harness.database.clone(connect_timeout=CONNECT_TIMEOUT)
 
     def _dead_letters(self, session: Session) -> Iterator[Sample]:
         yield OLDEST_DEAD_LETTER, (self._service,), counts.oldest_dead_letter(session, self._schema, self._service)
@@ -416,8 +416,8 @@ class Queues:
             asked: list[tuple[Figure, tuple[str, ...]]] = [(QUEUE, (service, name)) for name in self._of_jobs()]
             sources = self.harness.sources.values()
             asked += [(SOURCE, (service, one.name, one.queue.name)) for one in sources if one.origin is None]
-            with self.harness.app.connection_for_read(connect_timeout=CONNECTED_WITHIN) as connection:
-                connection.ensure_connection(max_retries=1, interval_start=0, timeout=CONNECTED_WITHIN)
+            with self.harness.app.connection_for_read(connect_timeout=CONNECT_TIMEOUT) as connection:
+                connection.ensure_connection(max_retries=1, interval_start=0, timeout=CONNECT_TIMEOUT)
                 channel = connection.channel()
                 for figure, labels in asked:
                     try:

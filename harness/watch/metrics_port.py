@@ -42,7 +42,7 @@ FIGURES = (
     Figure(counters.RETRIES, "", (*_JOB, "reason"), "Deliveries after which the job waits, by the kind of failure."),
     Figure(counters.DEATHS, "", (*_JOB, "reason"), "Deliveries after which the job was dead, by reason."),
     Figure(counters.REDELIVERED, "", _JOB, "Deliveries that the broker had made before."),
-    Figure(counters.HELD, "", _JOB, "Deliveries that were held because PostgreSQL was away."),
+    Figure(counters.HELD, "", _JOB, "Deliveries that were held because PostgreSQL was unavailable."),
     Figure(counters.DELAY, "", _JOB, "From the sending of a job to its start, on its first delivery."),
     Figure(counters.FENCE, "", _JOB, "Time that a completed job has waited for its fence."),
     Figure(counters.HANDLER, "", _JOB, "Time that the handler of a completed job has worked."),
@@ -62,7 +62,7 @@ FIGURES = (
         counters.SOURCE_DELAY,
         "",
         ("service", "source"),
-        "From the sending of a source's message to its taking in, where the sender says when that was.",
+        "Time from sending a source's message to its ingestion, if it has a timestamp.",
     ),
     Figure(
         counters.REPLAYED, "", ("service",), "Dead letters that this worker has replayed, after their gate said yes."
@@ -165,7 +165,7 @@ class Port:
             try:
                 self._parts, self._looked = look(self.harness), time.monotonic()
             except Exception:
-                log.exception("health: it can't be found out")
+                log.exception("health: the check failed")
             time.sleep(LOOK_EVERY)
 
     def _serve(self) -> None:
@@ -176,7 +176,7 @@ class Port:
                 break
             except OSError as error:
                 if not told:
-                    log.error("harness_metrics_port: nobody can be answered at %s, port %d: %s", host, port, error)
+                    log.error("harness_metrics_port: cannot listen on %s, port %d: %s", host, port, error)
                 told = True
                 time.sleep(TAKEN)
         log.warning("watch: metrics, /live and /ready of this worker at http://%s:%d", host, server.server_port)
@@ -200,7 +200,7 @@ class Port:
         """Return whether the event loop has run recently. It may block during startup and reconnection."""
         turned = self.counts.numbers.get((TURNED,), MAY_STAND)
         if turned == MAY_STAND:
-            return True, "it may stand still: the worker connects to the broker, or runs a job in this process"
+            return True, "not checked while the worker connects to the broker or runs a job in this process"
         seconds = time.monotonic() - turned
         return seconds < STUCK, f"it turned {seconds:.0f} s ago"
 

@@ -28,7 +28,7 @@ def test_list_retry_mute_and_test(place: Place, hook: Receiver) -> None:
     shell("alerts", "mute", "--for", "2h", "--reason", "maintenance")
     place.dead("a")
     look(shell.harness)
-    assert "nobody was told" in shell("alerts", "list").stdout
+    assert "no channel was notified" in shell("alerts", "list").stdout
     shell("alerts", "unmute")
     hook.answers = [(500, {}, b"out of order")]
     look(shell.harness)

@@ -69,7 +69,7 @@ def test_each_state_is_told(place: Place, shell: Shell) -> None:
         ("dropped", "discarded", f"dead letter {discarded} was discarded: sent twice"),
         ("waits", "waiting", "attempt 1 is due now"),
         ("sent", "sent", "sent; with the broker"),
-        ("calls", "claimed", "at work, outside of the database"),
+        ("calls", "claimed", "running an external call"),
     ):
         assert said in shell("job", job_id).stdout.splitlines()[0]
         [seen] = shell.json("job", job_id)
@@ -89,7 +89,7 @@ def test_what_waits_to_be_ready_and_what_came_with_other_content(place: Place, s
     letter_id = place.dead("order-1#83b99b98", reason=Reason.conflict)
     assert f"celery -A yourapp harness dead-letters show {letter_id}" in shell("job", "order-1").stdout
     shell("dead-letters", "replay", letter_id, "--expect", 1)
-    assert f"other content is dead letter {letter_id}, replayed:\n" in shell("job", "order-1").stdout
+    assert f"different arguments is dead letter {letter_id}, replayed:\n" in shell("job", "order-1").stdout
 
 
 def test_a_job_that_is_not_known(shell: Shell) -> None:
@@ -135,7 +135,7 @@ def test_run_now(place: Place, shell: Shell) -> None:
     assert place.run("SELECT job_id, attempts FROM core.inbox WHERE available_at <= now()") == [("a", 2)]
     assert shell.json("inbox", "now", "--task", "pay")["due"] == ["a", "b"]
     assert "none of them waits" in shell("inbox", "now", "sent", code=3).stdout
-    assert "Which jobs?" in shell("inbox", "now", code=2).stderr
+    assert "Specify job IDs" in shell("inbox", "now", code=2).stderr
 
 
 def test_cancel(place: Place, shell: Shell) -> None:
@@ -161,7 +161,7 @@ def test_what_cannot_be_cancelled(place: Place, shell: Shell) -> None:
     assert "--note is empty" in shell("inbox", "cancel", "a", "--note", " ", code=2).stderr
     place.wait("calls")
     place.run("UPDATE core.processed_jobs SET state = 'claimed'")
-    assert "can't be taken back" in shell("inbox", "cancel", "calls", "--note", "x", code=1).stderr
+    assert "cannot be cancelled" in shell("inbox", "cancel", "calls", "--note", "x", code=1).stderr
     place.run("UPDATE core.processed_jobs SET state = 'done'")
     assert "does not wait any more" in shell("inbox", "cancel", "calls", "--note", "x", code=1).stderr
     assert place.state("calls") is FenceState.DONE

@@ -14,6 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -24,6 +25,7 @@ from tests.console.conftest import Console
 from tests.console.fuzz import fuzz
 from tests.console.load import Load, fill, slowest, tell
 from tests.console.matrix import matrix, people
+from tests.console.test_isolation import MEMBERSHIPS, check_isolation
 from tests.letters import Place
 from tests.services import Servers, end_on_sigterm
 from tests.worker.running import ROOT
@@ -31,11 +33,22 @@ from tests.worker.running import ROOT
 #: Milliseconds.
 LONGEST = 300
 #: Seconds that each part may take.
-PATIENCE = {"rights": 900, "fuzz": 900, "load": 1500, "pages": 900}
+PATIENCE = {"rights": 900, "isolation": 900, "fuzz": 900, "load": 1500, "pages": 900}
 #: What each part has found, in the last line.
-TOLD = {"pages": ("journeys", "axe"), "fuzz": ("schemathesis",), "rights": ("authz",), "load": ("p95_ms",)}
+NOTICES = {
+    "pages": ("journeys", "axe"),
+    "fuzz": ("schemathesis",),
+    "rights": ("authz",),
+    "isolation": ("isolation",),
+    "load": ("p95_ms",),
+}
 #: Seconds that one statement may take.
 STATEMENT = 300
+JOURNEYS = (
+    "tests/pages",
+    "tests/cli/test_input.py",
+    *(f"tests/console/test_{name}.py" for name in ("access", "safety", "secrets")),
+)
 
 
 class TooLong(Exception):
@@ -48,6 +61,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=60, help="of load (default: 60)")
     parser.add_argument("--replays", type=int, default=100_000, help="dead letters replayed at once (default: 100000)")
     parser.add_argument("--examples", type=int, default=100, help="made-up requests for each route (default: 100)")
+    parser.add_argument("--rounds", type=int, default=15, help="passes over every route and form (default: 15)")
     parser.add_argument("--only", choices=tuple(PATIENCE), help="only this part")
     asked = parser.parse_args()
     end_on_sigterm()
@@ -57,6 +71,7 @@ def main() -> int:
         "pages": _pages,
         "fuzz": lambda: _in_database(servers, lambda start, place: _fuzz(start, place, asked.examples)),
         "rights": lambda: _in_database(servers, _rights),
+        "isolation": lambda: _isolation(servers, asked.rounds),
         "load": lambda: _in_database(servers, lambda start, place: _load(servers, place, asked)),
     }
     try:
@@ -68,7 +83,7 @@ def main() -> int:
                         found, is_good = run()
                 except Exception:
                     traceback.print_exc()
-                    found, is_good = dict.fromkeys(TOLD[name], "failed"), False
+                    found, is_good = dict.fromkeys(NOTICES[name], "failed"), False
                 told, good = told | found, good and is_good
     finally:
         servers.close()
@@ -124,6 +139,12 @@ def _rights(start: Callable[..., Console], place: Place) -> tuple[dict[str, str]
     return {"authz": f"{made.asked - len(made.wrong)}/{made.asked}"}, not made.wrong
 
 
+def _isolation(servers: Servers, rounds: int) -> tuple[dict[str, str], bool]:
+    """Raises AssertionError at the first request that crosses tenants."""
+    sent = sum(_in_database(servers, partial(check_isolation, groups=groups, rounds=rounds)) for groups in MEMBERSHIPS)
+    return {"isolation": f"{sent}_requests"}, True
+
+
 def _fuzz(start: Callable[..., Console], place: Place, examples: int) -> tuple[dict[str, str], bool]:
     for number in range(20):
         place.dead(f"j{number}", tenant="A")
@@ -152,7 +173,7 @@ def _pages() -> tuple[dict[str, str], bool]:
     """The tests of the pages, in a real browser."""
     with tempfile.TemporaryDirectory() as folder:
         log, report = Path(folder, "log"), Path(folder, "report.xml")
-        command = [sys.executable, "-m", "pytest", "-v", "--color=no", "tests/pages", f"--junitxml={report}"]
+        command = [sys.executable, "-m", "pytest", "-v", "--color=no", *JOURNEYS, f"--junitxml={report}"]
         command += ["-o", "junit_family=xunit1"]  # with the properties of each test
         process, seen = ProcessTree(command, folder=ROOT, log=log), 0
         try:

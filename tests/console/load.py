@@ -36,7 +36,7 @@ for number in range(100):
 PAGES = (
     "/", "/causes", "/causes/{cause}", "/dead-letters", "/dead-letters?q=timeout", "/dead-letters?q=from+{group}+in",
     "/dead-letters/{id}", "/jobs?id=job-{id}", "/inbox", "/system", "/audit", "/api/v1/dead-letters?tenant=t7",
-    "/api/v1/dead-letters?argument=account:{id}", "/api/v1/causes",
+    "/api/v1/dead-letters?argument=account:{id}", "/api/v1/causes", "/jobs?id=job-", "/jobs?id={id}",
 )  # fmt: skip
 FILL = """
 INSERT INTO core.dead_letters (

@@ -112,8 +112,8 @@ def test_guessing_is_slow_and_does_not_lock_out_who_is_signed_in(console: Consol
     browser, guesser = console.browser(), console.browser()
     browser.post("/sign-in", data={"token": secret})
     elsewhere = console.browser(client=("10.0.0.9", 1))
-    codes = [guesser.post("/sign-in", data={"token": f"guess {n}"}).status_code for n in range(access.MOST_WRONG + 2)]
-    assert codes == [401] * access.MOST_WRONG + [429] * 2
+    codes = [guesser.post("/sign-in", data={"token": f"guess {n}"}).status_code for n in range(access.MAX_INVALID + 2)]
+    assert codes == [401] * access.MAX_INVALID + [429] * 2
     assert guesser.post("/sign-in", data={"token": "stale"}).headers["retry-after"] == "60"
     assert isinstance(who(console, guesser, Authorization=f"Bearer {secret}"), Identity)
     assert guesser.post("/sign-in", data={"token": secret}).status_code == 303

@@ -32,7 +32,7 @@ def test_the_console_prints_a_link_that_signs_in_and_ends_on_a_signal(
     words = ["-A", "shop", "harness", "console", "--port", "0"]
     refused = celery([*words, "--host", "0.0.0.0"], os.environ, tmp_path)
     assert refused.returncode == 1
-    assert "Nobody could sign in at 0.0.0.0" in refused.stderr
+    assert "No sign-in method for 0.0.0.0" in refused.stderr
 
     output, errors = tmp_path / "output", tmp_path / "errors"
     process = Forked(words, tmp_path, os.environ, output, errors)

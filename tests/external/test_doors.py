@@ -102,7 +102,7 @@ def test_the_letter_says_what_to_look_for(place: Place, shell: Shell) -> None:
     unknown, other = place.dead("a", reason=Reason.outcome_unknown), place.dead("b")
     shown = shell("dead-letters", "show", unknown).stdout
     assert idempotency_key("billing/pay", "a") in shown
-    assert "Look at the other side for its idempotency key." in shown
+    assert "Look up its idempotency key in the other service." in shown
     assert "idempotency" not in shell("dead-letters", "show", other).stdout
 
 

@@ -59,7 +59,7 @@ def test_who_may_only_look_sees_no_arguments_errors_ids_or_buttons(app: Any, nig
             for secret in ("ledger-api", "4711", "octo-org", "credit-order-", "example.com", ">None<"):
                 assert secret not in text, (name, secret)
             assert 'name="act"' not in text, name
-        assert "The permission is called replay." in ben.get(f"/dead-letters/{night.letters['order'][0]}").text
+        assert "This requires the permission replay." in ben.get(f"/dead-letters/{night.letters['order'][0]}").text
         for path in ("/audit", "/inbox?key=account-4711", "/causes?q=ledger", "/dead-letters?q=ledger"):
             assert ben.get(path).status_code == 403, path
         assert 'href="/audit"' not in ben.get("/").text

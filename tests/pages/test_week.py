@@ -23,7 +23,7 @@ def ask(page: Page, name: str) -> None:
 
 def test_an_operators_week(console: Console, browser: Browser) -> None:
     night = console.night
-    page = browser.open(console.link(), width=1280, height=1060)
+    page = browser.open(console.link(), width=1280, height=1400)
     heading, lead, told = page.locator("h1"), page.locator(".lead").first, page.locator("#told")
 
     # At night: what is it, and must I do something?
@@ -52,7 +52,7 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     expect(page.get_by_role("link", name="Replay the other 140…")).to_be_focused()
     ask(page, "Replay the other 140…")
     page.get_by_label("Note for the audit log").fill("Ledger is back, INC-812")
-    page.get_by_label("How fast").select_option("At once")
+    page.get_by_label("Rate").select_option("Unlimited")
     act(page, "Replay 140")
     expect(told).to_contain_text("Replaying 140")
     while night.work():
@@ -67,17 +67,17 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     ask(page, "It took effect…")
     page.get_by_label("Where you saw it").fill("Charged, ch_3Nq8 at the provider (Ann)")
     act(page, "Discard")
-    expect(lead).to_contain_text("Ann did so")
+    expect(lead).to_contain_text("By Ann")
 
     # A job with wrong data goes on as a new one. What the code would not take is said before anything is written.
     page.goto(f"{console.url}/dead-letters/{night.letters['export'][0]}")
-    ask(page, "Change and replay…")
+    ask(page, "Edit and replay…")
     expect(page.get_by_label("month")).to_have_value("2026-11")
     page.get_by_label("copies").fill("many")
-    page.get_by_label("Why").fill("The month was wrong (Kim, finance)")
+    page.get_by_label("Reason").fill("The month was wrong (Kim, finance)")
     act(page, "Review changes")
     expect(told).to_contain_text("Invalid arguments. copies")
-    expect(page.get_by_label("Why")).to_have_value("The month was wrong (Kim, finance)")
+    expect(page.get_by_label("Reason")).to_have_value("The month was wrong (Kim, finance)")
     page.get_by_label("copies").fill("2")
     page.get_by_label("month").fill("2026-12")
     act(page, "Review changes")
@@ -88,7 +88,7 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
 
     # A key that stands still goes on when the dead letter in front has succeeded.
     page.get_by_role("link", name="Inbox").click()
-    expect(heading).to_have_text("1 key stands still")
+    expect(heading).to_have_text("1 blocked ordering key")
     browser.shot(page, "console-inbox")
     page.get_by_role("link", name=re.compile("120.00 does not match invoice")).click()
     expect(lead).to_contain_text("Blocked. 18 jobs of account-4711 wait behind it")
@@ -98,13 +98,13 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     assert night.work() == 1
     expect(lead).to_contain_text("Succeeded")
     page.get_by_role("link", name="Inbox").click()
-    expect(heading).to_have_text("No key stands still")
+    expect(heading).to_have_text("Retries and scheduled")
 
     # Where is my job?
     page.keyboard.press("/")
     page.keyboard.type("credit-order-88201")
     page.keyboard.press("Enter")
-    expect(heading).to_contain_text("It waits for its next attempt")
+    expect(heading).to_contain_text("Waiting for its next attempt")
     browser.shot(page, "console-job")
 
     page.get_by_role("link", name="Audit").click()
@@ -119,25 +119,25 @@ def test_what_waits_is_postponed_hurried_cancelled_and_paused(console: Console, 
     page.goto(f"{console.url}/jobs?id=reminder-7")
     ask(page, "Postpone…")
     page.get_by_label("Until").select_option("In 8 hours")
-    page.get_by_label("Why").fill("The mail provider is slow")
+    page.get_by_label("Reason").fill("The mail provider is slow")
     act(page, "Postpone")
     expect(heading).to_contain_text("in 8 h")
     act(page, "Run now")
     expect(heading).to_contain_text("due now")
     ask(page, "Cancel…")
-    page.get_by_label("Why, and who says so").fill("Ordered twice (Kim, support)")
+    page.get_by_label("Reason").fill("Ordered twice (Kim, support)")
     act(page, "Cancel the job")
     expect(heading).to_have_text("It is a dead letter")
 
     page.get_by_role("link", name="Inbox").click()
-    page.get_by_role("link", name="Pause something…").click()
+    page.get_by_role("link", name="Add a pause…").click()
     page.get_by_label("What").select_option("Job")
-    page.get_by_label("Its name").fill("billing.nothing")
-    page.get_by_label("Why").fill("Ledger is down, INC-812")
+    page.get_by_label("Name").fill("billing.nothing")
+    page.get_by_label("Reason").fill("Ledger is down, INC-812")
     act(page, "Pause")
     expect(told).to_contain_text("The app has no job")
-    expect(page.get_by_label("Why")).to_have_value("Ledger is down, INC-812")
-    page.get_by_label("Its name").fill("billing.credit_points")
+    expect(page.get_by_label("Reason")).to_have_value("Ledger is down, INC-812")
+    page.get_by_label("Name").fill("billing.credit_points")
     act(page, "Pause")
     expect(page.get_by_text("Paused by Ann: Ledger is down, INC-812")).to_be_visible()
     act(page, "Resume")

@@ -12,10 +12,10 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from harness.admin.cache import EVERY, Recent
+from harness.admin.cache import EVERY, QueryCache
 from harness.admin.history import JobState
 from harness.admin.records import Details, JobLife, Row
-from harness.console.answers import answers_of_cause, answers_of_letter, standing_of_cause, standing_of_letter, where_is
+from harness.console.answers import describe_job, get_cause_status, get_letter_status, summarize_cause, summarize_letter
 from harness.console.format import (
     Clock,
     address,
@@ -25,10 +25,10 @@ from harness.console.format import (
     in_one_line,
     many,
     number,
+    parse_zone,
     span,
     told,
     value_text,
-    zone_of,
 )
 from harness.console.letters import first_line
 from harness.console.live import changed
@@ -78,8 +78,8 @@ def test_numbers_and_spans() -> None:
 
 
 def test_a_zone_that_nobody_knows_is_utc() -> None:
-    assert str(zone_of("Europe%2FBerlin")) == "Europe/Berlin"
-    assert [zone_of(name) for name in (None, "Mars/Olympus", "../../etc/passwd", "\0")] == [UTC] * 4
+    assert str(parse_zone("Europe%2FBerlin")) == "Europe/Berlin"
+    assert [parse_zone(name) for name in (None, "Mars/Olympus", "../../etc/passwd", "\0")] == [UTC] * 4
 
 
 def test_bars_are_seen_beside_high_ones_and_said() -> None:
@@ -153,38 +153,38 @@ CAUSE = Cause(
 def test_each_state_of_a_cause_has_its_words() -> None:
     said = {}
     for state in State:
-        standing = standing_of_cause(replace(CAUSE, state=state, replaying=92), CLOCK, [0, 100, 61])
+        standing = get_cause_status(replace(CAUSE, state=state, replaying=92), CLOCK, [0, 100, 61])
         said[str(state)] = f"{standing.word} ({standing.colour}): {plain(standing.rest)}"
     assert said == {
-        "still_failing": "Still failing (red): 161 jobs died in the last 10 minutes, the last one 2 s ago.",
-        "blocked": "Blocked (red): 2 keys stand still behind its dead letters.",
-        "failed_again": "Failed again (red): 3 jobs failed after a replay, and nobody has acted since.",
-        "in_doubt": "In doubt (amber): These jobs may have taken effect. They do not run again without you.",
+        "still_failing": "Still failing (red): 161 jobs failed in the last 10 minutes, the last one 2 s ago.",
+        "blocked": "Blocked (red): 2 keys are blocked by its dead letters.",
+        "failed_again": "Failed again (red): 3 jobs failed again after a replay.",
+        "in_doubt": "In doubt (amber): These jobs may have taken effect. They are not retried automatically.",
         "replaying": "Replaying (): 92 of its jobs are being tried again.",
-        "probe_worked": "Probe worked (green): What was replayed has succeeded, and nothing has died since 2 s ago.",
-        "quiet": "Quiet (): No job has died of it since 2 s ago.",
+        "probe_worked": "Probe worked (green): The replayed jobs succeeded, and none has failed since 2 s ago.",
+        "quiet": "Quiet (): No new failures since 2 s ago.",
         "closed": "Closed (): None of its dead letters is open.",
     }
 
 
 def test_a_cause_that_still_fails_is_left_alone_and_a_probe_that_worked_is_followed() -> None:
-    early = answers_of_cause(replace(CAUSE, state=State.still_failing))
+    early = summarize_cause(replace(CAUSE, state=State.still_failing))
     assert (early.safe, early.is_safe) == ("Yes, but too early", False)
     assert early.do.endswith("Start with 10 as a probe.")
-    invalid = answers_of_cause(replace(CAUSE, state=State.still_failing, reason=Reason.invalid_payload))
+    invalid = summarize_cause(replace(CAUSE, state=State.still_failing, reason=Reason.invalid_payload))
     assert (invalid.do, invalid.safe) == (ADVICE[Reason.invalid_payload].do, "Yes")
-    tracked = answers_of_cause(replace(CAUSE, consumer=tracked_consumer("billing", "pay")))
+    tracked = summarize_cause(replace(CAUSE, consumer=tracked_consumer("billing", "pay")))
     assert ("may repeat" in tracked.means, tracked.is_safe) == (True, False)
-    worked = answers_of_cause(replace(CAUSE, state=State.probe_worked, pending=36))
+    worked = summarize_cause(replace(CAUSE, state=State.probe_worked, pending=36))
     assert (worked.do, worked.is_safe) == ("Replay the other 36.", True)
-    doubt = answers_of_cause(replace(CAUSE, state=State.still_failing, reason=Reason.outcome_unknown))
+    doubt = summarize_cause(replace(CAUSE, state=State.still_failing, reason=Reason.outcome_unknown))
     assert (doubt.safe, doubt.is_safe) == ("Look first", False)
 
 
 @pytest.mark.parametrize("reason", Reason)
 @pytest.mark.parametrize("count", [1, 12])
 def test_each_reason_has_four_answers_from_the_one_table(reason: Reason, count: int) -> None:
-    said = answers_of_cause(replace(CAUSE, reason=reason, pending=count))
+    said = summarize_cause(replace(CAUSE, reason=reason, pending=count))
     for answer in (said.happened, said.means, said.do):
         assert answer[0].isupper() or answer[0].isdigit()
         assert answer.endswith(".")
@@ -247,29 +247,29 @@ def test_each_state_of_a_dead_letter_has_its_words() -> None:
     }
     said = {}
     for name, (letter, behind, cause) in letters.items():
-        standing = standing_of_letter(letter, CLOCK, behind, cause)
+        standing = get_letter_status(letter, CLOCK, behind, cause)
         said[name] = f"{standing.word}: {plain(standing.rest)}"
     assert said == {
-        "plain": "Quiet: It died at 02:58. Nothing waits for it.",
-        "of a cause that still fails": "Still failing: 1,283 other jobs are dead of the same cause.",
+        "plain": "Quiet: It failed at 02:58. It blocks no other jobs.",
+        "of a cause that still fails": "Still failing: 1,283 other jobs failed with the same cause.",
         "blocking": "Blocked: 18 jobs of account-7 wait behind it since 02:58.",
         "failed again": "Failed again: Its replay failed at 02:58.",
-        "in doubt": "In doubt: This job may have taken effect. It does not run again without you.",
-        "given up by its gate": "Needs a person: It is not replayed by itself: it was replayed 5 times",
-        "in the inbox": "Replaying: The job is being tried again. What becomes of it, you see here.",
-        "done meanwhile": "Succeeded: Somebody has run the job meanwhile. The dead letter is still open.",
-        "succeeded": "Succeeded: It did so at 03:12. The dead letter is closed.",
-        "discarded": "Discarded: Kim did so at 03:12: Paid",
+        "in doubt": "In doubt: This job may have taken effect. It is not retried automatically.",
+        "given up by its gate": "Needs review: Automatic replay stopped: it was replayed 5 times",
+        "in the inbox": "Replaying: The job is being retried. This page shows its result.",
+        "done meanwhile": "Succeeded: Another delivery completed the job. The dead letter is still open.",
+        "succeeded": "Succeeded: It completed at 03:12. The dead letter is closed.",
+        "discarded": "Discarded: By Kim at 03:12: Paid",
     }
 
 
 def test_what_fence_and_inbox_know_comes_before_the_reason() -> None:
-    assert answers_of_letter(details()).happened == "Each of its 5 attempts failed."
-    assert answers_of_letter(details(fence="done")).do == "Replay it: that only closes the dead letter."
-    assert answers_of_letter(details(in_inbox=True)).means == "It is being tried again."
-    assert not answers_of_letter(details({"reason": "outcome_unknown"})).is_safe
-    assert not answers_of_letter(details(), replace(CAUSE, state=State.still_failing)).is_safe
-    assert answers_of_letter(details()).is_safe
+    assert summarize_letter(details()).happened == "Each of its 5 attempts failed."
+    assert summarize_letter(details(fence="done")).do == "Replay it: that only closes the dead letter."
+    assert summarize_letter(details(in_inbox=True)).means == "It is being tried again."
+    assert not summarize_letter(details({"reason": "outcome_unknown"})).is_safe
+    assert not summarize_letter(details(), replace(CAUSE, state=State.still_failing)).is_safe
+    assert summarize_letter(details()).is_safe
 
 
 def test_where_a_job_is() -> None:
@@ -277,17 +277,17 @@ def test_where_a_job_is() -> None:
 
     def job(state: JobState, row: Row | None = None, **changed: Any) -> str:
         life = JobLife("order-1", "pay", "billing/pay", state, NOW, [], waits | changed, row)
-        return " / ".join(plain(part) for part in where_is(life, CLOCK))
+        return " / ".join(plain(part) for part in describe_job(life, CLOCK))
 
     effect = "It has not taken effect."
     assert job(JobState.waiting) == (
-        f"It waits for its next attempt, in 2 min 48 s / {effect} 4 attempts have failed: no answer"
+        f"Waiting for its next attempt, in 2 min 48 s / {effect} 4 attempts have failed: no answer"
     )
-    assert job(JobState.waiting, attempts=0, due_in=-1) == f"It waits for its first attempt, due now / {effect}"
+    assert job(JobState.waiting, attempts=0, due_in=-1) == f"Waiting for its first attempt, due now / {effect}"
     assert job(JobState.waiting, attempts=0, waits_for="behind order-0") == (
-        f"It waits for its turn / {effect} It is behind order-0."
+        f"Waiting for its turn / {effect} It is behind order-0."
     )
-    assert job(JobState.done) == "It is done / It took effect 0 s ago, once."
+    assert job(JobState.done) == "Completed / It took effect 0 s ago, once."
     assert job(JobState.dead, replace(ROW, said="Each of its attempts failed")) == (
         f"It is a dead letter / {effect} Each of its attempts failed: no answer"
     )
@@ -303,7 +303,7 @@ def test_a_time_that_counts_on_is_no_change() -> None:
 
 
 def test_who_looks_at_the_same_shares_one_look() -> None:
-    looks, drawn = Recent(), []
+    looks, drawn = QueryCache(), []
 
     def draw() -> dict[str, str]:
         drawn.append(1)
@@ -314,7 +314,7 @@ def test_who_looks_at_the_same_shares_one_look() -> None:
 
 
 def test_an_old_answer_is_shown_while_a_new_one_is_found() -> None:
-    recent, found, is_free = Recent(), [], threading.Event()
+    recent, found, is_free = QueryCache(), [], threading.Event()
 
     def find() -> int:
         found.append(threading.current_thread())

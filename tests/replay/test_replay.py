@@ -268,7 +268,7 @@ def test_replay_waits_for_a_job_at_work_and_goes_by_what_became_of_it(place: Pla
 def test_replay_does_not_wait_for_ever_for_a_job_at_work(place: Place) -> None:
     letter_id = place.dead("a")
     again(place, letter_id)
-    with AtWork(place, "a", place.waiting("a").generation), pytest.raises(JobBusy, match="at work"):
+    with AtWork(place, "a", place.waiting("a").generation), pytest.raises(JobBusy, match="is running"):
         again(place, letter_id, wait_ms=50)
     assert place.letter(letter_id).resolved_at is not None
 

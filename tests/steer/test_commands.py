@@ -43,7 +43,7 @@ def lease(place: Place) -> list[str]:
 
 def test_pause_and_resume(place: Place, shell: Shell) -> None:
     assert shell("pause").stdout == "nothing is paused\n"
-    assert "Give --reason" in shell("pause", "pay", code=2).stderr
+    assert "--reason is required" in shell("pause", "pay", code=2).stderr
     assert "no job 'pya'" in shell("pause", "pya", "--reason", "x", code=1).stderr
     why = ("--reason", "the bank is down", "--actor", "ann")
     assert shell("pause", "pay", *why).stdout == "job pay is paused by ann: the bank is down\n"

@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import random
 import shutil
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -49,7 +50,9 @@ def main() -> int:
     opened, closed = sum(run.opened for run in both), sum(run.closed for run in both)
     lost, duplicated = sum(run.lost for run in both), sum(run.duplicated for run in both)
     gauge = max(run.gauge_after_drain or 0 for run in both)
-    good = not (lost or duplicated or gauge or missed)
+    files = [str(Path(__file__).with_name(f"test_{name}.py")) for name in ("reporting", "activity")]
+    misreported = subprocess.run([sys.executable, "-m", "pytest", "-q", *files], check=False, timeout=600).returncode
+    good = not (lost or duplicated or gauge or missed or misreported)
     if good:
         shutil.rmtree(folder)
     else:
@@ -57,7 +60,7 @@ def main() -> int:
     found = f"{KINDS_OF_TAMPERING - len(missed)}/{KINDS_OF_TAMPERING}"
     print(
         f"watch: alerts opened={opened} closed={closed} lost={lost} duplicated={duplicated} "
-        f"gauge_after_drain={gauge:.0f} tampering_found={found}"
+        f"gauge_after_drain={gauge:.0f} tampering_found={found} reporting={'failed' if misreported else 'ok'}"
     )
     return 0 if good else 1
 

@@ -335,7 +335,7 @@ def test_a_silent_relay_an_old_job_and_a_blocked_key(place: Place, make: Make) -
             harness.store.heartbeats.touch(session, SERVICE, RELAY, "another")
         hook.requests.clear()
         run(harness)
-        assert [request.json["data"]["text"] for request in hook.requests] == ["It is at work again."]
+        assert [request.json["data"]["text"] for request in hook.requests] == ["The process is running again."]
 
 
 def test_a_changed_audit_log(place: Place, make: Make) -> None:

@@ -459,7 +459,7 @@ def test_verify_says_it_by_its_exit_code(place: Place, shell: Shell) -> None:
     assert said == f"nothing differs: 6 sealed rows, 1 not sealed yet\nhead {head}\n"
     assert "sealed 1 row" in shell("audit", "seal").stdout
     assert "not in the chain" in shell("audit", "verify", "--head", "0" * 64, code=1).stdout
-    assert "is no head" in shell("audit", "verify", "--head", "abc", code=2).stderr
+    assert "is not a chain head" in shell("audit", "verify", "--head", "abc", code=2).stderr
     place.run("ALTER TABLE core.audit_log DISABLE TRIGGER audit_log_append_only")
     place.run("UPDATE core.audit_log SET actor = 'bob'")
     found = shell.json("audit", "verify", code=1)

@@ -1,4 +1,4 @@
-// What the pages do beyond links and forms: live parts, shortcuts, chosen rows, and where the focus goes. All pages work
+// Progressive enhancement: live updates, shortcuts, row selection and focus management. All pages work
 // without it. Single keys never act.
 "use strict";
 
@@ -46,7 +46,7 @@ function say(text, kind = "", more = "") {
   fresh.className = `fresh ${kind}`;
 }
 
-// What a person holds is not touched: an open fold, a chosen or filled field, selected text.
+// Do not replace a part that has focus, open details or selected text.
 const HANDLES = "a, button, input, select, summary, textarea";
 const isHeld = (part) => part.contains(document.activeElement) && document.activeElement.matches(HANDLES)
   || $("details[open]", part) !== null || (!getSelection().isCollapsed && part.contains(getSelection().anchorNode));
@@ -95,7 +95,7 @@ function listen() {
   });
   stream.addEventListener("away", () => {
     heard = Date.now();
-    say("The database does not answer", "red");
+    say("Database unavailable", "red");
   });
   stream.onerror = () => {
     // The browser tries again by itself, but not after an answer that is no stream.
@@ -146,7 +146,7 @@ document.addEventListener("htmx:sendError", () => {
     button.removeAttribute("aria-busy");
     button.disabled = false;
   }
-  say("The console does not answer. Press again", "red");
+  say("No response from the console. Try again", "red");
 });
 
 document.addEventListener("htmx:afterSettle", () => {
@@ -171,7 +171,7 @@ function choose() {
     button.disabled = !chosen;
   }
   const told = $("[data-chosen]");
-  if (told) told.textContent = chosen ? `${chosen} chosen` : "Choose some, then";
+  if (told) told.textContent = chosen ? `${chosen} selected` : "None selected";
 }
 
 function prepare() {
@@ -191,7 +191,7 @@ document.addEventListener("change", (event) => {
   if (changed.matches("[data-filters] select") && !changed.closest(":popover-open")) changed.form.requestSubmit();
 });
 
-// An empty field says nothing in an address.
+// Keep empty fields out of the URL.
 document.addEventListener("submit", (event) => {
   if (!event.target.matches("[data-filters]")) return;
   for (const field of event.target.elements) if (field.name && !field.value) field.disabled = true;
