@@ -230,6 +230,7 @@ def send_to_sentry(event: Event) -> None:
     if is_tracked(event.consumer) and event.error_type not in ("WorkerVanished", "Cancelled"):
         return  # Celery has handled this failure, so Sentry's own integrations have seen it
     with sentry_sdk.new_scope() as scope:
+        scope.add_event_processor(_drop_arguments)
         scope.fingerprint = ["harness", event.consumer, str(event.reason), event.fingerprint]
         for key, value in (
             ("job_id", event.job_id),
@@ -252,6 +253,12 @@ def send_to_sentry(event: Event) -> None:
                 "message": f"{event.task}: dead letter {event.dead_letter_id} ({event.reason}): {event.error_type}",
             }
         )
+
+
+def _drop_arguments(event: Any, hint: Any) -> Any:
+    """Remove the task arguments that Sentry's Celery integration adds."""
+    event.get("extra", {}).pop("celery-job", None)
+    return event
 
 
 def _strip_messages(event: JobDead) -> str:

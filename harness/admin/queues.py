@@ -30,13 +30,17 @@ class QueueStats:
 
 def get_queue_names(harness: Runtime) -> list[str]:
     """Return the queues that the app declares or routes its tasks to."""
-    app = harness.app
-    names = set(app.amqp.queues)
-    for task in list(app.tasks.values()):
+    return sorted({*harness.app.amqp.queues, *get_routed_queues(harness, [*harness.app.tasks.values()])})
+
+
+def get_routed_queues(harness: Runtime, tasks: Iterable[Any]) -> set[str]:
+    """Return the queues that these tasks are routed to by default."""
+    app, names = harness.app, set[str]()
+    for task in tasks:
         with suppress(Exception):  # a custom router may need the arguments
             queue = app.amqp.router.route(dict(task._get_exec_options()), task.name, task_type=task)["queue"]
             names.add(getattr(queue, "name", queue))
-    return sorted(names)
+    return names
 
 
 def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:

@@ -156,7 +156,10 @@ class Admin(Reader):
         if not self.may_mute:
             raise Forbidden(Permission.replay, "for all tenants")
         with self.begin() as session:
-            self.store.causes.mute(session, self.service, cause_id, self.identity.name, reason, seconds)
+            if seconds:
+                self.store.causes.mute(session, self.service, cause_id, self.identity.name, reason, seconds)
+            else:
+                self.store.causes.unmute(session, self.service, cause_id)
             self._audit(session, Action.muted, reason, cause_id=cause_id, task=cause.task, seconds=seconds)
 
     def _audit(self, session: Session, action: Action, reason: str | None, **details: Any) -> None:

@@ -14,6 +14,8 @@ from typing import Annotated, Any, NotRequired, Required, Union, Unpack, get_arg
 
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 
+from harness.core.text import clean
+
 MASK = "**********"
 #: Headers that carry credentials, such as `X-Gitlab-Token` or `X-Api-Key`.
 CREDENTIAL_HEADER = re.compile(
@@ -21,6 +23,8 @@ CREDENTIAL_HEADER = re.compile(
 )
 #: Celery abbreviates containers from this depth on.
 _REPR_DEPTH = 3
+#: Types that a repr and a JSON view spell differently: a mark in the repr, and a pattern for the view.
+_CONVERTED = (("datetime.", r"\d{4}-\d\d-\d\d|\d\d:\d\d"), ("b'", "base64:"), ("nan", "NaN$"), ("inf", "-?Infinity$"))
 
 
 def mask_by_hint(value: Any, hint: Any) -> Any:
@@ -95,18 +99,23 @@ def mask_by_repr(arguments: Any, shown: object, max_length: int) -> Any:
     """
     if not isinstance(shown, str):
         return arguments
+    shown = clean(shown)
     is_truncated = len(shown) >= max_length * 0.9 and "..." in shown
     is_abbreviated = any(mark in shown for mark in ("{...}", "[...]", "(...)"))
 
     def is_shown(value: Any, key: str | None) -> bool:
-        text = str(value)
+        text = clean(str(value))
+        if is_truncated and f"'{key}': " not in shown:
+            return True
         if any(_occurs(form, shown) for form in _spellings(text)):
+            return True
+        if f"'{key}': '" not in shown and any(mark in shown and re.match(form, text) for mark, form in _CONVERTED):
             return True
         if not is_truncated:
             return False
         _, found, after = shown.rpartition(f"'{key}': ")
         start = after.lstrip("'").partition("...")[0][:8]
-        return not found or any(form.startswith(start) for form in _spellings(text)) or shown.count(found) > 1
+        return any(form.startswith(start) for form in _spellings(text)) or shown.count(found) > 1
 
     def visit(value: Any, key: str | None, depth: int) -> Any:
         if depth and isinstance(value, dict) and value.keys() == {"__type__", "__value__"}:  # kombu's datetime, UUID...

@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
+from harness.admin.queues import get_routed_queues
 from harness.brokers.connection import waiting_in
 from harness.core.failure import Reason
 from harness.core.text import masked
@@ -453,16 +454,8 @@ class Queues:
 
     def _of_jobs(self) -> list[str]:
         """The queues that the workers read, and those that jobs are sent to."""
-        app, names = self.harness.app, set[str]()
-        for task in self.harness.tasks():
-            try:
-                queue = app.amqp.router.route(dict(task._get_exec_options()), task.name, task_type=task).get("queue")
-            except Exception as error:  # a custom router may need the arguments
-                log.debug("metrics: no queue is known for %s: %r", task.name, error)
-                continue
-            if queue is not None:
-                names.add(getattr(queue, "name", queue))
-        return sorted(names | set(app.amqp.queues.consume_from))
+        routed = get_routed_queues(self.harness, self.harness.tasks())
+        return sorted(routed | set(self.harness.app.amqp.queues.consume_from))
 
 
 def _first_line(error: BaseException) -> str:

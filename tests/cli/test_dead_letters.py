@@ -212,7 +212,7 @@ def test_a_job_that_would_run_beside_another_is_confirmed(place: Place, shell: S
     """Also when it is named: a replay of it credits what the first job with the id has credited."""
     number, other = place.dead("order-1#83b99b98", reason=Reason.conflict), place.dead("a")
     refused = shell("dead-letters", "replay", number, other, code=1).stderr
-    assert refused.startswith("1 job would run beside another one that had the same id first")
+    assert refused.startswith("1 job would run in addition to the first job")
     assert f"harness dead-letters replay {number} {other} --expect 2" in refused
     assert place.run("SELECT count(*) FROM core.inbox") == [(0,)]
     assert "2 dead letters replayed" in shell("dead-letters", "replay", number, other, "--expect", 2).stdout

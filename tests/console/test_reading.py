@@ -64,7 +64,8 @@ def test_jobs_inbox_keys_and_audit_keep_to_the_tenants(console: Console, place: 
     assert mine.inbox() == []
 
     assert [row["job_id"] for row in theirs.inbox()] == ["free"]
-    assert (theirs.blocked_keys(), theirs.audit()) == ([], [])
+    assert theirs.blocked_keys() == []
+    assert [row["details"] for row in theirs.audit()] == [{"job_ids": ["free"]}]
     for reader, job_id in ((theirs, "a"), (mine, "free"), (mine, "never was")):
         with pytest.raises(NotFound, match="No such job"):
             reader.job(job_id)

@@ -4,11 +4,11 @@ import json
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from types import SimpleNamespace
 from typing import Annotated
 from uuid import UUID
 
 import pytest
+import sentry_sdk
 from celery.utils.saferepr import saferepr
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -18,9 +18,10 @@ from pydantic import BaseModel, Field, SecretStr
 from harness.admin.causes import count_causes
 from harness.admin.identity import Permission
 from harness.core.failure import Failure, Kind, Reason, classify
-from harness.core.message import view_of
+from harness.core.message import jsonable, view_of
+from harness.core.outcome import Dead
 from harness.core.redaction import MASK, mask_by_hint, mask_by_repr
-from harness.observe import _strip_messages
+from harness.observe import event_of, send_to_sentry
 from tests.cli.conftest import Shell
 from tests.letters import SERVICE, arrival, message
 
@@ -140,13 +141,24 @@ VALUES = st.recursive(SCALARS, lambda inner: st.lists(inner) | st.dictionaries(s
 @example([{"id": number} for number in range(500)])
 @example([[[[["deep"]]]]])
 def test_default_repr_hides_nothing(value):
-    decoded = json.loads(dumps({"value": value}))
-    assert mask_by_repr(decoded, saferepr({"value": value}, 1024), 1024) == decoded
+    for view in (json.loads(dumps({"value": value})), jsonable({"value": value})):
+        assert mask_by_repr(view, saferepr({"value": value}, 1024), 1024) == view
 
 
-def test_sentry_traceback_omits_sql_parameters(place):
+def test_sentry_receives_no_sql_parameters_or_arguments(place):
     with pytest.raises(Exception, match=CARD) as raised:
         place.run("SELECT CAST(:card AS integer)", card=CARD)
-    failure = classify(raised.value)
-    text = _strip_messages(SimpleNamespace(traceback=failure.traceback, error_type=failure.error_type))
-    assert (CARD in text, "place.run(" in text, text.endswith("DataError")) == (False, True, True)
+    events = []
+    client = sentry_sdk.Client(
+        "http://key@127.0.0.1:1/1",
+        before_send=lambda event, _: events.append(event),
+        default_integrations=False,
+        release="test",
+        send_client_reports=False,
+    )
+    with sentry_sdk.isolation_scope() as scope:
+        scope.set_client(client)
+        scope.set_extra("celery-job", {"args": [KEY]})  # as Sentry's Celery integration does
+        send_to_sentry(event_of(arrival("a"), Dead(Reason.exhausted, 1, classify(raised.value), 1)))
+    client.close()
+    assert ("dummy-" in str(events), "place.run(" in str(events)) == (False, True)

@@ -30,6 +30,8 @@ def pages_of(console: Console) -> dict[str, str]:
         "in doubt": f"/dead-letters/{letters['order'][0]}?do=absent",
         "long error": f"/dead-letters/{letters['import'][0]}",
         "job": "/jobs?id=credit-order-88201&do=cancel",
+        "search": "/jobs?id=credit-order-8820",
+        "edit": f"/dead-letters/{letters['export'][0]}?do=change",
         "no job": "/jobs?id=nobody",
         "inbox": "/inbox",
         "system": "/system",
@@ -131,7 +133,7 @@ def test_everything_works_without_a_script(console: Console, browser: Browser) -
         expect(page.locator("h1")).to_have_text("1 dead letter, 1 cause")
         page.get_by_role("link", name="the hard time limit").click()
         page.get_by_role("link", name="Discard…").click()
-        page.get_by_label("Reason").fill("Exported by hand (Kim)")
+        page.locator(".confirm").get_by_label("Reason").fill("Exported by hand (Kim)")
         page.get_by_role("button", name="Discard 1").click()
         expect(page.locator("#told")).to_contain_text("discarded")
     finally:
@@ -199,7 +201,7 @@ def test_all_that_match_are_chosen_by_their_filter(console: Console, browser: Br
     page.get_by_role("link", name=f"Select all {count} that match").click()
     expect(page.get_by_role("heading", name=f"All {count} that match")).to_be_visible()
     page.get_by_role("link", name=f"Discard {count}…").click()
-    page.get_by_label("Reason").fill("Test data (Kim)")
+    page.locator(".confirm").get_by_label("Reason").fill("Test data (Kim)")
     page.get_by_label("Type the number").fill("17")
     page.get_by_role("button", name=f"Discard {count}").click()
     expect(page.locator("#told")).to_contain_text(f"You typed 17, and {count} dead letters would be discarded")

@@ -165,7 +165,7 @@ def test_discard(place: Place) -> None:
 @pytest.mark.parametrize("reason", ["", " ", "\n\t", "\u00a0"])
 def test_discard_needs_a_reason(place: Place, reason: str) -> None:
     letter_id = place.dead("a")
-    with pytest.raises(ReasonMissing, match="why"):
+    with pytest.raises(ReasonMissing, match="reason is required"):
         close(place, letter_id, reason)
     assert place.letter(letter_id).status == "pending_review"
 

@@ -62,7 +62,7 @@ def test_pause_and_resume(place: Place, shell: Shell) -> None:
     listed = shell("pause").stdout
     assert "acme" in listed
     assert "pay" in listed
-    assert shell("resume", "pay", "--actor", "bob").stdout == "job pay goes on\n"
+    assert shell("resume", "pay", "--actor", "bob").stdout == "job pay resumed\n"
     assert "is not paused" in shell("resume", "pay", code=3).stderr
     assert lease(place) == ["a"]
     assert [row[:4] for row in audited(place)] == [
@@ -96,7 +96,7 @@ def test_a_waiting_job_is_postponed_run_now_and_cancelled(place: Place, shell: S
     place.run("UPDATE core.inbox SET leased_until = now() + interval '1 hour' WHERE job_id = 'sent'")
     assert shell("inbox", "postpone", "a", "sent", "--for", "1h", "--actor", "ann").stdout == "1 job postponed\n"
     assert lease(place) == []
-    assert "Give --until or --for" in shell("inbox", "postpone", "a", code=2).stderr
+    assert "Specify --until or --for" in shell("inbox", "postpone", "a", code=2).stderr
     shell("inbox", "postpone", "a", "--until", (datetime.now(UTC) + timedelta(hours=2)).isoformat())
     assert "none of them" in shell("inbox", "postpone", "sent", "--for", "1h", code=3).stdout
     shell("inbox", "now", "a", "--actor", "bob")

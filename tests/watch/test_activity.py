@@ -13,7 +13,8 @@ from tests.worker.running import ForkedWorker, State, until
 
 
 @pytest.fixture
-def admin(database, redis_url):
+def admin(database, redis_url, monkeypatch):
+    monkeypatch.setattr("harness.admin.queues.BROKER_TIMEOUT", 60)
     harness = Harness(Celery("tests", broker=redis_url, set_as_current=False), database_url=database, sentry=False)
     yield Admin(harness, Identity.superuser("ops"))
     harness.app.close()

@@ -349,8 +349,8 @@ def test_a_row_suffices_after_its_dead_letter_is_gone(place: Place, shell: Shell
     assert "erased 1 message" in shell("audit", "erase", 1, "--reason", "he asked", "--actor", "bob").stdout
     assert "body" not in shell.json("audit", "show", 1)
     assert "no message" in shell("audit", "erase", 1, "--reason", "he asked", code=1).stderr
-    assert shell("audit", "seal").stdout == "sealed 2 rows\n"
-    assert "nothing differs: 2 sealed rows, 0 not sealed yet, 1 message erased" in shell("audit", "verify").stdout
+    assert shell("audit", "seal").stdout == "sealed 4 rows\n"  # including two reads
+    assert "nothing differs: 4 sealed rows, 0 not sealed yet, 1 message erased" in shell("audit", "verify").stdout
 
 
 def test_every_act_has_its_row(place: Place) -> None:
@@ -515,7 +515,8 @@ def test_an_export_is_checked_by_the_script_of_the_docs(place: Place, shell: She
     done = check(lines)
     assert (done.returncode, done.stdout) == (0, f"6 rows are as they were sealed, 2 not sealed yet; head {head}\n")
     assert [json.loads(line)["row"] is None for line in lines] == [False, False, True, *[False] * 5]
-    with_messages = shell("audit", "export", "--messages").stdout.splitlines()
+    *with_messages, own_entry = shell("audit", "export", "--messages").stdout.splitlines()
+    assert json.loads(own_entry)["row"]["action"] == "revealed"
     assert check(with_messages).stdout == done.stdout
     last = json.loads(with_messages[-1])
     assert b64decode(last["message"]["body"]) == message("x", account=7).body
