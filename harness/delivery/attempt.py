@@ -93,6 +93,8 @@ class FencedAttempt(Attempt):
     progress = Checkpoint()
     _lock: str | None = None
     _done = False
+    #: The value of the fence's `result` column.
+    _stored: bytes | None = None
     #: Why the handler was interrupted: a result, or an exception for the executor.
     _interruption: Result | Exception | None = None
 
@@ -118,13 +120,16 @@ class FencedAttempt(Attempt):
 
     def _take_fence(self) -> Result | None:
         context, session = self.context, self.transaction.session
-        held = take_ownership(context, session, FenceState.DONE, self.call.time_limit)
+        # Most handlers return None. Inserting that result with the fence saves an UPDATE.
+        expected = self.call.keep(None) if self.call.keep else None
+        held = take_ownership(context, session, FenceState.DONE, self.call.time_limit, expected)
         failpoint("after_fence", self.key.job_id)
         if not isinstance(held, Held):
             # The fence of an eager job may be in its caller's transaction, which no other connection can see.
             return settle_in(context, session) if self.call.eager else held
         self.row = held.row
-        if held.checkpoint is None:
+        self._stored = None if held.checkpoint is None else bytes(held.checkpoint)
+        if self._stored in (None, expected):
             return check_age(context, session, held.row)
         stored = Checkpoint.decode(held.checkpoint)
         if self.progress.number not in (0, stored.number):
@@ -173,8 +178,9 @@ class FencedAttempt(Attempt):
 
     def _write_done(self, result: bytes | None) -> None:
         session, store = self.transaction.session, self.context.store
-        if result is not None or self.progress.number:
+        if result != self._stored:
             store.fence.keep_result(session, self.key, result)
+            self._stored = result
         if self.row is not None and self.row.letter_id is not None:
             store.dead_letters.resolve(session, self.key, self.context.delivery.worker)
 

@@ -21,7 +21,7 @@ from harness.store.ordering import Turn
 
 
 def take_ownership(
-    context: Context, session: Session, state: FenceState, time_limit: float | None = None
+    context: Context, session: Session, state: FenceState, time_limit: float | None = None, result: bytes | None = None
 ) -> Held | NotOwner | OutOfTurn:
     """Take the fence as `state`, then the ordering key and the inbox row. Unless that succeeds, roll back.
 
@@ -30,7 +30,7 @@ def take_ownership(
     store, delivery, limits = context.store, context.delivery, context.limits
     key, generation, ticket = delivery.key, delivery.generation, delivery.get_ticket()
     timeouts = limits.get_timeouts(session, time_limit)
-    request = FenceRequest(key, state, delivery.relayed, delivery.arrival.digest, limits.remember, timeouts)
+    request = FenceRequest(key, state, delivery.relayed, delivery.arrival.digest, limits.remember, timeouts, result)
     ordered = delivery.ordered is not None and state is not FenceState.WAITING
     removes = state is FenceState.DONE and removes_row(ticket)
     row, turn = None, Turn.ours

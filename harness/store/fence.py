@@ -72,7 +72,7 @@ class FenceRequest(NamedTuple):
     """A fence to take as `state`.
 
     A producer's delivery can only insert it. A `relayed` one can also take over a fence that is `waiting`. `remember`
-    is its retention in seconds; 0 means the default.
+    is its retention in seconds; 0 means the default. `result` is stored only if the fence is new.
     """
 
     key: Key
@@ -81,10 +81,11 @@ class FenceRequest(NamedTuple):
     digest: bytes | None
     remember: float
     timeouts: Timeouts
+    result: bytes | None = None
 
 
 class Taken(NamedTuple):
-    """A fence that this transaction holds. `result` is its checkpoint, if it has one."""
+    """A fence that this transaction holds. `result` is its checkpoint or the requested result, if any."""
 
     result: bytes | None
 
@@ -128,8 +129,8 @@ class Fence:
         # WHERE sets the time-outs before the row is written. RETURNING, which is evaluated after all waiting, restores
         # the usual lock_timeout for the handler. All in one round trip.
         insert = (
-            f"INSERT INTO {self.table.fullname} AS fence (job_id, consumer, state, digest{column}) "
-            f"SELECT %(job_id)s, %(consumer)s, %(state)s, %(digest)s{value} "
+            f"INSERT INTO {self.table.fullname} AS fence (job_id, consumer, state, digest, result{column}) "
+            f"SELECT %(job_id)s, %(consumer)s, %(state)s, %(digest)s, %(result)s{value} "
             f"WHERE {_SET_TIMEOUTS} "
             "ON CONFLICT (job_id, consumer) DO "
         )
@@ -172,6 +173,7 @@ class Fence:
             "consumer": request.key.consumer,
             "state": request.state.value,
             "digest": request.digest,
+            "result": request.result,
             "wait": str(request.timeouts.lock_ms),
             "idle": str(request.timeouts.idle_ms or own.idle_ms),
             "usual": own.lock,

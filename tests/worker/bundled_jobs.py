@@ -14,7 +14,7 @@ from tests.worker.app import effect, harness, once
 from tests.worker.production import note
 
 
-def work(session: Session, job: Job, action: str) -> str:
+def work(session: Session, job: Job, action: str) -> str | None:
     note(job.id, "handler")
     bundled = any(frame.name == "run_bundle" for frame in traceback.extract_stack())
     effect(session, job, f"{os.getpid()} {session.scalar(text('SELECT pg_current_xact_id()'))} {bundled}")
@@ -24,10 +24,10 @@ def work(session: Session, job: Job, action: str) -> str:
         os.kill(os.getpid(), signal.SIGKILL)
     if action == "slow":
         time.sleep(0.4)
-    return action
+    return action or None
 
 
-def work_batch(session: Session, actions: Batch[str]) -> str:
+def work_batch(session: Session, actions: Batch[str]) -> str | None:
     return [work(session, job, action) for job, action in zip(actions.jobs, actions, strict=True)][-1]
 
 

@@ -82,6 +82,12 @@ def test_different_tasks_are_bundled_and_each_is_observed(rig):
     assert [rig.result(job_id) for job_id in ids] == ["a", "b"]
 
 
+def test_fence_keeps_none_and_other_results(rig):
+    ids = rig.run(("first", ""), ("first", "a"), ("first", "fail"))
+    kept = dict(rig.state.sql("SELECT job_id, convert_from(result, 'UTF8') FROM core.processed_jobs"))
+    assert [kept[job_id] for job_id in ids] == ["null", '"a"', None]
+
+
 def test_crash_does_not_repeat_earlier_jobs_or_their_signals(rig):
     before, failed, crashed, after = rig.run(*(("first", action) for action in ("ok", "fail", "crash", "ok")))
     assert rig.count([before], "bundled") == {"True": 1}

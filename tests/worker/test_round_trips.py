@@ -35,8 +35,9 @@ def app(logging_postgres: Postgres) -> Iterator[Celery]:
     harness = Harness(made, service="trips", database_url=f"{url}?application_name=counted")
 
     @harness.job(name="insert", shared=False)
-    def insert(session: Session, n: int) -> None:
+    def insert(session: Session, n: int) -> int | None:
         SEEN.append(str(session.scalar(text("SELECT /* handler */ current_setting('lock_timeout')"))))
+        return n or None
 
     made.finalize()
     previous = Celery("previous", set_as_current=False)
@@ -46,9 +47,9 @@ def app(logging_postgres: Postgres) -> Iterator[Celery]:
     previous.set_current()
 
 
-def deliver(job_id: str, **more: Any) -> Reply:
+def deliver(job_id: str, n: int = 1, **more: Any) -> Reply:
     headers = {"task": "insert", "id": job_id, "lang": "py", **more}
-    message = Message(json.dumps([[], {"n": 1}, {}]).encode(), "application/json", "utf-8", headers, {}, "q")
+    message = Message(json.dumps([[], {"n": n}, {}]).encode(), "application/json", "utf-8", headers, {}, "q")
     request: dict[str, Any] = dict(headers, delivery_info={})
     return trace_job("insert", job_id, request, BrokerMessage(message, redelivered=False), None)[1]
 
@@ -76,13 +77,13 @@ def test_fence_handler_commit_in_three_round_trips_and_one_row(app: Celery, logg
 
 
 def test_a_result_that_somebody_may_ask_for_costs_one_statement(app: Celery, logging_postgres: Postgres) -> None:
-    """With a result backend, and not where the job's result is ignored."""
+    """An ignored result and None cost nothing."""
     app.conf.result_backend = "cache+memory://"
-    for ignored, kept in ((True, []), (False, ["UPDATE core.processed_jobs SET result"])):
+    for ignored, n, kept in ((True, 1, []), (False, 0, []), (False, 1, ["UPDATE core.processed_jobs SET result"])):
         deliver(uuid7(), ignore_result=ignored)
         before = len(statements(logging_postgres))
         job_id = uuid7()
-        assert deliver(job_id, ignore_result=ignored).outcome == "completed"
+        assert deliver(job_id, n, ignore_result=ignored).outcome == "completed"
         fence, _handler, *others, commit = statements(logging_postgres)[before:]
         assert (fence[:7], commit[:6]) == ("BEGIN; ", "COMMIT")
         assert [one[: len(kept[0])] for one in others] == kept if kept else others == []
