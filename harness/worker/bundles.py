@@ -31,8 +31,8 @@ from harness.worker.request import JobRequest, drop_late_soft_limit, has_slots, 
 
 log = logging.getLogger("harness")
 
-#: Seconds of expected work in one bundle.
-BUDGET = 0.05
+#: Seconds of expected work in one bundle, and in one shared transaction.
+BUDGET, SHARED_BUDGET = 0.05, 0.2
 #: Seconds assumed for a task that has not run yet, so that its first job is dispatched alone.
 UNMEASURED = BUDGET
 #: Seconds after which the jobs waiting behind a slow one are given to other processes.
@@ -82,9 +82,9 @@ class Bundler:
             self.consumer.controller._quick_acquire(self._dispatch)
 
     def record_duration(self, name: str, seconds: float) -> None:
-        """Update a task's expected duration."""
+        """Update a task's expected duration. It rises slowly, so that one stall does not shrink the next bundles."""
         average = self._durations.get(name, seconds)
-        self._durations[name] = average + (seconds - average) / 4
+        self._durations[name] = average + (seconds - average) / (16 if seconds > average else 4)
 
     def reschedule(self, requests: Iterable[JobRequest], *, alone: bool = False) -> None:
         """Put requests that left a bundle without an outcome at the front of the queue."""
@@ -115,8 +115,10 @@ class Bundler:
         together, seconds = task.spec.together, self._durations.get(request.type, UNMEASURED)
         shared = (task.name, text_of(request.request_dict.get(TENANT))) if together else None
         key = BundleKey(hard or task.time_limit, soft or task.soft_time_limit, shared)
+        # Jobs get cheaper by sharing, so their duration when run alone must not keep them from ever trying it.
+        budget = SHARED_BUDGET if together and request.type in self._durations else BUDGET
         bundle, created = filling.get(key), None
-        if bundle is None or len(bundle.requests) >= (together or self._size) or bundle.work + seconds > BUDGET:
+        if bundle is None or len(bundle.requests) >= (together or self._size) or bundle.work + seconds > budget:
             bundle = created = filling[key] = Bundle(self, key)
         bundle.requests[len(bundle.requests)] = request
         bundle.work += seconds

@@ -9,7 +9,7 @@ from pathlib import Path
 from harness.worker import bundles, child_bundles
 from tests.worker.app import app
 
-bundles.BUDGET = 60.0
+bundles.BUDGET = bundles.SHARED_BUDGET = 60.0
 bundles.SLOW = bundles.START_WINDOW = child_bundles.START_WINDOW = app.conf.get("test_start_window", 5.0)
 
 
