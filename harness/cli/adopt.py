@@ -24,7 +24,7 @@ from harness.tracking.report import BLIND_SPOTS, TaskReport, build_report, read_
 from harness.tracking.selection import matches, tracked_tasks
 
 _STATUSES = {
-    "ready": "ready to promote",
+    "ready": "without known concerns",
     "review": "to review first",
     "no_writes": "without observed writes",
     "unobserved": "not observed yet",

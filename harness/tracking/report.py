@@ -3,9 +3,10 @@
 import ast
 import re
 from dataclasses import dataclass
+from types import FunctionType
 from typing import Any, Literal
 
-from celery import Task
+from celery import Celery, Task
 
 from harness.runtime import Runtime
 from harness.tracking.profile import Profile
@@ -18,7 +19,7 @@ BLIND_SPOTS = (
     "Branches that no observed run took. Busy tasks are sampled.",
     "Statements that bypass Django and SQLAlchemy or run in another thread, and writes inside SQL functions.",
     "Runs whose process was killed.",
-    f"Source more than {MAX_DEPTH} calls deep, in libraries, in signal receivers or in methods of local objects.",
+    f"Source more than {MAX_DEPTH} calls deep, in libraries, in signal receivers or in overrides such as save().",
     "Whether other processes rely on seeing a task's writes before it ends.",
 )
 #: Each concern, and the step that addresses it.
@@ -34,6 +35,7 @@ STEPS = {
     "replace": "Remove replace(), which jobs do not support.",
     "long": f"Split runs of more than {LONG_RUN:g} s with job.checkpoint(). A job holds its locks until it commits.",
     "strategy": "Remove the custom Strategy. Jobs do not support one, and it may bypass tracking.",
+    "other_app": "Declare all tasks on the app that has the Harness. Another Celery app sends before the job commits.",
     "no_source": "Review the task by hand: its source is unavailable.",
 }
 
@@ -73,6 +75,7 @@ def build_report(task: Any, profile: Profile | None) -> TaskReport:
     definition = parse(function) if function else None
     hints = find_hints(function) if function else []
     observed = profile or Profile()
+    kinds = {hint.kind for hint in hints}
     indications = {
         "write": observed.commits,
         "commit": observed.commits and not all(name.startswith("django:") for name in observed.databases),
@@ -83,9 +86,10 @@ def build_report(task: Any, profile: Profile | None) -> TaskReport:
         "other_connection": len(observed.databases) > 1,
         "long": observed.max_seconds > LONG_RUN,
         "strategy": has_custom_strategy(task),
+        "other_app": function and (observed.sends or "send" in kinds) and _uses_other_app(task, function),
         "no_source": definition is None,
     }
-    kinds = {hint.kind for hint in hints} | {kind for kind, present in indications.items() if present}
+    kinds |= {kind for kind, present in indications.items() if present}
     concerns = {kind: step for kind, step in STEPS.items() if kind in kinds}
     writes = not kinds.isdisjoint(("write", "commit"))
     return TaskReport(
@@ -97,6 +101,11 @@ def build_report(task: Any, profile: Profile | None) -> TaskReport:
         concerns=concerns,
         change=_build_change(task, definition, kinds),
     )
+
+
+def _uses_other_app(task: Any, function: FunctionType) -> bool:
+    """Return whether the task was declared on another Celery app, which shares its tasks with this one."""
+    return any(issubclass(type(value), Celery) and value is not task.app for value in function.__globals__.values())
 
 
 def _build_change(task: Any, definition: Definition | None, kinds: set[str]) -> list[str]:

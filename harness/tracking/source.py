@@ -35,6 +35,18 @@ _STRINGS = {
     "write": r"^\s*(INSERT\s+INTO|UPDATE\s+\S+\s+SET|DELETE\s+FROM)\b",
     "set_local": r"^\s*SET\s+LOCAL\s+[\w.]+",
 }
+_COMMON_METHODS = {
+    "save",
+    "delete",
+    "create",
+    "filter",
+    "execute",
+    "post",
+    *dir(dict),
+    *dir(list),
+    *dir(set),
+    *dir(str),
+}
 Definition = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -82,6 +94,20 @@ def _scan(function: FunctionType, package: str, depth: int) -> tuple[Hint, ...]:
     return tuple(dict.fromkeys(_Scanner(function, package, depth).visit(definition)))
 
 
+@cache
+def _index_methods(package: str) -> dict[str, list[FunctionType]]:
+    """Return the methods of the classes in a package's imported modules, by name."""
+    methods: dict[str, list[FunctionType]] = {}
+    modules = [module for name, module in sys.modules.copy().items() if module and name.partition(".")[0] == package]
+    for module in modules:
+        for owner in list(vars(module).values()):
+            if issubclass(type(owner), type) and owner.__module__ == module.__name__:
+                for name, value in vars(owner).items():
+                    if method := _as_function(value):
+                        methods.setdefault(name, []).append(method)
+    return methods
+
+
 class _Scanner:
     """Collect the hints of one function."""
 
@@ -125,6 +151,10 @@ class _Scanner:
             in_package = str(callee.__module__).partition(".")[0] == self.package
             if in_package or is_users(callee.__code__.co_filename):
                 yield from _scan(callee, self.package, self.depth - 1)
+        elif self.depth and isinstance(call.func, ast.Attribute) and call.func.attr not in _COMMON_METHODS:
+            # The object's class is unknown. Check each method of that name for what workers cannot observe.
+            for method in _index_methods(self.package).get(call.func.attr, ()):
+                yield from (it for it in _scan(method, self.package, self.depth - 1) if it.kind in ("lock", "network"))
 
     def _resolve(self, written: str) -> tuple[str, FunctionType | None]:
         """Return the qualified form of a dotted name, and the function that it refers to if that is known."""

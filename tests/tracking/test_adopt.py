@@ -2,6 +2,7 @@
 
 import json
 import smtplib
+from functools import partial
 from urllib.request import urlopen
 
 import pytest
@@ -54,6 +55,15 @@ def locks_by_hand(redis):
     redis.set("secret-key", 1, nx=True)
 
 
+class Invoice:
+    def settle_invoice(self, redis):
+        locks(redis)
+
+
+def through_method(invoice):
+    invoice.settle_invoice(None)
+
+
 def loops(rows):
     for row in rows:
         row.save()
@@ -75,7 +85,7 @@ def records_failure(row):
 
 
 def harmless(user, values):
-    user.block(user.clock())
+    user.unblock_user(user.wall_clock())
     for value in values:
         values.update(value)
     harmless(user, [])
@@ -89,6 +99,7 @@ def harmless(user, values):
         (imports_locally, ["network"]),
         (locks, ["lock"]),
         (locks_by_hand, ["lock"]),
+        (through_method, ["lock"]),
         (loops, ["write_in_loop"]),
         (swallows, ["swallowed_error"]),
         (records_failure, ["write_then_raise"]),
@@ -102,11 +113,17 @@ def test_source_reveals_concerns(function, concerns):
     assert "secret-key" not in repr(report)
 
 
+def test_task_that_sends_through_another_app_needs_review():
+    shared = Celery("worker", set_as_current=False).task(harmless, shared=False, lazy=False)
+    assert list(build_report(shared, Profile(runs=1, sends=1)).concerns) == ["other_app"]
+
+
 def test_suggested_change_defines_a_job_with_the_original_base():
     report = build_report(app.tasks["credit"], Profile(runs=3, commits=3, max_commits=1))
     assert report.status == "ready"
     added = [line[1:] for line in report.change if line.startswith("+")]
     scope = {"app": Celery("promoted", set_as_current=False), "TenantTask": TenantTask, "__name__": __name__}
+    scope["app"].task = partial(scope["app"].task, shared=False)  # keeps the job out of other tests' apps
     exec("\n".join([*added, "def credit(points: int): ..."]), scope)
     job = scope["app"].tasks["credit"]
     assert isinstance(job, TenantTask)

@@ -1,9 +1,11 @@
 """Tracked tasks on real workers: lost workers, replay, outages and existing configurations."""
 
 import os
+import re
 import signal
 
 import pytest
+from redis import Redis
 from sqlalchemy import text
 
 from harness.store.migrations import upgrade
@@ -36,6 +38,19 @@ def test_vanished_worker_leaves_dead_letters_only_for_acknowledged_tasks(broker_
         assert dead_letter.payload["args"] == ["wait"]
         assert (shop.calls("lost"), shop.calls("late"), len(shop.state.letters())) == (1, 2, 1)
         assert shop.running() == set()
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
+def test_kill_under_load_loses_no_task(shop, pool):
+    sent = {shop.send(f"task-{number}", "write").id for number in range(150)}
+    worker = shop.start(pool)
+    until(lambda: shop.state.effects("task-20"))
+    worker.kill()
+    with Redis.from_url(shop.broker) as broker:
+        queued, unacked = broker.pipeline().lrange(shop.queue, 0, -1).hvals("unacked").execute()
+    with_broker = set(re.findall(r"task-\d+", b"".join(queued + unacked).decode()))
+    done = {row.job_id for row in shop.state.sql("SELECT job_id FROM ledger")}
+    assert done | with_broker | shop.running() == sent
 
 
 def test_long_task_renews_its_lease_and_survives_warm_shutdown(shop):
