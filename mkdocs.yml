@@ -56,7 +56,7 @@ nav:
       - Enqueue a job in your transaction: howto/enqueue.md
       - Arguments and typing: howto/typing.md
       - Large arguments: howto/attached.md
-      - Chains, links, groups and chords: howto/canvas.md
+      - Chains, groups and chords: howto/canvas.md
       - Ordering: howto/ordering.md
       - External effects: howto/external-effects.md
       - Batching: howto/batching.md
@@ -71,14 +71,14 @@ nav:
       - Failover and brokers: howto/failover.md
       - Upgrading: howto/upgrades.md
       - Runbook: howto/runbook.md
-      - Replay without a person: howto/replay.md
-      - Pause: howto/pause.md
+      - Automatic replay: howto/replay.md
+      - Pause and cancel: howto/pause.md
       - Metrics: howto/metrics.md
       - Flower: howto/flower.md
       - Alerts: howto/alerts.md
-      - The console: howto/console.md
-      - Who may use the console: howto/console-access.md
-      - Audit: howto/audit.md
+      - Console: howto/console.md
+      - Console access: howto/console-access.md
+      - Audit log: howto/audit.md
   - Concepts:
       - Guarantees: explanation/guarantees.md
       - Limits and alternatives: explanation/limits.md
@@ -91,10 +91,10 @@ nav:
       - Failure modes: reference/failures.md
       - Size, nesting and rate limits: reference/limits.md
       - Python API: reference/api.md
-      - Commands: reference/cli.md
+      - CLI: reference/cli.md
       - Settings: reference/settings.md
       - Checks: reference/checks.md
-      - Tables: reference/tables.md
+      - Schema: reference/tables.md
       - HTTP API: reference/http-api.md
       - Metrics: reference/metrics.md
       - Events and log lines: reference/events.md

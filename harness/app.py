@@ -1,4 +1,4 @@
-"""`Harness`, which a project makes once per Celery app."""
+"""`Harness`, the entry point of the public API."""
 
 from collections.abc import Callable
 from functools import partial
@@ -27,17 +27,15 @@ from harness.worker import bootsteps
 
 
 class Harness(Enqueues, Receives):
-    """Puts a Celery app's jobs behind the fence.
+    """Enable jobs and tracked tasks on a Celery app. Settings are read and connections opened on first use.
 
-        app = Celery("billing")
-        app.config_from_object("celeryconfig")
-        harness = Harness(app)
+    Args:
+        app: The Celery app.
+        settings: Overrides for the app's `harness_*` settings, without the prefix, such as `sessions=SessionLocal`,
+            `database="django"` or `track=["*"]`.
 
-        @harness.job(name="billing.credit_points")
-        def credit_points(session: Session, account_id: int, points: PositiveInt) -> None: ...
-
-    `settings` override `harness_*` of the app's configuration, without the prefix: `Harness(app, service="billing")`.
-    Nothing is read or opened before it is needed. Raises ConfigError for a second one on the same app.
+    Raises:
+        ConfigError: The app already has a harness.
     """
 
     def __init__(self, app: Celery, **settings: Any) -> None:
@@ -89,19 +87,29 @@ class Harness(Enqueues, Receives):
         return decorate if function is None else decorate(function)
 
     def webhooks(self, *names: str) -> Webhooks:
-        """The ASGI app of the sources that are webhooks, all or those of these names, to be mounted in one of yours.
+        """Build an ASGI app that receives webhooks.
 
-        fastapi.mount("/hooks", harness.webhooks())
+        Args:
+            names: The webhook sources to serve. Defaults to all.
+
+        Returns:
+            The app to mount, as in `fastapi.mount("/hooks", harness.webhooks())`.
         """
         return Webhooks(self, names)
 
     def attach(self, content: Any, *, keep: bool = False) -> Attached[Any]:
-        """Put a content into the store of `harness_attach_store`, for an argument that is annotated `Attached[…]`.
+        """Upload a large argument to `harness_attach_store`.
 
-            harness.enqueue(session, book_report, report=harness.attach(pdf))
+        Args:
+            content: Bytes, or a value that pydantic can serialize as JSON.
+            keep: Whether to exempt it from pruning.
 
-        `content`: bytes, or what pydantic writes as JSON. It is removed when it is old and nobody needs it any more,
-        unless `keep`. Raises ConfigError without a store, and what the store raises.
+        Returns:
+            A reference to pass for a parameter annotated `Attached[…]`.
+
+        Raises:
+            ConfigError: No store is configured.
+            ContentNotStored: The upload failed.
         """
         attached = Attached.of(content_of(content))
         attached.url = self.attachments.put(content_of(content), keep=keep)

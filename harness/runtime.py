@@ -1,7 +1,4 @@
-"""What one Celery app was given: settings, database, store, events, sources and jobs.
-
-`Runtime.of(app)` finds it from everywhere below the façade, `Harness`.
-"""
+"""The state of one Celery app: settings, database, store, events, sources and jobs."""
 
 import contextlib
 import json
@@ -34,16 +31,12 @@ from harness.store.store import Store
 
 #: Instantiated for an app that uses `JobTask` without declaring a harness.
 HARNESS_CLASS = "harness:Harness"
-#: Two threads may send the first job of an app at once.
+#: Two threads may send an app's first job concurrently.
 _making = threading.RLock()
 
 
 class Runtime:
-    """What everything below the façade works with; `Harness` is this with the public methods on top.
-
-    `settings` override `harness_*` of the app's configuration. Nothing is read or opened before it is needed. Raises
-    ConfigError for a second one on the same app.
-    """
+    """The base class of `Harness`, which lower layers obtain with `Runtime.of(app)`. Everything loads lazily."""
 
     def __init__(self, app: Celery, **settings: Any) -> None:
         if app in _by_app:
@@ -53,13 +46,13 @@ class Runtime:
         #: The app's `Source`s by name.
         self.sources: dict[str, Any] = {}
         self.events = Events()
-        #: What this worker has counted (`harness.watch.counters`), in its main process; None where nobody asks for it.
+        #: The worker's counters (`harness.watch.counters`). Set only in its main process, if they are needed.
         self.counts: Any = None
         _by_app[app] = self
 
     @classmethod
     def of(cls, app: Celery) -> Self:
-        """The harness of `app`; made with the app's configuration if a job is the first to ask."""
+        """Return the harness of `app`, creating it from the app's configuration if needed."""
         app = app._get_current_object() if hasattr(app, "_get_current_object") else app
         if (found := _by_app.get(app)) is None:
             with _making:
@@ -73,7 +66,7 @@ class Runtime:
 
     @cached_property
     def settings(self) -> Settings:
-        """The app's settings. Raises ConfigError for any that can't be."""
+        """The validated settings. Raises ConfigError if any is invalid."""
         settings = read_settings(self.app, self.overrides)
         compression.max_decoded_bytes = settings.max_decoded_bytes
         observe.subscribe_all(self.events, sentry=settings.sentry)
@@ -81,7 +74,7 @@ class Runtime:
 
     @cached_property
     def database(self) -> Database:
-        """This process's connections; a process that is forked from it opens its own."""
+        """The harness's own connection pool. A forked process opens new connections."""
         settings = self.settings
         database = self.adapters.create_database(settings.pool_size)
         if "django" in sys.modules and settings.sessions is None:
@@ -111,12 +104,12 @@ class Runtime:
 
     @cached_property
     def attachments(self) -> Attachments:
-        """The contents of this service's `Attached` arguments."""
+        """The store for this service's `Attached` arguments."""
         settings = self.settings
         return Attachments(settings.service, settings.attach_store, settings.attach_above, settings.attach_read)
 
     def _signature(self, task: str) -> Signature | None:
-        """The signature of the job `task`; None where it is no job of the app."""
+        """Return the signature of `task`, or None if it is not one of the app's jobs."""
         found = self.app.tasks.get(task)
         return found.spec.signature if getattr(found, "is_job", False) else None
 
@@ -132,21 +125,21 @@ class Runtime:
 
     @cached_property
     def accepts(self) -> Any:
-        """The content types that are read, None for all. Kept, because every delivery needs them."""
+        """The accepted content types, or None for all."""
         return prepare_accept_content(self.app.conf.accept_content)
 
     def tasks(self) -> list[Any]:
-        """The task of every job of the app, sorted by name; without those that are refused."""
+        """Return the tasks of the app's valid jobs, sorted by name."""
         self.app.finalize()
         tasks = [task for _, task in sorted(self.app.tasks.items())]
         return [task for task in tasks if getattr(task, "is_job", False) and task.refusal is None]
 
     def jobs(self) -> dict[str, JobSpec]:
-        """Every job of the app by its task name."""
+        """Return the app's jobs by task name."""
         return {task.name: task.spec for task in self.tasks()}
 
     def destination(self, task: str | None, queue: str | None) -> Destination:
-        """Where a replay sends a job whose task or queue is gone. Raises UsageError for a task that is no job."""
+        """Return the target of a redirected replay. Raises UsageError if `task` is not a job."""
         if task is None:
             return Destination(queue=queue)
         if (spec := self.jobs().get(task)) is None:
@@ -154,9 +147,9 @@ class Runtime:
         return Destination(task, spec.consumer, queue)
 
     def argument(self, name: str, text: str) -> Argument:
-        """An argument that dead letters are searched by, also where its producer has not named it.
+        """Build a dead letter filter for an argument, whether it was passed by name or by position.
 
-        `text`: its value in JSON, or as plain text.
+        `text` is its value, as JSON or a plain string.
         """
         try:
             value = json.loads(text, parse_constant=str)
@@ -172,11 +165,11 @@ class Runtime:
         return Argument(name, value, tuple(places))
 
     def report(self, event: JobEvent) -> None:
-        """Report an event to its subscribers, after its commit. One that fails changes nothing."""
+        """Report a committed event to its subscribers, ignoring their failures."""
         observe.report(self.database, self.store, self.events, event)
 
     def forked(self) -> None:
-        """Forget the parent's connections to the database; called by itself in every process that is forked."""
+        """Drop inherited database connections. Called automatically after a fork."""
         if "database" in self.__dict__:
             self.database.forked()
 

@@ -37,17 +37,20 @@ from harness.deprecated.names import SETTINGS, rename_settings, with_old_fields
 from harness.store.tables import check_schema_name
 
 DAY = 86_400.0
-#: Seconds for which a process of the pool holds a message in an outage; then its parent does, and hands it out again.
+#: Seconds that a pool process holds a message during an outage before returning it to its parent.
 LONGEST_HOLD = 60.0
 
 
 class AlertChannel(BaseModel):
-    """Where alerts are sent. What is secret stands in the environment, and here is its name: `$SLACK_URL`.
+    """A destination for alerts. Give secrets as names of environment variables, such as `$SLACK_URL`.
 
-    `type` and what goes with it: `webhook` with `url` and `secrets` (each signs, so that one can take another's place);
-    `betterstack` with `token` and `email`, the address that reports the incident; `apprise` with `url`. `name`: what
-    commands and tables call it, the type where there is none. Better Stack also takes `team_name`, which a global
-    token requires, and the `policy_id` of an escalation policy.
+    Attributes:
+        type: `webhook` and `apprise` need `url`. `betterstack` needs `token` and `email`.
+        name: The channel's name in commands and tables. Defaults to its type.
+        secrets: Webhook signing keys. Each one signs, so that they can be rotated.
+        email: The requester of Better Stack incidents.
+        team_name: The Better Stack team, which a global token requires.
+        policy_id: A Better Stack escalation policy.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
@@ -69,7 +72,7 @@ class AlertChannel(BaseModel):
         secret = [*self.secrets, self.token, self.url if self.type == "apprise" else ""]
         if any(value and not re.fullmatch(r"\$\w+", value) for value in secret):
             raise ValueError(
-                "tokens, secrets and URLs of Apprise are read from the environment: write the variable's name, such as "
+                "tokens, secrets and Apprise URLs are read from the environment: give the variable's name, such as "
                 "$ALERT_SECRET"
             )
         return self
@@ -80,7 +83,7 @@ class AlertChannel(BaseModel):
 
 
 class QuietHours(BaseModel):
-    """Alerts that are not urgent wait while it is between `start` and `end` in `zone`."""
+    """A daily period during which non-urgent alerts are held back."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, arbitrary_types_allowed=True)
 
@@ -113,11 +116,11 @@ class QuietHours(BaseModel):
         try:
             ZoneInfo(zone)
         except (ZoneInfoNotFoundError, ValueError):
-            raise ValueError(f"{zone!r} is no time zone; one is called Europe/Berlin") from None
+            raise ValueError(f"{zone!r} is not a time zone name, such as Europe/Berlin") from None
         return zone
 
     def cover(self, moment: datetime) -> bool:
-        """Is it quiet at this moment?"""
+        """Return whether `moment` is within the quiet hours."""
         now = moment.astimezone(ZoneInfo(self.zone)).time()
         if self.start <= self.end:
             return self.start <= now < self.end
@@ -133,7 +136,7 @@ class Settings(BaseModel):
     service: str = Field(
         min_length=1,
         pattern=r"^[^/]+$",
-        description="Whose jobs these are; rows of others are never touched.",
+        description="The name that isolates this app's rows from those of other apps.",
     )
     database_url: str = Field(
         "",
@@ -166,88 +169,99 @@ class Settings(BaseModel):
     track_timeout: float = Field(
         60.0, ge=1, le=DAY, description="Seconds of silence after which a worker's tracked tasks are presumed lost."
     )
-    fence_wait: PositiveFloat = Field(10.0, description="How long a delivery waits for the fence of another one.")
-    outage_hold: PositiveFloat = Field(900.0, description="How long a message is held while PostgreSQL is away.")
+    fence_wait: PositiveFloat = Field(10.0, description="Seconds that a delivery waits for a concurrent one.")
+    outage_hold: PositiveFloat = Field(
+        900.0, description="Seconds to hold a message during a PostgreSQL outage before requeueing it."
+    )
     max_deliveries: PositiveInt = Field(
         5, description="Deliveries without an outcome before a job is dead (`crashed`)."
     )
     policies: Mapping[str, Policy] = Field({}, description="A retry policy per queue.")
     retry_bugs: bool = Field(
         False,
-        description="Are a `NameError`, and a call that fits no function, tried again? Else the job is dead at once.",
+        description="Retry a `NameError` or a call with wrong arguments, instead of failing immediately.",
     )
-    relay: Literal["worker", "off"] = Field("worker", description="Does each worker start a relay?")
-    relay_poll: PositiveFloat = Field(0.5, description="How often an idle relay looks for due rows.")
-    notify: bool = Field(True, description="Are the relays told after a commit that put jobs in? They poll as well.")
-    relay_batch: PositiveInt = Field(100, description="Rows that a relay leases at once.")
+    relay: Literal["worker", "off"] = Field("worker", description="Whether each worker starts a relay.")
+    relay_poll: PositiveFloat = Field(0.5, description="Seconds between polls of an idle relay.")
+    notify: bool = Field(True, description="Wake the relays with NOTIFY after an enqueue commits.")
+    relay_batch: PositiveInt = Field(100, description="Maximum rows that a relay leases per poll.")
     max_in_flight: PositiveInt | None = Field(
-        None, description="Rows of one job that may be with the broker or at work at once; None: any number."
+        None, description="Maximum inbox rows per task that are published or running. None means no limit."
     )
     bundle: int = Field(
         16,
         ge=1,
         le=255,
-        description="The most short jobs that a process of the pool gets at once, each with its own transaction. "
-        "1: always one.",
+        description="Maximum short jobs dispatched to a pool process together, up to 255. 1 disables all batching.",
     )
     passive_receivers: tuple[str, ...] = Field(
         (),
         description="Modules or dotted names of `task_prerun` and `task_postrun` receivers and task hooks that only "
         "observe. Any other keeps `together=` and `Batch` jobs from sharing a transaction.",
     )
-    lease: PositiveFloat = Field(300.0, description="When a dispatched row may be sent again; doubles each time.")
-    lease_longest: PositiveFloat = Field(6 * 3600.0, description="The longest lease.")
-    receive: Literal["worker", "off"] = Field(
-        "worker", description="Does each worker start a receiver, where the app declares sources?"
+    lease: PositiveFloat = Field(
+        300.0, description="Seconds before a published row is published again. Doubles each time."
     )
-    watch: Literal["worker", "off"] = Field("worker", description="Does each worker start a watch process?")
+    lease_longest: PositiveFloat = Field(6 * 3600.0, description="Maximum lease, in seconds.")
+    receive: Literal["worker", "off"] = Field(
+        "worker", description="Whether each worker starts a receiver for the app's sources."
+    )
+    watch: Literal["worker", "off"] = Field("worker", description="Whether each worker starts a watch process.")
     metrics_port: int | None = Field(
         None,
         ge=0,
         le=65_535,
-        description="Where a worker's watch process tells what the worker counts, and its health. 0: a free port.",
+        description="The port for a worker's metrics and health probes. 0 picks a free port, and None disables it.",
     )
-    metrics_host: str = Field("127.0.0.1", description="The address for that port; 0.0.0.0: all. There is no password.")
-    receive_batch: PositiveInt = Field(
-        100, description="Messages that a source holds, and takes in with one transaction."
-    )
+    metrics_host: str = Field("127.0.0.1", description="The bind address for that port. It has no authentication.")
+    receive_batch: PositiveInt = Field(100, description="Maximum messages that a source ingests per transaction.")
     keep_received: PositiveFloat | None = Field(
-        None, description="Days for which it is kept what sources have taken in, also when its job is done; None: not."
+        None, description="Days to retain records of received messages. None disables retention."
     )
-    keep_received_messages: bool = Field(False, description="With the exact messages?")
+    keep_received_messages: bool = Field(False, description="Include message bodies in those records.")
     max_decoded_bytes: PositiveInt = Field(
         32 * 1024 * 1024, description="Bytes that a compressed message may expand to. Larger ones become dead letters."
     )
     attach_store: str | None = Field(
-        None, description="Where contents of `Attached` arguments are kept, as a URL of fsspec: `s3://bucket/attached`."
+        None, description="The fsspec URL of the store for `Attached` arguments, such as `s3://bucket/attached`."
     )
     attach_above: int = Field(
-        100_000, ge=0, description="Bytes from which the content of an `Attached` argument goes there by itself."
+        100_000, ge=0, description="The size in bytes at which an `Attached` argument moves to the store."
     )
-    attach_read: tuple[str, ...] = Field((), description="URLs of others' places from which contents may be read.")
+    attach_read: tuple[str, ...] = Field((), description="Additional URL prefixes from which attachments may be read.")
     attach_ttl: float = Field(
-        30 * DAY, ge=DAY, description="How long a content is kept at least that the service has put there itself."
+        30 * DAY, ge=DAY, description="Minimum seconds to retain this service's attachments. At least a day."
     )
-    recount_lease: PositiveFloat = Field(60.0, description="The lease of a job that was redelivered by the broker.")
-    busy_delay: PositiveFloat = Field(5.0, description="When a delivery that found its job at work is tried again.")
+    recount_lease: PositiveFloat = Field(
+        60.0, description="Seconds before the relay may publish a job that the broker redelivered."
+    )
+    busy_delay: PositiveFloat = Field(5.0, description="Seconds before rechecking a job that was already running.")
     processed_ttl: float = Field(
         7 * DAY,
         ge=DAY,
         allow_inf_nan=False,
-        description="How long the id of a job is remembered that has no `remember=`; at least a day.",
+        description="Seconds to remember a job ID, unless the job sets `remember=`. At least a day.",
     )
     dead_letters_ttl: float = Field(
-        90 * DAY, ge=DAY, allow_inf_nan=False, description="How long a closed dead letter is kept; at least a day."
+        90 * DAY, ge=DAY, allow_inf_nan=False, description="Seconds to retain a closed dead letter. At least a day."
     )
-    window_margin: PositiveFloat = Field(DAY / 2, description="By how much processed_ttl must exceed the retry window.")
-    prune_every: PositiveFloat | None = Field(3600.0, description="Beat's interval for harness.prune; None: off.")
-    replay_every: PositiveFloat | None = Field(60.0, description="Beat's interval for harness.replay; None: off.")
-    alert_every: PositiveFloat | None = Field(60.0, description="Beat's interval for harness.alert; None: off.")
-    seal_every: PositiveFloat | None = Field(60.0, description="Beat's interval for harness.seal; None: off.")
+    window_margin: PositiveFloat = Field(
+        DAY / 2, description="Seconds by which fence retention must exceed the retry window."
+    )
+    prune_every: PositiveFloat | None = Field(3600.0, description="Seconds between pruning runs. None disables them.")
+    replay_every: PositiveFloat | None = Field(
+        60.0, description="Seconds between automatic replay sweeps. None disables them."
+    )
+    alert_every: PositiveFloat | None = Field(
+        60.0, description="Seconds between sweeps for unreported dead letters. None disables them."
+    )
+    seal_every: PositiveFloat | None = Field(
+        60.0, description="Seconds between scheduled audit sealing runs. None disables them."
+    )
     audit_head: str | None = Field(
         None,
         min_length=1,
-        description="A file, or an http(s) address that takes a POST: where the heads of the audit log go, too.",
+        description="A file path or HTTP(S) URL that receives the latest hash of the audit log.",
     )
     on_begin: Callable[..., Any] | None = Field(
         None,
@@ -256,37 +270,38 @@ class Settings(BaseModel):
     )
     levels: Callable[..., Any] | None = Field(
         None,
-        description="`levels(session, jobs)` returns the level of each job's data, 0 to 3, by its `id`. Who has a "
-        "lower clearance does not see the job in the console.",
+        description="`levels(session, jobs)` maps each job's `id` to a data level from 0 to 3. The console hides "
+        "jobs above the operator's clearance.",
     )
     level_argument: str | None = Field(
-        None, description="The argument or header of a job with the level of its data; the higher one counts."
+        None, description="The argument or header that holds a job's data level. The highest level applies."
     )
     console_identify: Callable[..., Any] | None = Field(
-        None, description="`identify(request)` returns the `Identity` of who asks the console, or None."
+        None, description="`identify(request)` returns the console user's `Identity`, or None."
     )
     console_proxies: tuple[str, ...] = Field(
         (),
-        description="Addresses of proxies whose headers tell the console who somebody is: `10.0.0.5`, `10.1.0.0/16`.",
+        description="Addresses or networks of proxies trusted to identify console users, such as `10.1.0.0/16`.",
     )
     console_proxy_headers: tuple[str, str] = Field(
-        ("X-Forwarded-User", "X-Forwarded-Groups"), description="Their headers: the name, and the groups with commas."
+        ("X-Forwarded-User", "X-Forwarded-Groups"),
+        description="The proxy headers for the user name and the comma-separated groups.",
     )
     console_groups: Mapping[str, Any] = Field(
-        {}, description="What each group of these may: `permissions`, `tenants` and `clearance` of an `Identity`."
+        {}, description="Maps each proxy group to its `permissions`, `tenants` and `clearance`."
     )
     alerts: tuple[AlertChannel, ...] = Field(
         (), description="The channels that alerts are sent to: see [alerts](../howto/alerts.md)."
     )
     alert_severity: Mapping[str, Literal["urgent", "normal", "off"]] = Field(
-        {}, description="How urgent alerts are, by reason or consumer; those that are not named are urgent."
+        {}, description="Maps a reason or consumer to `urgent` (the default), `normal` or `off`."
     )
     alert_quiet: QuietHours | None = Field(
-        None, description="When alerts wait that are not urgent: `{start, end, zone}`; None: never."
+        None, description="Quiet hours for non-urgent alerts, as `{start, end, zone}`."
     )
-    alert_age: PositiveFloat = Field(DAY, description="A job that is in the inbox for longer is an alert.")
-    console_url: str | None = Field(None, description="Where people open the console; alerts link to it.")
-    sentry: bool = Field(True, description="Report each dead letter to Sentry, where the project has set Sentry up.")
+    alert_age: PositiveFloat = Field(DAY, description="Seconds in the inbox after which a job raises an alert.")
+    console_url: str | None = Field(None, description="The console's public URL, for links in alerts.")
+    sentry: bool = Field(True, description="Report dead letters to Sentry, if its SDK is initialised.")
 
     @field_validator("track", mode="before")
     @classmethod
@@ -318,7 +333,7 @@ class Settings(BaseModel):
     @field_validator("database_url", mode="before")
     @classmethod
     def _as_text(cls, url: Any) -> Any:
-        """Take SQLAlchemy's URL as well, such as `engine.url`. Its driver is the project's, and not ours."""
+        """Accept a SQLAlchemy URL object, such as `engine.url`, dropping its driver."""
         if not isinstance(url, URL):
             return url
         return url.set(drivername=url.get_backend_name()).render_as_string(hide_password=False)
@@ -373,14 +388,14 @@ class Settings(BaseModel):
         )
 
     def limits_of(self, job: JobSpec | None) -> Limits:
-        """The limits of one job, whose ids may be remembered for another time than usual. None: of an unknown task."""
+        """Return the limits for a job, applying its `remember=`. Pass None for an unknown task."""
         if job is None or not job.remember:
             return self.limits
         return replace(self.limits, remember=job.remember, too_old=job.remember - self.window_margin / 2)
 
 
 def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
-    """The settings of `app`; ConfigError names every one that is wrong and what is expected."""
+    """Read the settings of `app`. Raises ConfigError, listing every invalid one."""
     names = [field.alias or name for name, field in Settings.model_fields.items()]
     written = {key: spelt for key, spelt in project_keys(app.conf).items() if key.startswith("harness_")}
     known = [*names, *SETTINGS]
@@ -406,14 +421,13 @@ def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
         return Settings(**given)
     except ValidationError as error:
         lines = [_wrong_text(".".join(map(str, e["loc"])), e["input"], e["msg"], url) for e in error.errors()]
-        raise ConfigError("Settings that can't be used:\n  " + "\n  ".join(lines)) from None
+        raise ConfigError("Invalid settings:\n  " + "\n  ".join(lines)) from None
 
 
 def project_keys(conf: Any) -> dict[str, str]:
-    """What the project has set itself: the name of the setting in lower case → as it is spelt there.
+    """Map the lower-case name of each setting that the project defines to its original spelling.
 
-    The namespace of `config_from_object(…, namespace="CELERY")` is no part of the name; what is outside of it is left
-    out. Without a namespace an upper-case HARNESS_… is taken as well.
+    A namespace such as `CELERY` is stripped. Without one, upper-case `HARNESS_*` names count too.
     """
     prefix = str(conf.finalize().prefix or "")
     keys: dict[str, str] = {}
@@ -442,8 +456,8 @@ def _driver_text(name: str) -> str:
     backend, _, driver = name.partition("+")
     if backend not in ("postgresql", "postgres"):
         return (
-            "is no URL of PostgreSQL. One looks like postgresql://user:password@host:5432/database; in the password @ "
-            "is written %40, : %3A and / %2F"
+            "is not a PostgreSQL URL, such as postgresql://user:password@host:5432/database. In the password, write "
+            "@ as %40, : as %3A and / as %2F"
         )
     return (
         f"names the driver {driver}; the harness uses psycopg2 or psycopg. Write it without the "
@@ -456,7 +470,7 @@ def _unknown_text(unknown: list[str], names: list[str]) -> str:
     for text in unknown:
         bare = text.lower().removeprefix("harness(…, ").removesuffix("=…)").rpartition("harness_")[2]
         close = difflib.get_close_matches(bare, names, n=1)
-        named.append(f"{text} (is harness_{close[0]} meant?)" if close else text)
+        named.append(f"{text} (did you mean harness_{close[0]}?)" if close else text)
     return f"Unknown settings: {', '.join(named)}. Known ones: {', '.join('harness_' + n for n in names)}."
 
 
@@ -479,7 +493,7 @@ def _warn_ignored_variables(given: Mapping[str, Any], names: list[str]) -> None:
 
 
 def _refuse_unread(conf: Any, given: Mapping[str, Any], names: list[str]) -> None:
-    """ConfigError for HARNESS_… beside a namespace: Celery does not read it, and its author would not know."""
+    """Raise ConfigError for `HARNESS_*` names outside the app's namespace, which Celery would ignore."""
     prefix = str(conf.prefix or "")
     if not prefix:
         return
@@ -501,8 +515,8 @@ def _no_database_text() -> str:
         'connection, pass database="django" or sessions=... to Harness().'
     )
     if os.path.isfile(".harness/env"):
-        return f"{text} For the one of the `dev` command that runs in this folder: . .harness/env"
+        return f"{text} To use the servers of the `dev` command running in this folder: . .harness/env"
     near = difflib.get_close_matches("HARNESS_DATABASE_URL", [k for k in os.environ if k.startswith("HARNESS_")], n=1)
     if near:
-        return f"{text} The environment has {near[0]}, which is not read; is HARNESS_DATABASE_URL meant?"
+        return f"{text} The environment has {near[0]}, which is ignored; did you mean HARNESS_DATABASE_URL?"
     return f"{text} To try the harness without one: celery -A yourapp harness dev"

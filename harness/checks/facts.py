@@ -1,4 +1,4 @@
-"""All that the checks look at. It is read first, so that the checks themselves touch nothing."""
+"""The inputs of the checks. They are read up front, so that checks perform no I/O."""
 
 import os
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ _POOLS = {"processes": "prefork", "threads": "thread", "celery.concurrency.prefo
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What a worker's command line sets instead of the configuration; None for what it does not set."""
+    """Overrides from a worker's command line. None means not set."""
 
     pool: str | None = None
     concurrency: int | None = None
@@ -61,7 +61,7 @@ class QueueFacts:
 
 
 def is_transient(delivery_mode: Any) -> bool:
-    """Tell whether this delivery mode, of AMQP or kombu, keeps messages in memory only."""
+    """Return whether an AMQP or kombu delivery mode keeps messages in memory only."""
     return str(delivery_mode) in ("1", "transient")
 
 
@@ -94,7 +94,7 @@ def _facts(queue: Any) -> QueueFacts:
 
 @dataclass(frozen=True, slots=True)
 class Unread:
-    """A queue with messages that no worker reads. `task`: the job of the oldest one, '' if it was not looked at."""
+    """A non-empty queue without a consumer. `task` is the oldest message's task, or '' if unknown."""
 
     queue: str
     messages: int
@@ -118,10 +118,14 @@ class RabbitMQ:
 
 @dataclass(frozen=True, slots=True)
 class Redis:
-    """A field is None if the server does not tell it. `maxmemory`: bytes, 0 for no limit. `saves`: it takes snapshots.
+    """The state of a Redis broker. None means unreadable.
 
-    `no_rights`: what a worker needs and its user may not do. `no_tracking`: why the server does not tell of new
-    messages. `no_heartbeats`: why it does not notice that a worker has died. They are empty if all is well.
+    Attributes:
+        maxmemory: Bytes, or 0 for no limit.
+        saves: Whether snapshots are enabled.
+        no_rights: The first permission error that a worker would get, if any.
+        no_tracking: Why client tracking is unavailable, if it is.
+        no_heartbeats: Why heartbeats are unavailable, if they are.
     """
 
     policy: str | None = None
@@ -139,10 +143,13 @@ class Redis:
 
 @dataclass(frozen=True, slots=True)
 class StreamFacts:
-    """The Redis stream of a source, and its group there.
+    """The state of a source's Redis stream and consumer group.
 
-    `abandoned`: entries that are pending for consumers long gone. `lost`: entries that were removed before the group
-    had them. `keeps`: does the server write to its disk? None if it does not say. `problem`: why nothing could be read.
+    Attributes:
+        abandoned: Entries pending for long-idle consumers.
+        lost: Entries removed before the group read them.
+        keeps: Whether the server persists its data, or None if unknown.
+        problem: The error that prevented reading.
     """
 
     source: str
@@ -156,10 +163,7 @@ class StreamFacts:
 
 @dataclass(frozen=True, slots=True)
 class SourceQueueFacts:
-    """A queue that a source reads and workers don't: on another broker, or with what a broker has given up.
-
-    `is_there`: None if it was not looked at. `keeps`: as of `StreamFacts`. `problem`: why nothing could be read.
-    """
+    """The state of a source's queue on another broker, or of a broker's dead-letter queue. None means unknown."""
 
     source: str
     place: str
@@ -170,9 +174,9 @@ class SourceQueueFacts:
 
 @dataclass(frozen=True, slots=True)
 class PubSubFacts:
-    """The Pub/Sub subscription of a source. Times in seconds.
+    """The state of a source's Pub/Sub subscription, with times in seconds.
 
-    `no_rights`: what Google's account lacks to move messages to the dead-letter topic. `problem`: why it was not read.
+    `no_rights` lists the roles that Google's service account lacks for dead-lettering.
     """
 
     source: str
@@ -188,7 +192,7 @@ class PubSubFacts:
 
 @dataclass
 class Facts:
-    """`database`, `redis`, `rabbitmq`: None if it was not asked, could not be reached, or is not the broker."""
+    """All inputs of the checks. A server's field is None if it is unused, unreachable or was not queried."""
 
     harness: Runtime
     settings: Settings
@@ -204,7 +208,7 @@ class Facts:
 
     @property
     def server(self) -> Server:
-        """PostgreSQL. The checks of the part `database` are made only if it was read."""
+        """The state of PostgreSQL. Checks with `part="database"` run only if it could be read."""
         assert self.database is not None
         return self.database
 
@@ -231,15 +235,15 @@ class Facts:
         return [task for task in self.harness.tasks() if task.name not in canvas.OWN_JOBS]
 
     def hard_limit(self, task: JobTask) -> float | None:
-        """Seconds until the job's process is killed; None for never. A message may have its own."""
+        """Return the job's hard time limit in seconds, if any. A message may override it."""
         return task.time_limit or self.options.time_limit or self.conf.task_time_limit or None
 
     def soft_limit(self, task: JobTask) -> float | None:
-        """Seconds until the job is told to end; None for never."""
+        """Return the job's soft time limit in seconds, if any."""
         return task.soft_time_limit or self.options.soft_time_limit or self.conf.task_soft_time_limit or None
 
     def hard_limits(self) -> dict[str, float]:
-        """Name → seconds, of the jobs that have a hard limit."""
+        """Map job names to their hard time limits, in seconds."""
         return {task.name: limit for task in self.jobs() if (limit := self.hard_limit(task)) is not None}
 
     @property
@@ -249,7 +253,7 @@ class Facts:
 
     @cached_property
     def transport(self) -> str:
-        """amqp, redis, or another name of kombu's; 'unknown' if kombu has none for the URL."""
+        """kombu's driver type, such as amqp or redis, or 'unknown'."""
         try:
             return str(self.broker.transport.driver_type)
         except Exception:
@@ -260,6 +264,6 @@ class Facts:
         return dict(self.broker.transport_options or {})
 
     def queues(self) -> list[QueueFacts]:
-        """The queues that workers consume: as the server has them where they were read, else as they are configured."""
+        """The queues that workers consume, as read from the server or else as configured."""
         seen = self.rabbitmq.queues if self.rabbitmq else {}
         return [seen.get(queue.name, queue) for queue in configured(self.harness.app)]

@@ -1,4 +1,4 @@
-"""What a check is, the answers that it can give, and what it finds."""
+"""Checks, their possible results and their findings."""
 
 import shlex
 from collections.abc import Callable, Iterator
@@ -10,7 +10,7 @@ from harness.checks.facts import Facts
 
 
 class Verdict(StrEnum):
-    """How bad it is, the worst first. `broken`: a promise does not hold. `unknown`: it could not be looked at."""
+    """The severity of a finding, worst first. `broken` means that a guarantee does not hold."""
 
     broken = "broken"
     warning = "warning"
@@ -21,34 +21,34 @@ class Verdict(StrEnum):
 
 
 class Start(StrEnum):
-    """What a worker does with a check when it starts."""
+    """A check's role in worker startup."""
 
-    #: It does not start when a promise is broken, and logs a warning.
-    refuses = "refuses"
-    #: It logs what is found, and starts.
-    says = "says"
-    #: The same, and it puts the setting right.
+    #: A broken guarantee stops the worker. Warnings are logged.
+    refuses = "exits"
+    #: Findings are logged.
+    logs = "logs"
+    #: Findings are logged and the setting is overridden.
     corrects = "corrects"
-    #: It does not make the check.
+    #: The check is skipped.
     no = "–"
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One thing that a check can find: what it `means` for the promises, and what to `do`."""
+    """A possible result of a check, with its consequence (`means`) and fix (`do`)."""
 
     verdict: Verdict
     means: str
     do: str
 
     def about(self, placeholder: str, value: str) -> "Answer":
-        """The same with `value` in the place of a word like ROLE, so that the command in `do` can be pasted."""
+        """Return a copy with a placeholder such as ROLE filled in, so that its command can be pasted."""
         return replace(self, do=self.do.replace(placeholder, shlex.quote(value)))
 
 
 #: Nothing is wrong, but it is worth knowing.
 NOTE = Answer(Verdict.ok, "", "")
-#: What a check yields: an answer, and what was found with its figures. A text alone has the check's first answer.
+#: A check yields an answer with details. A plain string selects its first answer.
 Found = str | tuple[Answer, str]
 Part = Literal["configuration", "database", "redis", "rabbitmq", "streams", "pubsub", "source_queues"]
 Function = Callable[[Facts], Iterator[Found]]
@@ -56,10 +56,9 @@ Function = Callable[[Facts], Iterator[Found]]
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One question with one or several answers.
+    """A named check, which passes if its function yields nothing.
 
-    `about`: the settings that it looks at. `part`: what must have been read before. Where its function yields nothing,
-    all is well.
+    `about` names the settings it inspects, and `part` the server that must have been read.
     """
 
     name: str
@@ -72,7 +71,7 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One answer of the doctor: `what` was found, what it `means`, what to `do`."""
+    """A check's result: the observation (`what`), its consequence (`means`) and the fix (`do`)."""
 
     name: str
     verdict: Verdict
@@ -80,7 +79,7 @@ class Finding:
     means: str = ""
     do: str = ""
     about: str = field(default="", compare=False)
-    #: The check itself has failed: nobody knows.
+    #: Whether the check itself raised.
     crashed: bool = field(default=False, compare=False)
 
     def __str__(self) -> str:
@@ -90,10 +89,10 @@ class Finding:
 def check(
     about: str, *answers: Answer, start: Start = Start.refuses, part: Part = "configuration"
 ) -> Callable[[Function], Check]:
-    """Make a check of a function. It gets the function's name, with hyphens.
+    """Turn a function into a check, named after it with hyphens.
 
-    `--accept` takes all answers of a check. So a broken promise that does not keep a worker from starting has a check
-    of its own: nobody accepts it together with a warning.
+    `--accept` covers all answers of a check. Give a broken guarantee that does not stop workers its own check, so that
+    accepting a warning cannot hide it.
     """
 
     def make(function: Function) -> Check:

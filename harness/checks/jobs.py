@@ -17,7 +17,7 @@ from harness.worker.request import ExternalRequest, JobRequest
     "options, time limits and signature of a job",
     Answer(
         Verdict.broken,
-        means="It can't be sent, and no worker starts with it. Other jobs can be sent.",
+        means="This job cannot be sent, and workers will not start.",
         do="Correct its definition.",
     ),
 )
@@ -31,8 +31,8 @@ def job_options(facts: Facts) -> Iterator[Found]:
     "`consumer=` of a job, task names",
     Answer(
         Verdict.broken,
-        means="They share their fences. A message is taken for a duplicate if the other job has had one with its id.",
-        do="Give each job a consumer= of its own. Only a renamed job keeps its old name there.",
+        means="They share fences, so an ID used for one job counts as a duplicate for the other.",
+        do="Give each job its own consumer=. Reuse a name only for a renamed job.",
     ),
 )
 def same_consumer(facts: Facts) -> Iterator[Found]:
@@ -41,11 +41,11 @@ def same_consumer(facts: Facts) -> Iterator[Found]:
         by_consumer[task.spec.consumer].append(task.name)
     for consumer, names in sorted(by_consumer.items()):
         if len(names) > 1:
-            yield f"The jobs {' and '.join(names)} have one consumer, {consumer!r}."
+            yield f"The jobs {' and '.join(names)} share the consumer {consumer!r}."
 
 
 @check(
-    "`Request`, `Strategy` of a job's class, a task made of a job",
+    "a job's `Request` and `Strategy`, and tasks that wrap a job",
     Answer(
         Verdict.broken,
         means="Messages are acknowledged without proof that their outcome is committed.",
@@ -54,8 +54,8 @@ def same_consumer(facts: Facts) -> Iterator[Found]:
     ),
     EXTERNAL := Answer(
         Verdict.warning,
-        means="When the process of a job with external effects dies, its dead letter (outcome_unknown) is written only "
-        "after the claim has run out. Nothing is called twice.",
+        means="If an external job's process dies, its outcome_unknown dead letter is delayed until the claim "
+        "expires. The call is not repeated.",
         do="Derive the request class from harness.worker.request.ExternalRequest.",
     ),
 )
@@ -64,7 +64,7 @@ def job_classes(facts: Facts) -> Iterator[Found]:
         if isinstance(inner := inspect.getattr_static(type(task), "__wrapped__", None), staticmethod):
             inner = inner.__func__
         if getattr(type(inner), "is_job", False) and not getattr(task, "is_job", False):
-            yield f"The task {name} is made of the job {inner.name}. It runs the job's handler without a fence."
+            yield f"The task {name} wraps the job {inner.name}, and runs its handler without a fence."
     for task in facts.jobs():
         request = symbol_by_name(task.Request)
         if not issubclass(request, JobRequest):
@@ -79,12 +79,12 @@ def job_classes(facts: Facts) -> Iterator[Found]:
     "`session: Session` of a job, `effects=`",
     Answer(
         Verdict.warning,
-        means="What a job writes through a session or a connection of its own is not protected: it stays when the job "
-        "fails, and happens again on the next attempt.",
-        do="Take `session: Session` as a parameter, write through it, and drop commit(). Or say what the job does: "
-        'effects="external" if it calls another system, effects="none" if it may be done twice without harm.',
+        means="Writes through a job's own session or connection are not rolled back on failure, and repeat on the "
+        "next attempt.",
+        do="Pass sessions= or database= to Harness(), or write through a `session: Session` parameter. Otherwise "
+        'declare effects="external" if the job calls another system, or effects="none" if it is safe to repeat.',
     ),
-    start=Start.says,
+    start=Start.logs,
 )
 def unprotected_writes(facts: Facts) -> Iterator[Found]:
     without = [
@@ -100,8 +100,8 @@ def unprotected_writes(facts: Facts) -> Iterator[Found]:
     "`acks_late`, `reject_on_worker_lost` of a job",
     Answer(
         Verdict.corrected,
-        means="A message that is acknowledged before the work is lost with its worker. So both are always on for jobs.",
-        do="Remove the option, so that it misleads nobody.",
+        means="Both options are always on for jobs, because an early acknowledgement could lose the message.",
+        do="Remove the option.",
     ),
     start=Start.corrects,
 )
@@ -124,7 +124,7 @@ def acknowledge_late(facts: Facts) -> None:
         Verdict.corrected,
         means="These settings have no effect on jobs. The message of a job is acknowledged when its outcome is "
         "committed.",
-        do="Nothing. They still hold for tasks that are not jobs.",
+        do="No change is needed. They still apply to plain tasks.",
     ),
     start=Start.no,
 )
@@ -143,7 +143,7 @@ def acks_on_failure(facts: Facts) -> Iterator[Found]:
     "`task_always_eager`",
     Answer(
         Verdict.broken,
-        means="Jobs run at once in the process that sends them: without a broker, retries or dead letters.",
+        means="Jobs run in the sending process, without retries or dead letters.",
         do="Set it in tests only.",
     ),
 )

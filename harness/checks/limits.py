@@ -1,4 +1,4 @@
-"""Checks of times: how long a job may take, and how long the broker waits for it."""
+"""Checks of job time limits and broker timeouts."""
 
 from collections.abc import Iterator
 
@@ -16,12 +16,12 @@ _MOST = 5
     "`task_time_limit`, `task_soft_time_limit`, `time_limit=` and `soft_time_limit=` of a job",
     Answer(
         Verdict.warning,
-        means="A job that hangs keeps its fence, its connection and its process for ever. No dead letter shows it.",
+        means="A hung job holds its fence, connection and process indefinitely, and leaves no dead letter.",
         do="Set task_time_limit, and time_limit= for a job that needs longer.",
     ),
     SOFT := Answer(
         Verdict.warning,
-        means="The soft limit is not used: the process would be killed first. The handler is not told to end.",
+        means="The soft limit is ignored, because the process would be killed first.",
         do="Give each of them a soft_time_limit= below its hard limit.",
     ),
 )
@@ -41,8 +41,8 @@ def time_limit(facts: Facts) -> Iterator[Found]:
     "`broker_transport_options['visibility_timeout']` (Redis, SQS)",
     Answer(
         Verdict.warning,
-        means="The broker delivers a job again while it still runs. The second delivery finds the fence taken and "
-        "steps back. But it counts, and it keeps a process busy.",
+        means="The broker redelivers a job that is still running. The fence stops the copy, but it counts as a "
+        "delivery and occupies a process.",
         do="Set visibility_timeout above the longest hard time limit.",
     ),
 )
@@ -55,8 +55,7 @@ def visibility_timeout(facts: Facts) -> Iterator[Found]:
     "`worker_prefetch_multiplier`",
     Answer(
         Verdict.warning,
-        means="A worker holds jobs that it does not work on. They wait behind a slow one although other workers are "
-        "idle, and may be delivered again.",
+        means="Prefetched jobs wait behind a slow one while other workers are idle, and may be redelivered.",
         do="Set worker_prefetch_multiplier = 1.",
     ),
 )
@@ -79,8 +78,8 @@ def prefetch(facts: Facts) -> Iterator[Found]:
     "RabbitMQ's `consumer_timeout`, `x-consumer-timeout` of a queue or its policy",
     Answer(
         Verdict.warning,
-        means="RabbitMQ closes the channel of a worker that holds a message for longer, and redelivers all its "
-        "messages. Each job in it counts a delivery.",
+        means="RabbitMQ closes the worker's channel after that time and redelivers all its messages, which counts "
+        "towards harness_max_deliveries.",
         do="Set consumer_timeout (milliseconds) in rabbitmq.conf, or consumer-timeout in a policy, above the longest "
         "hard time limit.",
     ),
@@ -97,21 +96,21 @@ def consumer_timeout(facts: Facts) -> Iterator[Found]:
     if jobs := _longer(facts, CONSUMER_TIMEOUT):
         yield (
             f"Jobs may take longer than {CONSUMER_TIMEOUT:g} s: {jobs}. That is RabbitMQ's default for "
-            "consumer_timeout. What this server has cannot be read over the network."
+            "consumer_timeout. The server's actual value cannot be read."
         )
     else:
         yield NOTE, f"Assumed: RabbitMQ's default consumer_timeout, {CONSUMER_TIMEOUT:g} s. It cannot be read."
 
 
 def redelivered_after(facts: Facts) -> float:
-    """Seconds after which the broker delivers again what a worker still holds."""
+    """Return the seconds after which the broker redelivers an unacknowledged message."""
     if facts.transport in VISIBILITY_TIMEOUTS:
         return float(facts.transport_options.get("visibility_timeout", VISIBILITY_TIMEOUTS[facts.transport]))
     return CONSUMER_TIMEOUT
 
 
 def enough_for_all(facts: Facts) -> float | None:
-    """Seconds that are a minute more than any job may take; None where one has no hard time limit."""
+    """Return the longest hard time limit plus a minute, or None if a job has no limit."""
     limits = [facts.hard_limit(task) for task in facts.jobs()]
     return None if None in limits else max(filter(None, limits), default=0.0) + 60
 

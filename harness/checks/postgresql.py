@@ -1,4 +1,4 @@
-"""Checks of PostgreSQL: its tables, what the workers' role may do, its clock, and what is left after a crash."""
+"""Checks of PostgreSQL's schema, privileges, clock and durability."""
 
 from collections.abc import Iterator
 
@@ -9,12 +9,12 @@ from harness.store.revisions import SchemaStatus
 from harness.store.server import Server
 
 OLDEST_VERSION = 140_000
-#: Seconds that jobs may wait for a transaction before it is worth a word.
+#: Seconds that an open transaction may hold an ordering key before it is reported.
 HELD_TOO_LONG = 10.0
 
 
 def _of(server: Server, name: str) -> str:
-    """Where a setting comes from, to be put behind its value."""
+    """Return a suffix that names the role or database on which a setting is made."""
     role, database = f" for the role {server.role!r}", f" for the database {server.name!r}"
     source = server.settings[name].source
     return {"user": role, "database": database, "database user": f"{role} in the database {server.name!r}"}.get(
@@ -26,10 +26,10 @@ def _of(server: Server, name: str) -> str:
     "`harness_database_url`, `HARNESS_DATABASE_URL`",
     Answer(
         Verdict.broken,
-        means="No job can have an outcome. Workers hold their messages and then give them back to the broker.",
+        means="Jobs cannot run. Workers hold their messages and then requeue them.",
         do="Check that the server runs, and the host, port, user and database in the URL.",
     ),
-    start=Start.says,
+    start=Start.logs,
 )
 def database(facts: Facts) -> Iterator[Found]:
     if facts.database_problem:
@@ -40,19 +40,18 @@ def database(facts: Facts) -> Iterator[Found]:
     "the revision of the tables",
     Answer(
         Verdict.broken,
-        means="Without tables that fit no job can have an outcome.",
+        means="Jobs cannot run without compatible tables.",
         do="Create or upgrade them: celery -A yourapp harness migrate",
     ),
     BEHIND := Answer(
         Verdict.warning,
-        means="This release also works on older tables, so that it can be rolled out first. What needs the new ones "
-        "is missing.",
-        do="Upgrade them, at the next deploy before the workers start: celery -A yourapp harness migrate",
+        means="Jobs run, but features that need the newer tables are unavailable.",
+        do="Upgrade them: celery -A yourapp harness migrate",
     ),
     AHEAD := Answer(
         Verdict.warning,
-        means="Tables that are one release ahead work, so that they can be migrated first. More was not proven.",
-        do="Install the release that the tables are of.",
+        means="Tables one release ahead are supported. Larger gaps are untested.",
+        do="Install the release that matches the tables.",
     ),
     part="database",
 )
@@ -60,7 +59,7 @@ def schema(facts: Facts) -> Iterator[Found]:
     where, revision = f"The schema {facts.settings.schema_name!r} of the database", facts.server.revision
     match revisions.status_of(revision):
         case SchemaStatus.MISSING if not facts.server.missing_rights:
-            yield f"{where} has no tables of the harness."
+            yield f"{where} has no harness tables."
         case SchemaStatus.TOO_OLD:
             yield (
                 f"{where} has the tables of an older release ({revision}); "
@@ -76,7 +75,7 @@ def schema(facts: Facts) -> Iterator[Found]:
     "`remember=` of a job, the revision of the tables",
     Answer(
         Verdict.broken,
-        means="These older tables can't hold for how long an id is remembered. Its job would fail.",
+        means="These tables cannot store a retention period, so the jobs would fail.",
         do="Upgrade them: celery -A yourapp harness migrate",
     ),
     part="database",
@@ -91,7 +90,7 @@ def remember(facts: Facts) -> Iterator[Found]:
     "the version of PostgreSQL",
     Answer(
         Verdict.broken,
-        means="Before version 14 a setting is missing that each job needs. Every job would fail.",
+        means="Every job would fail, because it needs a setting introduced in version 14.",
         do="Upgrade PostgreSQL.",
     ),
     part="database",
@@ -105,7 +104,7 @@ def postgresql_version(facts: Facts) -> Iterator[Found]:
     "`default_transaction_read_only`, a standby's URL",
     Answer(
         Verdict.broken,
-        means="Nothing can be committed there. Workers hold every message and then give it back to the broker.",
+        means="Nothing can be committed. Workers hold their messages and then requeue them.",
         do="Use the URL of the primary (target_session_attrs=read-write), and a role that may write.",
     ),
     part="database",
@@ -119,18 +118,16 @@ def read_only(facts: Facts) -> Iterator[Found]:
 
 
 @check(
-    "what the role may do with the tables",
+    "the role's table privileges",
     POOR := Answer(
         Verdict.broken,
         means="Outcomes or dead letters cannot be written. Workers hold the messages.",
-        do="Make the tables as the role of the workers, or let their owner run the GRANTs that this prints: celery -A "
-        "yourapp harness migrate --grants ROLE",
+        do="Have the tables' owner run the GRANTs from: celery -A yourapp harness migrate --grants ROLE",
     ),
     SILENT := Answer(
         Verdict.warning,
-        means="Nobody counts causes or sends alerts. Dead letters are written all the same.",
-        do="Let the owner of the tables run the GRANTs of the new release, too: celery -A yourapp harness migrate "
-        "--grants ROLE",
+        means="Dead letters are written, but causes are not counted and alerts are not sent.",
+        do="Have the tables' owner run this release's GRANTs: celery -A yourapp harness migrate --grants ROLE",
     ),
     part="database",
 )
@@ -146,7 +143,7 @@ def privileges(facts: Facts) -> Iterator[Found]:
     "the encoding of the database",
     Answer(
         Verdict.warning,
-        means="Errors and payloads with other characters cannot be written. Their dead letters fail again and again.",
+        means="Dead letters with characters outside this encoding cannot be written.",
         do="Create the database with ENCODING 'UTF8'.",
     ),
     part="database",
@@ -160,9 +157,8 @@ def encoding(facts: Facts) -> Iterator[Found]:
     "`synchronous_commit` of the server, the database or the role",
     Answer(
         Verdict.broken,
-        means="A crash of PostgreSQL can undo a commit. The message is acknowledged by then, so the job is lost "
-        "without a trace.",
-        do="ALTER ROLE … SET synchronous_commit = on. To save time elsewhere, set it off in transactions of your own.",
+        means="A PostgreSQL crash can undo a commit after its message was acknowledged, which loses the job silently.",
+        do="ALTER ROLE … SET synchronous_commit = on. Other code can still turn it off per transaction.",
     ),
     FAILOVER := Answer(
         Verdict.warning,
@@ -185,11 +181,11 @@ def synchronous_commit(facts: Facts) -> Iterator[Found]:
     "`fsync`, `full_page_writes` of the server",
     Answer(
         Verdict.broken,
-        means="A crash of the machine can damage the database. Fences, dead letters and the effects of jobs are lost. "
-        "This is good for test servers only.",
+        means="A machine crash can corrupt the database, losing fences, dead letters and jobs' writes. Use this on "
+        "test servers only.",
         do="Set both to on in postgresql.conf.",
     ),
-    start=Start.says,
+    start=Start.logs,
     part="database",
 )
 def fsync(facts: Facts) -> Iterator[Found]:
@@ -201,8 +197,7 @@ def fsync(facts: Facts) -> Iterator[Found]:
     "`UNLOGGED` tables",
     Answer(
         Verdict.broken,
-        means="PostgreSQL empties such a table after a crash. Without fences jobs run again. Without dead letters the "
-        "evidence is lost.",
+        means="PostgreSQL truncates unlogged tables after a crash, so jobs can repeat and dead letters are lost.",
         do="ALTER TABLE … SET LOGGED",
     ),
     part="database",
@@ -223,7 +218,7 @@ def unlogged(facts: Facts) -> Iterator[Found]:
     part="database",
 )
 def session_timeouts(facts: Facts) -> Iterator[Found]:
-    # Without any limit a job may take an hour as well.
+    # Assume an hour if no job has a limit.
     longest = max(facts.hard_limits().values(), default=3600.0)
     for name in ("statement_timeout", "idle_in_transaction_session_timeout", "transaction_timeout"):
         seconds = float(facts.server.setting(name) or 0) / 1000
@@ -235,9 +230,8 @@ def session_timeouts(facts: Facts) -> Iterator[Found]:
     "`max_connections`, limits of role and database; `worker_concurrency`, `harness_pool_size`",
     Answer(
         Verdict.warning,
-        means="Processes without a connection hold their jobs and then give them back to the broker. Nothing is lost, "
-        "but nothing is done.",
-        do="Raise the limit, lower the concurrency, or put a pooler in front (pgbouncer).",
+        means="Processes that cannot connect hold their jobs and then requeue them. Work stalls, but nothing is lost.",
+        do="Raise the limit, lower the concurrency, or use a pooler such as PgBouncer.",
     ),
     part="database",
 )
@@ -246,15 +240,15 @@ def connections(facts: Facts) -> Iterator[Found]:
     if server.pooled:
         yield (
             NOTE,
-            "A pooler stands in front of PostgreSQL. Its pool_mode may be session or transaction, not statement. The "
-            "settings of the role are those of the pooler's own login.",
+            "PostgreSQL is behind a pooler. Its pool_mode must be session or transaction. Role settings are those of "
+            "the pooler's login.",
         )
         return
     reserved = sum(int(server.setting(n) or 0) for n in ("superuser_reserved_connections", "reserved_connections"))
     limits = [limit for limit in (server.role_limit, server.database_limit) if limit >= 0]
     available = min([int(server.setting("max_connections") or 0) - reserved, *limits])
     processes = facts.concurrency if facts.pool == "prefork" else 1
-    # The relay has a second one to listen with. The watch process has one, and the receiver, where there are sources.
+    # The relay needs two connections. The watch process and the receiver need one each.
     receivers = bool(facts.harness.sources) and facts.settings.receive == "worker"
     beside = 2 * (facts.settings.relay == "worker") + receivers + (facts.settings.watch == "worker")
     needed = processes * facts.settings.pool_size + beside
@@ -266,21 +260,21 @@ def connections(facts: Facts) -> Iterator[Found]:
     "the clocks of this machine and of PostgreSQL, `harness_window_margin`",
     Answer(
         Verdict.broken,
-        means="The sender's clock dates a message. If it is far off, an old message looks new and its job can run "
-        "again after its fence was pruned. Or a new one looks too old to run.",
-        do="Set the clocks by NTP.",
+        means="Messages are dated by the sender's clock. With this skew, an old message can run again after its "
+        "fence was pruned, or a new one can be rejected as too old.",
+        do="Synchronize the clocks with NTP.",
     ),
     DRIFT := Answer(
         Verdict.warning,
-        means="A countdown or an expiry that is set on this machine comes that much too early or too late.",
-        do="Set the clocks by NTP.",
+        means="Countdowns and expiries set on this machine are off by that amount.",
+        do="Synchronize the clocks with NTP.",
     ),
     part="database",
 )
 def clock(facts: Facts) -> Iterator[Found]:
     skew = facts.server.skew
     off = abs(skew) - facts.server.skew_error
-    what = f"This machine's clock is {abs(skew):.1f} s {'ahead' if skew > 0 else 'behind'} of the database's."
+    what = f"This machine's clock is {abs(skew):.1f} s {'ahead of' if skew > 0 else 'behind'} the database's."
     if off > facts.settings.window_margin / 2:
         yield what
     elif off > 5.0:
@@ -288,11 +282,11 @@ def clock(facts: Facts) -> Iterator[Found]:
 
 
 @check(
-    "open transactions, also prepared ones, that have enqueued a job with an ordering key",
+    "open or prepared transactions that have enqueued a job with an ordering key",
     Answer(
         Verdict.warning,
-        means="The transaction has put an older job into the same key. Until it ends, nobody knows whether that job "
-        "comes first. Other keys do not wait.",
+        means="The transaction has enqueued an earlier job with the same key, so later jobs wait until it ends. "
+        "Other keys are unaffected.",
         do="End that transaction: COMMIT or ROLLBACK PREPARED, SELECT pg_terminate_backend(pid). Enqueue late in long "
         "transactions.",
     ),
@@ -312,8 +306,7 @@ def order_held(facts: Facts) -> Iterator[Found]:
     "jobs with an ordering key that came from another PostgreSQL server",
     Answer(
         Verdict.broken,
-        means="The position of such a job is a number of that server, which is ahead of this one's. Newer jobs of the "
-        "key overtake it. So it is with tables that were copied by logical replication.",
+        means="New jobs would overtake them. This happens after logical replication, which does not copy sequences.",
         do="Stop workers and producers, then: celery -A yourapp harness reorder --yes",
     ),
     start=Start.no,
@@ -322,7 +315,7 @@ def order_held(facts: Facts) -> Iterator[Found]:
 def order_restored(facts: Facts) -> Iterator[Found]:
     if ahead := facts.server.positions_ahead:
         jobs = "1 job has a position" if ahead == 1 else f"{ahead} jobs have positions"
-        yield f"{jobs} that this server has not given yet."
+        yield f"{jobs} ahead of this server's sequence."
 
 
 @check(

@@ -1,4 +1,4 @@
-"""Subscriptions of Google Pub/Sub that sources read: what becomes of a message that is given back, or given up?"""
+"""Checks of the retry, dead-letter and retention settings of Pub/Sub subscriptions."""
 
 import os
 from collections.abc import Iterator
@@ -11,10 +11,10 @@ from harness.checks.finding import Answer, Found, Start, Verdict, check
 from harness.runtime import Runtime
 from harness.sources.pubsub import PubSub
 
-#: Google's own account, which moves what it gives up: `service-<project number>@…`.
+#: The suffix of Google's service account, which forwards dead-lettered messages.
 AGENT = "@gcp-sa-pubsub.iam.gserviceaccount.com"
-#: Seconds for each answer.
-PATIENCE = 5.0
+#: Seconds to wait for each response.
+TIMEOUT = 5.0
 RESOURCE_MANAGER = "https://cloudresourcemanager.googleapis.com"
 #: Predefined roles that include both publishing and subscribing.
 _BROAD_ROLES = ("roles/pubsub.editor", "roles/pubsub.admin", "roles/editor", "roles/owner")
@@ -34,7 +34,7 @@ def _read(source: str, origin: PubSub) -> PubSubFacts:
         from google.cloud import pubsub_v1  # what the extra brings
 
         with pubsub_v1.SubscriberClient() as client:
-            found = client.get_subscription(subscription=name, retry=None, timeout=PATIENCE)
+            found = client.get_subscription(subscription=name, retry=None, timeout=TIMEOUT)
             topic = str(found.dead_letter_policy.dead_letter_topic)
             granted: dict[str, bool | None] = {}
             if topic:
@@ -71,7 +71,7 @@ def _is_granted(client: Any, resource: str, role: str) -> bool | None:
 
 
 def _resource_bindings(client: Any, resource: str) -> list[tuple[str, list[str]]]:
-    policy = client.get_iam_policy(request={"resource": resource}, retry=None, timeout=PATIENCE)
+    policy = client.get_iam_policy(request={"resource": resource}, retry=None, timeout=TIMEOUT)
     return [(binding.role, binding.members) for binding in policy.bindings]
 
 
@@ -80,7 +80,7 @@ def _project_bindings(resource: str) -> list[tuple[str, list[str]]]:
         return []
     with session:
         url = f"{RESOURCE_MANAGER}/v1/projects/{resource.split('/')[1]}:getIamPolicy"
-        response = session.post(url, json={}, timeout=PATIENCE)
+        response = session.post(url, json={}, timeout=TIMEOUT)
     response.raise_for_status()
     return [(binding["role"], binding.get("members", [])) for binding in response.json().get("bindings", [])]
 
@@ -97,17 +97,21 @@ def _google_session() -> Any:
     _ABOUT,
     Answer(
         Verdict.warning,
-        means="A message that is given back comes again at once: while PostgreSQL is away, that is a hot loop.",
+        means="Nacked messages are redelivered immediately, which is a hot loop during a PostgreSQL outage.",
         do="Give the subscription a retry policy with exponential back-off.",
     ),
-    Answer(Verdict.unknown, means="Nobody knows how it is set.", do="Look at credentials and rights, and at its name."),
+    Answer(
+        Verdict.unknown,
+        means="The subscription's settings could not be checked.",
+        do="Check its name, the credentials and their permissions.",
+    ),
     start=Start.no,
     part="pubsub",
 )
 def pubsub_retry_policy(facts: Facts) -> Iterator[Found]:
     for one in facts.pubsub:
         if one.problem:
-            yield pubsub_retry_policy.answers[1], f"{one.subscription} can't be looked at: {one.problem}."
+            yield pubsub_retry_policy.answers[1], f"{one.subscription} cannot be read: {one.problem}."
         elif not one.has_retry_policy:
             yield f"{one.subscription} has no retry policy."
 
@@ -116,7 +120,7 @@ def pubsub_retry_policy(facts: Facts) -> Iterator[Found]:
     _ABOUT,
     Answer(
         Verdict.broken,
-        means="Google can't move a message that it gives up: it is delivered for ever, or lost when its time is over.",
+        means="Google cannot dead-letter messages, so it redelivers them until they expire.",
         do=f"Give the account service-PROJECT_NUMBER{AGENT} these roles.",
     ),
     Answer(
@@ -140,7 +144,7 @@ def pubsub_dead_letter_rights(facts: Facts) -> Iterator[Found]:
     _ABOUT,
     Answer(
         Verdict.warning,
-        means="Messages come again while they are at work, or are gone before a longer outage is over.",
+        means="Messages are redelivered while in progress, or expire during a long outage.",
         do="Set an acknowledgement deadline of 10 to 600 s, and a retention of some days, 31 at most.",
     ),
     start=Start.no,

@@ -1,4 +1,4 @@
-"""Checks of the broker and its queues: can it be reached, and does it lose jobs by itself?"""
+"""Checks of the broker's availability, and of queue settings that drop messages."""
 
 from collections.abc import Iterator
 
@@ -12,7 +12,7 @@ _DAY = 86_400.0
     "`broker_url`, `CELERY_BROKER_URL`",
     Answer(
         Verdict.broken,
-        means="No job comes or goes.",
+        means="Jobs can be neither sent nor received.",
         do="Check that the server runs, and the host, port, user and virtual host in the URL.",
     ),
     start=Start.no,
@@ -26,20 +26,20 @@ def broker(facts: Facts) -> Iterator[Found]:
     "`broker_url`",
     Answer(
         Verdict.warning,
-        means="It was not proven that this kind delivers again what was not acknowledged.",
+        means="Redelivery of unacknowledged messages is untested on this transport.",
         do="Use RabbitMQ, Redis, Valkey or SQS.",
     ),
 )
 def broker_transport(facts: Facts) -> Iterator[Found]:
     if facts.transport not in ("amqp", "redis", "sqs"):
-        yield f"The broker is of the kind {facts.transport!r}."
+        yield f"The broker transport is {facts.transport!r}."
 
 
 @check(
     "`no_ack` in `task_queues`, `broker_transport_options['ack_emulation']` (Redis)",
     Answer(
         Verdict.broken,
-        means="A message is gone when a worker fetches it. What a killed worker held is lost without a trace.",
+        means="Fetching deletes a message, so a killed worker's jobs are lost silently.",
         do="Remove the option.",
     ),
 )
@@ -61,7 +61,7 @@ def no_ack(facts: Facts) -> Iterator[Found]:
     ),
     MEMORY := Answer(
         Verdict.broken,
-        means="The broker keeps the jobs in its memory only. A restart loses them without a trace.",
+        means="The broker keeps jobs in memory only, so a restart loses them silently.",
         do='Leave the delivery mode at "persistent".',
     ),
 )
@@ -83,7 +83,7 @@ def queue_durable(facts: Facts) -> Iterator[Found]:
     "`x-message-ttl`, `x-expires`, `x-max-length`, `x-max-length-bytes` of a queue or its policy (RabbitMQ)",
     Answer(
         Verdict.broken,
-        means="The broker drops jobs by itself, without a trace.",
+        means="The broker drops jobs silently.",
         do="Remove the limit. If a queue must have one: x-overflow = reject-publish, with confirm_publish at the "
         "senders.",
     ),
@@ -101,8 +101,8 @@ def queue_drops(facts: Facts) -> Iterator[Found]:
     "`x-dead-letter-exchange` of a queue with limits (RabbitMQ)",
     Answer(
         Verdict.warning,
-        means="What the queue drops goes to that exchange and not to dead_letters: no command of the harness shows it.",
-        do="Remove the limits of the queue, or watch where that exchange leads to.",
+        means="Dropped jobs go to that exchange, and do not appear among the harness's dead letters.",
+        do="Remove the queue's limits, or monitor that exchange's queues.",
     ),
 )
 def queue_dead_letter_exchange(facts: Facts) -> Iterator[Found]:
@@ -148,8 +148,8 @@ def delivery_limit(facts: Facts) -> Iterator[Found]:
     "`task_default_queue`, `-Q`",
     Answer(
         Verdict.warning,
-        means="Every Celery app has this queue by default. Two services on one broker would take each other's jobs, "
-        "which are then dead (unknown_task).",
+        means="This is every Celery app's default queue. Two services on one broker would consume each other's jobs, "
+        "creating unknown_task dead letters.",
         do="Give the service a queue of its own: task_default_queue = …. Let the workers read both, -Q new,celery, "
         "until the old queue and the inbox are empty.",
     ),
@@ -168,7 +168,7 @@ def _dropping(queue: QueueFacts) -> list[str]:
 
 
 def _delivery_limit(facts: Facts, queue: QueueFacts) -> int | None:
-    """Return how often a queue delivers a message; None for without end."""
+    """Return the queue's delivery limit, or None if it has none."""
     if queue.type != "quorum":
         return None
     default = 20 if facts.rabbitmq and facts.rabbitmq.version >= (4,) else -1

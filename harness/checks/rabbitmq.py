@@ -74,13 +74,13 @@ def _api(connection: Connection, url: str | None) -> tuple[str, str]:
 
 
 def _get(base: str, login: str, path: str, kind: type) -> Any:
-    """Ask for the queues of a virtual host, or for one of them; the answer is of `kind`, else ValueError."""
+    """Fetch one or all queues of a virtual host. Raises ValueError unless the response is a `kind`."""
     secret = base64.b64encode(login.encode()).decode()
     request = urllib.request.Request(
         f"{base}/api/queues/{path}",
         headers={"Authorization": f"Basic {secret}"},
     )
-    # It stands beside the broker, not behind a proxy.
+    # Connect directly, as to the broker, ignoring proxy settings.
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(request, timeout=TIMEOUT) as response:
         answer = json.loads(response.read())
@@ -115,9 +115,9 @@ def _of_server(queue: QueueFacts, seen: Mapping[str, Any]) -> QueueFacts:
     "`broker_transport_options['confirm_publish']` (RabbitMQ)",
     Answer(
         Verdict.warning,
-        means="delay() returns before the broker has the job. If the broker does not take it, the job is lost and "
-        "nobody is told. The relay always waits for the confirm.",
-        do="Remove the option: every app with a harness waits for the confirm.",
+        means="delay() returns before the broker has accepted the job, so a rejected job is lost silently. The relay "
+        "is unaffected.",
+        do="Remove the option. The harness enables publisher confirms by default.",
     ),
 )
 def publisher_confirms(facts: Facts) -> Iterator[Found]:
@@ -144,16 +144,16 @@ def queue_policies(facts: Facts) -> Iterator[Found]:
             f"{server.api_problem}. The other checks assume the queues as they are configured."
         )
     elif server.missing:
-        yield NOTE, f"Not there yet; a worker declares them: {', '.join(server.missing)}."
+        yield NOTE, f"Queues that a worker has yet to declare: {', '.join(server.missing)}."
 
 
 @check(
     "`queue=` and `task_routes` where jobs are sent; `task_queues`, `-Q` of the workers (RabbitMQ)",
     Answer(
         Verdict.warning,
-        means="If jobs are in it, they wait for ever. Celery makes a queue of any name that a job is sent to.",
-        do="Correct the name where they are sent. For those that wait there, start a worker with -Q and this name. If "
-        "the queue is not for jobs: --accept unread-queues.",
+        means="Any jobs in it will never run. Celery creates a queue for any name, including a misspelt one.",
+        do="Correct the sender's queue name, and drain the queue with a worker's -Q. If it is not for jobs: --accept "
+        "unread-queues.",
     ),
     start=Start.no,
     part="rabbitmq",
@@ -161,4 +161,4 @@ def queue_policies(facts: Facts) -> Iterator[Found]:
 def unread_queues(facts: Facts) -> Iterator[Found]:
     assert facts.rabbitmq is not None
     for one in facts.rabbitmq.unread:
-        yield f"Nobody reads the queue {one.queue!r}. Messages in it: {one.messages}."
+        yield f"No consumer reads the queue {one.queue!r}. Messages in it: {one.messages}."

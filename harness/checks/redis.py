@@ -1,4 +1,4 @@
-"""The server of a Redis-protocol broker: does it keep what it was given, and may workers do there what they must?"""
+"""Checks of a Redis broker's durability and permissions."""
 
 import contextlib
 import json
@@ -17,8 +17,8 @@ from harness.checks.facts import Facts, Redis, Unread
 from harness.checks.finding import NOTE, Answer, Found, Start, Verdict, check
 from harness.checks.limits import enough_for_all, redelivered_after
 
-#: Seconds for which queues are looked for among the keys of a server, which may be many; for workers to answer.
-LOOKED_FOR, ANSWERED_WITHIN = 3.0, 1.0
+#: Seconds allowed for scanning keys, and for workers to reply.
+SCAN_TIMEOUT, REPLY_TIMEOUT = 3.0, 1.0
 
 
 def read(connection: Connection, app: Celery) -> Redis:
@@ -49,7 +49,7 @@ def read(connection: Connection, app: Celery) -> Redis:
 
 
 def _unread(connection: Connection, app: Celery) -> tuple[Unread, ...]:
-    """Find the queues that hold jobs of this app and that no worker reads; none where that is not allowed."""
+    """Find queues with this app's jobs and no worker. Empty if scanning is not permitted."""
     found: dict[str, Unread] = {}
     read = set(app.amqp.queues.consume_from)
     with contextlib.suppress(RedisError, OperationalError):
@@ -58,15 +58,15 @@ def _unread(connection: Connection, app: Celery) -> tuple[Unread, ...]:
                 queue = key.partition(connection.default_channel.sep)[0]  # behind it stands the priority
                 found[queue] = Unread(queue, size + (found[queue].messages if queue in found else 0), task)
         if found:
-            # Workers may be told with -Q what they read. If none answers, it is what the configuration says.
-            answers = app.control.inspect(timeout=ANSWERED_WITHIN).active_queues() or {}
+            # Ask the workers, since -Q overrides the configuration. Fall back to that if none replies.
+            answers = app.control.inspect(timeout=REPLY_TIMEOUT).active_queues() or {}
             read = {queue["name"] for queues in answers.values() for queue in queues} or read
     return tuple(found[queue] for queue in sorted(found.keys() - read))
 
 
 def _lists(channel: Any) -> Iterator[tuple[str, int, str]]:
-    """Read name, length and the oldest message's task of each list, for as long as `LOOKED_FOR` seconds."""
-    client, prefix, end = channel.client, channel.global_keyprefix, monotonic() + LOOKED_FOR
+    """Read name, length and the oldest message's task of each list, for as long as `SCAN_TIMEOUT` seconds."""
+    client, prefix, end = channel.client, channel.global_keyprefix, monotonic() + SCAN_TIMEOUT
     cursor = None
     while cursor != 0 and monotonic() < end:
         cursor, keys = client.scan(cursor or 0, count=1000, _type="list")
@@ -101,7 +101,7 @@ def _is_on(value: str | None) -> bool | None:
 
 
 def _ask(client: Any, command: str, *words: str) -> tuple[Mapping[str, Any], str]:
-    """Return the answer; or nothing, and why."""
+    """Return a command's result, or an empty result and the error."""
     try:
         answer = client.info() if command == "INFO" else client.config_get(*words)
         return {_text(key): _text(value) for key, value in answer.items()}, ""
@@ -133,7 +133,7 @@ return redis.status_reply('OK')
 
 
 def missing(connection: Connection, app: Celery) -> str:
-    """Try all that a worker does there, on keys that are left empty. Return the first refusal, '' for none."""
+    """Try each command that workers use, on scratch keys. Return the first error, or ''."""
     channel = connection.default_channel
     client, prefix = channel.client, channel.global_keyprefix
     scratch = [f"{prefix}{channel.unacked_key}_try:{number}" for number in range(5)]
@@ -175,12 +175,12 @@ def _server(facts: Facts) -> Redis:
     "Redis' `maxmemory-policy`, `maxmemory`",
     Answer(
         Verdict.broken,
-        means="When its memory is full, the broker deletes queues with the jobs in them, without a trace.",
+        means="When its memory is full, the broker silently evicts queues and their jobs.",
         do="CONFIG SET maxmemory-policy noeviction, and in redis.conf.",
     ),
     POLICY := Answer(
         Verdict.unknown,
-        means="With another policy than noeviction the broker deletes jobs when its memory is full.",
+        means="Any policy other than noeviction can delete jobs when memory is full.",
         do="Ask the provider whether it is noeviction.",
     ),
     start=Start.no,
@@ -201,7 +201,7 @@ def redis_eviction(facts: Facts) -> Iterator[Found]:
     "Redis' `appendonly`, `save`",
     Answer(
         Verdict.broken,
-        means="A restart of the broker loses every message without a trace.",
+        means="A broker restart loses every message.",
         do="CONFIG SET appendonly yes, and in redis.conf.",
     ),
     FILES := Answer(
@@ -224,7 +224,7 @@ def redis_persistence(facts: Facts) -> Iterator[Found]:
     "Redis' `appendonly`, `appendfsync`",
     Answer(
         Verdict.warning,
-        means="When the server dies, it loses what came after the last snapshot or was not yet on the disk.",
+        means="A server crash loses the messages received since the last snapshot or disk sync.",
         do="CONFIG SET appendonly yes, with appendfsync everysec (a second may be lost) or always.",
     ),
     start=Start.no,
@@ -239,12 +239,12 @@ def redis_append_only(facts: Facts) -> Iterator[Found]:
 
 
 @check(
-    "Redis' rights (ACL) of the user in `broker_url`; `CLIENT TRACKING`, which Redis has since version 6",
+    "the ACL of the Redis user in `broker_url`; `CLIENT TRACKING`",
     Answer(
         Verdict.broken,
-        means="A worker cannot consume. It connects, is refused, and connects again, for ever.",
-        do="ACL SETUSER <the workers' user> ~* &* +@all -@admin -@dangerous +info. The page Deploy has a line with "
-        "fewer rights.",
+        means="Workers cannot consume, and reconnect indefinitely.",
+        do="ACL SETUSER <the workers' user> ~* &* +@all -@admin -@dangerous +info. See the deployment guide for a "
+        "narrower rule.",
     ),
     start=Start.no,
     part="redis",
@@ -254,16 +254,16 @@ def redis_rights(facts: Facts) -> Iterator[Found]:
     if server.no_rights:
         yield f"{server.no_rights}."
     if server.no_tracking:
-        yield NOTE, f"The server does not tell of new messages ({server.no_tracking}). It is asked ten times a second."
+        yield NOTE, f"Client tracking is unavailable ({server.no_tracking}), so workers poll ten times a second."
 
 
 @check(
-    "`broker_transport_options['heartbeat_timeout']`, Redis' rights (ACL) for the key `unacked_heartbeats`",
+    "`broker_transport_options['heartbeat_timeout']`, the ACL for the key `unacked_heartbeats`",
     Answer(
         Verdict.warning,
-        means="Nobody notices that a worker was killed. Its jobs wait until the visibility time-out is over.",
-        do="Remove the option, or give the right. Where that can't be done, set "
-        "broker_transport_options['visibility_timeout'] little above the longest hard time limit.",
+        means="A killed worker's jobs are not redelivered until the visibility timeout expires.",
+        do="Remove the option, or grant access to the key. Otherwise set "
+        "broker_transport_options['visibility_timeout'] just above the longest hard time limit.",
     ),
     start=Start.no,
     part="redis",
@@ -275,15 +275,15 @@ def redis_heartbeats(facts: Facts) -> Iterator[Found]:
     if why:
         now, enough = redelivered_after(facts), enough_for_all(facts)
         better = f"; {enough:g} s are enough for these jobs" if enough and enough < now else ""
-        yield f"{why}. The visibility time-out is {now:g} s{better}."
+        yield f"{why}. The visibility timeout is {now:g} s{better}."
 
 
 @check(
     "`queue=` and `task_routes` where jobs are sent; `task_queues`, `-Q` of the workers (Redis)",
     Answer(
         Verdict.warning,
-        means="These jobs wait for ever. Celery makes a queue of any name that a job is sent to.",
-        do="Correct the name where they are sent. For those that wait there, start a worker with -Q and this name.",
+        means="These jobs will never run. Celery creates a queue for any name, including a misspelt one.",
+        do="Correct the sender's queue name, and drain the queue with a worker's -Q.",
     ),
     start=Start.no,
     part="redis",

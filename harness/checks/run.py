@@ -1,4 +1,4 @@
-"""Reads the servers, then makes the checks: all of them for the doctor, the cheap ones when a worker starts."""
+"""Read the servers and run the checks: all for the `check` command, the cheap ones at worker startup."""
 
 import contextlib
 import logging
@@ -35,20 +35,21 @@ from harness.tracking.selection import is_track_only
 log = logging.getLogger("harness")
 
 CHAPTERS = (service, jobs, workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues)
-#: Every check by its name, in the order in which they are made.
+#: All checks by name, in running order.
 CHECKS = {check.name: check for chapter in CHAPTERS for check in vars(chapter).values() if isinstance(check, Check)}
 #: Seconds that a broker may take to accept a connection.
-PATIENCE = 5.0
-#: What a worker of `harness dev` does not say: it concerns a deploy, and other services on the same broker.
-OF_DEPLOY = ("time-limit", "default-queue")
+TIMEOUT = 5.0
+#: Checks that matter only in production, and that the `dev` command skips.
+PRODUCTION_ONLY = ("time-limit", "default-queue")
 #: These checks do not apply to an app that only tracks tasks.
 JOBS_ONLY = ("pool", "prefetch", "cancel-on-connection-loss", "always-eager", "acks-on-failure")
 
 
 def at_start(harness: Runtime, options: Options | None = None) -> None:
-    """Check what a worker can check cheaply before it starts: its configuration and PostgreSQL.
+    """Check the configuration and PostgreSQL at worker startup, applying corrections and logging warnings.
 
-    Raise ConfigError when a promise is broken. Correct what can be corrected. Log the rest, one line each.
+    Raises:
+        ConfigError: A guarantee is broken.
     """
     facts = Facts(harness, harness.settings, options or Options())
     _read_database(facts)
@@ -56,7 +57,7 @@ def at_start(harness: Runtime, options: Options | None = None) -> None:
     track_only = is_track_only(harness)  # such a worker starts wherever plain Celery does
     is_dev = "HARNESS_DEV_FOLDER" in os.environ
     for check in CHECKS.values():
-        if check.start is Start.no or (is_dev and check.name in OF_DEPLOY):
+        if check.start is Start.no or (is_dev and check.name in PRODUCTION_ONLY):
             continue
         for finding in findings_of(check, facts):
             if finding.verdict is Verdict.broken and check.start is Start.refuses and not track_only:
@@ -69,10 +70,12 @@ def at_start(harness: Runtime, options: Options | None = None) -> None:
 
 
 def diagnose(harness: Runtime, management: str | None = None, accept: Collection[str] = ()) -> list[Finding]:
-    """Make all checks. Return at least one finding for each that applies, the worst first.
+    """Run all checks, and return at least one finding for each that applies, worst first.
 
-    `management`: the URL of RabbitMQ's management API, where it is not at port 15672 of the broker's host. `accept`:
-    names of checks whose findings are known and accepted.
+    Args:
+        harness: The app's runtime.
+        management: The URL of RabbitMQ's management API. Defaults to port 15672 of the broker's host.
+        accept: Names of the checks whose findings are accepted.
     """
     try:
         facts = Facts(harness, harness.settings)
@@ -87,17 +90,17 @@ def diagnose(harness: Runtime, management: str | None = None, accept: Collection
 
 
 def findings_of(check: Check, facts: Facts) -> list[Finding]:
-    """Make one check. Return an `ok` where it finds nothing, and nothing at all where it does not apply."""
+    """Run one check. The result is one `ok` finding if it passes, and empty if it does not apply."""
     if check.name in JOBS_ONLY and is_track_only(facts.harness):
         return []
     if check.part == "database" and facts.database is None:
-        return [Finding(check.name, Verdict.unknown, "Not looked at: PostgreSQL cannot be used.", about=check.about)]
+        return [Finding(check.name, Verdict.unknown, "Not checked: PostgreSQL cannot be used.", about=check.about)]
     if check.part in ("streams", "pubsub", "source_queues") and not getattr(facts, check.part):
         return []
     if (check.part == "redis" and facts.redis is None) or (check.part == "rabbitmq" and facts.rabbitmq is None):
         if not facts.broker_problem or facts.transport != {"redis": "redis", "rabbitmq": "amqp"}[check.part]:
             return []
-        return [Finding(check.name, Verdict.unknown, "Not looked at: the broker cannot be reached.", about=check.about)]
+        return [Finding(check.name, Verdict.unknown, "Not checked: the broker cannot be reached.", about=check.about)]
     findings = []
     try:
         for found in check.function(facts):
@@ -121,7 +124,7 @@ def _accepted(finding: Finding, accept: Collection[str]) -> Finding:
 
 
 def _crashed(check: Check, error: Exception) -> Finding:
-    """The check itself has failed: say the error, where it was raised, and what to do."""
+    """Build the finding for a check that raised."""
     frames = traceback.extract_tb(error.__traceback__)
     place = f" ({Path(frames[-1].filename).name}:{frames[-1].lineno} in {frames[-1].name})" if frames else ""
     said = " ".join("".join(traceback.format_exception_only(error)).split())
@@ -129,10 +132,9 @@ def _crashed(check: Check, error: Exception) -> Finding:
         check.name,
         Verdict.unknown,
         f"The check itself failed: {said}{place}",
-        "Nobody knows whether a promise is broken here.",
-        f"Look at what the check is about ({check.about}). Most often a value there is of an unexpected kind. If "
-        "everything is right, it is a fault of the harness: report it with this line, or accept the check "
-        f"(--accept {check.name}).",
+        "A broken guarantee may have gone undetected.",
+        f"Inspect the check's inputs ({check.about}) for a value of the wrong type. If they are valid, report this "
+        f"line as a bug, or accept the check (--accept {check.name}).",
         check.about,
         crashed=True,
     )
@@ -153,7 +155,7 @@ def _read_broker(facts: Facts, management: str | None) -> None:
         kind = str(connection.transport.driver_type)  # not facts.transport: a URL without a transport raises here
         if kind not in ("amqp", "redis"):
             return
-        connection.ensure_connection(max_retries=1, interval_start=0, timeout=PATIENCE)
+        connection.ensure_connection(max_retries=1, interval_start=0, timeout=TIMEOUT)
         if kind == "redis":
             facts.redis = redis.read(connection, facts.harness.app)
         elif "rabbit" in str(connection.connection.server_properties.get("product", "")).lower():

@@ -21,19 +21,19 @@ _FAMILIES = ("task_", "worker_", "broker_", "result_", "beat_", "accept_", "even
 
 
 @check(
-    "every `harness_…` setting: unknown, misspelt, of the wrong kind",
-    Answer(Verdict.broken, means="Nothing can run with them.", do="Correct them. Nothing else was looked at."),
+    "unknown or invalid `harness_…` settings",
+    Answer(Verdict.broken, means="Workers and commands cannot start.", do="Correct them. No other check was run."),
 )
 def settings(facts: Facts) -> Iterator[Found]:
-    """Settings that cannot be read are found before there are any facts."""
+    """Do nothing: invalid settings are reported before any facts are read."""
     yield from ()
 
 
 @check(
-    "names that are almost one of Celery's settings",
+    "misspelt Celery settings",
     Answer(
         Verdict.warning,
-        means="Celery ignores a setting that it does not know. What it should have changed stays as it was.",
+        means="Celery ignores unknown settings.",
         do="Correct the name, or remove the line.",
     ),
 )
@@ -41,9 +41,9 @@ def celery_settings(facts: Facts) -> Iterator[Found]:
     for name, written in sorted(project_keys(facts.conf).items()):
         if not name.startswith(_FAMILIES) or name in SETTING_KEYS or callable(facts.conf.get(written)):
             continue
-        # A project may keep values of its own there: only what looks like a known name is taken for a slip.
+        # Projects may add their own keys, so only near misses are reported.
         if close := difflib.get_close_matches(name, SETTING_KEYS, n=1, cutoff=0.85):
-            yield f"Celery has no setting {written}. Is {close[0]} meant?"
+            yield f"Celery has no setting {written}. Did you mean {close[0]}?"
 
 
 @check(
@@ -73,7 +73,7 @@ def fence_ttl(facts: Facts) -> Iterator[Found]:
     settings = facts.settings
     usual, jobs = settings.processed_ttl, list(facts.jobs())
     policies = [(f"job {task.name}", task.spec.policy, task.spec.remember) for task in jobs]
-    # Any job may be in a queue: what counts is the usual time, unless all jobs are remembered for longer.
+    # Any job may use the queue, so the shortest retention applies.
     shortest = min((task.spec.remember for task in jobs), default=0.0)
     policies += [(f"queue {name}", policy, max(shortest, usual)) for name, policy in settings.policies.items()]
     for who, policy, remember in policies:
@@ -81,7 +81,7 @@ def fence_ttl(facts: Facts) -> Iterator[Found]:
         kept = remember or usual
         if kept == math.inf or (window is not None and kept > window + settings.window_margin):
             continue
-        span = "have no end" if window is None else f"can last {timedelta(seconds=round(window))}"
+        span = "are unbounded" if window is None else f"can last {timedelta(seconds=round(window))}"
         name = f"harness_processed_ttl = {kept:g} s" if kept == usual else f"remember={kept:g}"
         yield (
             f"The retries of {who} {span}. The fence is kept for {timedelta(seconds=kept)} ({name}), and must outlast "
@@ -93,12 +93,12 @@ def fence_ttl(facts: Facts) -> Iterator[Found]:
     "`harness_prune_every`, `harness_replay_every`, `can_replay=`",
     Answer(
         Verdict.warning,
-        means="Fences are kept for ever. Their table grows by one row for each job.",
+        means="Fences are never pruned, so their table grows by one row per job.",
         do="Remove the setting, or run `celery -A yourapp harness prune` from a timer of your own.",
     ),
     REPLAY := Answer(
         Verdict.warning,
-        means="Dead letters wait for a person, although the gates of their jobs could decide.",
+        means="Dead letters are not replayed automatically.",
         do="Remove the setting, or run `celery -A yourapp harness replay-sweep` from a timer of your own.",
     ),
 )
@@ -111,11 +111,11 @@ def beat_tasks(facts: Facts) -> Iterator[Found]:
 
 
 @check(
-    "what is paused",
+    "active pauses",
     PAUSED := Answer(
         Verdict.warning,
-        means="Its jobs wait in the inbox, those of a paused queue in the broker. No attempt is spent.",
-        do="When the reason is gone: celery -A yourapp harness resume WHAT",
+        means="Paused jobs wait in the inbox, or in the broker for a paused queue. They use no attempts.",
+        do="To end the pause: celery -A yourapp harness resume WHAT",
     ),
     start=Start.no,
     part="database",
@@ -125,18 +125,18 @@ def paused(facts: Facts) -> Iterator[Found]:
         yield PAUSED.about("WHAT", f"{pause.what}:{pause.name}"), f"{pause}."
 
 
-#: A call that makes a chord; of `group`, too, because a group with a step behind it is one.
+#: Matches `group` too, because a group followed by another step is a chord.
 _MAKES_CHORD = re.compile(r"\bchord\(|(?<![.\w])group\(|\b(celery|canvas)\.group\(")
 
 
 def _has_chords() -> bool:
-    """Is there such a call in a module of the project that is loaded?"""
+    """Return whether any loaded project module appears to build a chord."""
     for module in list(sys.modules.values()):
         file = str(getattr(module, "__file__", None) or "")
         if file.endswith(".py") and is_users(file):
             with suppress(OSError):
                 text = Path(file).read_text(encoding="utf-8", errors="replace")
-                # The first look is twenty times as fast, and enough for most modules.
+                # The substring test is much faster, and rules out most modules.
                 if ("chord(" in text or "group(" in text) and _MAKES_CHORD.search(text):
                     return True
     return False
@@ -146,9 +146,8 @@ def _has_chords() -> bool:
     "`result_backend`",
     Answer(
         Verdict.warning,
-        means="Only the result backend counts the finished jobs of a chord. If it loses the count, the chord's body "
-        "never runs, and no row in the database shows it. A header job that dies breaks its chord: a replay does the "
-        "job, but does not start the body.",
+        means="Chords are counted only in the result backend. If it loses the count, the body never runs and there "
+        "is no dead letter. A dead header job fails its chord, and replaying it does not start the body.",
         do="Keep the backend's data as safe as the broker's, and watch the dead letters of header jobs.",
     ),
     start=Start.no,
@@ -161,17 +160,17 @@ def chord_backend(facts: Facts) -> Iterator[Found]:
     if kind in ("RedisBackend", "SentinelBackend"):
         yield "The result backend is Redis. It counts each job of a chord once, by its id."
     elif getattr(backend, "implements_incr", False):
-        yield f"The result backend {kind} counts the jobs of a chord. It counts a job twice that is delivered twice."
+        yield f"The result backend {kind} counts a chord's job twice if it is delivered twice."
     elif kind == "DisabledBackend":
-        yield NOTE, "There is no result backend, and so there are no chords."
+        yield NOTE, "There is no result backend, so chords are unavailable."
 
 
 @check(
-    "`harness_alerts`, and the messages that have not arrived",
+    "`harness_alerts`, undelivered notifications",
     UNTOLD := Answer(
         Verdict.warning,
-        means="Somebody is not told of what goes wrong. The messages are kept, and tried again every few minutes.",
-        do="Mend the channel, and try it: `celery -A yourapp harness alerts test CHANNEL`. Then send what waits: "
+        means="Alerts are not reaching this channel. They are kept and retried every few minutes.",
+        do="Fix the channel and test it: `celery -A yourapp harness alerts test CHANNEL`. Then send the backlog: "
         "celery -A yourapp harness alerts retry",
     ),
     MISSING := Answer(
@@ -186,6 +185,6 @@ def alerts(facts: Facts) -> Iterator[Found]:
     for channel in facts.settings.alerts:
         named = (*channel.secrets, channel.token, channel.url)
         if missing := [name[1:] for name in named if name.startswith("$") and not os.environ.get(name[1:])]:
-            yield MISSING, f"The channel {channel.label} needs {', '.join(missing)}, which the environment has not got."
+            yield MISSING, f"The channel {channel.label} needs {', '.join(missing)} in the environment."
     for label, messages, error in facts.server.undelivered_alerts:
         yield UNTOLD.about("CHANNEL", label), f"{messages} messages to {label} have not arrived: {error}"

@@ -1,4 +1,4 @@
-"""Queues that sources read and workers don't: those of other brokers, and those of what a broker has given up."""
+"""Checks of source queues on other brokers, and of brokers' dead-letter queues."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -15,12 +15,12 @@ from harness.sources.dead_letter_queues import DeadLetterQueue
 from harness.sources.queues import OtherBroker, connect
 
 #: Seconds in which a broker has to answer.
-PATIENCE = 5
+TIMEOUT = 5
 _ABOUT = "`harness.source(…, url=…)`, `DeadLetterQueue(…)`"
 
 
 def read(harness: Runtime) -> tuple[SourceQueueFacts, ...]:
-    """Look at the queue of each source that has such a one."""
+    """Read the state of each such queue."""
     return tuple(_found(harness))
 
 
@@ -36,11 +36,11 @@ def _found(harness: Runtime) -> Iterator[SourceQueueFacts]:
 def _read(harness: Runtime, source: Any, queue: str, url: str | None, *, declares: bool) -> SourceQueueFacts:
     name, place = source.name, str(source.origin)
     try:
-        with connect(harness, url, connect_timeout=PATIENCE) as connection:
-            connection.ensure_connection(max_retries=1, interval_start=0, timeout=PATIENCE)
+        with connect(harness, url, connect_timeout=TIMEOUT) as connection:
+            connection.ensure_connection(max_retries=1, interval_start=0, timeout=TIMEOUT)
             channel = connection.default_channel
             if is_redis_url(url or connection.as_uri()):
-                # An empty list is none at all.
+                # Redis does not distinguish an empty list from a missing one.
                 return SourceQueueFacts(name, place, keeps=keeps(channel.client) if url is not None else None)
             return SourceQueueFacts(name, place, is_there=declares or _is_there(channel, queue))
     except Exception as error:  # each transport has its own
@@ -62,13 +62,13 @@ def _is_there(channel: Any, queue: str) -> bool:
     _ABOUT,
     Answer(
         Verdict.broken,
-        means="The source gets nothing, and what was meant for it may be lost.",
-        do="Make the queue, durable, with the exchange that feeds it. Then the receiver finds it by itself.",
+        means="The source receives nothing, and its messages may be lost.",
+        do="Declare the queue as durable and bind it to its exchange. The receiver reconnects automatically.",
     ),
     Answer(
         Verdict.unknown,
-        means="Nobody knows whether its messages are taken in.",
-        do="Look at the URL, and at the server.",
+        means="Its messages may not be ingested.",
+        do="Check the URL and the server.",
     ),
     start=Start.no,
     part="source_queues",
@@ -76,7 +76,7 @@ def _is_there(channel: Any, queue: str) -> bool:
 def source_queue(facts: Facts) -> Iterator[Found]:
     for one in facts.source_queues:
         if one.problem:
-            yield source_queue.answers[1], f"The source {one.source!r} ({one.place}) can't be looked at: {one.problem}."
+            yield source_queue.answers[1], f"The source {one.source!r} ({one.place}) cannot be read: {one.problem}."
         elif one.is_there is False:
             yield f"The source {one.source!r}: there is no such queue ({one.place})."
 
@@ -85,7 +85,7 @@ def source_queue(facts: Facts) -> Iterator[Found]:
     _ABOUT,
     Answer(
         Verdict.warning,
-        means="When the server restarts, messages that were not taken in yet are gone, and nobody can know of them.",
+        means="A server restart silently loses the messages not yet ingested.",
         do="Set `appendonly yes` on the server.",
     ),
     start=Start.no,
@@ -94,4 +94,4 @@ def source_queue(facts: Facts) -> Iterator[Found]:
 def source_queue_persistence(facts: Facts) -> Iterator[Found]:
     for one in facts.source_queues:
         if one.keeps is False:
-            yield f"The server of the source {one.source!r} ({one.place}) writes nothing to its disk."
+            yield f"The server of the source {one.source!r} ({one.place}) has persistence disabled."

@@ -1,4 +1,4 @@
-"""Redis streams that sources read: does their server keep them, and does their group get every entry?"""
+"""Checks of the persistence and consumer groups of Redis stream sources."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -46,7 +46,7 @@ def _read(source: str, origin: RedisStream) -> StreamFacts:
 
 
 def keeps(client: Any) -> bool | None:
-    """Does the server write what it has to its disk? None where it does not say."""
+    """Return whether the server persists its data, or None if unknown."""
     try:
         if int(client.info("persistence").get("aof_enabled", 0)):
             return True
@@ -56,7 +56,7 @@ def keeps(client: Any) -> bool | None:
 
 
 def _lost(stream: dict[Any, Any], group: dict[Any, Any]) -> int:
-    """How many entries went from the stream before the group had them. Redis counts those added and those read."""
+    """Count the entries removed before the group read them, from Redis's added and read counters."""
     added, read = stream.get("entries-added"), group.get("entries-read")
     if added is None or read is None:
         return 0
@@ -68,8 +68,8 @@ def _lost(stream: dict[Any, Any], group: dict[Any, Any]) -> int:
     Answer(
         Verdict.broken,
         means="Entries are lost: the stream was trimmed, or they were deleted, before this service had read them.",
-        do="Trim by age (`XTRIM … MINID`), later than any group reads, not by length (`MAXLEN`). Have the sender send "
-        "them again.",
+        do="Trim by age (`XTRIM … MINID`), allowing for the slowest group, instead of by length (`MAXLEN`). Ask the "
+        "sender to resend them.",
     ),
     start=Start.no,
     part="streams",
@@ -84,10 +84,10 @@ def stream_trimmed(facts: Facts) -> Iterator[Found]:
     _ABOUT,
     Answer(
         Verdict.warning,
-        means="Nobody reads the stream for this service.",
-        do="Start a receiver, which creates the group. What is trimmed until then is lost to it.",
+        means="This service is not reading the stream.",
+        do="Start a receiver, which creates the group. Entries trimmed before then are lost.",
     ),
-    Answer(Verdict.unknown, means="Nobody knows whether entries are lost.", do="Look at the URL, and at the server."),
+    Answer(Verdict.unknown, means="Lost entries cannot be detected.", do="Check the URL and the server."),
     start=Start.no,
     part="streams",
 )
@@ -96,7 +96,7 @@ def stream_group(facts: Facts) -> Iterator[Found]:
         if one.problem:
             yield (
                 stream_group.answers[1],
-                f"The source {one.source!r} ({one.place}) can't be looked at: {one.problem}.",
+                f"The source {one.source!r} ({one.place}) cannot be read: {one.problem}.",
             )
         elif not one.has_group:
             yield f"The source {one.source!r}: there is no such group ({one.place})."
@@ -106,8 +106,8 @@ def stream_group(facts: Facts) -> Iterator[Found]:
     _ABOUT,
     Answer(
         Verdict.warning,
-        means="These entries were delivered to processes that are gone, and nobody has taken them over.",
-        do="Start a receiver: it takes them over by itself. If one runs, its log says why it can't.",
+        means="These entries were delivered to dead consumers and have not been reclaimed.",
+        do="Start a receiver, which reclaims them. If one is running, check its log.",
     ),
     start=Start.no,
     part="streams",
@@ -115,14 +115,14 @@ def stream_group(facts: Facts) -> Iterator[Found]:
 def stream_pending(facts: Facts) -> Iterator[Found]:
     for one in facts.streams:
         if one.abandoned:
-            yield f"The source {one.source!r} ({one.place}) has {one.abandoned} pending entries of consumers long gone."
+            yield f"The source {one.source!r} ({one.place}) has {one.abandoned} pending entries of inactive consumers."
 
 
 @check(
     _ABOUT,
     Answer(
         Verdict.warning,
-        means="When the server restarts, the entries that were not taken in yet are gone, and nobody can know of them.",
+        means="A server restart silently loses the entries not yet ingested.",
         do="Set `appendonly yes` on the server.",
     ),
     start=Start.no,
@@ -131,4 +131,4 @@ def stream_pending(facts: Facts) -> Iterator[Found]:
 def stream_persistence(facts: Facts) -> Iterator[Found]:
     for one in facts.streams:
         if one.keeps is False:
-            yield f"The server of the source {one.source!r} ({one.place}) writes nothing to its disk."
+            yield f"The server of the source {one.source!r} ({one.place}) has persistence disabled."

@@ -1,4 +1,4 @@
-"""Checks of the workers: how they consume, their pool, and whether beat, relays and receivers are at work."""
+"""Checks of the worker's consumer and pool, and of the heartbeats of beat, relays and receivers."""
 
 from collections.abc import Iterator
 
@@ -12,13 +12,13 @@ from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, receiver_of
 from harness.worker.consumer import Consumer
 
 _PICKLE = "application/x-python-serialize"
-#: Seconds after the last heartbeat. They leave one every 15 s.
+#: Seconds for which a heartbeat counts as recent. One is written every 15 seconds.
 FRESH = 60.0
 #: The revision from which watch processes can cover for beat.
 MAINTENANCE_REVISION = "0024"
 NO_TABLE: Found = (
     Answer(Verdict.unknown, "", ""),
-    "The schema has no table presence. It is of an older release, or the role may not read it.",
+    "The presence table is missing, or the role cannot read it.",
 )
 
 
@@ -26,7 +26,7 @@ NO_TABLE: Found = (
     "`worker_consumer`",
     Answer(
         Verdict.broken,
-        means="Messages that cannot be decoded, or whose task is unknown, are dropped. Only a log line tells of it.",
+        means="Undecodable messages and unknown tasks are logged and dropped.",
         do="Do not set worker_consumer, or derive the class from harness.worker.consumer.Consumer.",
     ),
 )
@@ -41,8 +41,8 @@ def consumer_class(facts: Facts) -> Iterator[Found]:
     "`accept_content`",
     Answer(
         Verdict.warning,
-        means="A pickle is a program. Whoever can write to the broker can run code in the workers and commit anything. "
-        "YAML turns some words into numbers, dates and booleans.",
+        means="With pickle, anyone who can write to the broker can run code in the workers. YAML converts some "
+        "strings to numbers, dates and booleans.",
         do='Set accept_content = ["json"] when no other messages are left in the queues.',
     ),
 )
@@ -56,22 +56,22 @@ def accept_content(facts: Facts) -> Iterator[Found]:
     '`worker_pool`, `effects="external"` of a job',
     Answer(
         Verdict.broken,
-        means="The harness was not proven with gevent, eventlet or a pool of your own. The database driver blocks "
-        "green threads, and the worker's heartbeats stop.",
+        means="Jobs are not supported on gevent, eventlet or custom pools. The database driver blocks green threads, "
+        "which stops the worker's heartbeats.",
         do="Route jobs to a queue that this worker does not consume (-Q), or use prefork: "
         "celery -A yourapp worker -P prefork",
     ),
     EXTERNAL := Answer(
         Verdict.broken,
-        means="Only prefork can end a handler at its hard time limit. In another pool it could still be at work when "
-        "its claim has run out and a person replays the job. The call would be made twice.",
+        means="Only prefork enforces hard time limits. In another pool a handler could outlive its claim, so a "
+        "replay would repeat the call.",
         do="Run these jobs on a worker with the prefork pool: celery -A yourapp worker -P prefork",
     ),
     NO_LIMITS := Answer(
         Verdict.warning,
-        means="With solo and threads there are no hard time limits. A job that crashes ends the whole worker. All jobs "
-        "in it are redelivered, which counts as a delivery of each.",
-        do="Use prefork, the pool that the promises were proven with.",
+        means="The solo and threads pools enforce no hard time limits. A crashing job ends the whole worker, which "
+        "counts as a delivery for all its jobs.",
+        do="Use the prefork pool.",
     ),
 )
 def pool(facts: Facts) -> Iterator[Found]:
@@ -120,7 +120,7 @@ def cancel_on_connection_loss(facts: Facts) -> Iterator[Found]:
     Answer(
         Verdict.warning,
         means="Without beat or a watch process, nothing is pruned and `can_replay` is never called. Retries continue.",
-        do="Run one, beside workers, which run its tasks: celery -A yourapp beat",
+        do="Run beat alongside the workers: celery -A yourapp beat",
     ),
     start=Start.no,
     part="database",
@@ -143,10 +143,10 @@ def beat_seen(facts: Facts) -> Iterator[Found]:
 
 
 @check(
-    "`harness_relay`, relays at work",
+    "`harness_relay`, relay heartbeats",
     Answer(
         Verdict.broken,
-        means="Nobody dispatches the jobs in the inbox. Retries, replays and redelivered jobs stay there.",
+        means="Retries, replays and enqueued jobs stay in the inbox.",
         do='Run `celery -A yourapp harness relay`, or set harness_relay = "worker".',
     ),
     start=Start.no,
@@ -162,7 +162,7 @@ def relay_seen(facts: Facts) -> Iterator[Found]:
         return
     seen = f"No relay was seen for {min(ages):.0f} s" if ages else "No relay was ever seen"
     due = "1 job is due" if server.overdue == 1 else f"{server.overdue} jobs are due"
-    waiting = f"; {due}, the oldest since {server.overdue_by:.0f} s" if server.overdue else ""
+    waiting = f"; {due}, the oldest for {server.overdue_by:.0f} s" if server.overdue else ""
     if facts.settings.relay == "off":
         yield f'{seen}, and harness_relay = "off"{waiting}.'
     elif server.overdue and server.overdue_by > 60:
@@ -172,12 +172,12 @@ def relay_seen(facts: Facts) -> Iterator[Found]:
 
 
 @check(
-    "`harness.source(…)`, `harness_receive`, receivers at work",
+    "`harness.source(…)`, `harness_receive`, receiver heartbeats",
     Answer(
         Verdict.warning,
-        means="Nobody takes the messages out of the source's queue. Their jobs do not run.",
-        do='Run `celery -A yourapp harness receive`, or a worker with harness_receive = "worker". If one runs already, '
-        "its log says why it gets nothing from that queue.",
+        means="The source's messages are not ingested, so their jobs do not run.",
+        do='Run `celery -A yourapp harness receive`, or a worker with harness_receive = "worker". If one is '
+        "running, check its log.",
     ),
     start=Start.no,
     part="database",

@@ -25,7 +25,7 @@ def table() -> str:
 def at_start(check: Check, answer: Answer) -> Start:
     """What a worker does that finds this at its start."""
     refuses = check.start is Start.refuses and answer.verdict is not Verdict.broken
-    return Start.says if refuses else check.start
+    return Start.logs if refuses else check.start
 
 
 def _cell(text: str) -> str:

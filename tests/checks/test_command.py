@@ -68,7 +68,7 @@ def test_a_person_reads_it_at_80_columns(sound_database: str, monkeypatch: pytes
     assert "secret" not in text
     heads = [line.split()[0] for line in lines if line.split(" ")[0].isupper()]
     assert heads == ["BROKEN", "BROKEN", "WARNING", "WARNING", "CORRECTED", "ACCEPTED"]
-    assert "Not looked at: the broker cannot be reached. (redis-eviction," in text
+    assert "Not checked: the broker cannot be reached. (redis-eviction," in text
     assert " checks: 2 broken, 2 warnings, 7 unknown, 1 corrected, 1 accepted, " in lines[-1]
     total, *parts = map(int, re.findall(r"\d+", lines[-1]))  # without the checks of another broker
     assert (total, len(parts)) == (sum(parts), 6)

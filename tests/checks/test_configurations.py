@@ -60,9 +60,9 @@ class OwnRequest(JobRequest):
 DAYS = Policy(wait=tenacity.wait_fixed(3 * 86_400), reason="test")
 #: name of the check, verdict, broker, settings, jobs, a part of what is said
 CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, str]] = [
-    ("celery-settings", "warning", "memory", {"task_time_limt": 5}, None, "Is task_time_limit meant?"),
+    ("celery-settings", "warning", "memory", {"task_time_limt": 5}, None, "mean task_time_limit?"),
     ("job-options", "broken", "memory", {}, refused, "Job other: its soft time limit (40 s"),
-    ("same-consumer", "broken", "memory", {}, job(consumer="pay"), "other and pay have one consumer, 'billing/pay'"),
+    ("same-consumer", "broken", "memory", {}, job(consumer="pay"), "other and pay share the consumer 'billing/pay'"),
     (
         "job-classes",
         "broken",
@@ -79,7 +79,7 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
         job(Strategy="celery.worker.strategy:default"),
         "Job other has the strategy",
     ),
-    ("job-classes", "broken", "memory", {}, decorated_twice, "The task outer is made of the job inner"),
+    ("job-classes", "broken", "memory", {}, decorated_twice, "The task outer wraps the job inner"),
     (
         "consumer-class",
         "broken",
@@ -136,7 +136,7 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
         "other",
     ),
     ("chord-backend", "warning", "memory", {"result_backend": "redis://127.0.0.1:1/0"}, makes_a_chord, "is Redis"),
-    ("chord-backend", "warning", "memory", {"result_backend": "cache+memory://"}, None, "counts a job twice"),
+    ("chord-backend", "warning", "memory", {"result_backend": "cache+memory://"}, None, "job twice"),
     ("time-limit", "warning", "memory", {"task_time_limit": None, "task_soft_time_limit": None}, None, "pay"),
     ("time-limit", "warning", "memory", {}, job(soft_time_limit=300), "other (soft 300 s, hard 300 s)"),
     ("time-limit", "warning", "memory", {}, job(time_limit=30), "other (soft 240 s, hard 30 s)"),

@@ -25,7 +25,7 @@ def test_it_is_said_with_the_place_and_what_to_do_and_ends_with_1(
         text = " ".join(result.stdout.split())
         assert result.exit_code == 1
         assert "UNKNOWN fence-ttl The check itself failed: LookupError: no such state (test_crash.py:" in text
-        assert "in never) Nobody knows whether a promise is broken here. → Look at what the check is about" in text
+        assert "in never) A broken guarantee may have gone undetected. → Inspect the check's inputs" in text
         report = json.loads(sick.run("--json").stdout)
         assert (report["ok"], report["counts"]["unknown"] > 0) == (False, True)
         assert _accepted(sick) == 0

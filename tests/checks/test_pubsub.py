@@ -66,5 +66,5 @@ def test_a_subscription(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
         )
         assert verdicts() == ["ok", "ok", "ok"]
         server.close()
-        monkeypatch.setattr("harness.checks.pubsub.PATIENCE", 0.5)
+        monkeypatch.setattr("harness.checks.pubsub.TIMEOUT", 0.5)
         assert verdicts() == ["unknown", "ok", "ok"]

@@ -77,5 +77,5 @@ def test_a_schema_without_the_table(database: str) -> None:
     downgrade(database, revision="0001")
     sick = asked(database, "orders")
     [(verdict, text)] = seen(sick)
-    assert (verdict, "no table presence" in text) == ("unknown", True)
+    assert (verdict, "presence table is missing" in text) == ("unknown", True)
     sick.close()

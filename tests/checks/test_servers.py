@@ -134,7 +134,7 @@ def test_an_unlogged_table(place: Place, caplog: pytest.LogCaptureFixture) -> No
 
 
 def test_no_tables(empty_database: str, caplog: pytest.LogCaptureFixture) -> None:
-    assert_named(empty_database, "schema", "broken", "has no tables", caplog)
+    assert_named(empty_database, "schema", "broken", "has no harness tables", caplog)
 
 
 def test_tables_of_the_release_before(place: Place, caplog: pytest.LogCaptureFixture) -> None:
@@ -302,7 +302,7 @@ def test_a_pooler_in_front(database: str) -> None:
         serving.start()
         with patient(pooler.url, "memory://") as well:
             found = well.findings()["connections"]
-            assert (found["verdict"], "A pooler stands in front" in found["what"]) == ("ok", True)
+            assert (found["verdict"], "is behind a pooler" in found["what"]) == ("ok", True)
         pooler.shutdown()
         serving.join()
 
@@ -344,7 +344,7 @@ def test_redis(redis_patient: tuple[Redis, Patient]) -> None:
 
     client.execute_command("ACL", "SETUSER", "default", "-client|tracking")
     assert look("redis-rights")[0] == "ok"
-    assert "does not tell of new messages" in look("redis-rights")[1]
+    assert "tracking is unavailable" in look("redis-rights")[1]
 
     client.execute_command("ACL", "SETUSER", "default", "-config")
     assert look("redis-persistence") == ("unknown", look("redis-persistence")[1])
@@ -421,7 +421,7 @@ def test_redis_that_does_not_notice_a_dead_worker(own_redis: Any, sound_database
             found = sick.findings()["redis-heartbeats"]
         return found["verdict"], found["what"]
 
-    enough = "The visibility time-out is 3600 s; 360 s are enough for these jobs."
+    enough = "The visibility timeout is 3600 s; 360 s are enough for these jobs."
     assert look(own_redis.url) == ("ok", "")
     assert look(own_redis.url, heartbeat_timeout=0) == ("warning", f"heartbeat_timeout is 0. {enough}")
     rules = RIGHTS.replace("~unacked*", "~unacked ~unacked_index ~unacked_mutex").split()
@@ -486,7 +486,7 @@ def test_rabbitmq_policies(rabbitmq_url: str, servers: Servers, sound_database: 
     broker, api = management(servers)
     vhost = urlsplit(rabbitmq_url).path.lstrip("/")
     with patient(sound_database, rabbitmq_url) as sick:
-        assert "Not there yet" in sick.findings("--management", api)["queue-policies"]["what"]
+        assert "yet to declare" in sick.findings("--management", api)["queue-policies"]["what"]
         declare(rabbitmq_url, **{"x-consumer-timeout": 120_000})
         assert sick.report("--management", api)["code"] == 0
 
@@ -510,14 +510,14 @@ def test_rabbitmq_queues_that_nobody_reads(rabbitmq_url: str, servers: Servers, 
         while (found := sick.findings("--management", api)["unread-queues"])["verdict"] == "ok":
             assert time.monotonic() < deadline
             time.sleep(0.5)
-        assert found["what"] == "Nobody reads the queue 'biling'. Messages in it: 1."
+        assert found["what"] == "No consumer reads the queue 'biling'. Messages in it: 1."
 
 
 def test_rabbitmq_consumer_timeout_is_assumed(rabbitmq_url: str, sound_database: str) -> None:
     with patient(sound_database, rabbitmq_url, {"task_time_limit": 7200}) as sick:
         found = sick.findings("--management", "http://127.0.0.1:1")
         assert found["consumer-timeout"]["verdict"] == "warning"
-        assert "cannot be read over the network" in found["consumer-timeout"]["what"]
+        assert "actual value cannot be read" in found["consumer-timeout"]["what"]
         assert found["queue-policies"]["verdict"] == "unknown"
         assert "no management API at http://127.0.0.1:1" in found["queue-policies"]["what"]
         # Another program's port, and a login of the API's own: the broker is there all the same.

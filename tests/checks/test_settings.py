@@ -44,7 +44,9 @@ def _nothing_in_the_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path)
     [(None, "harness_proccessed_ttl"), (None, "HARNESS_PROCCESSED_TTL"), ("CELERY", "CELERY_HARNESS_PROCCESSED_TTL")],
 )
 def test_a_misspelt_setting_is_refused_in_every_form(namespace: str | None, name: str) -> None:
-    with pytest.raises(ConfigError, match=rf"Unknown settings: {name} \(is harness_processed_ttl meant\?\)\. Known"):
+    with pytest.raises(
+        ConfigError, match=rf"Unknown settings: {name} \(did you mean harness_processed_ttl\?\)\. Known"
+    ):
         _ = app(namespace, **{name: 1}).settings
 
 
@@ -70,7 +72,7 @@ def test_what_is_not_ours_beside_a_namespace_is_left_alone() -> None:
 
 def test_a_misspelt_keyword_is_refused() -> None:
     made = Harness(Celery("shop", broker="memory://", set_as_current=False), database_url=URL, lesae=5)
-    with pytest.raises(ConfigError, match=r"Harness\(…, lesae=…\) \(is harness_lease meant\?\)"):
+    with pytest.raises(ConfigError, match=r"Harness\(…, lesae=…\) \(did you mean harness_lease\?\)"):
         _ = made.settings
 
 
@@ -83,7 +85,7 @@ def test_no_database_where_harness_dev_runs(tmp_path: Path) -> None:
 
 def test_no_database_and_a_misspelt_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HARNESS_DATABSE_URL", URL)
-    with pytest.raises(ConfigError, match="has HARNESS_DATABSE_URL, which is not read"):
+    with pytest.raises(ConfigError, match="has HARNESS_DATABSE_URL, which is ignored"):
         _ = app().settings
 
 

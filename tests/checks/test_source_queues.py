@@ -35,7 +35,7 @@ def test_other_brokers(database: str, rabbitmq_url: str, redis_url: str) -> None
 
 
 def test_a_broker_that_is_away(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("harness.checks.source_queues.PATIENCE", 1)
+    monkeypatch.setattr("harness.checks.source_queues.TIMEOUT", 1)
 
     def declare(harness: Any) -> None:
         @harness.job(name="take", shared=False)

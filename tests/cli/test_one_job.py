@@ -228,7 +228,7 @@ def test_the_driver_of_the_url_is_named() -> None:
     for url in ("mysql://ann:secret@127.0.0.1:1/none", "postgresql://ann:x@y:secret@127.0.0.1:1/none"):
         shell = Shell(url)
         said = shell("inbox", code=1).stderr
-        assert "is no URL of PostgreSQL" in said
+        assert "is not a PostgreSQL URL" in said
         assert "secret" not in said
         shell.close()
 

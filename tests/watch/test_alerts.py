@@ -104,8 +104,8 @@ def test_settings() -> None:
     ]
     hook = {"type": "webhook", "url": "https://example.com"}
     for alerts_, said in (
-        ([{"type": "betterstack", "token": "a-secret", "email": "a@example.com"}], "write the variable's name"),
-        ([{"type": "apprise", "url": "slack://a-secret"}], "write the variable's name"),
+        ([{"type": "betterstack", "token": "a-secret", "email": "a@example.com"}], "give the variable's name"),
+        ([{"type": "apprise", "url": "slack://a-secret"}], "give the variable's name"),
         ([{"type": "webhook"}], "needs url"),
         ([{"type": "webhok", "url": "a-secret"}], "'webhook', 'betterstack' or 'apprise'"),
         ([hook, hook], "two channels are called webhook"),
@@ -113,7 +113,7 @@ def test_settings() -> None:
         with pytest.raises(ConfigError, match=said) as refused:
             settings(alerts=alerts_)
         assert "a-secret" not in str(refused.value)
-    with pytest.raises(ConfigError, match="no time zone"):
+    with pytest.raises(ConfigError, match="not a time zone"):
         settings(alert_quiet={"start": "22:00", "end": "07:00", "zone": "Mars"})
 
 

@@ -96,7 +96,7 @@ def test_a_job_that_is_remembered_for_longer_may_be_tried_for_longer(monkeypatch
 
 def test_a_policy_without_an_end_is_refused() -> None:
     made = harness(harness_policies={"q": Policy(stop=tenacity.stop_never, reason="test")})
-    with pytest.raises(ConfigError, match="queue q have no end"):
+    with pytest.raises(ConfigError, match="queue q are unbounded"):
         at_start(made)
 
 
