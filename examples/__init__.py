@@ -1,1 +1,1 @@
-"""Examples: an app that books GitHub's webhook deliveries, and the demo that makes its life hard."""
+"""Example applications and demos."""

@@ -1,9 +1,7 @@
-"""The demo: a real worker takes webhook deliveries of which many come twice, some are broken and some kill it.
+"""`make demo`: a real worker handles duplicate, invalid and crashing webhook deliveries.
 
-    make demo
-
-The last line says whether ledger and dead letters are as the input demands; so does the exit code. It uses the servers
-that HARNESS_DATABASE_URL and CELERY_BROKER_URL name, else embedded ones, and leaves nothing behind.
+The last line and the exit code report whether the ledger and dead letters match the input. The demo uses
+HARNESS_DATABASE_URL and CELERY_BROKER_URL if set, and embedded servers otherwise. It cleans up afterwards.
 """
 
 import contextlib
@@ -25,15 +23,15 @@ from examples.demo_kit.state import State
 from examples.demo_kit.view import View
 from harness.dev.process import ServiceError
 
-#: Seconds for all that happens once the servers are up.
+#: Seconds allowed for the run once the servers are up.
 PATIENCE = 55.0
 
 
 class Demo:
-    """One run in a place of its own."""
+    """One run, with its own schema and queue."""
 
     def __init__(self, at: Place, view: View) -> None:
-        # The app reads where it is from the environment, when it is imported.
+        # The app reads its configuration from the environment on import.
         os.environ.update(environment(at))
         from examples.github_ledger import trouble
 
@@ -43,7 +41,7 @@ class Demo:
         self.sent = 0
 
     def run(self) -> list[str]:
-        """Everything, in order; the differences that were found. Raises Late."""
+        """Run the demo and return any differences from the plan. Raises Late."""
         self.prepare()
         with Worker(self.at, "examples.github_ledger.trouble") as worker:
             self.worker = worker
@@ -56,7 +54,7 @@ class Demo:
         return differences(self.plan, self.state, self.outcomes())
 
     def prepare(self) -> None:
-        """The tables, and an account for each repository but one."""
+        """Create the tables, and an account for each repository but one."""
         from examples.github_ledger.ledger import create_tables, open_account
 
         self.harness.migrate()
@@ -67,10 +65,10 @@ class Demo:
         self.view.say("migrated; starting a worker with two processes and a relay")
 
     def send_all(self) -> None:
-        """Each job, and for some of them two deliveries at once."""
+        """Send every job, some of them twice."""
         plan = self.plan
         broken = sum(sending.job_id in plan.dead_letters for sending in plan.first)
-        self.view.say(f"{len(plan.first)} jobs, {broken} of them broken or hopeless; {len(plan.replayed)} for {LATE},")
+        self.view.say(f"{len(plan.first)} jobs, {broken} of them invalid or always failing; {len(plan.replayed)} for " f"{LATE},")
         self.view.say("which has no account yet; one kills its process, three fail twice")
         again = {sending.job_id: 2 for sending in plan.duplicates}
         self.send("deliveries", (copy for s in plan.first for copy in [s] * (1 + again.get(s.job_id, 0))))
@@ -78,7 +76,7 @@ class Demo:
         self.view.dead_letters([dead for dead in self.state.dead_letters() if dead.open])
 
     def replay(self) -> None:
-        """Mend the cause, then give the dead jobs back: what `celery -A … harness dead-letters replay` does."""
+        """Open the missing account and replay its dead letters."""
         from examples.github_ledger.ledger import open_account
         from harness.admin.replay import replay
 
@@ -107,7 +105,7 @@ class Demo:
         self.view.say(f"sent: {self.sent - before} {what}")
 
     def send_raw(self, sending: Sending) -> None:
-        """A message whose body no worker can read."""
+        """Publish an undecodable message."""
         with self.app.producer_pool.acquire(block=True) as producer:
             producer.publish(
                 sending.body,
@@ -119,7 +117,7 @@ class Demo:
             )
 
     def settle(self) -> None:
-        """Until each delivery that was sent has come to an end, and nothing waits."""
+        """Wait until every delivery has an outcome and the inbox is empty."""
         while self.ended() < self.sent or self.state.waiting():
             self.progress()
             if trouble := self.worker.trouble():
@@ -133,7 +131,7 @@ class Demo:
         return Counter(outcome for outcome, _ in self.worker.outcomes())
 
     def ended(self) -> int:
-        """A deferred delivery has not ended: the relay sends another one for it."""
+        """Count final outcomes. A deferred delivery is followed by another."""
         outcomes = self.outcomes()
         return outcomes.total() - outcomes["deferred"]
 
@@ -142,7 +140,7 @@ class Demo:
         self.view.show(self.outcomes(), self.state.ledger().total(), self.state.waiting(), dead_letters)
 
     def close(self) -> None:
-        """Leave the broker without our queue, and the database without our connections."""
+        """Delete the demo's queue and close its connections."""
         self.state.close()
         self.harness.close()
         with contextlib.suppress(Exception), self.app.connection_for_write() as connection:
@@ -151,7 +149,7 @@ class Demo:
             queue.delete()
 
     def explain(self) -> None:
-        """What the numbers of the last line mean."""
+        """Explain the numbers in the summary line."""
         jobs, done = len(self.plan.first), self.state.ledger().total()
         self.view.say(
             f"{jobs} jobs came in {self.plan.deliveries} deliveries. {done} took effect, once each: a row in the"

@@ -1,9 +1,7 @@
-"""The demo of webhooks: GitHub's deliveries come as signed requests, some twice, and one of them needs a person.
+"""`make demo-webhooks`: signed GitHub deliveries arrive, some twice, and one needs a replay.
 
-    make demo-webhooks
-
-The last line says whether each delivery was noted once and in its order; so does the exit code. It uses the servers
-that HARNESS_DATABASE_URL and CELERY_BROKER_URL name, else embedded ones, and leaves nothing behind.
+The last line and the exit code report whether each was recorded once and in order. The demo uses HARNESS_DATABASE_URL
+and CELERY_BROKER_URL if set, and embedded servers otherwise. It cleans up afterwards.
 """
 
 import contextlib
@@ -31,22 +29,22 @@ from harness.store.dead_letters import DeadLetter, Filter
 FILE = Path(__file__).resolve().parent / "github_ledger" / "deliveries.ndjson"
 APP = "examples.github_webhooks.app"
 SECRET = "known to GitHub and to us"
-#: Nobody follows this repository at first: its first delivery is a dead letter, behind which the others wait.
+#: This repository is not followed at first, so its first delivery becomes a dead letter that blocks the rest.
 LATE = "Octocoders/Hello-World"
-#: Seconds for all that happens once the servers are up.
+#: Seconds allowed for the run once the servers are up.
 PATIENCE = 55.0
 _ANSWERS = re.compile(r"answering at http://127\.0\.0\.1:(\d+)")
 
 
 class GitHub:
-    """The other side: it sends signed requests, and counts them by the status of their answers."""
+    """A stand-in for GitHub, which sends signed requests and counts the response statuses."""
 
     def __init__(self, port: int) -> None:
         self._connection = HTTPConnection("127.0.0.1", port, timeout=15)
         self.answers: dict[int, int] = {}
 
     def send(self, delivery: Mapping[str, Any], secret: str = SECRET) -> str:
-        """Send a delivery; returns what is answered."""
+        """Send a delivery and return the response."""
         body = json.dumps(delivery["payload"]).encode()
         headers = {
             "Content-Type": "application/json",
@@ -65,10 +63,10 @@ class GitHub:
 
 
 class Demo:
-    """One run in a place of its own."""
+    """One run, with its own schema and queue."""
 
     def __init__(self, at: Place) -> None:
-        # The app reads where it is from the environment, when it is imported.
+        # The app reads its configuration from the environment on import.
         os.environ.update(environment(at) | {"GITHUB_SECRET": SECRET})
         from examples.github_webhooks import app
 
@@ -81,7 +79,7 @@ class Demo:
         self.answers: dict[int, int] = {}
 
     def run(self) -> list[str]:
-        """Everything, in order; the differences that were found. Raises Late."""
+        """Run the demo and return any differences from the input. Raises Late."""
         self.harness.migrate()
         self.project.Base.metadata.create_all(self.harness.database.engine)
         for name in expected(self.deliveries).keys() - {LATE}:
@@ -95,7 +93,7 @@ class Demo:
             try:
                 self.send(github)
                 self.mend()
-                say(f"GitHub sends all {len(self.deliveries)} once more: each is known")
+                say(f"GitHub resends all {len(self.deliveries)}: each is a duplicate")
                 for delivery in self.deliveries:
                     github.send(delivery)
             finally:
@@ -103,16 +101,16 @@ class Demo:
         return self.differences()
 
     def send(self, github: GitHub) -> None:
-        """What GitHub sends: its ping, each delivery, every third one twice; and what somebody else sends."""
-        say(f"GitHub asks whether somebody is there: {github.send(self.ping)}")
-        say(f"Somebody else sends a delivery: {github.send(self.deliveries[0], 'a guess')}")
+        """Send a ping, a wrongly signed request and all deliveries, every third one twice."""
+        say(f"GitHub sends a ping: {github.send(self.ping)}")
+        say(f"A request has the wrong signature: {github.send(self.deliveries[0], 'a guess')}")
         for number, delivery in enumerate(self.deliveries):
             for _ in range(1 + (number % 3 == 0)):
                 github.send(delivery)
         say(f"GitHub sends {len(self.deliveries)} deliveries, every third one twice: each is stored, then answered")
 
     def mend(self) -> None:
-        """One delivery is dead, and those behind it wait. Mend the cause, then replay it."""
+        """Follow the missing repository and replay the dead letter that blocks it."""
         from harness.admin.replay import replay
 
         late = len(expected(self.deliveries)[LATE])
@@ -170,7 +168,7 @@ class Demo:
         )
 
     def close(self) -> None:
-        """Leave the broker without our queues, and the database without our connections."""
+        """Delete the demo's queues and close its connections."""
         self.harness.close()
         app, source = self.project.app, self.harness.sources["github"]
         with contextlib.suppress(Exception), app.connection_for_write() as connection:
@@ -189,7 +187,7 @@ def expected(deliveries: Sequence[Mapping[str, Any]]) -> dict[str, list[str]]:
 
 
 def differences(deliveries: Sequence[Mapping[str, Any]], noted: Mapping[str, Sequence[str]]) -> list[str]:
-    """Where what was noted is not what was sent, once each and in its order. Empty: all is well."""
+    """List the deliveries that were lost, repeated or recorded out of order."""
     wanted = expected(deliveries)
     return [
         f"{name}: noted {noted.get(name, [])}, sent {wanted.get(name, [])}"

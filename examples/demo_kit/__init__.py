@@ -1,1 +1,1 @@
-"""The demo's parts: what is sent (`plan`), what runs (`running`), what is shown (`view`), what must be so (`check`)."""
+"""The demo's input (`plan`), processes (`running`), display (`view`) and verification (`check`)."""

@@ -1,4 +1,4 @@
-"""Is everything as the input says it must be? Each difference is a line of text."""
+"""Compare the demo's results with its plan."""
 
 from collections import Counter
 from collections.abc import Hashable, Iterator
@@ -11,7 +11,7 @@ T = TypeVar("T", bound=Hashable)
 
 
 def differences(plan: Plan, state: State, outcomes: Counter[str]) -> list[str]:
-    """Where the database, or what the worker said, differs from the plan. Empty: all agree."""
+    """List the differences between the plan and the database or the worker's log."""
     return [
         *_counters("ledger", plan.ledger, state.ledger()),
         *_counters("activities of", plan.totals, state.totals()),

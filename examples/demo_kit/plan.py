@@ -1,4 +1,4 @@
-"""What the demo sends, and what must stand in the database in the end: worked out from the input alone."""
+"""The demo's messages, and the results expected from them."""
 
 import json
 import uuid
@@ -9,16 +9,16 @@ from typing import Any
 
 FILE = Path(__file__).resolve().parents[1] / "github_ledger" / "deliveries.ndjson"
 BOOK = "github_ledger.book_activity"
-#: No account is open for this repository at first: its deliveries fail for good, until somebody opens one.
+#: This repository has no account at first, so its deliveries become dead letters.
 LATE = "Octocoders/Hello-World"
 
-#: What the ledger says of a delivery: id, repository, event, action, actor.
+#: A ledger line: delivery ID, repository, event, action and actor.
 Line = tuple[str, str, str, str | None, str]
 
 
 @dataclass(frozen=True, slots=True)
 class Sending:
-    """One message. With `body` it is no Celery message at all: these bytes, said to be JSON."""
+    """One message. If `body` is set, those raw bytes are sent as JSON instead of a task."""
 
     job_id: str
     task: str
@@ -28,10 +28,10 @@ class Sending:
 
 @dataclass(slots=True)
 class Plan:
-    """`first`: a message for each job. `duplicates`: at once; `late_duplicates`: when all else is done.
+    """The messages to send and the expected results.
 
-    `ledger`: the lines in the end. `dead_letters`: the reason of each job that stays dead. `replayed`: jobs that are
-    dead until their account is open.
+    `duplicates` follow `first` immediately, and `late_duplicates` at the end. `dead_letters` gives the reason for each
+    job that stays dead. `replayed` jobs succeed once their account exists.
     """
 
     first: list[Sending] = field(default_factory=list)
@@ -48,7 +48,7 @@ class Plan:
 
     @property
     def totals(self) -> Counter[str]:
-        """How often something has happened in each repository."""
+        """Count the events per repository."""
         return Counter(repository for _, repository, _, _, _ in self.ledger.elements())
 
 
@@ -85,7 +85,7 @@ def make() -> Plan:
 
 
 def _add_broken(plan: Plan, good: dict[str, Any]) -> None:
-    """Real deliveries with something wrong; no retry can mend them."""
+    """Add deliveries with invalid payloads."""
     event, payload = good["event"], good["payload"]
     broken: dict[str, dict[str, Any]] = {
         "nothing in it": {"event": event, "payload": {}},

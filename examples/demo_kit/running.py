@@ -1,4 +1,4 @@
-"""What the demo runs on: a database, a broker, a worker. What it has started ends with it, whatever happens."""
+"""Start and stop the demo's database, broker and worker."""
 
 import contextlib
 import os
@@ -29,12 +29,12 @@ _READY = re.compile(r" ready\.$", re.M)
 
 
 class Late(Exception):
-    """Something did not come about in time."""
+    """A wait timed out."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a run takes place; `service` is also the name of its queue and of its schema."""
+    """The servers of a run. `service` also names its queue and schema."""
 
     database: str
     broker: str
@@ -44,7 +44,7 @@ class Place:
 
 @contextmanager
 def place(say: Callable[[str], None]) -> Iterator[Place]:
-    """The servers that the environment names, else embedded ones; a schema and a queue that nobody else uses."""
+    """Provide a unique schema and queue, on the configured servers or on embedded ones."""
     with ExitStack() as stack:
         folder = Path(tempfile.mkdtemp(prefix="harness-demo-"))
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
@@ -61,7 +61,7 @@ def place(say: Callable[[str], None]) -> Iterator[Place]:
 
 
 def _in_schema(database: str, name: str) -> str:
-    """The URL of the database with `name` as the schema of tables whose schema is not named."""
+    """Return the database URL with `name` as its search path."""
     url = with_driver(database)
     given = url.query.get("options", "")
     options = f"{given if isinstance(given, str) else ' '.join(given)} -csearch_path={name}".strip()
@@ -70,7 +70,7 @@ def _in_schema(database: str, name: str) -> str:
 
 @contextmanager
 def _schema(database: str, name: str) -> Iterator[None]:
-    """The tables of a run, those of the ledger and those of the harness, are dropped after it."""
+    """Create a schema for the run, and drop it afterwards."""
     engine = create_engine(with_driver(database), isolation_level="AUTOCOMMIT", pool_pre_ping=True)
     try:
         with engine.connect() as connection:
@@ -83,7 +83,7 @@ def _schema(database: str, name: str) -> Iterator[None]:
 
 
 def environment(at: Place) -> dict[str, str]:
-    """What the app reads to be in `at`."""
+    """Return the environment variables that point the app at `at`."""
     return {
         "HARNESS_DATABASE_URL": at.database,
         "CELERY_BROKER_URL": at.broker,
@@ -93,7 +93,7 @@ def environment(at: Place) -> dict[str, str]:
 
 
 class Program:
-    """A `celery` command that runs for a while. `name`: what it is called. It ends when the block does."""
+    """A `celery` command that runs for the duration of a `with` block."""
 
     def __init__(self, at: Place, name: str, *arguments: str) -> None:
         self.name, self.log = name, at.folder / f"{name}.log"
@@ -102,19 +102,19 @@ class Program:
         self._process = ProcessTree(command, folder=ROOT, log=self.log, death_signal=signal.SIGKILL, env=env)
 
     def wait_for(self, line: re.Pattern[str], deadline: float) -> re.Match[str]:
-        """Until its log has such a line. Raises ServiceError, with the end of the log."""
+        """Wait for a matching log line. Raises ServiceError with the end of the log."""
         left = deadline - time.monotonic()
         found = self._process.wait_until(lambda: line.search(self.text()), left, f"the {self.name} is ready")
         assert found is not None
         return found
 
     def trouble(self) -> str | None:
-        """Why nothing more is to be expected of it, or None."""
+        """Return an error message if the program has failed."""
         status = self._process.poll()
         return None if status is None else f"the {self.name} ended with status {status}:\n{self.text()[-2000:]}"
 
     def text(self) -> str:
-        """What it has logged so far."""
+        """Return the log so far."""
         return self.log.read_text(errors="replace")
 
     def __enter__(self) -> Self:
@@ -126,7 +126,7 @@ class Program:
 
 
 class Worker(Program):
-    """A real worker: two processes and a relay. Its log says what each delivery came to."""
+    """A worker with two processes and a relay, whose log records each outcome."""
 
     def __init__(self, at: Place, app: str) -> None:
         options = ["--concurrency=2", "--loglevel=INFO", f"--hostname={at.service}@%h"]

@@ -1,4 +1,4 @@
-"""What stands in the database: read with plain SQL, not through the harness that is being checked."""
+"""Read the results with plain SQL, independently of the harness."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -36,12 +36,12 @@ class State:
         self._engine.dispose()
 
     def ledger(self) -> Counter[Line]:
-        """Each line of the ledger, and how often it stands there."""
+        """Count the occurrences of each ledger line."""
         rows = self._rows("SELECT delivery_id, repository, event, action, actor FROM entries")
         return Counter((row[0], row[1], row[2], row[3], row[4]) for row in rows)
 
     def totals(self) -> Counter[str]:
-        """What each account has counted; nothing for one that has counted nothing."""
+        """Return each account's total, omitting zeros."""
         return +Counter({row[0]: row[1] for row in self._rows("SELECT repository, activities FROM accounts")})
 
     def fences(self) -> dict[str, str]:
@@ -62,7 +62,7 @@ class State:
         return [DeadLetter(**{**row._mapping, "body": bytes(row.body)}) for row in rows]
 
     def audited(self) -> Counter[str]:
-        """How often each thing was done to a dead letter."""
+        """Count audit rows by action."""
         return Counter({row[0]: row[1] for row in self._rows("SELECT action, count(*) FROM audit_log GROUP BY action")})
 
     def _rows(self, statement: str) -> list[Any]:

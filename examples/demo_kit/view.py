@@ -1,4 +1,4 @@
-"""What a person sees: a live table on a terminal, plain lines elsewhere."""
+"""Display progress as a live table on a terminal, or as plain lines."""
 
 import time
 from collections import Counter
@@ -16,12 +16,12 @@ _MEANING = {
     "duplicate": "the job was done before: nothing ran",
     "stale": "the job is dead, or waits for its next attempt: nothing ran",
     "deferred": "an attempt failed; the next one waits in the inbox",
-    "dead": "no further try: a dead letter",
+    "dead": "no more attempts: a dead letter",
 }
 
 
 class View:
-    """Shows how far the run is: on a terminal a table that changes, elsewhere a line a second where there is news."""
+    """The progress display."""
 
     def __init__(self) -> None:
         self.console = Console(highlight=False)
@@ -32,11 +32,11 @@ class View:
             self._live.start()
 
     def say(self, text: str) -> None:
-        """One line that stays."""
+        """Print a permanent line."""
         self.console.print(text, markup=False, soft_wrap=True)
 
     def show(self, outcomes: Counter[str], ledger: int, waiting: int, dead_letters: int) -> None:
-        """The numbers now."""
+        """Update the counts."""
         if self._live is not None:
             self._live.update(_table(outcomes, ledger, waiting, dead_letters))
             return
@@ -59,7 +59,7 @@ class View:
         self.console.print(table)
 
     def close(self) -> None:
-        """Leave the last table standing."""
+        """Stop updating, leaving the last table on screen."""
         live, self._live = self._live, None
         if live is not None:
             live.stop()
@@ -75,5 +75,5 @@ def _table(outcomes: Counter[str], ledger: int, waiting: int, dead_letters: int)
     table.add_section()
     table.add_row("ledger", str(ledger), "effects in PostgreSQL")
     table.add_row("inbox", str(waiting), "jobs that wait for the relay")
-    table.add_row("dead letters", str(dead_letters), "jobs that wait for a person")
+    table.add_row("dead letters", str(dead_letters), "jobs that need an operator")
     return table

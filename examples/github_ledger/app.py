@@ -34,7 +34,7 @@ class Sender(BaseModel):
 
 
 class Delivery(BaseModel):
-    """The part of a delivery that is booked. What else GitHub sends is kept in the message and not looked at."""
+    """The fields of a delivery that are booked. Others are ignored."""
 
     action: str | None = None
     repository: Repository
@@ -43,7 +43,7 @@ class Delivery(BaseModel):
 
 @harness.job(name="github_ledger.book_activity")
 def book_activity(session: Session, job: Job, event: str, payload: Delivery) -> None:
-    """Book one delivery. `event` is GitHub's `X-GitHub-Event`; what does not fit `Delivery` never comes here."""
+    """Book one validated delivery. `event` is the `X-GitHub-Event` header."""
     book(session, job.id, event, payload)
 
 
@@ -65,5 +65,5 @@ def book(session: Session, delivery_id: str, event: str, payload: Delivery) -> N
 
 
 def receive(delivery_id: str, event: str, payload: dict[str, Any]) -> None:
-    """What the webhook's endpoint calls with `X-GitHub-Delivery`, `X-GitHub-Event` and the body."""
+    """Send the job for a webhook, given its `X-GitHub-Delivery`, `X-GitHub-Event` and body."""
     book_activity.apply_async(kwargs={"event": event, "payload": payload}, task_id=delivery_id)

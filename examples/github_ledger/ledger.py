@@ -1,8 +1,4 @@
-"""The ledger's tables. They are the project's own; the harness neither knows nor needs them.
-
-Nothing in them keeps a delivery from being booked twice. That it is not is the harness's work, and so a second effect
-would show.
-"""
+"""The ledger's tables. They have no unique constraint on the delivery, so a repeated write would show."""
 
 from datetime import datetime
 
@@ -15,7 +11,7 @@ class Base(DeclarativeBase):
 
 
 class Account(Base):
-    """A repository that the ledger is kept for, and how often something has happened in it."""
+    """A repository and its event count."""
 
     __tablename__ = "accounts"
 
@@ -24,7 +20,7 @@ class Account(Base):
 
 
 class Entry(Base):
-    """One thing that has happened."""
+    """One booked event."""
 
     __tablename__ = "entries"
 
@@ -38,10 +34,10 @@ class Entry(Base):
 
 
 def create_tables(engine: Engine) -> None:
-    """Create what is missing."""
+    """Create any missing tables."""
     Base.metadata.create_all(engine)
 
 
 def open_account(session: Session, repository: str) -> None:
-    """Keep the ledger for `repository`, too. A second time changes nothing."""
+    """Open an account for `repository`. Idempotent."""
     session.merge(Account(repository=repository))

@@ -10,7 +10,7 @@ from harness import Fields
 
 __all__ = ["app", "deliveries", "harness"]
 
-#: What GitHub says in the headers of its request, the gateway says in those of the message.
+#: The gateway copies GitHub's request headers into the message headers.
 deliveries = harness.source(
     "github",
     job=book_activity,

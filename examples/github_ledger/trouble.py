@@ -35,7 +35,7 @@ app.conf.update(
 
 @harness.job(name="github_ledger.fails_twice")
 def fails_twice(session: Session, job: Job, event: str, payload: Delivery) -> None:
-    """A provider that is away for two attempts. What was booked before the error is rolled back with it."""
+    """Simulate a provider that fails twice. Each failed attempt's writes are rolled back."""
     book(session, job.id, event, payload)
     if job.attempt <= 2:
         raise ConnectionError(f"the provider does not answer (try {job.attempt})")
@@ -50,7 +50,7 @@ def fails_always(session: Session, job: Job, event: str, payload: Delivery) -> N
 
 @harness.job(name="github_ledger.kills_its_process")
 def kills_its_process(session: Session, job: Job, event: str, payload: Delivery) -> None:
-    """A process that dies in the middle of the work, as one does that is out of memory. The second attempt lives."""
+    """Kill the process during the first attempt, as the OOM killer would."""
     book(session, job.id, event, payload)
     session.flush()
     if job.attempt == 1:

@@ -1,1 +1,1 @@
-"""Notes what happens in GitHub repositories, from signed webhooks, in the order in which it happened."""
+"""Record signed GitHub webhooks in order, per repository."""

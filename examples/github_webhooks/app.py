@@ -1,10 +1,10 @@
-"""GitHub's webhooks as jobs: each delivery is noted once, and those of one repository one after another.
+"""Record each GitHub webhook once, in order per repository. `make demo-webhooks` runs this app.
 
-    celery -A examples.github_webhooks.app worker                  # does the work
-    celery -A examples.github_webhooks.app harness receive --http  # answers GitHub
+Start a worker and the HTTP receiver:
+    celery -A examples.github_webhooks.app worker
+    celery -A examples.github_webhooks.app harness receive --http
 
-GitHub is answered when a delivery is stored in the inbox. What the job makes of it is no concern of GitHub's: where it
-fails, there is a dead letter here. `make demo-webhooks` shows it.
+GitHub gets its response once the delivery is in the inbox. A later failure becomes a dead letter.
 """
 
 import os
@@ -33,7 +33,7 @@ class Base(DeclarativeBase):
 
 
 class Repository(Base):
-    """A repository that somebody follows, and how many events it has had."""
+    """A followed repository and its event count."""
 
     __tablename__ = "repositories"
 
@@ -42,7 +42,7 @@ class Repository(Base):
 
 
 class Event(Base):
-    """What has happened. `number` counts the events of a repository; nothing here keeps one from being noted twice."""
+    """An event, numbered within its repository. No constraint prevents recording it twice."""
 
     __tablename__ = "events"
 
@@ -54,13 +54,13 @@ class Event(Base):
 
 
 class Named(BaseModel):
-    """The part of a delivery's `repository` that is looked at."""
+    """The fields used from a delivery's `repository`."""
 
     full_name: str
 
 
 class Delivery(BaseModel):
-    """The part of a delivery's body that is looked at."""
+    """The fields used from a delivery's body."""
 
     action: str | None = None
     repository: Named
@@ -68,7 +68,7 @@ class Delivery(BaseModel):
 
 @harness.job(name="github_webhooks.note", on_dead="block")
 def note(session: Session, job: Job, event: str, payload: Delivery) -> None:
-    """Note one delivery. While one of a repository is a dead letter, its later ones wait (`on_dead="block"`)."""
+    """Record one delivery. A dead letter blocks the repository's later deliveries."""
     name = payload.repository.full_name
     count = update(Repository).where(Repository.name == name).values(events=Repository.events + 1)
     number = session.scalar(count.returning(Repository.events))

@@ -1,8 +1,7 @@
-"""Alerts in the database: which are open, and what each channel has been told of them.
+"""Alerts and their outbox of notifications (revision 0013). `harness.watch.alerts` decides when to raise one.
 
-An alert is a row from its beginning to its end; when its subject fails again, it is a new one. Each channel has a
-delivery for `opened`, one for `closed`, and one for the newest `updated`. A delivery stays until it is sent, whatever
-dies meanwhile. What is an alert is decided in `harness.watch.alerts`. The tables came with revision 0013.
+A subject that fails again gets a new alert. Each channel has one delivery for `opened`, one for the latest `updated`
+and one for `closed`. A delivery is retried until it is sent.
 """
 
 import json
@@ -17,20 +16,21 @@ from sqlalchemy.orm import Session
 from harness.store.tables import Tables
 
 OPENED, UPDATED, CLOSED = "opened", "updated", "closed"
-#: Seconds after which a delivery is sent by somebody else: whoever had it has died.
+#: Seconds after which another process may take over a delivery.
 LEASE = 60
-#: Deliveries that one process sends at once.
+#: Maximum deliveries leased per batch.
 BATCH = 100
 KEPT = timedelta(days=30)
-#: The subject of a mute that is for all alerts of a service.
+#: The subject that mutes all alerts of a service.
 ALL = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """A message for a channel. `key` is the same at each attempt; `alert_key` in all messages about the alert.
+    """A notification for one channel.
 
-    `content`: what it says. `reference`: what the channel calls the alert, from its first message on.
+    `key` is stable across attempts, and `alert_key` across the alert's notifications. `reference` is the channel's own
+    ID for the alert.
     """
 
     id: int
@@ -55,11 +55,11 @@ class Alerts:
         self.mutes, self._changes = tables.alert_mutes.fullname, tables.dead_letter_changes.fullname
 
     def exists(self, session: Session) -> bool:
-        """Does this schema have the tables, and this role the rights? `harness check` says what is missing."""
+        """Return whether the tables exist and this role may use them."""
         return bool(session.scalar(text(_EXISTS), {"name": self.deliveries}))
 
     def has_work(self, session: Session, service: str, channels: Collection[str]) -> tuple[bool, bool]:
-        """Have dead letters changed? Is a delivery due? Asked every second, so this is one cheap statement."""
+        """Return whether dead letters have changed and whether a delivery is due. Polled every second."""
         query = f"""
             SELECT EXISTS (SELECT FROM {self._changes} WHERE service = :service),
                 EXISTS (SELECT FROM {self.deliveries}
@@ -68,7 +68,7 @@ class Alerts:
         changed, due = session.execute(text(query), {"service": service, "channels": list(channels)}).one()
         return bool(changed), bool(due)
 
-    # -- what is open ----------------------------------------------------------------------------------------------
+    # Alerts
 
     def open(self, session: Session, service: str) -> dict[str, RowMapping]:
         """The open alerts by their subject."""
@@ -84,7 +84,7 @@ class Alerts:
         return int(session.scalar(text(new), values) or 0)
 
     def change(self, session: Session, alert_id: int, severity: str, title: str, count: int) -> None:
-        """Note how it stands now."""
+        """Update an open alert."""
         change = f"UPDATE {self.alerts} SET severity = :severity, title = :title, count = :count WHERE id = :id"
         session.execute(text(change), {"id": alert_id, "severity": severity, "title": title, "count": count})
 
@@ -94,7 +94,7 @@ class Alerts:
         session.execute(text(keep), {"id": alert_id})
 
     def end(self, session: Session, alert_id: int) -> None:
-        """Close an alert. An update that nobody has sent yet is not worth sending any more."""
+        """Close an alert and drop its unsent updates."""
         session.execute(text(f"UPDATE {self.alerts} SET closed_at = now() WHERE id = :id"), {"id": alert_id})
         unsent = f"""
             DELETE FROM {self.deliveries}
@@ -102,12 +102,12 @@ class Alerts:
         session.execute(text(unsent), {"id": alert_id})
 
     def muted(self, session: Session, service: str) -> set[str]:
-        """The subjects that are muted now; `ALL` where all are."""
+        """Return the muted subjects, which may include `ALL`."""
         query = f"SELECT subject FROM {self.mutes} WHERE service = :service AND muted_until > now()"
         return set(session.scalars(text(query), {"service": service}))
 
     def mute(self, session: Session, service: str, subject: str, by: str, reason: str, seconds: float) -> None:
-        """Tell nobody of a subject for so long; 0 ends that."""
+        """Mute a subject for a period. A period of 0 unmutes it."""
         new = f"""
             INSERT INTO {self.mutes} (service, subject, muted_until, muted_by, muted_reason)
             VALUES (:service, :subject, now() + :seconds * interval '1 s', :by, :reason)
@@ -116,13 +116,10 @@ class Alerts:
         values = {"service": service, "subject": subject, "by": by, "reason": reason, "seconds": seconds}
         session.execute(text(new), values)
 
-    # -- what channels are told ------------------------------------------------------------------------------------
+    # Notifications
 
     def told(self, session: Session, alert_ids: Iterable[int]) -> dict[int, dict[tuple[str, str], RowMapping]]:
-        """What each channel has been or will be told of these alerts, by channel and event.
-
-        Each has the `count` that it says, and its `age` in seconds.
-        """
+        """Return the `count` and `age` of these alerts' sent and queued notifications, by channel and event."""
         query = f"""
             SELECT alert_id, channel, event, (content->>'count')::bigint AS count,
                 extract(epoch FROM now() - created_at)::float8 AS age
@@ -135,7 +132,7 @@ class Alerts:
     def tell(
         self, session: Session, service: str, alert_id: int, channel: str, event: str, content: dict[str, Any]
     ) -> None:
-        """Have a channel told. A newer update takes the place of the last one, as a message of its own."""
+        """Queue a notification. A new update replaces the previous one."""
         new = f"""
             INSERT INTO {self.deliveries} (alert_id, service, channel, event, content)
             VALUES (:alert_id, :service, :channel, :event, CAST(:content AS jsonb))
@@ -145,9 +142,9 @@ class Alerts:
         session.execute(text(new), values | {"content": json.dumps(content)})
 
     def lease(self, session: Session, service: str, channels: Collection[str]) -> list[Delivery]:
-        """Take what is due for these channels, the oldest first. Nobody else gets it for `LEASE` seconds.
+        """Lease the due notifications of these channels, oldest first.
 
-        A channel is told in order: what comes later about an alert waits until the earlier message is sent.
+        A notification waits until the earlier ones for its alert and channel are sent.
         """
         query = f"""
             WITH due AS MATERIALIZED (
@@ -174,7 +171,7 @@ class Alerts:
         return [Delivery(**row) for row in rows.mappings()]
 
     def sent(self, session: Session, delivery: Delivery, reference: str | None) -> None:
-        """Note that it has arrived."""
+        """Mark a notification as sent."""
         done = f"""
             UPDATE {self.deliveries} SET sent_at = now(), leased_until = NULL, error = NULL, reference = :reference
             WHERE id = :id AND key = :key"""
@@ -183,7 +180,7 @@ class Alerts:
     def failed(
         self, session: Session, delivery: Delivery, error: str | None, seconds: float, *, tried: bool = True
     ) -> None:
-        """Note why it has not arrived, and try again in so many seconds. `tried`: was it attempted at all?"""
+        """Record a notification's error and schedule its retry. `tried` counts it as an attempt."""
         change = f"""
             UPDATE {self.deliveries} SET leased_until = NULL, error = :error, attempts = attempts - :untried,
                 next_at = now() + :seconds * interval '1 s'
@@ -191,13 +188,10 @@ class Alerts:
         values = {"id": delivery.id, "key": delivery.key, "error": error, "seconds": seconds}
         session.execute(text(change), values | {"untried": 0 if tried else 1})
 
-    # -- for people ------------------------------------------------------------------------------------------------
+    # Operator queries
 
     def find(self, session: Session, service: str, *, closed: bool = False, limit: int = 50) -> list[dict[str, Any]]:
-        """The open alerts and those that a channel has not been told of, the newest first; with `closed` all.
-
-        `deliveries`: what each channel was told, and what it still has to be told.
-        """
+        """Return open alerts and those with unsent `deliveries`, newest first. `closed` includes all others."""
         unsent = f"EXISTS (SELECT FROM {self.deliveries} d WHERE d.alert_id = a.id AND d.sent_at IS NULL)"
         which = "true" if closed else f"(a.closed_at IS NULL OR {unsent})"
         query = f"""
@@ -211,7 +205,7 @@ class Alerts:
         return [dict(row) for row in rows.mappings()]
 
     def retry(self, session: Session, service: str, alert_ids: Sequence[int] = ()) -> int:
-        """Make all that is not sent due now, of these alerts or of all; returns how many messages."""
+        """Make the unsent notifications of these alerts, or of all, due now. Return their number."""
         change = f"""
             UPDATE {self.deliveries} SET next_at = now()
             WHERE service = :service AND sent_at IS NULL AND (:all OR alert_id = ANY(:ids)) RETURNING id"""
@@ -228,7 +222,7 @@ class Alerts:
         return session.execute(text(query), {"service": service}).all()
 
     def prune(self, session: Session, service: str) -> int:
-        """Delete alerts that were closed more than `KEPT` ago, with what was not sent of them; returns how many."""
+        """Delete alerts closed more than `KEPT` ago, with their notifications. Return their number."""
         if not self.exists(session):
             return 0
         query = f"""

@@ -1,7 +1,6 @@
-"""The audit log: who did what, when and why. A row is written in the transaction of its act, or the act fails.
+"""The audit log. Each row commits in the transaction of the action that it records.
 
-What a dead letter was (its exact message and its failures) is copied to `audit_messages` by the database itself, when
-the row `dead_lettered` is written: see the trigger `keep_dead_letter`.
+For a `dead_lettered` row, the trigger `keep_dead_letter` copies the message and failures to `audit_messages`.
 """
 
 from enum import StrEnum
@@ -16,7 +15,7 @@ from harness.store.tables import EVERY_ROW, Tenants, tables_of
 
 
 class Action(StrEnum):
-    """What can be done; the values of the column `action`."""
+    """The values of the `action` column."""
 
     dead_lettered = "dead_lettered"
     """A job is dead. The row has its message and its failures."""
@@ -27,39 +26,39 @@ class Action(StrEnum):
     superseded = "superseded"
     """Another dead letter has taken its place."""
     surfaced = "surfaced"
-    """No machine replays it any more: a person must look at it."""
+    """The dead letter is excluded from automatic replay and needs an operator."""
     discarded = "discarded"
-    """Its job need not run."""
+    """The dead letter was closed without running its job."""
     viewed = "viewed"
-    """Somebody has seen its details."""
+    """An operator viewed the details."""
     revealed = "revealed"
     """Its masked values were shown."""
     bulk_stopped = "bulk_stopped"
     """An operator stopped a bulk operation."""
     edited = "edited"
-    """Its job was sent with other data, under a new id."""
+    """The job was resent with edited arguments under a new ID."""
     bulk = "bulk"
-    """One act on many dead letters. Each of them has a row of its own as well."""
+    """A bulk operation. Each of its dead letters also gets a row."""
     muted = "muted"
     """Its cause raises no alerts for a while."""
     purged = "purged"
     """Old closed dead letters of a tenant were deleted."""
     paused = "paused"
-    """Jobs don't run for a while."""
+    """Jobs were paused."""
     resumed = "resumed"
-    """They run again."""
+    """Paused jobs were resumed."""
     postponed = "postponed"
     """A waiting job runs later."""
     run_now = "run_now"
     """A waiting job runs now."""
     cancelled = "cancelled"
-    """A waiting job is not to run. It becomes a dead letter."""
+    """A waiting job was cancelled, and becomes a dead letter."""
     erased = "erased"
     """The message of another row was deleted from the log."""
 
 
 class Kept(NamedTuple):
-    """What the log keeps of a dead letter. `about`: the rest of it as JSON, with all failures."""
+    """The audit log's copy of a dead letter. `about` holds its metadata and failures as JSON."""
 
     body: bytes
     headers: bytes
@@ -87,10 +86,10 @@ class AuditLog:
         reason: str | None = None,
         details: dict[str, Any] | None = None,
     ) -> None:
-        """Add a row. It commits together with what it records. The tenant of a dead letter is known without `tenant`.
+        """Add a row in the caller's transaction. `tenant` defaults to the dead letter's.
 
-        `actor`: a person, or the name of a worker or beat task. An act on something else than a dead letter can't be
-        written to tables older than revision 0011, and is left out there.
+        `actor` names an operator, a worker or a maintenance task. Before revision 0011, actions without a dead letter
+        are skipped.
         """
         values: dict[str, Any] = {"service": service, "actor": actor, "action": str(action), "letter_id": letter_id}
         values |= {"consumer": consumer, "job_id": job_id, "reason": reason, "details": details or {}}
@@ -133,7 +132,7 @@ class AuditLog:
         return [dict(row) for row in rows.mappings()]
 
     def message(self, session: Session, audit_id: int) -> Kept | None:
-        """What the row `dead_lettered` with this id keeps. None: nothing, or it was erased."""
+        """Return the message stored for an audit row, or None if it has none or it was erased."""
         if not self.has_messages(session):
             return None
         t = self.messages.c
@@ -142,10 +141,7 @@ class AuditLog:
         return None if row is None else Kept(*map(bytes, row))
 
     def erase(self, session: Session, service: str, audit_id: int, actor: str, reason: str) -> None:
-        """Delete the message that a row keeps, and add a row that says so. Only the tables' owner may.
-
-        Raises NothingToErase.
-        """
+        """Delete an audit row's message and record the erasure. Needs the tables' owner. Raises NothingToErase."""
         t = self.table
         row = session.execute(select(t).where(t.c.id == audit_id, t.c.service == service)).mappings().first()
         if row is None or self.message(session, audit_id) is None:
@@ -164,7 +160,7 @@ class AuditLog:
         session.execute(delete(self.messages).where(self.messages.c.audit_id == audit_id))
 
     def has_messages(self, session: Session) -> bool:
-        """Does this schema have `audit_messages`? Once it has, each connection remembers it."""
+        """Return whether `audit_messages` exists. A positive result is cached per connection."""
         info = session.connection().info
         if not info.get("audit_messages"):
             query = text("SELECT to_regclass(:name) IS NOT NULL")

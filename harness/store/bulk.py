@@ -1,7 +1,6 @@
-"""Acts on many dead letters: the set as it was confirmed, and what became of each. The tables came with revision 0012.
+"""Bulk replays and discards, with the result for each selected dead letter (revision 0012).
 
-An act belongs to whoever has its lease. Each dead letter is noted in the transaction that replays or discards it, so
-that it is done once, whatever dies. `take` finds those that can be done together.
+One process at a time leases an operation. Each result commits with its replay or discard, so a crash cannot repeat it.
 """
 
 from collections.abc import Sequence
@@ -16,30 +15,29 @@ from sqlalchemy.orm import Session
 from harness.store.fence import FenceState
 from harness.store.tables import EVERY_ROW, Tables, Tenants
 
-#: Seconds for which one process works on an act, unless it says otherwise.
+#: Seconds for which an operation is leased.
 LEASE = 60
-#: Days after its end for which an act is kept.
+#: Days to retain a finished operation.
 KEPT = 30
 
 
 class ActState(StrEnum):
-    """How an act stands."""
+    """The state of a bulk operation."""
 
     running = "running"
     done = "done"
-    """Each dead letter had its turn. Some of their jobs may still be at work."""
+    """Every dead letter was processed. Some replayed jobs may still be running."""
     stopped = "stopped"
     """Too many jobs have failed again."""
     cancelled = "cancelled"
-    """A person has stopped it."""
+    """An operator cancelled it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What a person wants done with many dead letters: `replay` or `discard`, and why.
+    """A request for a bulk `replay` or `discard`.
 
-    `rate`: at most so many a second. `stop_after`: so many jobs that fail again end it. None: without such a limit.
-    `cause_id`: they are of this cause.
+    `rate` limits dead letters per second, and `stop_after` the number of failed replays. None means no limit.
     """
 
     action: str
@@ -51,12 +49,14 @@ class Wanted:
 
 @dataclass(frozen=True, slots=True)
 class BulkAct:
-    """An act on many dead letters, and how many of them had which result.
+    """A bulk operation and its counts by result.
 
-    `waiting`: their turn has not come; where the act has ended, nothing was done with them. `replayed`: their jobs are
-    being tried again; then they have `succeeded` or `failed_again`. `resolved`: the jobs had succeeded before.
-    `refused`: somebody was faster. `rate`: at most so many a second. `cause_id`: all are of this cause, None: of any.
-    `settled_at`: when every outcome was known.
+    Attributes:
+        waiting: Not processed.
+        replayed: Running again. These move to `succeeded` or `failed_again`.
+        resolved: The job had already succeeded.
+        refused: Skipped, because another action came first.
+        settled_at: When the last outcome became known.
     """
 
     id: int
@@ -82,7 +82,7 @@ class BulkAct:
 
 @dataclass(frozen=True, slots=True)
 class Leased:
-    """An act that this process works on. `behind`: seconds since the next dead letter might have gone, by `rate`."""
+    """An operation leased by this process. `behind` is the seconds since `rate` allowed the next dead letter."""
 
     id: int
     actor: str
@@ -113,13 +113,13 @@ class Bulk:
         )
 
     def exists(self, session: Session) -> bool:
-        """Does this schema have the tables?"""
+        """Return whether the tables exist."""
         return bool(session.scalar(text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.rows}))
 
     def create(
         self, session: Session, service: str, actor: str, wanted: Wanted, letters: Sequence[tuple[int, int]]
     ) -> int:
-        """Write an act on these dead letters, each with the number of its replays so far; returns its id."""
+        """Create an operation on these dead letters, recording their replay counts. Return its ID."""
         values = {"service": service, "actor": actor, "total": len(letters), **asdict(wanted)}
         act_id = session.execute(
             text(f"""
@@ -145,7 +145,7 @@ class Bulk:
         limit: int = 50,
         tenants: Tenants = EVERY_ROW,
     ) -> list[BulkAct]:
-        """Acts of a service, the newest first. `actor`: only those of this one."""
+        """Return a service's operations, newest first, optionally only those of `actor`."""
         counts = ", ".join(f"count(*) FILTER (WHERE result = '{name}') AS {name}" for name in _RESULTS)
         plain = "id, actor, action, reason, state, total, rate, stop_after, cause_id, created_at, ended_at, settled_at"
         foreign = f"""
@@ -168,8 +168,8 @@ class Bulk:
         return [BulkAct(**{**row, "state": ActState(row["state"])}) for row in rows]
 
     def lease(self, session: Session, service: str) -> list[Leased]:
-        """Take the acts on which nobody works and whose outcomes are not all known."""
-        # Most often there is none, and nothing is written.
+        """Lease the unsettled operations that no other process holds."""
+        # Usually there are none, so avoid a write.
         free = "settled_at IS NULL AND coalesce(leased_until, created_at) <= now()"
         query = f"""
             UPDATE {self.acts} SET leased_until = now() + interval '{LEASE} s'
@@ -182,24 +182,23 @@ class Bulk:
         return [Leased(**row) for row in session.execute(text(query), {"service": service}).mappings()]
 
     def release(self, session: Session, act_id: int, *, pause: float) -> None:
-        """Let others work on an act. `pause`: seconds until its next dead letter may go."""
+        """Release an operation's lease. Its next dead letter is due after `pause` seconds."""
         query = f"""
             UPDATE {self.acts} SET leased_until = NULL, paced_at = now() + :pause * interval '1 s' WHERE id = :id"""
         session.execute(text(query), {"id": act_id, "pause": pause})
 
     def next(self, session: Session, act_id: int, limit: int) -> list[tuple[int, int]]:
-        """The oldest dead letters whose turn has not come, each with its number of replays when it was chosen."""
+        """Return the oldest unprocessed dead letters, with their replay counts at selection."""
         query = f"""
             SELECT letter_id, replays FROM {self.rows} WHERE act_id = :id AND result IS NULL
             ORDER BY letter_id LIMIT :limit"""
         return [(row.letter_id, row.replays) for row in session.execute(text(query), {"id": act_id, "limit": limit})]
 
     def take(self, session: Session, act_id: int, limit: int) -> Sequence[Row[Any]] | None:
-        """Of the next dead letters, those that can be settled in one transaction; None where the act has ended.
+        """Lock and return the next dead letters that can share a transaction, or None if the operation has ended.
 
-        `id`, `task`, and the `ordering_key` of a job that has its position. Their fences are locked, and the act can't
-        be stopped until the transaction ends. It waits for no job: whatever is locked is left out, as are jobs that
-        have succeeded or have a row in the inbox, and dead letters that have changed since they were chosen.
+        The operation cannot be stopped until the transaction ends. Jobs that are locked, done or in the inbox are
+        skipped, as are dead letters that changed after selection.
         """
         running = f"SELECT 1 FROM {self.acts} WHERE id = :act AND state = 'running' FOR SHARE"
         if session.scalar(text(running), {"act": act_id}) is None:
@@ -212,7 +211,7 @@ class Bulk:
             JOIN {self.fences} f ON f.job_id = d.job_id AND f.consumer = d.consumer
             WHERE f.state = 'dead' FOR UPDATE OF f SKIP LOCKED"""
         held = [*session.execute(text(fences), {"act": act_id, "limit": limit}).scalars()]
-        # A statement of its own: it sees what had been committed when the fences were locked.
+        # A separate statement, so that its snapshot is taken after the fences are locked.
         ready = f"""
             SELECT d.id, d.task, CASE WHEN d.sequence IS NOT NULL THEN d.ordering_key END AS ordering_key
             FROM {self.rows} b JOIN {self.letters} d ON d.id = b.letter_id
@@ -223,7 +222,7 @@ class Bulk:
         return session.execute(text(ready), {"act": act_id, "held": held}).all() if held else []
 
     def set_fences(self, session: Session, letter_ids: Sequence[int], state: FenceState, remember: float = 0.0) -> None:
-        """Change the fences that `take` has locked. `remember`: as of `Fence.set_state`."""
+        """Update the fences that `take` locked. See `Fence.set_state` for `remember`."""
         query = f"""
             UPDATE {self.fences} f SET state = :state, processed_at = now(),
                 remember = coalesce(nullif(CAST(:remember AS float8), 0), f.remember)
@@ -231,14 +230,14 @@ class Bulk:
         session.execute(text(query), {"ids": letter_ids, "state": str(state), "remember": remember})
 
     def note_all(self, session: Session, act_id: int, letter_ids: Sequence[int], result: str) -> None:
-        """Note what was done with the dead letters that `take` has returned."""
+        """Record the result for the dead letters that `take` returned."""
         query = f"""
             UPDATE {self.rows} SET result = :result, at = now()
             WHERE act_id = :act AND letter_id = ANY(:ids) AND result IS NULL"""
         session.execute(text(query), {"act": act_id, "ids": letter_ids, "result": result})
 
     def note(self, session: Session, act_id: int, letter_id: int, result: str, error: str | None = None) -> bool:
-        """Note what was done with a dead letter. False where the act has ended, or somebody else has done it."""
+        """Record one result. Return False if the operation has ended or a result already exists."""
         query = f"""
             UPDATE {self.rows} b SET result = :result, error = :error, at = now() FROM {self.acts} a
             WHERE a.id = b.act_id AND a.state = 'running' AND b.act_id = :act AND b.letter_id = :letter
@@ -247,7 +246,7 @@ class Bulk:
         return session.scalar(text(query), values) is not None
 
     def settle(self, session: Session, act_id: int) -> int:
-        """Note which replayed jobs have ended, and how. Returns how many have failed again in all."""
+        """Record the outcomes of replayed jobs. Return the total that have failed again."""
         session.execute(
             text(f"""
                 UPDATE {self.rows} b SET at = now(), result = CASE
@@ -261,7 +260,7 @@ class Bulk:
         return int(session.scalar(text(failed), {"id": act_id}) or 0)
 
     def close(self, session: Session, act_id: int) -> None:
-        """End an act in which each dead letter had its turn; settle it when the outcome of each job is known."""
+        """Mark an operation done once all its dead letters are processed, and settled once all outcomes are known."""
         waits = f"SELECT FROM {self.rows} WHERE act_id = :id AND result IS NULL"
         query = f"""
             UPDATE {self.acts} SET state = 'done', ended_at = now()
@@ -277,14 +276,14 @@ class Bulk:
         session.execute(text(query), {"id": act_id})
 
     def stop(self, session: Session, service: str, act_id: int, state: ActState) -> bool:
-        """End a running act: what has not had its turn stays a dead letter. False if it does not run."""
+        """Stop an operation, leaving its remaining dead letters open. Return False if it was not running."""
         query = f"""
             UPDATE {self.acts} SET state = :state, ended_at = now()
             WHERE service = :service AND id = :id AND state = 'running' RETURNING 1"""
         return session.scalar(text(query), {"id": act_id, "service": service, "state": str(state)}) is not None
 
     def prune(self, session: Session, service: str) -> int:
-        """Delete acts that were settled long ago; returns how many. 0 where the schema has no such table yet."""
+        """Delete expired operations and return their number."""
         if not self.exists(session):
             return 0
         query = f"""

@@ -1,9 +1,7 @@
-"""Causes: what dead letters have died of, how many there are of each, for which tenants, and when.
+"""Dead letter counts by cause: service, consumer, reason and fingerprint (revision 0010).
 
-A cause is a service's job, a reason and a fingerprint: the same error, raised at the same place in the code. Begin
-with `Causes.find`. Nobody counts dead letters for it: a trigger notes each change of one in `dead_letter_changes`, in
-the transaction of the change, and `Causes.count` adds these rows up. An insert locks nobody, so a storm of dead letters
-does not make workers wait for one another. The tables came with revision 0010.
+A trigger appends each change of a dead letter to `dead_letter_changes`, and `Causes.count` aggregates those rows later.
+Workers only insert, so a burst of failures causes no lock contention.
 """
 
 import json
@@ -19,15 +17,15 @@ from sqlalchemy.orm import Session
 from harness.core.failure import Reason
 from harness.store.tables import CAUSE, CAUSE_COUNTS, Tables
 
-#: Deaths are counted by so many seconds.
+#: Seconds per bucket of failure counts.
 SLOT = 300
-#: Seconds after its last death for which a cause is still failing.
+#: Seconds after its latest failure for which a cause counts as still failing.
 STILL_FAILING = 600
-#: So many dead letters that may block a key are looked at.
+#: Maximum blocking dead letters to inspect.
 MOST_BLOCKING = 10_000
-#: For so long it is known when jobs died.
+#: Retention of failure counts.
 KEPT = timedelta(days=14)
-#: In bytes: a cause has the beginning of its newest error, the dead letter has all of it.
+#: Bytes of the latest error message that a cause stores.
 LONGEST_MESSAGE = 1000
 
 
@@ -35,16 +33,16 @@ _EXISTS = "SELECT coalesce(has_table_privilege(to_regclass(:name), 'SELECT'), fa
 
 
 class State(StrEnum):
-    """How a cause stands. The first one that fits, the most urgent first."""
+    """The state of a cause, most urgent first. The first match applies."""
 
     still_failing = "still_failing"
     """A job died of it in the last ten minutes."""
     blocked = "blocked"
-    """Jobs wait for one of its dead letters, because they have the same ordering key."""
+    """One of its dead letters blocks an ordering key."""
     failed_again = "failed_again"
-    """A replay has failed, and nobody has acted since."""
+    """A replay has failed and awaits review."""
     in_doubt = "in_doubt"
-    """Nobody can tell whether its jobs took effect."""
+    """Its jobs may or may not have taken effect."""
     replaying = "replaying"
     """Jobs are being tried again."""
     probe_worked = "probe_worked"
@@ -57,12 +55,15 @@ class State(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """A cause, with the counts of the tenants that were asked for.
+    """A cause, with counts for the requested tenants.
 
-    `pending`: dead letters that wait for a decision. Of these, `failed_again` after a replay, and `surfaced` are left
-    to people. `replaying`: their jobs are being tried again. `blocks`: ordering keys that wait for it. `first_at`,
-    `died_at`: the first and the last death. `newest`: the newest dead letter, with the beginning of its error.
-    `notes`: `{"at", "by", "text"}`, the oldest first. `muted_until` is None where it is not muted now.
+    Attributes:
+        pending: Dead letters awaiting review, including `failed_again` and `surfaced` ones.
+        blocks: The number of blocked ordering keys.
+        died_at: The time of the latest failure.
+        newest: The ID of the newest dead letter.
+        notes: `{"at", "by", "text"}` entries, oldest first.
+        muted_until: None unless it is currently muted.
     """
 
     id: int
@@ -92,14 +93,14 @@ class Cause:
 
     @property
     def open(self) -> int:
-        """Its dead letters that are not closed."""
+        """The number of open dead letters."""
         return self.pending + self.replaying
 
 
 class Causes:
-    """The SQL of `causes` and of the tables around it.
+    """The SQL of `causes` and its related tables.
 
-    `tenants`, wherever it is taken: only of these, where None stands for "of no tenant"; without it of all.
+    A `tenants` argument restricts the result. A None element selects rows without a tenant.
     """
 
     def __init__(self, tables: Tables) -> None:
@@ -119,14 +120,11 @@ class Causes:
         self._names = names
 
     def exists(self, session: Session) -> bool:
-        """Does this schema have the tables, and this role the rights? `harness check` says what is missing."""
+        """Return whether the tables exist and this role may use them."""
         return bool(session.scalar(text(_EXISTS), {"name": self.table.fullname}))
 
     def count(self, session: Session, service: str) -> int:
-        """Add what has changed to the counts of a service; returns how many changes that were.
-
-        Any number may count at once: one of them does, the others return 0.
-        """
+        """Aggregate a service's pending changes and return their number. Concurrent callers return 0."""
         if not self.take_turn(session, service):
             return 0
         session.execute(text(self._add), {"service": service})
@@ -139,10 +137,7 @@ class Causes:
         return max(0.0, float(session.scalar(text(oldest), {"service": service}) or 0.0))
 
     def take_turn(self, session: Session, service: str, *, wait: bool = False) -> bool:
-        """Be the only one who changes a service's counts and alerts, until the transaction ends.
-
-        False when somebody else is, unless told to `wait`.
-        """
+        """Lock a service's counts and alerts for this transaction. Without `wait`, return False if already locked."""
         take = func.pg_advisory_xact_lock if wait else func.pg_try_advisory_xact_lock
         got = session.scalar(take(func.hashtextextended(f"{self.table.fullname}:{service}", 0)).select())
         return wait or bool(got)
@@ -165,11 +160,10 @@ class Causes:
         limit: int | None = 50,
         offset: int = 0,
     ) -> list[Cause]:
-        """The causes of a service that match, the most urgent first, then those with the most open dead letters.
+        """Return matching causes as of the last `count`, by urgency and then by open dead letters.
 
-        `words`: a part of the newest error, in any case. `newer`: with a death in the last so many seconds. Without
-        `states` or `ids` the closed ones are left out. `muted`: only those that are, or are not. All is as of the last
-        `count`.
+        `words` searches the latest error, ignoring case. `newer` is the maximum age of the latest failure, in seconds.
+        Closed causes are omitted unless `states` or `ids` is given.
         """
         chosen = None if states is None else [str(state) for state in states]
         if chosen is None and ids is None:
@@ -205,7 +199,7 @@ class Causes:
         tenants: Iterable[str | None] | None = None,
         slots: int = 36,
     ) -> dict[int, list[int]]:
-        """How many jobs died of each cause, by five minutes. The last number is of the five minutes that run now."""
+        """Return each cause's failures per five minutes, ending with the current interval."""
         bars = {cause_id: [0] * slots for cause_id in cause_ids}
         query = f"""
             SELECT cause_id, extract(epoch FROM {_SLOT.format(at="now()")} - slot)::bigint / {SLOT}, sum(deaths)::bigint
@@ -254,7 +248,7 @@ class Causes:
         return self._change(session, new, service=service, id=cause_id, entry=json.dumps(entry))
 
     def mute(self, session: Session, service: str, cause_id: int, by: str, reason: str, seconds: float) -> bool:
-        """Send no alerts of this cause for so long. False if the service has no such cause."""
+        """Mute a cause's alerts for a period. Return False if there is no such cause."""
         new = "muted_until = now() + :seconds * interval '1 s', muted_by = :by, muted_reason = :reason"
         return self._change(session, new, service=service, id=cause_id, by=by, reason=reason, seconds=seconds)
 
@@ -264,7 +258,7 @@ class Causes:
         return self._change(session, new, service=service, id=cause_id)
 
     def prune(self, session: Session, service: str) -> int:
-        """Delete old numbers of deaths, and causes whose dead letters are all pruned; returns how many causes."""
+        """Delete old failure counts, and causes without dead letters. Return the number of causes deleted."""
         if not self.exists(session) or not self.take_turn(session, service):
             return 0
         return int(session.scalar(text(self._prune), {"kept": KEPT, "service": service}) or 0)
@@ -285,7 +279,7 @@ def _cause(row: Row[Any]) -> Cause:
 
 _SLOT = f"date_bin('{SLOT} s', {{at}}, timestamptz '2000-01-01 00:00+00')"
 _IS_PENDING = "state IN ('pending', 'failed_again')"
-#: Which changes belong to which count.
+#: The condition under which a change adds to each count.
 _COUNTED = {
     "pending": _IS_PENDING,
     "failed_again": "state = 'failed_again'",
@@ -297,8 +291,7 @@ _COUNTED = {
 _SUMS = ", ".join(f"coalesce(sum(change) FILTER (WHERE {_COUNTED[name]}), 0) AS {name}" for name in CAUSE_COUNTS)
 _KEY = ", ".join(CAUSE)
 
-# First the causes that are new. The planner never knows how many changes there are: it must find each one's cause by
-# the index, and not compare all changes with all causes.
+# Insert new causes first. The planner cannot estimate the number of changes, so force an index lookup for each.
 _ADD = f"""
     INSERT INTO {{causes}} AS c ({_KEY}, task, error_type)
     SELECT DISTINCT ON ({_KEY}) {_KEY}, task, error_type FROM {{changes}} WHERE service = :service
@@ -307,7 +300,7 @@ _ADD = f"""
     WHERE (c.task, c.error_type) <> (excluded.task, excluded.error_type)
 """
 
-# One statement, so one moment: what it deletes is what it adds. A change that came since `_ADD` may wait for its cause.
+# One statement, so it adds exactly the changes it deletes. One whose cause `_ADD` missed waits for the next run.
 _COUNT = f"""
     WITH changes AS MATERIALIZED (
         DELETE FROM {{changes}} n USING {{causes}} c
@@ -339,12 +332,12 @@ _COUNT = f"""
 
 _MINE = "(CAST(:tenants AS text[]) IS NULL OR {tenant} = ANY(CAST(:tenants AS text[])))"
 _ORDER = "array_position(CAST(:order AS text[]), state), pending + replaying DESC, id DESC"
-#: Of the cause `f`: the newest dead letter of these tenants.
+#: The newest dead letter of the cause `f` among these tenants.
 _NEWEST = f"""
     SELECT newest, coalesce(error_message, '') AS error_message FROM {{{{tenants}}}} t
     WHERE t.cause_id = f.id AND {_MINE.format(tenant="t.tenant")} ORDER BY died_at DESC NULLS LAST LIMIT 1"""
 
-# It reads the counts of this service, and neither dead letters nor changes. Texts are read only of what is returned.
+# Reads only the aggregated counts, and fetches texts only for the rows returned.
 _FIND = f"""
     WITH blocking AS MATERIALIZED (
         SELECT l.consumer, l.reason, l.fingerprint, count(DISTINCT p.ordering_key) AS blocks
@@ -400,7 +393,7 @@ _FIND = f"""
     SELECT f.*, l.* FROM found f CROSS JOIN LATERAL ({_NEWEST.format()}) l ORDER BY {_ORDER}
 """
 
-# With the changes that are not counted yet: a gauge must be right where nobody counts.
+# Includes pending changes, so that the gauge is correct even if no process aggregates them.
 _TOTALS = f"""
     SELECT consumer, reason, sum(pending)::bigint AS pending, sum(surfaced)::bigint AS surfaced,
         sum(replaying)::bigint AS replaying

@@ -1,7 +1,6 @@
-"""What the console keeps: tokens, sessions, and the answers to requests that are done once.
+"""The console's tokens, sessions and idempotent responses.
 
-Tokens and sessions are secrets that somebody shows; the table has only their hashes. A session belongs to one browser
-and ends after a while, and with the token that it was opened with.
+Secrets are stored as hashes. A session ends when it expires, or with the token that opened it.
 """
 
 import secrets
@@ -19,7 +18,7 @@ from harness.store.inbox import seconds
 
 #: `session_of` of a session that was opened without a token. Ids begin at 1.
 NO_TOKEN = 0
-#: Seconds for which the answer to a request is kept.
+#: Seconds to retain a response.
 KEPT = 86_400.0
 
 
@@ -44,7 +43,7 @@ class Tokens:
         self.table = table
 
     def exists(self, session: Session) -> bool:
-        """Does this schema have the table?"""
+        """Return whether the table exists."""
         return bool(session.scalar(text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.table.fullname}))
 
     def create(
@@ -59,7 +58,7 @@ class Tokens:
         lasts: float | None = None,
         session_of: int | None = None,
     ) -> str:
-        """Make a token that `lasts` so many seconds, None: until it is revoked. Returns its secret, not kept here."""
+        """Create a token valid for `lasts` seconds, or indefinitely. Return its secret, which is not stored."""
         secret = secrets.token_urlsafe(32)
         session.execute(
             insert(self.table).values(
@@ -110,25 +109,25 @@ class Tokens:
 
 
 class Requests:
-    """The SQL of `console_requests`: a request that comes again with its key gets the first one's answer."""
+    """The SQL of `console_requests`, which stores responses by idempotency key."""
 
     def __init__(self, table: Table) -> None:
         self.table = table
 
     def find(self, session: Session, service: str, actor: str, key: str) -> tuple[bytes, Any] | None:
-        """Digest and answer of the request that this actor has made with the key."""
+        """Return the digest and response stored for this actor and key."""
         t = self.table
         query = select(t.c.digest, t.c.answer).where(t.c.service == service, t.c.actor == actor, t.c.key == key)
         row = session.execute(query).first()
         return None if row is None else (bytes(row.digest), row.answer)
 
     def keep(self, session: Session, service: str, actor: str, key: str, digest: bytes, answer: Any) -> None:
-        """Keep an answer in the transaction of its act. IntegrityError where another request has the key by now."""
+        """Store a response in its action's transaction. Raises IntegrityError if the key is taken."""
         t = self.table
         session.execute(delete(t).where(t.c.service == service, t.c.created_at < func.now() - seconds(KEPT)))
         session.execute(insert(t).values(service=service, actor=actor, key=key, digest=digest, answer=answer))
 
 
 def _hash(secret: str) -> bytes:
-    """Secrets are random and long, so that a plain hash can't be searched."""
+    """Hash a secret. Secrets are long and random, so no salt or slow hash is needed."""
     return sha256(secret.encode()).digest()

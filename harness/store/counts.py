@@ -1,7 +1,4 @@
-"""What the metrics count: one statement for each table, which locks nothing.
-
-Ages are in seconds, by the database's clock.
-"""
+"""Queries for metrics, which take no row locks. Ages are in seconds, by the database's clock."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -14,15 +11,15 @@ from harness.store.outbox import WITH_OUTBOX
 from harness.store.pauses import PAUSED
 from harness.store.tables import Tenants, tables_of
 
-#: The states of a job in the inbox. One that has been due for more than so many seconds is overdue.
+#: The states of an inbox row, and the seconds after which a due row is overdue.
 INBOX_STATES = ("waiting", "due", "overdue", "leased")
 OVERDUE = 60
-#: More jobs of the inbox than this are not counted for a page.
+#: Maximum inbox rows to count for a console page.
 MOST_WAITING = 100_000
 
 
 def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
-    """The age of the oldest dead letter that waits for a decision; 0 if none does. How many do: `Causes.totals`."""
+    """Return the age of the oldest pending dead letter, or 0."""
     query = f"""
         SELECT extract(epoch FROM now() - created_at)::float8 FROM {tables_of(schema).dead_letters.fullname}
         WHERE service = :service AND status = 'pending_review' ORDER BY id LIMIT 1"""
@@ -31,7 +28,7 @@ def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
 
 def inbox(session: Session, schema: str, service: str) -> Sequence[Row[Any]]:
     """By consumer and state: `jobs`, and the age of the `oldest`, which is below 0 before its first attempt is due."""
-    # Since when a job with an ordering key has its turn is not known. So it is overdue only if the relay can't send it.
+    # The time at which an ordered job got its turn is unknown, so it is overdue only after a publishing error.
     query = f"""
         SELECT consumer, state, count(*) AS jobs, max(age)::float8 AS oldest FROM (
             SELECT consumer, CASE
@@ -52,12 +49,10 @@ def inbox(session: Session, schema: str, service: str) -> Sequence[Row[Any]]:
 
 
 def waits(session: Session, schema: str, service: str, tenants: Tenants) -> Sequence[Row[Any]]:
-    """How many `jobs` are in the inbox, by `kind`: what they wait for.
+    """Count up to `MOST_WAITING` inbox rows by the `kind` of wait.
 
-    `attempt`: their next attempt. `time`: their first one, or their eta. `turn`: an older job of their key. `pause`:
-    its end. `worker`:
-    they are sent, or at work. `relay`: they are due, and not sent yet. `oldest`: the age of the oldest; `next_in`: when
-    the first is due; `late`: for how long the first has been due. In seconds. Counted up to `MOST_WAITING`.
+    The kinds are `attempt` (a retry), `time` (an ETA), `turn` (an ordering key), `pause`, `worker` (published or
+    running) and `relay` (due but unpublished). `oldest`, `next_in` and `late` are in seconds.
     """
     query = f"""
         SELECT kind, count(*) AS jobs, max(age)::float8 AS oldest, min(due_in)::float8 AS next_in,
@@ -81,7 +76,7 @@ def waits(session: Session, schema: str, service: str, tenants: Tenants) -> Sequ
 
 
 def blocked_keys(session: Session, schema: str, service: str) -> int:
-    """How many ordering keys wait for a dead letter."""
+    """Count the ordering keys that a dead letter blocks."""
     tables = tables_of(schema)
     query = f"""
         SELECT count(DISTINCT p.ordering_key) FROM {tables.order_places.fullname} p
@@ -91,7 +86,7 @@ def blocked_keys(session: Session, schema: str, service: str) -> int:
 
 
 def fences(session: Session, schema: str) -> float:
-    """About how many fences all services of the schema have: PostgreSQL's own estimate, once it has one."""
+    """Estimate the number of fences in the schema from PostgreSQL's statistics, if it has any."""
     table = tables_of(schema).processed_jobs.fullname
     query = f"""
         SELECT CASE WHEN reltuples > 0 THEN reltuples ELSE (
@@ -101,7 +96,7 @@ def fences(session: Session, schema: str) -> float:
 
 
 def unsealed(session: Session, schema: str) -> tuple[int, float]:
-    """How many rows of the audit log no seal covers, counted up to `MOST_COUNTED`, and the age of the oldest."""
+    """Return the number of unsealed audit rows, up to `MOST_COUNTED`, and the age of the oldest."""
     tables = tables_of(schema)
     query = f"""
         SELECT count(*), coalesce(extract(epoch FROM now() - min(at)), 0)::float8 FROM (
@@ -114,7 +109,7 @@ def unsealed(session: Session, schema: str) -> tuple[int, float]:
 
 
 def open_alerts(session: Session, schema: str, service: str) -> Sequence[Row[Any]]:
-    """Open alerts by `kind`, the first word of their subject: `alerts`."""
+    """Count open alerts by `kind`, the first word of their subject."""
     query = f"""
         SELECT split_part(subject, ':', 1) AS kind, count(*) AS alerts FROM {tables_of(schema).alerts.fullname}
         WHERE service = :service AND closed_at IS NULL GROUP BY 1"""

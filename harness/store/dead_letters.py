@@ -1,4 +1,4 @@
-"""Dead letters: each is the evidence of a job that did not succeed, until a person or a replay has settled it."""
+"""Dead letters: the records of failed jobs, open until they are replayed successfully or discarded."""
 
 import json
 import re
@@ -79,19 +79,18 @@ class DeadLetter:
 
     @property
     def has_no_message(self) -> bool:
-        """Is it a next step for which no message could be made? Every other dead letter had a delivery."""
+        """Whether this is a callback that could not be serialized."""
         return not self.deliveries and not self.message.body
 
     @property
     def arrival(self) -> Arrival:
-        """The job as it goes into the inbox again."""
+        """The job in the form that a replay writes to the inbox."""
         return Arrival.of(self)
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """What a list shows of a dead letter. `arguments`: a view of its message. `died_at`: its death, or that of its
-    last replay."""
+    """A dead letter in a listing. `died_at` is the time of its latest failure."""
 
     id: int
     task: str
@@ -119,16 +118,15 @@ class Summary:
 
 @dataclass(frozen=True, slots=True)
 class Argument:
-    """An argument of a job and its value. `positions`: tasks that take it, and where it stands if it has no name."""
+    """A filter on an argument's value. `positions` gives the argument's positional index in each task."""
 
     name: str
     value: Any
     positions: tuple[tuple[str, int], ...] = ()
 
     def term(self, table: Table, service: str) -> ColumnElement[bool]:
-        """The condition for a dead letter whose job has it."""
-        # The ids first, by the index of the arguments: the planner would read the newest dead letters until it has
-        # enough that match, and there may be one in a million.
+        """Build the SQL condition."""
+        # Force the arguments index. The planner would otherwise scan by recency, which is slow for a rare value.
         other = table.alias()
         t: Any = other.c
         found = select(t.id).where(t.service == service, self._matches(t)).scalar_subquery()
@@ -145,10 +143,10 @@ class Argument:
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """Which dead letters: every field that is given must match.
+    """A selection of dead letters. Every given field must match.
 
-    `older` and `newer` are ages in seconds, `since` and `until` times. `error`: a part of the error's type or text.
-    `newest`: none with a higher id. `tenants`: whose rows may be seen at all.
+    `older` and `newer` are ages in seconds. `error` is a substring of the error's type or message. `newest` is the
+    highest ID to include, and `tenants` the caller's scope.
     """
 
     ids: tuple[int, ...] = ()
@@ -256,7 +254,7 @@ class Destination:
 
 
 class DeadLetters:
-    """The SQL of `dead_letters`. A dead letter that closes because of another event has its audit row at once."""
+    """The SQL of `dead_letters`. Closing a dead letter writes its audit row in the same transaction."""
 
     def __init__(self, table: Table, audit: AuditLog) -> None:
         self.table, self.audit = table, audit
@@ -272,10 +270,10 @@ class DeadLetters:
         failures: Sequence[dict[str, Any]],
         payload: Any,
     ) -> int:
-        """Write the dead letter of a job, or have its open one reviewed again after a replay; returns the id.
+        """Create a job's dead letter, or return its open one to review after a failed replay. Return its ID.
 
-        `failures`: those since the job was enqueued or replayed, the last one last. `payload`: a view of the message
-        for people, of JSON's own types; None makes it from the message.
+        `failures` covers the time since the job was sent or replayed, oldest first. `payload` is a JSON view of the
+        message, and is derived from it by default.
         """
         t = self.table
         last = failures[-1]
@@ -307,7 +305,7 @@ class DeadLetters:
         return int(session.execute(upsert.returning(t.c.id)).scalar_one())
 
     def replayed(self, session: Session, letter_ids: Sequence[int], actor: str) -> None:
-        """Note that the jobs of locked dead letters are in the inbox again."""
+        """Mark locked dead letters as replayed."""
         t = self.table
         session.execute(
             update(t)
@@ -324,13 +322,13 @@ class DeadLetters:
         )
 
     def resolve(self, session: Session, key: Key, actor: str, reason: str | None = None) -> int | None:
-        """The job has succeeded: close its open dead letter. Returns the id, None where it had none."""
+        """Close the open dead letter of a job that succeeded. Return its ID, if there was one."""
         t = self.table
         closed = update(t).where(*self._open(key)).values(self._closed("resolved", replay=t.c.replays))
         return self._close(session, closed, Action.resolved, actor, reason)
 
     def discard(self, session: Session, letter_ids: Sequence[int], *, actor: str, reason: str) -> None:
-        """Close locked dead letters for good. The database refuses an empty reason."""
+        """Discard locked dead letters. A constraint rejects an empty reason."""
         t = self.table
         session.execute(
             update(t)
@@ -346,7 +344,7 @@ class DeadLetters:
         )
 
     def surface(self, session: Session, letter_id: int, why: str) -> None:
-        """Leave a locked dead letter to people: the replay sweep skips it from now on."""
+        """Exclude a locked dead letter from automatic replay."""
         t = self.table
         session.execute(update(t).where(t.c.id == letter_id).values(surfaced=why, updated_at=func.now()))
 
@@ -357,10 +355,7 @@ class DeadLetters:
         return session.execute(noted.returning(t.c.id)).scalar()
 
     def rekey(self, session: Session, letter_id: int, consumer: str, actor: str) -> None:
-        """The job goes on under another consumer, and its open dead letter with it.
-
-        Where the job has an open dead letter there already, this one is superseded by it.
-        """
+        """Move an open dead letter to another consumer. An open one that is already there supersedes it."""
         t, other = self.table, self.table.alias()
         existing: Any = (
             select(other.c.id)
@@ -373,14 +368,14 @@ class DeadLetters:
         self._close(session, closed, Action.superseded, actor)
 
     def redirect(self, session: Session, letter_id: int, arrival: Arrival) -> None:
-        """The job of a locked dead letter has another task or queue from now on. Its arguments stay."""
+        """Change the task or queue of a locked dead letter."""
         t = self.table
         names = ("task", "consumer", "queue", "headers")
         values = {name: value for name, value in arrival.columns().items() if name in names}
         session.execute(update(t).where(t.c.id == letter_id).values(values))
 
     def supersede(self, session: Session, letter_id: int, by: int | None, actor: str) -> None:
-        """Close an open dead letter: `by` has taken its place, None where that one had been written before."""
+        """Close an open dead letter as superseded. `by` is its successor's ID, or None if that already existed."""
         t = self.table
         change = update(t).where(t.c.id == letter_id, t.c.resolved_at.is_(None))
         closed = change.values(self._closed("superseded", by=literal(by, BigInteger)))
@@ -395,7 +390,7 @@ class DeadLetters:
         reason: str | None = None,
         **details: Any,
     ) -> None:
-        """Write the audit row of an act on a dead letter. It commits together with the act."""
+        """Write the audit row for an action on a dead letter."""
         self.audit.write(
             session,
             service=letter.service,
@@ -411,7 +406,7 @@ class DeadLetters:
     def all_acted(
         self, session: Session, letter_ids: Sequence[int], actor: str, action: Action, reason: str | None
     ) -> None:
-        """Write the audit rows of the same act on several dead letters, before they are changed."""
+        """Write the audit rows for an action on several dead letters. Call it before changing them."""
         t = self.table.c
         told = (
             literal(actor),
@@ -429,7 +424,7 @@ class DeadLetters:
     def _close(
         self, session: Session, closing: Update, action: Action, actor: str, reason: str | None = None
     ) -> int | None:
-        """Run the statement that closes a dead letter, and write the audit row. Returns the id, None if it was none."""
+        """Run a closing statement and write the audit row. Return the dead letter's ID, if one matched."""
         t = self.table.c
         row = session.execute(closing.returning(t.id, t.service, t.consumer, t.job_id, t.replays)).first()
         if row is None:
@@ -455,7 +450,7 @@ class DeadLetters:
         return None if row is None else self._letter(row)
 
     def open_of(self, session: Session, key: Key, *, younger: float | None = None) -> DeadLetter | None:
-        """The open dead letter of a job; with `younger`, only if its last verdict is less than so many seconds old."""
+        """Return a job's open dead letter, optionally only if it failed within `younger` seconds."""
         t = self.table
         query = select(t).where(*self._open(key))
         if younger is not None:
@@ -464,7 +459,7 @@ class DeadLetters:
         return None if row is None else self._letter(row)
 
     def key_of(self, session: Session, service: str, letter_id: int) -> Key | None:
-        """The job of a dead letter. It is read first, so that the fence can be locked before the dead letter."""
+        """Return a dead letter's job key without locking, so that the fence can be locked first."""
         t = self.table
         query = select(t.c.job_id, t.c.consumer).where(t.c.id == letter_id, t.c.service == service)
         row = session.execute(query).first()
@@ -488,10 +483,7 @@ class DeadLetters:
         before: int | None = None,
         after: int | None = None,
     ) -> list[Summary]:
-        """What a list shows of those that match, newest first.
-
-        `before`: only older ones than this. `after`: only newer ones, and of these the next ones.
-        """
+        """Return a page of matching summaries, newest first. `before` and `after` are ID cursors."""
         t = self.table
         plain = [t.c[name] for name in Summary.__dataclass_fields__ if name not in ("arguments", "died_at")]
         again: Any = literal_column(
@@ -511,9 +503,9 @@ class DeadLetters:
         return found[::-1] if after is not None else found
 
     def newest(self, session: Session, service: str, which: Filter, limit: int) -> list[int]:
-        """The ids of those that match, newest first."""
+        """Return the IDs of matching dead letters, newest first."""
         t = self.table
-        # Ids are in the order of time. By time itself the index ends the search where the filter does.
+        # Ordering by time is equivalent to ordering by ID, and lets the index scan stop at the filter's bound.
         by_time = [t.c.created_at.desc()] if which.newer or which.since else []
         query = select(t.c.id).where(*which.terms(t, service)).order_by(*by_time, t.c.id.desc()).limit(limit)
         return sorted(session.execute(query).scalars(), reverse=True)
@@ -524,7 +516,7 @@ class DeadLetters:
         return [*session.execute(select(t.c.id).where(*which.terms(self.table, service)).order_by(t.c.id)).scalars()]
 
     def chosen(self, session: Session, service: str, which: Filter, limit: int) -> list[tuple[int, int]]:
-        """Those that match, oldest first: the id and how often each was replayed."""
+        """Return the ID and replay count of each matching dead letter, oldest first."""
         t = self.table
         query = select(t.c.id, t.c.replays).where(*which.terms(t, service)).order_by(t.c.id).limit(limit)
         return [(row.id, row.replays) for row in session.execute(query)]
@@ -541,7 +533,7 @@ class DeadLetters:
         return {row[0]: row[1] for row in session.execute(query.order_by(func.count().desc()).limit(limit))}
 
     def conflicts_of(self, session: Session, service: str, job_id: str) -> list[tuple[int, str]]:
-        """The dead letters of messages that came under the id of this job with other content: number and status."""
+        """Return the ID and status of each conflict recorded for a job ID."""
         t = self.table
         mine = (t.c.service == service, t.c.fingerprint == str(Reason.conflict))  # which has an index
         named = t.c.job_id.startswith(f"{job_id}#", autoescape=True)
@@ -549,7 +541,7 @@ class DeadLetters:
         return [(row.id, row.status) for row in session.execute(query)]
 
     def count(self, session: Session, service: str, which: Filter, *, most: int | None = None) -> int:
-        """How many dead letters match. No more than `most` are counted."""
+        """Count matching dead letters, up to `most`."""
         few = select(self.table.c.id).where(*which.terms(self.table, service)).limit(most).subquery()
         return session.execute(select(func.count()).select_from(few)).scalar_one()
 
@@ -570,24 +562,23 @@ class DeadLetters:
         return [*session.execute(query.order_by(t.c.id)).scalars()]
 
     def claim(self, session: Session, service: str, letter_id: int) -> DeadLetter | None:
-        """Take a pending dead letter for one replay sweep, until this transaction ends; None when another one has it.
+        """Claim a pending dead letter for this sweep's transaction. Return None if another sweep has it.
 
-        The claim is an advisory lock, not a lock of the row: nobody may hold a dead letter while waiting for a fence,
-        and a verdict must not wait for a gate.
+        This uses an advisory lock. A row lock would precede the fence's, and make workers wait for the gate.
         """
         t = self.table
         name = func.hashtextextended(f"{t.fullname}:{letter_id}", 0)
         if not session.execute(select(func.pg_try_advisory_xact_lock(name))).scalar_one():
             return None
-        # A statement of its own: it sees what the sweep before this one has committed.
+        # A separate statement, so that it sees the previous sweep's commit.
         letter = self.get(session, service, letter_id)
         pending = letter is not None and letter.status == "pending_review" and letter.surfaced is None
         return letter if pending else None
 
     def unalerted(self, session: Session, service: str, *, after: timedelta, within: timedelta) -> list[DeadLetter]:
-        """Pending dead letters that nobody has been alerted of, though their verdict is older than `after`.
+        """Return unreported pending dead letters aged between `after` and `within`, oldest first.
 
-        Oldest first, none older than `within`. Only one caller at a time gets any, until its transaction ends.
+        Concurrent callers get none until this transaction ends.
         """
         t = self.table
         name = func.hashtextextended(f"{t.fullname}:unalerted:{service}", 0)
@@ -602,10 +593,7 @@ class DeadLetters:
         return [self._letter(row) for row in session.execute(query.order_by(t.c.id).limit(1000))]
 
     def alerted(self, session: Session, letter_id: int) -> None:
-        """Note that the harness's subscribers (log, Sentry, alerts) know of the dead letter.
-
-        Skips a locked one rather than wait for a replay: it may be alerted of twice.
-        """
+        """Mark a dead letter as reported. A locked one is skipped, so it may be reported twice."""
         t = self.table
         free = select(t.c.id).where(t.c.id == letter_id, t.c.alerted_at.is_(None)).with_for_update(skip_locked=True)
         session.execute(update(t).where(t.c.id == free.scalar_subquery()).values(alerted_at=func.clock_timestamp()))

@@ -1,8 +1,4 @@
-"""Heartbeats: when relays, receivers, watch processes and beat of a service were last at work, by the database's clock.
-
-`harness check` and the metrics read them. Their table, `presence`, came with revision 0002; on an older schema none
-are written.
-"""
+"""Heartbeats of relays, receivers, watch processes and beat, for checks and metrics (revision 0002)."""
 
 import logging
 import time
@@ -18,7 +14,7 @@ from harness.db.database import Database
 
 log = logging.getLogger("harness")
 RELAY, BEAT, RECEIVER, WATCH = "relay", "beat", "receiver", "watch"
-#: The fewest seconds between two heartbeats of one process.
+#: Minimum seconds between a process's heartbeats.
 EVERY = 15.0
 #: An older heartbeat is pruned.
 KEPT = timedelta(days=7)
@@ -26,10 +22,9 @@ KEPT = timedelta(days=7)
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """`role`: RELAY, BEAT, RECEIVER or WATCH. `age` in seconds.
+    """A process's latest heartbeat, with its `age` in seconds.
 
-    `name`: a relay's host, the worker of a watch process (or its host, if it runs alone), the task that beat has sent,
-    or a receiver's source and host (see `receiver_of`).
+    `name` is a relay's host, a watch process's worker or host, beat's task, or a `receiver_name`.
     """
 
     role: str
@@ -44,7 +39,7 @@ class Heartbeats:
         self.table = table
 
     def exists(self, session: Session) -> bool:
-        """Does this schema have the table?"""
+        """Return whether the table exists."""
         found = session.scalar(text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.table.fullname})
         return bool(found)
 
@@ -102,6 +97,6 @@ def receiver_name(source: str, host: str) -> str:
 
 
 def receiver_of(name: str) -> tuple[str, str]:
-    """Source and host of such a name. A source's name has no @."""
+    """Split a `receiver_name` into source and host."""
     source, _, host = name.partition("@")
     return source, host

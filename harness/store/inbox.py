@@ -62,11 +62,11 @@ class Arrival:
 
     @classmethod
     def of(cls, stored: Any) -> "Arrival":
-        """The job of an inbox row or a dead letter, whose fields have the same names."""
+        """Build an arrival from an inbox row or a dead letter."""
         return cls(**{name: getattr(stored, name) for name in cls.__dataclass_fields__})
 
     def columns(self) -> dict[str, Any]:
-        """The columns that say who the job is and what its message was."""
+        """Return the column values for the job's identity and message."""
         return {
             "service": self.service,
             "consumer": self.consumer,
@@ -106,7 +106,7 @@ class InboxRow:
     letter_id: int | None
     created_at: datetime
     available_at: datetime
-    #: The number of its consumer's rows in flight is limited. Set only on rows that the relay has leased.
+    #: Whether `max_in_flight` applies. Set only on rows that the relay has leased.
     capped: bool = False
 
     @property
@@ -122,7 +122,7 @@ class InboxRow:
 
     @property
     def arrival(self) -> Arrival:
-        """The job as it went in."""
+        """The job's identity and message."""
         return Arrival.of(self)
 
 
@@ -158,10 +158,10 @@ class Inbox:
         replace: bool = False,
         letter_id: int | None = None,
     ) -> bool:
-        """Put a job in; False when it is there already. `delay` and `lease` in seconds.
+        """Insert a job, or return False if it already has a row. `delay` and `lease` are in seconds.
 
-        `fresh` draws a new generation (after a verdict or a replay); otherwise it is 0. `replace` overwrites the row
-        that an outdated delivery has left; only the holder of the fence may do that.
+        `fresh` assigns a new generation instead of 0. `replace` overwrites a stale delivery's row, and requires holding
+        the fence.
         """
         t = self.table
         new = insert(t).values(
@@ -179,7 +179,7 @@ class Inbox:
         if replace:
             kept = ("id", "consumer", "job_id")
             values: dict[str, Any] = {c.name: new.excluded[c.name] for c in t.c if c.name not in kept}
-            # The job stays the replay of its dead letter, and keeps its position if the new row has none.
+            # Keep the link to the dead letter, and the position unless the new row has one.
             values["letter_id"] = func.coalesce(new.excluded.letter_id, t.c.letter_id)
             for name in ("ordering_key", "sequence"):
                 values[name] = case((new.excluded.sequence.is_(None), t.c[name]), else_=new.excluded[name])
@@ -189,11 +189,11 @@ class Inbox:
         return session.execute(new.returning(t.c.id)).first() is not None
 
     def give_back(self, session: Session, letter_ids: Sequence[int]) -> None:
-        """Put the jobs of dead letters in again, due now, each at its position. They must have no row."""
+        """Insert the jobs of dead letters, due now and at their original positions. They must have no row."""
         t, d, places = self.table, self.order.letters, self.order.places
         names = [name for name in (*Arrival.__dataclass_fields__, *_OF_MESSAGE, "queue") if name != "message"]
         values: dict[str, Any] = {name: d.c[name] for name in names}
-        # Where it was before, also after `harness reorder`.
+        # Restore the original position, as adjusted by the `reorder` command.
         values["sequence"] = case((d.c.sequence.is_not(None), func.coalesce(places.c.sequence, d.c.sequence)))
         values |= {"letter_id": d.c.id, "generation": self._fresh}
         rows = select(*values.values()).select_from(d).outerjoin(places, places.c.letter_id == d.c.id)
@@ -254,11 +254,11 @@ class Inbox:
         return None if row is None else self._row(row)
 
     def count_delivery(self, session: Session, key: Key, generation: int, *, lease: float) -> int | None:
-        """Count a delivery before its attempt; returns the new count, None when the row belongs to another delivery.
+        """Count a delivery before it runs. Return the new count, or None if another delivery owns the row.
 
-        The row is leased for at least `lease` seconds, so that the relay does not send the job while it is running.
-        `dispatches` becomes 1 at least, so that the relay's next delivery is counted when it starts, not when it is
-        sent: otherwise a job could be given up for deliveries that never began.
+        The row is leased for at least `lease` seconds, so that the relay skips the running job. `dispatches` is raised
+        to at least 1, so that the next delivery is counted when it starts. Counting it when it is published could fail
+        a job that never ran.
         """
         t = self.table
         return session.execute(
@@ -273,7 +273,7 @@ class Inbox:
         ).scalar()
 
     def note_loss(self, session: Session, key: Key, failure: dict[str, Any]) -> None:
-        """Note in a counted row how the connection of its last delivery broke: one entry, until the next verdict."""
+        """Record why the last delivery lost its connection, replacing any such entry since the last retry decision."""
         t = self.table
         earlier = case((t.c.failures[-1].has_key("lost"), t.c.failures.op("-")(-1)), else_=t.c.failures)
         entry = func.jsonb_build_object("lost", True, "attempt", t.c.attempts + 1).op("||")(cast(failure, JSONB))
@@ -288,7 +288,7 @@ class Inbox:
         attempts: int,
         failures: Sequence[dict[str, Any]],
     ) -> None:
-        """Let a held row wait `delay` seconds under a new generation."""
+        """Postpone a locked row by `delay` seconds under a new generation."""
         t = self.table
         session.execute(
             update(t)
@@ -313,10 +313,7 @@ class Inbox:
             session.execute(update(self.table).where(self.table.c.id == row.id).values(values))
 
     def mark_claimed(self, session: Session, key: Key, claim: int, *, seconds_left: float) -> None:
-        """Keep the message of a claimed job, with the number `claim` as the row's generation.
-
-        The row is due when the claim's time is over; the delivery that the relay sends then settles what became of it.
-        """
+        """Store `claim` as the row's generation, and make the row due when the claim expires."""
         t = self.table
         session.execute(
             update(t)
@@ -331,9 +328,9 @@ class Inbox:
         )
 
     def put_back(self, session: Session, key: Key, generation: int, *, delay: float) -> bool:
-        """For a delivery that found its job already running: due again in `delay` seconds, the delivery not counted.
+        """Undo the count of a delivery that found its job running, and make the row due in `delay` seconds.
 
-        A locked row is left as it is: its job is running. False when the row belongs to another delivery by now.
+        A locked row is left unchanged. Return False if another delivery owns the row.
         """
         t = self.table
         same = (*self._is(key), t.c.generation == generation)
@@ -350,7 +347,7 @@ class Inbox:
         return session.execute(select(t.c.id).where(*same)).first() is not None
 
     def name_letter(self, session: Session, key: Key, letter_id: int) -> None:
-        """Note that the job is the replay of a dead letter, unless the row names one already."""
+        """Link the row to the dead letter that it replays, unless it is already linked."""
         t = self.table
         session.execute(update(t).where(*self._is(key), t.c.letter_id.is_(None)).values(letter_id=letter_id))
 
@@ -387,7 +384,7 @@ class Inbox:
     def release(
         self, session: Session, rows: Sequence[InboxRow], *, delay: float = 0.0, error: str | None = None
     ) -> None:
-        """Give back rows that could not be published; due again in `delay` seconds."""
+        """Release rows that could not be published, making them due in `delay` seconds."""
         t = self.table
         for row in rows:
             session.execute(
@@ -402,7 +399,7 @@ class Inbox:
             )
 
     def waiting(self, session: Session, service: str) -> int:
-        """How many rows the service has."""
+        """Count the service's rows."""
         t = self.table
         return session.execute(select(func.count()).select_from(t).where(t.c.service == service)).scalar_one()
 
@@ -427,11 +424,10 @@ class Inbox:
         after: PageCursor | None = None,
         messages: bool = False,
     ) -> list[dict[str, Any]]:
-        """What waits and for how long, the next first. For people.
+        """List waiting jobs for operators, soonest first.
 
-        With `messages`, each has its `message`, its correlation id, and its `cursor`: the next page is what comes
-        `after` that. `age` and `due_in` are in seconds, `due_in` below 0 when the row is due already. `leased`: it is
-        with the broker. `claimed`: its handler is running outside of the database, at the latest until `available_at`.
+        `messages` adds each job's message, correlation ID and a `cursor` for `after`. `age` and `due_in` are in
+        seconds, and `due_in` is negative once due. A `claimed` job's claim expires at `available_at`.
         """
         t = self.table
         names = [
@@ -494,10 +490,9 @@ class Inbox:
         task: str | None = None,
         tenants: Tenants = EVERY_ROW,
     ) -> list[Any]:
-        """Let jobs that wait be due at a time, or in so many seconds. Returns `job_id`, `consumer`, `tenant` and
-        `available_at` of each.
+        """Set the due time of waiting jobs. Return each one's `job_id`, `consumer`, `tenant` and `available_at`.
 
-        Those that are at work, or with the broker, stay as they are. A job of an ordered key still waits for its turn.
+        Published and running jobs are skipped. An ordered job still waits for its turn.
         """
         t = self.table
         waits = select(t.c.id).where(
@@ -655,18 +650,18 @@ def _unwrap(value: Any) -> Any:
     return {key: _unwrap(item) for key, item in value.items()}
 
 
-# An operator may replay a next step that is no job of the service. Such a task knows nothing of the inbox and would not
-# remove its row, so the relay removes it once the broker has the message.
+# A callback may not be one of the service's jobs. It would never remove its own inbox row, so the relay does that after
+# publishing it.
 
-#: Part of the consumer's name. A job's own task may be called like this, too: only the row of a replay counts.
+#: Marks such a consumer. A real task may have the same prefix, so the name alone is not enough.
 _MARK = "outside:"
 
 
 def consumer_of(service: str, task: str) -> str:
-    """The consumer of a next step that is no job of `service`."""
+    """Return the consumer name for a callback that is not a job of `service`."""
     return f"{service}/{_MARK}{task}"
 
 
 def is_outside(row: InboxRow) -> bool:
-    """Is it the replay of a next step that is no job of the service?"""
+    """Return whether a row replays a callback that is not one of the service's jobs."""
     return row.letter_id is not None and row.consumer.startswith(f"{row.service}/{_MARK}")

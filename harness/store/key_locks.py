@@ -1,13 +1,11 @@
-"""Which open transactions have put a job into an ordering key. They hold the later jobs of that key, and no others.
+"""Advisory locks that reveal which open transactions have enqueued into an ordering key.
 
-A transaction that enqueues with a key first takes an advisory lock: shared, without waiting, until it ends. Only then
-it draws the job's sequence. The lock's number has two parts: 23 bits of the key's hash, and a number of that same
-sequence (`since`), drawn before the lock. A job is held by the locks of its key with a `since` below its own sequence.
-Whoever has come later does not hold it, so that it waits for few, and not for ever.
+Before drawing a job's sequence value, a transaction takes a shared lock. The lock's number combines 23 bits of the
+key's hash with an earlier value of the same sequence, `since`. A job waits only for locks on its key whose `since` is
+below its own value, so later transactions cannot starve it.
 
-The relay draws a number, reads the locks, and then the rows, in three statements. A transaction that may still commit a
-job below the drawn number has its lock by then, or it has ended, and then its rows are seen. Jobs above that number
-are left for the next look.
+The relay draws a value, reads the locks, then reads the rows, in three statements. Any transaction with a job below
+that value either holds its lock by then or has ended. Jobs above it wait for the next poll.
 """
 
 from dataclasses import dataclass
@@ -18,10 +16,10 @@ from sqlalchemy.orm import Session
 
 from harness.store.ordering import MOST_COUNTED
 
-#: All backends share PostgreSQL's table of locks, which has room for so many of each transaction. One that needs more
-#: takes a lock for all keys of the service. Migration 0006 has the same bound, and the same formula for the locks.
+#: A transaction's share of PostgreSQL's lock table. Beyond it, one lock covers all keys of the service. Migration 0006
+#: uses the same bound and lock numbers.
 _MOST = "current_setting('max_locks_per_transaction')::int"
-#: The bits of a lock's number that are `since`. It may begin anew at 0: half of the range counts as lower.
+#: The mask for `since`. It wraps around, so half of the range counts as lower.
 _SINCE = 2**40 - 1
 #: Every lock of this kind that is held in this database.
 _LOCKS = """
@@ -61,7 +59,7 @@ class KeyLocks:
             )"""
 
     def look(self, service: str) -> str:
-        """SQL, two statements: draw a number, then read the locks. Neither where no job of the service has a key."""
+        """SQL that draws a sequence value and then reads the locks, if the service has any ordered job."""
         return f"""
         SELECT set_config('harness.drawn', CASE WHEN EXISTS (
             SELECT FROM {self.inbox} i WHERE i.service = {service} AND i.sequence IS NOT NULL
@@ -71,7 +69,7 @@ class KeyLocks:
         ) END, true);"""
 
     def is_held(self, row: str) -> str:
-        """SQL after `look`, where `seen_locks` is in WITH: may an open transaction put a job before this row?"""
+        """SQL condition: an open transaction may commit an earlier job. Needs `look`, and `seen_locks` in WITH."""
         # OFFSET 0 has the keys computed once for the row, not once for each lock.
         return (
             f"({row}.sequence > current_setting('harness.drawn')::bigint OR EXISTS ("
@@ -85,8 +83,8 @@ class KeyLocks:
 
     @staticmethod
     def holds(number: str, keys: str, row: str) -> str:
-        """SQL: is it the lock of a transaction that may still put a job before this row, which has these `keys`?"""
-        # The highest key makes a lock's number negative: each part of it is taken out before it is compared.
+        """SQL condition: this lock's transaction may commit a job before the row with these `keys`."""
+        # The highest key makes the lock's number negative, so mask each part before comparing it.
         return (
             f"({number} >> 40 & 16777215 = ANY({keys}) "
             f"AND ({row}.sequence - ({number} & {_SINCE}) & {_SINCE}) < {2**39})"
@@ -132,7 +130,7 @@ class KeyLocks:
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """An open transaction. What this role may not see of it is None."""
+    """An open transaction. Fields that this role may not read are None."""
 
     pid: int | None
     """None for a prepared one."""

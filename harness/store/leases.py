@@ -1,12 +1,11 @@
-"""What the relay sends next: by priority, fairly among jobs and tenants, in order for each ordering key.
+"""Select the rows that the relay publishes next: by priority, fairly, and in order within each key.
 
-The rows of one consumer and tenant are a lane. Within a priority class every lane that has due rows gets the same share
-of a batch, so that no backlog starves another. The statement jumps from lane to lane in `inbox_lanes_idx`: a poll costs
-a few index probes per lane and reads no more rows than it may lease, however many wait.
+The rows of one consumer and tenant form a lane. Within a priority class, each lane with due rows gets an equal share of
+the batch. The query skips from lane to lane in `inbox_lanes_idx`, so its cost does not grow with the backlog.
 
-A due row with a position in an order (see `ordering`) may have to wait for its turn. It is then set aside until the job
-before it has ended, and not read at every poll. A claim whose time is over needs no turn: its handler has run, and only
-the dead letter is missing. In the same way a row is set aside that a pause holds (see `pauses`)."""
+A row that is paused or must wait for its turn is set aside, so that polls do not reread it. An expired claim needs no
+turn, because its handler will not run again.
+"""
 
 import json
 from collections.abc import Mapping
@@ -21,11 +20,11 @@ from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN, Order
 from harness.store.pauses import GOES_ON, PAUSED, Pauses
 from harness.store.tables import DUE, PRIORITY_CLASS, of_row
 
-#: Seconds, give or take a quarter, for which a row is set aside that waits for its turn.
+#: Seconds (±25%) for which a row waiting for its turn is set aside.
 SET_ASIDE = 3600.0
-#: The most seconds between two looks at a row that an open transaction holds up; the first are milliseconds apart.
+#: Maximum seconds between checks of a row that an open transaction holds up.
 LONGEST_HOLD = 2.0
-#: While most rows wait for their turn, a poll reads so many times more rows.
+#: The factor by which a poll reads more rows while most are waiting for their turn.
 DEEP = 10
 PRIORITY_CLASSES = range(10)
 
@@ -40,13 +39,13 @@ class Cursor:
     looked: int = 0
     #: Most of them waited for their turn: read more the next time.
     deep: bool = False
-    #: In how many seconds to look again at a row that an open transaction holds up.
+    #: Seconds until a row held up by an open transaction should be checked again.
     held: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Caps:
-    """The most rows that may be in flight (with the broker or running) by consumer; `default` for all others."""
+    """The maximum published or running rows per consumer, and the `default` for all others."""
 
     of: Mapping[str, int] = field(default_factory=dict)
     default: int | None = None
@@ -55,12 +54,12 @@ class Caps:
         return bool(self.of) or self.default is not None
 
     def holds(self, consumer: str) -> bool:
-        """Is this consumer limited?"""
+        """Return whether a consumer has a limit."""
         return self.default is not None or consumer in self.of
 
 
 class Dispatch:
-    """The one statement that chooses and leases rows. To plan it takes milliseconds, so an index is asked before."""
+    """The statement that selects and leases rows. It is slow to plan, so a cheap index probe runs first."""
 
     def __init__(self, inbox: Table, order: Order, locks: KeyLocks, pauses: Pauses) -> None:
         self.inbox, self.order, self.locks, self.pauses = inbox, order, locks, pauses
@@ -71,7 +70,7 @@ class Dispatch:
         SELECT EXISTS (SELECT 1 FROM {inbox.fullname} i WHERE i.service = :service AND {of_row("i", DUE)} <= now())
         """)
         names = [column.name for column in inbox.c if column.name != "expires_at"]
-        # By what the schema has: an older one has no positions of dead letters, or no pauses.
+        # One variant per schema revision: older ones lack `order_places` or `pauses`.
         self._sql = {
             (blocks, pauses): text(self._statement(names, blocks, pauses))
             for blocks, pauses in ((False, False), (True, False), (True, True))
@@ -219,7 +218,7 @@ class Dispatch:
         return sorted(sent, key=lambda row: (row.ord, row.available_at, row.id))
 
     def _lock_caps(self, session: Session, service: str) -> bool:
-        """Be the only relay of the service that counts what is in flight, until this transaction ends."""
+        """Try to lock the service's in-flight counts for this transaction."""
         name = f"{self.inbox.fullname}:caps:{service}"
         query = text("SELECT pg_try_advisory_xact_lock(hashtextextended(:name, 0))")
         return bool(session.scalar(query, {"name": name}))

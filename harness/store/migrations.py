@@ -35,10 +35,13 @@ log = logging.getLogger("harness")
 
 @dataclass(frozen=True)
 class Patience:
-    """How a migration waits for locks. All times are in seconds.
+    """A migration's lock timeouts, in seconds.
 
-    `lock_timeout`: for one lock. `tries`: how often in all. `pause`, `longest_pause`: between two tries, at random from
-    a range that doubles. `turn`: for another deploy's migration; nothing else waits meanwhile.
+    Attributes:
+        lock_timeout: The wait for each lock.
+        tries: The total number of attempts.
+        pause: The base of the jittered backoff, which doubles up to `longest_pause`.
+        turn: The wait for a concurrent migration.
     """
 
     lock_timeout: float = 3.0
@@ -83,7 +86,7 @@ def downgrade(url: str | Database, schema: str = "core", revision: str = "base",
     """
     config = _config(schema)
     with _engine(url) as engine:
-        what = f"The way down to {revision} of schema {schema!r}"
+        what = f"The downgrade to {revision} of schema {schema!r}"
         _run(engine, what, patience, lambda connection: command.downgrade(_bound(config, connection), revision))
 
 
@@ -139,7 +142,7 @@ def grants(schema: str, role: str) -> list[str]:
 
 @dataclass(frozen=True)
 class Blocker:
-    """A session for whose lock a migration waited. State and times are None where this role may not see them."""
+    """A session that blocked a migration. Fields that this role may not read are None."""
 
     pid: int
     application_name: str | None
@@ -174,10 +177,10 @@ class MigrationBlocked(HarnessError):
 
 
 def _run(engine: Engine, what: str, patience: Patience, migrate: Callable[[Connection], None]) -> None:
-    """Run `migrate` in a transaction; again, after a pause, while a lock can't be had. Raises MigrationBlocked."""
+    """Run `migrate` in a transaction, retrying after lock timeouts. Raises MigrationBlocked."""
 
     def attempt() -> None:
-        # Whatever the database's default: after waiting for another deploy, its migrations must be seen.
+        # Override the default isolation level, so that a concurrent deploy's migrations are visible.
         with engine.execution_options(isolation_level=OWN_ISOLATION).begin() as connection:
             watch.pid = connection.execute(text("SELECT pg_backend_pid()")).scalar_one()
             _take_turn(connection, patience)
@@ -185,7 +188,7 @@ def _run(engine: Engine, what: str, patience: Patience, migrate: Callable[[Conne
 
     def log_attempt(state: tenacity.RetryCallState) -> None:
         number, blockers = state.attempt_number, "; ".join(map(str, watch.blockers))
-        log.warning("%s: try %d of %d: a lock is not to be had: %s", what, number, patience.tries, blockers)
+        log.warning("%s: try %d of %d: could not acquire a lock: %s", what, number, patience.tries, blockers)
 
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception(_in_the_way),
@@ -216,7 +219,7 @@ def _take_turn(connection: Connection, patience: Patience) -> None:
     connection.execute(set_local, {"name": "lock_timeout", "value": str(patience.lock_timeout_ms)})
 
 
-#: lock_not_available, and the codes of a deadlock, in which two sessions that wait for each other may end.
+#: SQLSTATEs of lock timeouts and deadlocks.
 _IN_THE_WAY = ("55P03", *RETRYABLE_SQLSTATES)
 
 
@@ -224,12 +227,12 @@ def _in_the_way(error: BaseException) -> bool:
     return sqlstate(error) in _IN_THE_WAY
 
 
-#: Seconds between two queries of who blocks.
+#: Seconds between queries for blocking sessions.
 _WATCH_EVERY = 0.2
 
 
 class _Watch:
-    """Finds out who blocks the session `pid`, over a connection of its own: afterwards it can't be known."""
+    """Poll for the sessions that block `pid` on a second connection, since they are unknown after the timeout."""
 
     def __init__(self, engine: Engine) -> None:
         self.pid = 0
@@ -294,7 +297,7 @@ def _position(script: ScriptDirectory, known: list[str], connection: Connection,
 
 
 def _upgrade(config: Config, script: ScriptDirectory, revision: str) -> None:
-    """As Alembic's `command.upgrade`, which would read the files of all migrations again, for each of them."""
+    """Upgrade like Alembic's `command.upgrade`, without rereading every migration file at each step."""
     with EnvironmentContext(config, script, fn=lambda current, _: script._upgrade_revs(revision, current)):
         script.run_env()
 

@@ -1,12 +1,9 @@
-"""Order per key: the jobs of one ordering key of a service run one after another, in the order of their positions.
+"""Run the jobs of an ordering key one at a time, by the `sequence` value drawn when each was enqueued.
 
-The position is the row's `sequence`, a number that is drawn when the job is enqueued. So what is enqueued after another
-job's commit comes after it. An open transaction may yet commit an older job of the key; then the next one waits for it,
-see `key_locks`. Jobs without an `ordering_key` have no position.
+A job has its turn when its key has no earlier inbox row, blocking dead letter or running job. See `key_locks` for
+earlier jobs that are still uncommitted.
 
-A job has its turn when no older job of its key is in the inbox, no open dead letter blocks the key, and no other job of
-the key is running. Whoever runs a job of a key holds the key's advisory lock. A job with external effects releases it
-with its claim: from then on its row, leased until the end of the claim, keeps the key busy.
+A running job holds the key's advisory lock. A job with external effects holds the key through its row's lease instead.
 """
 
 import logging
@@ -27,7 +24,7 @@ log = logging.getLogger("harness")
 WAITS_ITS_TURN = "waits for its turn"
 #: The `relay_error` of a row that is the next of its key, while a transaction is open that may commit an older one.
 HELD_BY_TRANSACTION = "held by a transaction that is still open"
-#: Jobs that wait for a dead letter are counted up to here.
+#: Maximum blocked jobs to count per key.
 MOST_COUNTED = 10_000
 #: How many rows of a priority class are read to see whether one is due.
 A_FEW = 20
@@ -43,7 +40,7 @@ class Position:
 
 
 class Turn(StrEnum):
-    """May a delivery run its job now?"""
+    """Whether a delivery may run its job now."""
 
     ours = "ours"
     """Yes: no job is before it, and the key is locked until this transaction ends."""
@@ -64,7 +61,7 @@ class Order:
     def __init__(self, inbox: Table, letters: Table, places: Table, fences: Table) -> None:
         self.inbox, self.letters, self.places, self.fences = inbox, letters, places, fences
         numbers = f"schemaname = '{inbox.schema}' AND sequencename = '{inbox.info['generation'].name}'"
-        #: True of a position from another PostgreSQL server: this one has not drawn it yet.
+        #: Matches positions ahead of this server's sequence, which were copied from another server.
         self._ahead = f"sequence > coalesce((SELECT last_value FROM pg_sequences WHERE {numbers}), 0)"
         same_row = "consumer = %(consumer)s AND job_id = %(job_id)s AND generation = %(generation)s"
         # Two statements in one round trip: the second runs under the lock, and so sees what its last holder committed.
@@ -79,7 +76,7 @@ class Order:
         }
 
     def take_turn(self, session: Session, key: Key, generation: int) -> Turn:
-        """If the row has its turn, lock its ordering key until this transaction ends. Waits for nobody."""
+        """Lock the row's ordering key for this transaction if it has its turn. Never blocks."""
         sql = self._turn[self.has_places(session)]
         parameters = {"consumer": key.consumer, "job_id": key.job_id, "generation": generation}
         found = first_row(session.connection(), sql, parameters)
@@ -112,7 +109,7 @@ class Order:
         return session.scalar(select(t.c.sequence).where(t.c.letter_id == letter_id))
 
     def blocks(self, session: Session, letter_id: int) -> bool:
-        """Does the ordering key wait until this dead letter is closed?"""
+        """Return whether a dead letter blocks its ordering key."""
         if not self.has_places(session):
             return False
         t, d = self.places, self.letters
@@ -123,9 +120,9 @@ class Order:
         )
 
     def forget_positions(self, session: Session, service: str, after: int, limit: int) -> int | None:
-        """Delete those of the next `limit` positions after `after` whose dead letter is closed or gone.
+        """Scan `limit` positions after the dead letter ID `after`, deleting those of closed or pruned dead letters.
 
-        `after` is the id of a dead letter. Returns the last one's, None where there are no more.
+        Return the last ID scanned, or None at the end.
         """
         if not self.has_places(session):
             return None
@@ -179,7 +176,7 @@ class Order:
     def waits_for(
         self, session: Session, service: str, ordering_key: str, tenants: Tenants = EVERY_ROW
     ) -> tuple[str, int | None]:
-        """What the jobs of a key wait for: the id of the oldest one in the inbox, and the blocking dead letter."""
+        """Return the IDs of a key's oldest waiting job and of its blocking dead letter."""
         i = self.inbox.c
         oldest = session.scalar(
             select(i.job_id)
@@ -204,7 +201,7 @@ class Order:
         return oldest or "", session.scalar(letter.order_by(t.c.sequence).limit(1))
 
     def ahead(self, session: Session, service: str) -> int:
-        """How many jobs and dead letters have a position from another PostgreSQL server."""
+        """Count the jobs and dead letters whose positions are ahead of this server's sequence."""
         query = f"""
             SELECT count(*) FROM {self.inbox.fullname}
             WHERE service = :service AND sequence IS NOT NULL AND {self._ahead}"""
@@ -214,10 +211,7 @@ class Order:
         return int(session.scalar(text(query), {"service": service}) or 0)
 
     def renumber(self, session: Session, service: str) -> int:
-        """Move all positions of a service before those that this server gives, without changing their order.
-
-        For tables that were copied from another server. Returns how many jobs and dead letters were changed.
-        """
+        """Renumber positions copied from another server to precede new ones, in order. Return the number changed."""
         tables = {self.inbox: "id", self.places: "letter_id"} if self.has_places(session) else {self.inbox: "id"}
         # Jobs that were enqueued since the copy stay as they are: their positions are higher than the new ones.
         since = f"(SELECT max(created_at) FROM {self.inbox.fullname} WHERE service = :service AND {self._ahead})"
@@ -241,7 +235,7 @@ class Order:
         return int(session.scalar(text(f"WITH new AS ({numbers}), {done} SELECT {total}"), {"service": service}) or 0)
 
     def has_places(self, session: Session) -> bool:
-        """Does this schema have the table `order_places`? Once it has, each connection remembers it."""
+        """Return whether `order_places` exists. A positive result is cached per connection."""
         info = session.connection().info
         if not info.get("order_places"):
             query = text("SELECT to_regclass(:name) IS NOT NULL")
@@ -254,7 +248,7 @@ class Order:
 
     def is_first(self, row: str, blocks: bool) -> str:
         """SQL: no older job of the key is in the inbox, and (with `blocks`) no older dead letter blocks the key."""
-        # Finding the oldest is one probe of the index. Asked whether an older one exists, the planner reads the table.
+        # Finding the oldest row takes one index probe, whereas EXISTS would scan the table.
         sql = (
             f"{row}.id = (SELECT oldest.id FROM {self.inbox.fullname} oldest WHERE oldest.service = {row}.service "
             f"AND oldest.ordering_key = {row}.ordering_key AND oldest.sequence IS NOT NULL "
@@ -270,7 +264,7 @@ class Order:
         return sql
 
     def is_free(self, row: str) -> str:
-        """SQL: no other job of the key is with the broker, running or claimed. Before a replay one may be."""
+        """SQL: no other job of the key is published, running or claimed, as one can be when a replay arrives."""
         return f"NOT EXISTS (SELECT 1 FROM {self._in_flight(row)} AND other.leased_until > now())"
 
     def is_claimed(self, row: str) -> str:
@@ -297,10 +291,10 @@ class Order:
 
 
 class Wake:
-    """When a job of a key has ended: makes the next one due, and notifies the relays.
+    """Make a key's next job due and notify the relays.
 
-    A hint, sent after the commit: a NOTIFY inside a transaction makes commits wait for one another. It may be lost (the
-    process dies, the database is away); then `mend` finds the next job.
+    This runs after the commit, because NOTIFY inside a transaction serializes commits. If it is missed, `mend` finds
+    the job.
     """
 
     def __init__(self, order: Order, schema: str) -> None:
@@ -358,10 +352,9 @@ class Wake:
             log.debug("the relay was not notified (%s): its next poll finds the job", error)
 
     def mend(self, session: Session, service: str, after: str, most: int) -> tuple[str, int]:
-        """Make the next jobs due whose hint was lost, in up to `most` keys after the key `after`.
+        """Repair missed wake-ups in up to `most` keys after `after`, with one index probe per key.
 
-        Returns where to go on ("" for the beginning) and how many jobs it found. Costs one index probe per key, however
-        many jobs the key has.
+        Return the key to continue from ("" to restart) and the number of jobs woken.
         """
         sql = self._mend[self.order.has_places(session)]
         row = session.execute(sql, {"service": service, "after": after, "most": most}).one()
@@ -400,5 +393,5 @@ class Wake:
 
 
 def notify_channel(schema: str) -> str:
-    """The name under which the relays of a schema listen; the payload is the service."""
+    """Return a schema's NOTIFY channel. The payload is the service name."""
     return f"harness_{schema}"[:63]

@@ -1,10 +1,7 @@
-"""Pauses: jobs that must not run for a while, or only so many a second.
+"""Pauses and rate limits for a task, queue, tenant or ordering key (revision 0016).
 
-A pause names a job (task), a queue, a tenant or an ordering key. The relay holds the inbox rows that it is about:
-`harness.store.leases` sets them aside when they are due. When the pause is over, `release` makes them due again, so
-many a second. In the same way a job with a `rate` goes on slowly while its pause lasts.
-
-The table came with revision 0016. On an older schema nothing is paused.
+`harness.store.leases` sets matching inbox rows aside. `release` makes them due again at a limited rate, after the pause
+or, if it has a `rate`, during it.
 """
 
 from __future__ import annotations
@@ -20,16 +17,16 @@ from sqlalchemy import Table, and_, delete, func, literal, or_, select, text, up
 from sqlalchemy.dialects.postgresql import INTERVAL, insert
 from sqlalchemy.orm import Session
 
-#: The `relay_error` of a row that a pause holds, and of one that `release` has let go.
+#: The `relay_error` values of a paused row and of a released one.
 PAUSED, GOES_ON = "paused", "goes on after a pause"
-#: Jobs a second that go on after a pause, unless somebody says otherwise.
+#: The default number of jobs released per second after a pause.
 RATE = 100.0
-#: A pause that is over is kept so long: a relay that has not seen its end yet may still set a row aside.
+#: Retention of an ended pause: a relay that has not seen its end may still set rows aside.
 AFTERWARDS = timedelta(seconds=10)
 
 
 class What(StrEnum):
-    """What can be paused."""
+    """The kinds of target that can be paused."""
 
     job = "job"
     queue = "queue"
@@ -43,7 +40,7 @@ COLUMNS = {What.job: "task", What.queue: "queue", What.tenant: "tenant", What.ke
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """A pause in force. `until`: None: until somebody ends it. `rate`: so many jobs a second go on; None: none."""
+    """An active pause. `until` is None if it is indefinite. `rate` is the jobs per second still allowed, if any."""
 
     what: What
     name: str
@@ -54,11 +51,11 @@ class Pause:
     rate: float | None
 
     def holds(self, row: Mapping[str, Any]) -> bool:
-        """Is it about this inbox row?"""
+        """Return whether the pause applies to an inbox row."""
         return bool(row[COLUMNS[self.what]] == self.name)
 
     def __str__(self) -> str:
-        """Why a job waits."""
+        """Describe the pause as the reason for a job's wait."""
         until = "" if self.until is None else f" until {self.until:%Y-%m-%d %H:%M %Z}"
         how = "paused" if self.rate is None else f"slowed to {self.rate:g} a second"
         return f"{self.what} {self.name} is {how}{until} by {self.actor}: {self.reason}"
@@ -71,7 +68,7 @@ class Pauses:
         self.table, self.inbox = table, inbox
 
     def exists(self, session: Session) -> bool:
-        """May this connection use the table? Once it may, it remembers that."""
+        """Return whether this connection may use the table. A positive result is cached."""
         info = session.connection().info
         if not info.get("pauses"):
             query = text("SELECT coalesce(has_table_privilege(to_regclass(:name), 'UPDATE'), false)")
@@ -90,7 +87,7 @@ class Pauses:
         until: datetime | float | None = None,
         rate: float | None = None,
     ) -> Pause:
-        """Pause something, or change its pause. `until`: a time, or in so many seconds."""
+        """Create or update a pause. `until` is a time, or seconds from now."""
         end: Any = (
             func.now() + literal(timedelta(seconds=until), INTERVAL) if isinstance(until, (int, float)) else until
         )
@@ -100,7 +97,7 @@ class Pauses:
         return self._pause(session.execute(put.returning(*self._columns)).one())
 
     def end(self, session: Session, service: str, what: What, name: str, *, rate: float = RATE) -> Pause | None:
-        """End a pause: what it holds goes on, `rate` jobs a second. None: there is none."""
+        """End a pause, releasing `rate` jobs per second. Return None if there is no such pause."""
         t = self.table
         which = (t.c.service == service, t.c.what == str(what), t.c.name == name, self._in_force)
         found = session.execute(select(*self._columns).where(*which).with_for_update()).first()
@@ -119,10 +116,7 @@ class Pauses:
         return [self._pause(row) for row in session.execute(query)]
 
     def release(self, session: Session, service: str) -> int:
-        """Make rows due that have been held: those of pauses that are over, and of slowed jobs. Returns how many.
-
-        Any number of relays may do this at once: together they keep to the rate.
-        """
+        """Make held rows due, as far as each pause's rate allows across all relays. Return their number."""
         if not self.exists(session):
             return 0
         t, released = self.table, 0
@@ -135,7 +129,7 @@ class Pauses:
             and_(over, t.c.until < func.clock_timestamp() - literal(AFTERWARDS, INTERVAL)).label("forget"),
         ).where(t.c.service == service, or_(t.c.rate.is_not(None), over))
         for row in session.execute(query.order_by(t.c.what, t.c.name).with_for_update(skip_locked=True)).all():
-            # After a time without a relay not all that it would have sent goes at once.
+            # Cap the burst after a period without a relay.
             most = math.floor(min(float(row.seconds) * row.rate, max(5 * row.rate, 1)))
             if most < 1:
                 continue
@@ -166,7 +160,7 @@ class Pauses:
 
     @staticmethod
     def match(pause: str, row: str) -> str:
-        """SQL: `pause` is about the inbox row `row`."""
+        """SQL: `pause` applies to the inbox row `row`."""
         names = ", ".join(f"('{what}', {row}.{column})" for what, column in COLUMNS.items())
         return f"({pause}.what, {pause}.name) IN ({names})"
 

@@ -1,8 +1,4 @@
-"""What was received: a row for each message that a source has taken in, kept after its job is done.
-
-Written only where `harness_keep_received` is set. Its table, `received`, came with revision 0015; on an older schema
-none are written.
-"""
+"""Records of ingested messages, written if `harness_keep_received` is set (revision 0015)."""
 
 import base64
 import json
@@ -25,7 +21,7 @@ ReceivedRow = tuple[str, Key, str, bytes | None, Message | None]
 
 @dataclass(frozen=True, slots=True)
 class ReceivedMessage:
-    """`state`: waiting, done, dead, or None where nobody knows any more. `ended_at`: when it was done or dead."""
+    """An ingested message. `state` is waiting, done, dead, or None if no longer known."""
 
     id: int
     source: str
@@ -91,11 +87,11 @@ class ReceivedMessages:
         """
 
     def asks_for_table(self) -> Statement:
-        """Returns one row, whose `found` says whether this schema has the table."""
+        """Build a query whose `found` column shows whether the table exists."""
         return Statement(self._exists, {"name": self.table.fullname})
 
     def exists(self, session: Session) -> bool:
-        """Does this schema have the table?"""
+        """Return whether the table exists."""
         statement = self.asks_for_table()
         return bool(session.execute(statement.sql, statement.values).scalar())
 
@@ -123,9 +119,9 @@ class ReceivedMessages:
         return [ReceivedMessage(**row._mapping) for row in session.execute(text(self._list), values)]
 
     def settle(self, session: Session, service: str, after: int, limit: int) -> int | None:
-        """Note what became of the next `limit` jobs after the row `after`, before their fences are pruned.
+        """Copy the outcomes of `limit` jobs after row `after`, before their fences are pruned.
 
-        Returns the last one's id, None where there are no more.
+        Return the last row ID, or None at the end.
         """
         values = {"service": service, "after": after, "limit": limit}
         return cast(int | None, session.scalar(text(self._settle), values))

@@ -1,7 +1,6 @@
-"""Which revisions of the tables this release knows, and how a database's revision fits.
+"""The schema revisions that this release knows.
 
-Read from the names of the migrations' files. Every worker asks at its start, and importing Alembic for it would take a
-tenth of that start: `migrations` has what needs Alembic.
+They are read from file names, so that a starting worker need not import Alembic.
 """
 
 from enum import StrEnum
@@ -15,19 +14,19 @@ _PACKAGE = Path(__file__).resolve().parent.parent
 
 
 class SchemaStatus(StrEnum):
-    """How a schema's revision and this release fit together."""
+    """The compatibility of a schema revision with this release."""
 
     MISSING = "missing"
     TOO_OLD = "too_old"
     BEHIND = "behind"
-    """This release works on it: a roll-out is under way."""
+    """Older, but supported during a rollout."""
     UP_TO_DATE = "up_to_date"
     AHEAD = "ahead"
     """A newer release has migrated it."""
 
 
 def status_of(revision: str | None) -> SchemaStatus:
-    """How a schema at `revision` (None: without tables) fits this release."""
+    """Classify a revision. Pass None for a schema without tables."""
     known = revisions()
     if revision is None:
         return SchemaStatus.MISSING
@@ -49,6 +48,6 @@ def newest_revision() -> str:
 
 
 def scripts() -> Path:
-    """Where the migrations are: inside an installed package, beside it in a source tree."""
+    """Return the migrations folder, in an installed package or a source tree."""
     installed = _PACKAGE / "migrations"
     return installed if installed.is_dir() else _PACKAGE.parent / "alembic"

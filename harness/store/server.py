@@ -1,7 +1,4 @@
-"""What `harness check` reads from the PostgreSQL server, and what the server's errors mean.
-
-Everything is read as the workers' role, over one connection, and changes nothing.
-"""
+"""Read the state of PostgreSQL for the checks, as the workers' role, and explain its errors."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -33,12 +30,14 @@ class Setting:
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """`skew`: this machine's clock minus the server's, in seconds, give or take `skew_error`.
+    """The state of the PostgreSQL server.
 
-    `has_remember`: its fences can say how long they are kept.
-    `overdue`: how many inbox rows should have been sent by now; `overdue_by`: the oldest one's delay, in seconds.
-    `pauses`: those in force.
-    `held_keys`: ordering keys that wait for a transaction; `positions_ahead`: jobs with a position of another server.
+    Attributes:
+        skew: This machine's clock minus the server's, in seconds, ± `skew_error`.
+        has_remember: Whether fences can store their retention.
+        overdue: The number of overdue inbox rows. The oldest is `overdue_by` seconds late.
+        held_keys: Ordering keys that wait for an open transaction.
+        positions_ahead: The number of jobs positioned by another server.
     """
 
     version: int
@@ -76,9 +75,9 @@ class Server:
 def read_server(
     database: Database, schema: str, service: str, clock: Callable[[], float] = time.time, *, thorough: bool = False
 ) -> Server:
-    """Read the server; with `thorough` also what stands in the tables. Raises DBAPIError where it can't be reached.
+    """Read the server's state and, if `thorough`, the tables' contents. Raises DBAPIError if it is unreachable.
 
-    Leaves `database` without connections, but with what it has learnt of the server: a worker's processes inherit that.
+    Closes the connections of `database`, but leaves its dialect initialised for forked processes.
     """
     try:
         with database.engine.connect() as connection:
@@ -123,7 +122,7 @@ RIGHTS = {
     "order_places": ("SELECT", "INSERT", "UPDATE", "DELETE"),
     "harness_version": ("SELECT",),
 }
-#: What alerts need besides. A worker starts without these rights.
+#: Additional privileges for alerting. A worker starts without them.
 RIGHTS_OF_ALERTS = (
     "causes", "cause_tenants", "cause_deaths", "dead_letter_changes", "alerts", "alert_deliveries", "alert_mutes",
 )  # fmt: skip
@@ -179,7 +178,7 @@ def _read(connection: Connection, schema: str, service: str, clock: Callable[[],
         role_limit=about["role_limit"],
         database_limit=about["database_limit"],
         settings=settings,
-        # A pooler tells its clients another process id than the server's own.
+        # A pooler reports a process ID that differs from the backend's.
         pooled=connection.connection.driver_connection.info.backend_pid != about["pid"],  # type: ignore[union-attr]
         skew=skew,
         skew_error=skew_error,
@@ -242,9 +241,9 @@ NO_RIGHT = "42501"
 
 
 def explain(error: DBAPIError, where: str, role: str = "ROLE") -> str | None:
-    """What is wrong and what to do, where tables or rights are missing; None for any other error.
+    """Explain an error caused by missing tables or privileges, or return None.
 
-    `where`: schema and URL, without a password.
+    `where` names the schema and the URL, without its password.
     """
     code = code_of(error)
     if code in NOT_MIGRATED:

@@ -61,10 +61,7 @@ class Store:
         return Store(schema)
 
     def with_forms(self, forms: Forms, remember: Callable[[str], float] = lambda task: 0.0) -> "Store":
-        """The same store with an app's `forms`, which tell whether two messages have the same arguments.
-
-        `remember(task)`: for how many seconds the ids of this task are remembered; 0: as usual.
-        """
+        """Return a copy that compares arguments with `forms`, and gets each task's retention from `remember`."""
         store = copy(self)
         store.forms, store.remember = forms, remember
         store.conflicts = copy(self.conflicts)

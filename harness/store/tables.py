@@ -1,6 +1,4 @@
-"""The tables of the harness, and the SQL terms that several chapters share.
-
-The migrations create the same tables; a test compares the two."""
+"""Table definitions and shared SQL expressions. A test checks that the migrations create the same tables."""
 
 import re
 from dataclasses import dataclass
@@ -48,14 +46,13 @@ FENCE_STATES = ("done", "waiting", "dead", "claimed")
 DEAD_LETTER_STATUSES = ("pending_review", "replayed", "discarded")
 #: Dead letters with the same values here have the same cause.
 CAUSE = ("service", "consumer", "reason", "fingerprint")
-#: What is counted of a cause. `pending` are all that wait for a decision; some of them have also failed again after a
-#: replay, or were surfaced.
+#: The counters of a cause. `pending` includes `failed_again` and `surfaced`.
 CAUSE_COUNTS = ("pending", "failed_again", "surfaced", "replaying", "resolved", "discarded")
-#: The rows of the audit log that are few: all but deaths, successes and looks.
+#: Selects operator actions, leaving out the frequent failures, successes and views.
 ACT_OF_PEOPLE = "action NOT IN ('dead_lettered', 'resolved', 'viewed')"
 #: Producers may send any priority; the relay distinguishes ten classes.
 PRIORITY_CLASS = "least(greatest(priority, 0), 9)"
-#: When the relay looks at a row again.
+#: The time at which the relay next considers a row.
 DUE = "coalesce(leased_until, available_at)"
 #: A row with a `relay_error` was not sent: the relay only leaves it alone until `leased_until`.
 IN_FLIGHT = "leased_until IS NOT NULL AND relay_error IS NULL"
@@ -66,13 +63,13 @@ PRUNED_BY = "CASE WHEN state <> 'dead' OR closed THEN split_part(consumer, '/', 
 
 @dataclass(frozen=True, slots=True)
 class Tenants:
-    """Whose rows somebody may see. `names`: only of these tenants; None: of all. `unowned`: also rows without one."""
+    """A tenant scope. `names` is None for all tenants, and `unowned` includes rows without a tenant."""
 
     names: frozenset[str] | None = None
     unowned: bool = True
 
     def terms(self, tenant: ColumnElement[Any]) -> tuple[ColumnElement[bool], ...]:
-        """The condition for a column with the tenant; nothing where every row may be seen."""
+        """Build the conditions for a tenant column. Empty if the scope is unrestricted."""
         if self.names is None:
             return () if self.unowned else (tenant.is_not(None),)
         named = tenant == any_(literal(sorted(self.names), ARRAY(Text)))
@@ -90,7 +87,7 @@ class Tenants:
 
 
 EVERY_ROW = Tenants()
-#: Where a row stands in a list that is ordered by a time: that time, and its id.
+#: A keyset pagination cursor: a row's time and ID.
 PageCursor = tuple[datetime, int]
 
 
@@ -130,7 +127,7 @@ class Tables:
 
 @lru_cache
 def tables_of(schema: str) -> Tables:
-    """The tables of `schema`. Raises ConfigError when that is no plain name."""
+    """Return the tables of `schema`. Raises ConfigError for an invalid name."""
     metadata = MetaData(schema=check_schema_name(schema), naming_convention=NAMING)
     generation = Sequence("inbox_generation", metadata=metadata, schema=schema)
     return Tables(
@@ -244,7 +241,7 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
 
 
 def dead_letters(metadata: MetaData) -> Table:
-    """The evidence of every job that did not succeed."""
+    """The records of failed jobs."""
     table = Table(
         "dead_letters",
         metadata,
@@ -312,7 +309,7 @@ def dead_letters(metadata: MetaData) -> Table:
 
 
 def audit_log(metadata: MetaData) -> Table:
-    """Who did what. Triggers keep it append-only."""
+    """The record of actions. Triggers keep it append-only."""
     table = Table(
         "audit_log",
         metadata,
@@ -349,7 +346,7 @@ def audit_tenants(metadata: MetaData) -> Table:
 
 
 def audit_messages(metadata: MetaData) -> Table:
-    """What the audit log keeps of dead letters. A trigger of `audit_log` writes it."""
+    """Copies of dead letters, written by a trigger on `audit_log`."""
     return Table(
         "audit_messages",
         metadata,
@@ -460,7 +457,7 @@ def maintenance(metadata: MetaData) -> Table:
 
 
 def pauses(metadata: MetaData) -> Table:
-    """Which jobs, queues, tenants and ordering keys wait, and why."""
+    """Paused tasks, queues, tenants and ordering keys."""
     return Table(
         "pauses",
         metadata,
@@ -504,7 +501,7 @@ def order_places(metadata: MetaData) -> Table:
 
 
 def causes(metadata: MetaData) -> Table:
-    """What dead letters have died of: one row for each job, reason and place in the code."""
+    """One row per consumer, reason and fingerprint."""
     return Table(
         "causes",
         metadata,
@@ -520,7 +517,7 @@ def causes(metadata: MetaData) -> Table:
 
 
 def cause_tenants(metadata: MetaData) -> Table:
-    """How many dead letters each cause has, by tenant and state."""
+    """Dead letter counts per cause, tenant and state."""
     return Table(
         "cause_tenants",
         metadata,
@@ -537,7 +534,7 @@ def cause_tenants(metadata: MetaData) -> Table:
 
 
 def cause_deaths(metadata: MetaData) -> Table:
-    """How many jobs died of each cause, by tenant and five minutes."""
+    """Failures per cause, tenant and five minutes."""
     return Table(
         "cause_deaths",
         metadata,
@@ -570,7 +567,7 @@ def dead_letter_changes(metadata: MetaData) -> Table:
 
 
 def alerts(metadata: MetaData) -> Table:
-    """What people are told of: a row from its beginning to its end."""
+    """Open and closed alerts."""
     table = Table(
         "alerts",
         metadata,
@@ -590,7 +587,7 @@ def alerts(metadata: MetaData) -> Table:
 
 
 def alert_deliveries(metadata: MetaData) -> Table:
-    """What each channel is told of an alert, and how far that has come."""
+    """The outbox of alert notifications."""
     table = Table(
         "alert_deliveries",
         metadata,
@@ -615,7 +612,7 @@ def alert_deliveries(metadata: MetaData) -> Table:
 
 
 def alert_mutes(metadata: MetaData) -> Table:
-    """What nobody is told of for a time. Causes have their own columns for that."""
+    """Muted alert subjects. Causes are muted in `causes`."""
     return Table(
         "alert_mutes",
         metadata,
@@ -629,7 +626,7 @@ def alert_mutes(metadata: MetaData) -> Table:
 
 
 def console_tokens(metadata: MetaData) -> Table:
-    """Who may use the console: tokens of people and programs, and their sessions."""
+    """Console tokens and sessions."""
     return Table(
         "console_tokens",
         metadata,
@@ -664,7 +661,7 @@ def console_requests(metadata: MetaData) -> Table:
 
 
 def received(metadata: MetaData) -> Table:
-    """What sources have taken in."""
+    """Messages ingested by sources."""
     table = Table(
         "received",
         metadata,
@@ -717,7 +714,7 @@ def bulk_acts(metadata: MetaData) -> Table:
 
 
 def bulk_dead_letters(metadata: MetaData) -> Table:
-    """The dead letters of each act, as they were when it was confirmed, and what became of them."""
+    """The dead letters selected for each bulk operation, and their results."""
     table = Table(
         "bulk_dead_letters",
         metadata,
@@ -757,7 +754,7 @@ def message_columns() -> list[Column[object]]:
 
 
 def time_column(name: str) -> Column[object]:
-    """A time; by default the transaction's."""
+    """Build a timestamp column that defaults to the transaction's start."""
     return Column(name, DateTime(timezone=True), nullable=False, server_default=text("now()"))
 
 
@@ -793,7 +790,7 @@ def check_schema_name(schema: str) -> str:
 
 
 def of_row(row: str, expression: str) -> str:
-    """DUE or PRIORITY_CLASS for a table that the statement calls `row`."""
+    """Qualify DUE or PRIORITY_CLASS with the table alias `row`."""
     for name in ("leased_until", "available_at", "priority"):
         expression = expression.replace(name, f"{row}.{name}")
     return expression
