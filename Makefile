@@ -21,18 +21,18 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .PHONY: help setup demo demo-webhooks check style types units test compat lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-peers bench-relay bench-scale celery-suite docs docs-serve screenshots
 
-help: ## What can be made
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
+help: ## List the targets
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
 
-setup: $(READY) ## The environment in .venv: the package, its embedded servers, test and lint tools
+setup: $(READY) ## Create .venv with the package, embedded servers and tools
 
-demo: $(READY_FOR_DEMO) ## A real job with duplicates, failures and a killed worker, from nothing; a minute or two
+demo: $(READY_FOR_DEMO) ## Run a worker through duplicates, failures and a killed process (2 min)
 	$(BIN)/python examples/demo.py
 
-demo-webhooks: $(READY_FOR_DEMO) ## Signed webhooks of GitHub, noted once and in order; a dead letter, its replay; seconds
+demo-webhooks: $(READY_FOR_DEMO) ## Ingest signed webhooks in order, then replay a dead letter
 	$(BIN)/python examples/demo_webhooks.py
 
-check: $(READY) ## Style, types, import contracts and unit tests, side by side; under a minute
+check: $(READY) ## Run lint, type checks, import contracts and unit tests
 	@$(MAKE) --no-print-directory -j4 $(if $(filter output-sync,$(.FEATURES)),--output-sync) style types units
 
 style:
@@ -46,17 +46,17 @@ types:
 units:
 	$(BIN)/python -m pytest -q -m unit -n 2 --dist worksteal
 
-test: $(READY) ## Every test, on real PostgreSQL, Redis protocol, RabbitMQ and a browser; the slowest 25 are named
+test: $(READY) ## Run the test suite on real servers
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=25
 
-compat: $(READY) ## Real workers on each supported Celery, SQLAlchemy, Python and PostgreSQL: make compat LANES=lowest SHORT=1
+compat: $(READY) ## Test the supported dependency versions [LANES=lowest] [SHORT=1]
 	$(BIN)/python -m tests.versions $(LANES) $(if $(SHORT),--short)
 
 lock: ## Update constraints.txt after editing pyproject.toml; UPGRADE=1 moves every pin. Needs uv
 	uv pip compile pyproject.toml --quiet --all-extras --universal --python-version 3.11 --no-annotate \
 		--custom-compile-command 'make lock' --output-file constraints.txt $(if $(UPGRADE),--upgrade)
 
-screenshots: $(READY) ## The pictures of Flower, the console and Prometheus in docs/images, written by the tests of their pages
+screenshots: $(READY) ## Regenerate docs/images
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/flower -k redis
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/pages/test_week.py
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/watch/test_end_to_end.py
@@ -68,61 +68,61 @@ bench-peers: $(READY) $(READY_FOR_PEERS) ## Compare with other job queues and a 
 	$(BIN)/python -m benchmarks.peers $(ARGS)
 	$(BIN)/python docs/make/peers.py
 
-bench-relay: $(READY) ## How fast the relay is: latency, rows a second, keys, a million rows; about five minutes a broker
+bench-relay: $(READY) ## Measure the relay's latency and throughput (5 min per broker)
 	$(BIN)/python -m benchmarks.relay --results docs/reference/relay.md
 
 ROWS ?= 10
-bench-scale: $(READY) ## What jobs, relay, prune and lists cost beside 10 million fences; five minutes. ROWS=50 for more
+bench-scale: $(READY) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
 	$(BIN)/python -m benchmarks.scale --rows $(ROWS)
 
-failures: $(READY) ## Every way to lose a job, beside plain Celery, on both brokers; about ten minutes
+failures: $(READY) ## Compare failure scenarios with plain Celery on both brokers
 	$(BIN)/python -m tests.failures
 
-model: $(READY) ## Search the model of the protocol for a broken promise, over all interleavings
+model: $(READY) ## Model-check the delivery protocol
 	$(BIN)/python -m tests.model
 
-crash-sweep: $(READY) ## Every fail point × four faults, on both brokers, with real processes; about a quarter of an hour
+crash-sweep: $(READY) ## Inject faults at every fail point on both brokers
 	$(BIN)/python -m tests.sweep $(if $(ADAPTER),--adapter $(ADAPTER))
 
 COUNT ?= 1000
-failover: $(READY) ## PostgreSQL and broker failovers: make failover RABBITMQ4_PREFIX=DIR [K=sentinel] [COUNT=100]
+failover: $(READY) ## Test PostgreSQL and broker failovers: RABBITMQ4_PREFIX=DIR [K=sentinel] [COUNT=100]
 	$(BIN)/python -m tests.failover --jobs $(COUNT) $(K)
 
 MINUTES ?= 5
-soak: $(READY) ## Load while workers, servers and connections die; then each job is accounted for: make soak MINUTES=5
+soak: $(READY) ## Kill workers and servers under load, then account for every job [MINUTES=5]
 	$(BIN)/python -m tests.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 BROKER ?= rabbitmq
-order: $(READY) ## 20,000 jobs over 200 keys, failures, killed processes: is the order kept? make order BROKER=redis
+order: $(READY) ## Verify the order of 20,000 jobs under failures [BROKER=redis]
 	$(BIN)/python -m tests.order --broker $(BROKER) $(if $(SEED),--seed $(SEED))
 
-sources: $(READY) ## Every kind of source, with kills and cuts: is each message accounted for? About ten minutes
+sources: $(READY) ## Test every kind of source under kills and disconnects (10 min)
 	$(BIN)/python -m tests.compliance
 
-rollout: $(READY) ## The last release on each newer revision of the tables, and this one on each older; some minutes
+rollout: $(READY) ## Test released code on newer schemas, and this code on older ones
 	EVERY_REVISION=1 $(BIN)/python -m pytest tests/migration/test_rollout.py
 
 RACES ?= 2000
-races: $(READY) ## Two copies of a job at one moment, thousands of times, on both brokers: make races RACES=5000
+races: $(READY) ## Race duplicate deliveries on both brokers [RACES=5000]
 	RACES=$(RACES) $(BIN)/python -m pytest tests/worker/test_races.py
 
-fuzz: $(READY) ## The state machine for longer, and 10,000 mutated messages into real workers; about ten minutes
+fuzz: $(READY) ## Run the state machine and send 10,000 mutated messages (10 min)
 	$(BIN)/python -m tests.machine
 	$(BIN)/python -m tests.fuzz
 
-console-e2e: $(READY) ## Each right on each route, made-up requests, a million dead letters, a browser; some minutes
+console-e2e: $(READY) ## Test the console's permissions, inputs and scale
 	$(BIN)/python -m tests.console
 
-watch-e2e: $(READY) ## Storms of dead jobs, a real Prometheus, failing channels, a tampered audit log; some minutes
+watch-e2e: $(READY) ## Test alerts, Prometheus and audit verification end to end
 	$(BIN)/python -m tests.watch
 
-celery-suite: $(READY) ## Celery's own integration suite, plain and with every task a job: make celery-suite K=test_tasks
+celery-suite: $(READY) ## Run Celery's integration suite with plain tasks and with jobs [K=test_tasks]
 	$(BIN)/python -m tests.celery_suite --broker $(BROKER) $(if $(K),-k "$(K)")
 
-docs: $(READY) ## The documentation in site/, strictly and without network
+docs: $(READY) ## Build the documentation in site/
 	$(BIN)/python docs/make/build.py
 
-docs-serve: $(READY) ## The same, served on http://127.0.0.1:8000 until Ctrl-C
+docs-serve: $(READY) ## Serve the documentation on http://127.0.0.1:8000
 	$(BIN)/python docs/make/build.py --serve 8000
 
 # The demo needs the embedded servers alone: what tests, docs and lint need takes longer to install.

@@ -55,7 +55,6 @@ nav:
       - Locks, commits and checkpoints: howto/transactions.md
       - Enqueue a job in your transaction: howto/enqueue.md
       - Arguments and typing: howto/typing.md
-      - Large arguments: howto/attached.md
       - Chains, groups and chords: howto/canvas.md
       - Ordering: howto/ordering.md
       - External effects: howto/external-effects.md
@@ -63,9 +62,7 @@ nav:
       - Test your jobs: howto/testing.md
       - Sources: howto/receive.md
       - Webhooks: howto/receive-webhooks.md
-      - Redis streams: howto/receive-redis-streams.md
-      - Google Pub/Sub: howto/receive-pubsub.md
-      - Broker dead-letter queues: howto/receive-dead-letters.md
+      - Streams, Pub/Sub and broker dead letters: howto/receive-streams.md
   - Operations:
       - Deployment: howto/deploy.md
       - Failover and brokers: howto/failover.md

@@ -68,7 +68,9 @@ class Demo:
         """Send every job, some of them twice."""
         plan = self.plan
         broken = sum(sending.job_id in plan.dead_letters for sending in plan.first)
-        self.view.say(f"{len(plan.first)} jobs, {broken} of them invalid or always failing; {len(plan.replayed)} for " f"{LATE},")
+        self.view.say(
+            f"{len(plan.first)} jobs, {broken} of them invalid or always failing; {len(plan.replayed)} for {LATE},"
+        )
         self.view.say("which has no account yet; one kills its process, three fail twice")
         again = {sending.job_id: 2 for sending in plan.duplicates}
         self.send("deliveries", (copy for s in plan.first for copy in [s] * (1 + again.get(s.job_id, 0))))
