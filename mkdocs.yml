@@ -70,8 +70,7 @@ nav:
       - Runbook: howto/runbook.md
       - Automatic replay: howto/replay.md
       - Pause and cancel: howto/pause.md
-      - Metrics: howto/metrics.md
-      - Flower: howto/flower.md
+      - Monitoring: howto/metrics.md
       - Alerts: howto/alerts.md
       - Console: howto/console.md
       - Console access: howto/console-access.md
