@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from harness.dev.process import ProcessTree
 
@@ -14,18 +15,36 @@ PEERS = ROOT / ".venv-peers" / "bin" / "python"
 IN_PEERS = ("batches",)
 
 
-class Worker:
-    """`celery worker` of one variant, as it runs in production: prefork, INFO log, events."""
+class Spec(NamedTuple):
+    """A worker's configuration. `kind` is one of `benchmarks.apps.KINDS`; 4 is Celery's default prefetch."""
 
-    def __init__(self, variant: str, folder: Path, concurrency: int) -> None:
+    kind: str
+    setup: str = "bare"
+    prefetch: int = 4
+
+    @property
+    def name(self) -> str:
+        return f"{self.kind}_{self.setup}_{self.prefetch}"
+
+
+class Worker:
+    """A prefork `celery worker` that logs at INFO level."""
+
+    def __init__(self, spec: Spec, folder: Path, concurrency: int) -> None:
+        variant = spec.name
         self.variant = variant
         self.node = f"{variant}@bench"
         self.log = folder / f"{variant}.log"
-        python = PEERS if variant in IN_PEERS else Path(sys.executable)
-        command = [str(python), "-m", "celery", "-A", f"benchmarks.apps.{variant}", "worker", "--loglevel=INFO"]
+        python = PEERS if spec.kind in IN_PEERS else Path(sys.executable)
+        command = [str(python), "-m", "celery", "-A", "benchmarks.apps.worker", "worker", "--loglevel=INFO"]
         command += [f"--concurrency={concurrency}", f"--hostname={self.node}", "--without-gossip", "--without-mingle"]
-        # By this name the server knows the connections of the variant.
-        env = os.environ | {"PGAPPNAME": variant}
+        command += [f"--prefetch-multiplier={spec.prefetch}"]
+        env = os.environ | {
+            "PGAPPNAME": variant,
+            "BENCH_NAME": variant,
+            "BENCH_KIND": spec.kind,
+            "BENCH_SETUP": spec.setup,
+        }
         self.process = ProcessTree(command, folder=ROOT, log=self.log, env=env)
 
     def await_ready(self, seconds: float = 60.0) -> None:
@@ -53,6 +72,15 @@ def children(pid: int) -> list[int]:
 def family(pids: Iterable[int]) -> list[int]:
     """These processes and all below them."""
     return [one for pid in pids for one in (pid, *family(children(pid)))]
+
+
+def memory(pids: Iterable[int]) -> float:
+    """Return the total proportional set size of these processes in MiB, or 0 where /proc is missing."""
+    total = 0
+    for pid in pids:
+        with suppress(OSError):
+            total += int(Path(f"/proc/{pid}/smaps_rollup").read_text().partition("\nPss:")[2].split()[0])
+    return total / 1024
 
 
 def used(pids: Iterable[int]) -> float:

@@ -1,86 +1,35 @@
-"""What a run has found, as Markdown and as its last line."""
+"""Render the results as Markdown and as a one-line summary."""
 
 import os
 import platform
+import statistics
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from importlib.metadata import version
-from operator import attrgetter
 from pathlib import Path
 
-from benchmarks.many import measured_pairs
-from benchmarks.pgbench import CLIENTS
-from benchmarks.rounds import Rounds, ratio
-from benchmarks.run import AGAIN, Found
-from benchmarks.stats import Median, median
-from benchmarks.variants import NAMES
+from benchmarks.profiles import PROFILES
+from benchmarks.run import BASELINE, SUBJECT, Comparison, Results
 
-#: What also a busy machine reaches.
-BARS = {"unfenced": 1.2, "handwritten": 1.3}
-#: What the harness is to become: twice as fast as plain Celery, one transaction for many as fast as PostgreSQL commits.
-GOALS = {"unfenced": 2.0, "handwritten": 2.0, "together_vs_pgbench": 0.9, "list_vs_celery_batches": 1.0}
 RESULTS = Path(__file__).with_name("RESULTS.md")
-_PACKAGES = ("celery", "kombu", "sqlalchemy", "psycopg2-binary", "pydantic")
+BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ"}
+_PACKAGES = ("celery", "kombu", "sqlalchemy", "sentry-sdk", "django")
 
 
-def last_line(runs: Sequence[Found], many: Rounds) -> str:
-    ratios = [
-        f"{found.plan.broker}_vs_{base}={found.ratio('harness', base).value:.2f}" for found in runs for base in BARS
-    ]
-    ratios += [f"{name}={ratio(many, *pair).value:.2f}" for name, pair in measured_pairs(many).items()]
+def last_line(runs: Sequence[Results]) -> str:
+    ratios = (
+        f"{run.plan.broker}_{name}={one.ratio.value:.2f}" for run in runs for name, one in run.comparisons.items()
+    )
     return f"bench: {' '.join(ratios)}"
 
 
-def missed(found: Found) -> list[str]:
-    """The bars that the medians, as printed, do not reach, each in words."""
+def missed(run: Results) -> list[str]:
+    """Describe each profile whose median is below its target."""
     return [
-        f"{value:.2f} of the {base} task's throughput on {found.plan.broker}, where at least {bar:.2f} is asked for"
-        for base, bar in BARS.items()
-        if (value := round(found.ratio("harness", base).value, 2)) < bar
+        f"{name} on {run.plan.broker}: {one.ratio.value:.2f}, target {target:.2f}"
+        for name, one in run.comparisons.items()
+        if round(one.ratio.value, 2) < (target := PROFILES[name].target_on(run.plan.broker))
     ]
-
-
-def markdown(runs: Sequence[Found], many: Rounds, loads: tuple[float, float]) -> str:
-    """The page. `runs`: one for each broker. `loads`: the machine's load before and after them."""
-    found = runs[-1]
-    plan = found.plan
-    return f"""# What a job costs, measured
-
-Written by `make bench`, {datetime.now(UTC):%Y-%m-%d %H:%M} UTC.
-[How it is measured, and how to read it](../docs/explanation/performance.md).
-
-- Machine: {machine()}; load {loads[0]:.1f} before the run, {loads[1]:.1f} after it.
-- Python {platform.python_version()}, PostgreSQL {found.server} (fsync, synchronous_commit and full_page_writes on),
-  {" and ".join(_broker(one.plan.broker) for one in runs)};
-  {", ".join(f"{name} {version(name)}" for name in _PACKAGES)}.
-- Prefork workers of {plan.concurrency} processes; {plan.rounds} rounds of {plan.jobs} jobs for each variant, in turn.
-
-Medians of {plan.rounds} rounds. In brackets: the order-statistic interval that holds the true median with a probability
-of {found.ratio("harness", "unfenced").coverage:.0%}. Processor time is that of the round's median, the server's that of
-its sessions, and WAL the median of the rounds.
-
-{"".join(map(_of_broker, runs))}
-{_many(many, _broker(runs[0].plan.broker).partition(" ")[0])}
-## What the harness adds, by part
-
-Microseconds of processor time, the lowest of several batches, each part alone in one process.
-
-{_parts(found)}
-"""
-
-
-def _of_broker(found: Found) -> str:
-    return f"""## With {_broker(found.plan.broker).partition(" ")[0]}
-
-{_throughput(found)}
-
-{_ratios(found)}
-
-{_verdict(found)}
-
-{_per_job(found)}
-
-"""
 
 
 def machine() -> str:
@@ -88,88 +37,63 @@ def machine() -> str:
     return f"{os.cpu_count()} cores ({platform.machine()}), {memory:.0f} GiB of memory, {platform.system()}"
 
 
-def _broker(name: str) -> str:
-    return "Valkey (append-only file, fsync once a second)" if name == "redis" else "RabbitMQ (classic queues)"
+def markdown(runs: Sequence[Results], load: float) -> str:
+    """Return the results page. `load` is the machine's load average before the run."""
+    plan = runs[0].plan
+    rows = [[PROFILES[name].title, *(str(run.comparisons[name].ratio) for run in runs)] for name in plan.profiles]
+    return f"""# Benchmark results
+
+Written by `make bench` on {datetime.now(UTC):%Y-%m-%d}. See [the method](README.md).
+
+- {machine()}; load {load:.1f} before the run.
+- Python {platform.python_version()}, PostgreSQL {runs[0].server},
+  {", ".join(f"{name} {version(name)}" for name in _PACKAGES)}.
+- `--concurrency {plan.concurrency} --rounds {plan.rounds} --jobs {plan.jobs}`.
+
+## Throughput
+
+Relative to a plain Celery task with the same configuration, at its best prefetch multiplier of
+{", ".join(map(str, plan.prefetches))}. *Production* is Sentry, task events, Redis results, prerun and postrun receivers
+and `max_tasks_per_child=10000`. *Bare* has none of these. The brackets contain the true median with a probability of
+{runs[0].comparisons[plan.profiles[0]].ratio.coverage:.0%}.
+
+{_table(["profile", *(BROKERS[run.plan.broker] for run in runs)], rows)}
+{"".join(map(_details, runs))}"""
 
 
-def _table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
-    head = list(head)
-    lines = [head, ["---"] * len(head), *rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-
-
-def _throughput(found: Found) -> str:
-    rows = [[name, _rate(found.of(name, attrgetter("rate")))] for name in (*NAMES, AGAIN)]
-    return _table(("variant", "jobs per second"), rows)
-
-
-def _rate(value: Median) -> str:
-    return f"{value.value:.0f} [{value.low:.0f}, {value.high:.0f}]"
-
-
-def _ratios(found: Found) -> str:
-    pairs = [
-        ("harness", "unfenced", f"{BARS['unfenced']}, goal {GOALS['unfenced']}"),
-        ("harness", "handwritten", f"{BARS['handwritten']}, goal {GOALS['handwritten']}"),
-        ("handwritten", "unfenced", ""),
-        (AGAIN, "unfenced", "the noise: equal things"),
+def _details(run: Results) -> str:
+    head = ("profile", "baseline prefetch", "jobs/s", "parent µs", "children µs", "PostgreSQL µs", "WAL bytes")
+    parts = [
+        f"\n## {BROKERS[run.plan.broker]}",
+        "Medians, harness / baseline. CPU time and WAL are per job.",
+        _table(head, ([name, str(one.prefetch or ""), *_costs(one)] for name, one in run.comparisons.items())),
     ]
-    rows = [
-        [f"{one} / {base}", str(found.ratio(one, base)), bar, str(found.thrift(one, base))] for one, base, bar in pairs
-    ]
-    return _table(("paired ratio", "throughput", "bar", "jobs per second of processor time"), rows)
-
-
-def _verdict(found: Found) -> str:
-    lines = [f"Missed: {text}." for text in missed(found)] or ["Both bars are reached."]
-    short = [base for base in BARS if round(found.ratio("harness", base).value, 2) < GOALS[base]]
-    lines += [f"The goal against {base} is not reached." for base in short]
-    return " ".join(lines)
-
-
-def _many(many: Rounds, broker: str) -> str:
-    rates = [[name, _rate(median([found[name].rate for found in many]))] for name in many[0]]
-    rows = []
-    for name, (one, base) in measured_pairs(many).items():
-        value = ratio(many, one, base)
-        reached = "reached" if round(value.value, 2) >= GOALS[name] else "not reached"
-        rows.append([f"{one} / {base}", str(value), f"{GOALS[name]}: {reached}"])
-    return f"""## Many jobs in one transaction
-
-With {broker}. *together*: `together=100`. *pgbench*: `pgbench -c {CLIENTS}` of one job's statements, each time with a
-COMMIT; no broker, no Python. *lists*: a handler that takes a `Batch`. *batches*: the same with celery-batches.
-
-{_table(("variant", "jobs per second"), rates)}
-
-{_table(("paired ratio", "throughput", "goal"), rows)}
-
-"""
-
-
-def _per_job(found: Found) -> str:
-    rows = []
-    for name in NAMES:
-        traffic, latency = found.traffic[name], found.latency[name]
-        rows.append(
+    if run.footprints:
+        rows = [
             [
                 name,
-                f"{traffic.round_trips:g}",
-                f"{traffic.statements:g}",
-                f"{found.of(name, attrgetter('wal')).value:.0f}",
-                f"{latency.p50 * 1e3:.1f} / {latency.p99 * 1e3:.1f}",
-                *(f"{found.of(name, attrgetter(what)).value * 1e6:.0f}" for what in ("parent", "children", "server")),
+                f"{one.memory:.0f}",
+                str(one.connections),
+                f"{one.latency.p50 * 1e3:.1f} / {one.latency.p99 * 1e3:.1f}",
+                f"{one.traffic.round_trips:g}",
             ]
+            for name, one in run.footprints.items()
+        ]
+        columns = ("idle bare worker", "PSS MiB", "connections", "send to commit, p50 / p99 ms", "round trips per job")
+        parts.append(_table(columns, rows))
+    if run.sending:
+        parts.append(_table(("producer", "time ratio"), ([name, str(value)] for name, value in run.sending.items())))
+    return "\n\n".join(parts) + "\n"
+
+
+def _costs(comparison: Comparison) -> Iterable[str]:
+    for field, scale in (("rate", 1), ("parent", 1e6), ("children", 1e6), ("server", 1e6), ("wal", 1)):
+        values = (
+            statistics.median(getattr(samples[role], field) for samples in comparison.rounds)
+            for role in (SUBJECT, BASELINE)
         )
-    head = ("variant", "round trips", "statements", "WAL bytes", "enqueue to commit p50 / p99, ms")
-    return _table((*head, "parent µs", "children µs", "server µs"), rows)
+        yield " / ".join(f"{value * scale:.0f}" if value else "-" for value in values)
 
 
-def _parts(found: Found) -> str:
-    if found.profile is None:
-        return "Not measured."
-    rows = [[part.name, part.process, f"{part.microseconds:.0f}"] for part in found.profile.parts]
-    child = found.profile.child
-    whole = ", ".join(f"{name} {child[name]:.0f}" for name in NAMES)
-    return (
-        f"{_table(('part', 'process', 'µs'), rows)}\n\nA whole delivery in the child, with Celery's own part: {whole}."
-    )
+def _table(head: Sequence[str], rows: Iterable[Iterable[str]]) -> str:
+    return "\n".join(f"| {' | '.join(line)} |" for line in (head, ["---"] * len(head), *rows))

@@ -1,41 +1,40 @@
-"""Rounds: everybody in turn, in an order that changes. What the machine does in one round, it does to all."""
+"""Paired rounds: contenders run in rotating order, and ratios are taken within a round."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from benchmarks.stats import Median, median
-from benchmarks.variants import Contender, Sample
+from benchmarks.variants import Contender, Sample, Variant
 
-Progress = Callable[[str, float], None]
-"""Told what is done now, and which share of the whole is behind."""
+Progress = Callable[[str], None]
+#: One sample per name for each round.
 Rounds = list[dict[str, Sample]]
-"""One sample for each name, round by round."""
 
 
 @dataclass(frozen=True)
 class Turn:
-    """One place in each round: `who` works off so many jobs."""
+    """One contender's place in each round."""
 
     name: str
-    who: Contender
+    contender: Contender
     jobs: int
 
 
-def in_turn(turns: Sequence[Turn], rounds: int, told: Progress) -> Rounds:
-    """Measure so many rounds. One more to warm up, with a quarter of the jobs, does not count."""
-    found = []
-    for number in range(rounds + 1):
-        first = number % len(turns)
-        samples = {}
-        for place, turn in enumerate([*turns[first:], *turns[:first]]):
-            title = f"round {number} of {rounds}: {turn.name}" if number else f"warming up: {turn.name}"
-            told(title, (number + place / len(turns)) / (rounds + 1))
-            samples[turn.name] = turn.who.work_off(turn.jobs if number else max(turn.jobs // 4, 50))
-        if number:
-            found.append(samples)
-    return found
+def in_turn(turns: Sequence[Turn], rounds: int) -> Rounds:
+    """Warm each contender up, then measure the rounds."""
+    for turn in turns:
+        turn.contender.work_off(max(turn.jobs // 10, 20))
+    orders = ([*turns[n % len(turns) :], *turns[: n % len(turns)]] for n in range(rounds))
+    return [{turn.name: turn.contender.work_off(turn.jobs) for turn in order} for order in orders]
+
+
+def fastest(variants: Sequence[Variant], jobs: int) -> Variant:
+    """Return the variant with the highest throughput in a shorter trial round."""
+    if len(variants) == 1:
+        return variants[0]
+    return max(variants, key=lambda variant: variant.work_off(max(jobs * 2 // 5, 20)).rate)
 
 
 def ratio(rounds: Rounds, name: str, base: str) -> Median:
-    """The median of the paired ratios of the throughput."""
-    return median([found[name].rate / found[base].rate for found in rounds])
+    """Return the median of the paired throughput ratios."""
+    return median([samples[name].rate / samples[base].rate for samples in rounds])

@@ -1,68 +1,110 @@
-"""One run: servers, workers, rounds in turn, single jobs, statements, parts."""
+"""Measure the chosen profiles on one broker."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import groupby
 
-from benchmarks import traffic
-from benchmarks.parts import Profile, profile
-from benchmarks.rounds import Progress, Rounds, Turn, in_turn, ratio
-from benchmarks.servers import prepared
-from benchmarks.stats import Median, median
+from benchmarks import sending, traffic
+from benchmarks.pgbench import Pgbench
+from benchmarks.processes import Spec, family, memory
+from benchmarks.profiles import PROFILES, Profile
+from benchmarks.rounds import Progress, Rounds, Turn, fastest, in_turn, ratio
+from benchmarks.servers import Stage, prepared
+from benchmarks.stats import Median
 from benchmarks.traffic import Traffic
-from benchmarks.variants import NAMES, Latency, Sample, latencies, waiting
+from benchmarks.variants import PREFETCHES, Contender, Latency, Variant, candidates, latencies, waiting
 
-#: The unfenced worker measured once more in each round: how far two equal things differ is the noise of the run.
-AGAIN = "unfenced again"
+SUBJECT, BASELINE = "harness", "baseline"
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How much is measured. `interval`: seconds between two single jobs. `batches`: of each part."""
+    """The size of a run. `singles` is the number of jobs sent one at a time to an idle worker."""
 
     broker: str = "redis"
-    rounds: int = 7
-    jobs: int = 1200
-    singles: int = 300
-    interval: float = 0.01
-    batches: int = 12
+    profiles: tuple[str, ...] = tuple(PROFILES)
+    rounds: int = 3
+    jobs: int = 1000
+    singles: int = 100
     concurrency: int = 2
+    prefetches: tuple[int, ...] = PREFETCHES
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The rounds of one profile, and the baseline's best prefetch multiplier."""
+
+    rounds: Rounds
+    prefetch: int | None
+
+    @property
+    def ratio(self) -> Median:
+        return ratio(self.rounds, SUBJECT, BASELINE)
+
+
+@dataclass(frozen=True)
+class Footprint:
+    """An idle worker that has run jobs. `memory` is the PSS of all its processes, in MiB."""
+
+    memory: float
+    connections: int
+    latency: Latency
+    traffic: Traffic
 
 
 @dataclass
-class Found:
-    """What a run has measured; `rounds` holds one sample per variant for each round."""
+class Results:
+    """Everything measured on one broker."""
 
     plan: Plan
     server: str = ""
-    rounds: Rounds = field(default_factory=list)
-    latency: dict[str, Latency] = field(default_factory=dict)
-    traffic: dict[str, Traffic] = field(default_factory=dict)
-    profile: Profile | None = None
-
-    def ratio(self, variant: str, base: str) -> Median:
-        """The median of the paired ratios of the throughput."""
-        return ratio(self.rounds, variant, base)
-
-    def thrift(self, variant: str, base: str) -> Median:
-        """The same of the jobs per second of processor time."""
-        return median([found[base].processor / found[variant].processor for found in self.rounds])
-
-    def of(self, variant: str, what: Callable[[Sample], float]) -> Median:
-        return median([what(found[variant]) for found in self.rounds])
+    comparisons: dict[str, Comparison] = field(default_factory=dict)
+    footprints: dict[str, Footprint] = field(default_factory=dict)
+    sending: dict[str, Median] = field(default_factory=dict)
 
 
-def run(plan: Plan, progress: Progress) -> Found:
-    """Measure by `plan`; takes a few minutes. Everything that was started has ended when it returns or raises."""
-    found = Found(plan)
-    progress("starting the servers and workers", 0.0)
-    with prepared(plan.broker) as stage, waiting(NAMES, stage, plan.concurrency) as made:
-        found.server = str(stage.sql.value("SHOW server_version"))
-        turns = [Turn(variant.name, variant, plan.jobs) for variant in made]
-        turns.insert(2, Turn(AGAIN, made[0], plan.jobs))
-        found.rounds = in_turn(turns, plan.rounds, lambda what, share: progress(what, 0.05 + 0.8 * share))
-        found.traffic = traffic.count(made, stage.postgres, stage.sql)
-        progress("single jobs", 0.85)
-        found.latency = latencies(made, plan.singles, plan.interval)
-        progress("the parts", 0.93)
-        found.profile = profile({variant.name: variant.app for variant in made}, plan.batches)
-    return found
+def run(plan: Plan, progress: Progress) -> Results:
+    """Run the plan. All servers and workers are stopped before this returns or raises."""
+    results = Results(plan)
+    with prepared(plan.broker) as stage:
+        results.server = str(stage.sql.value("SHOW server_version"))
+        for (setup, kind), names in groupby(
+            plan.profiles, lambda name: (PROFILES[name].setup, PROFILES[name].baseline)
+        ):
+            profiles = {name: PROFILES[name] for name in names}
+            baselines = [] if kind == "pgbench" else candidates(kind, setup, plan.prefetches)
+            specs = dict.fromkeys([*baselines, *(Spec(profile.kind, setup) for profile in profiles.values())])
+            with waiting(specs, stage, plan.concurrency) as variants:
+                workers = dict(zip(specs, variants, strict=True))
+                for name, profile in profiles.items():
+                    subject, others = workers[Spec(profile.kind, setup)], [workers[spec] for spec in baselines]
+                    results.comparisons[name] = _compare(plan, stage, profile, subject, others)
+                    progress(f"{plan.broker} {name}: {results.comparisons[name].ratio}")
+                    if name == "bare":
+                        results.footprints = _footprints(plan, stage, {BASELINE: others[0], SUBJECT: subject})
+        if "enqueue" in plan.profiles:
+            results.sending = sending.measure(plan.broker, plan.singles)
+    return results
+
+
+def _compare(plan: Plan, stage: Stage, profile: Profile, subject: Variant, baselines: list[Variant]) -> Comparison:
+    jobs = max(20, round(plan.jobs * profile.size / 5) * 5)
+    subject.workload = profile.workload
+    for variant in baselines:
+        variant.workload = "delay" if profile.workload == "enqueue" else profile.workload
+    best = fastest(baselines, jobs) if baselines else None
+    baseline: Contender = best or Pgbench(stage)
+    try:
+        rounds = in_turn([Turn(SUBJECT, subject, jobs), Turn(BASELINE, baseline, jobs)], plan.rounds)
+    finally:
+        if isinstance(baseline, Pgbench):
+            baseline.stop()
+    return Comparison(rounds, best.spec.prefetch if best else None)
+
+
+def _footprints(plan: Plan, stage: Stage, variants: dict[str, Variant]) -> dict[str, Footprint]:
+    counted = traffic.count([*variants.values()], stage.postgres, stage.sql)
+    timed = latencies([*variants.values()], plan.singles, interval=0.01)
+    return {
+        role: Footprint(memory(family(one.pids())), len(one.backends()), timed[one.name], counted[one.name])
+        for role, one in variants.items()
+    }

@@ -51,8 +51,13 @@ def prepared(broker: str) -> Iterator[Stage]:
     with (
         tempfile.TemporaryDirectory(prefix="harness-bench-") as name,
         started(Path(name), broker) as (postgres, queue),
+        Valkey(Path(name) / "results", fsync=False) as results,
     ):
-        os.environ |= {"HARNESS_DATABASE_URL": postgres.url, "CELERY_BROKER_URL": queue.url}
+        os.environ |= {
+            "HARNESS_DATABASE_URL": postgres.url,
+            "CELERY_BROKER_URL": queue.url,
+            "BENCH_RESULTS_URL": results.url,
+        }
         upgrade(postgres.url)
         with closing(Sql(postgres.url)) as sql:
             sql.rows(TABLES)

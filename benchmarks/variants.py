@@ -1,6 +1,5 @@
-"""Who is measured: a producer, a worker, and what the server says of its jobs."""
+"""The contenders: each has a producer and a worker, and is timed by PostgreSQL's commit timestamps."""
 
-import importlib
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
@@ -10,15 +9,25 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from benchmarks.processes import Worker, family, used
+from celery import chain
+from sqlalchemy.orm import Session
+
+from benchmarks.apps import install
+from benchmarks.apps.common import CREDITS, create_app
+from benchmarks.apps.ledger import new_engine
+from benchmarks.processes import Spec, Worker, family, used
 from benchmarks.servers import Stage
 from benchmarks.stats import quantile
 from harness.dev.process import end_of
+from harness.runtime import Runtime
 
-NAMES = ("unfenced", "handwritten", "harness")
+#: The prefetch multipliers that a plain Celery baseline is tried with.
+PREFETCHES = (1, 4, 64)
+#: Kinds whose producer uses another kind's tasks. The messages are the same.
+PRODUCERS = {"batches": "unfenced", "django_task": "unfenced", "django_job": "harness"}
 #: At the start and the end of a backlog not all processes are at work: that much of it, at each end, does not count.
 EDGE = 0.05
-PATIENCE = 120.0
+TIMEOUT = 120.0
 #: How often a worker is told the same, if it doesn't answer.
 ASKED = 12
 #: Threads that send a backlog.
@@ -95,24 +104,24 @@ class Contender(ABC):
         )
 
     def await_effects(self, jobs: int) -> None:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         while (done := self.sql.value("SELECT count(*) FROM bench.ledger")) < jobs:
             if time.monotonic() > deadline:
-                raise RuntimeError(f"{self.name}: {done} of {jobs} jobs after {PATIENCE:g} s{end_of(self.log)}")
+                raise RuntimeError(f"{self.name}: {done} of {jobs} jobs after {TIMEOUT:g} s{end_of(self.log)}")
             time.sleep(0.05)
 
 
 class Variant(Contender):
     """A Celery worker that waits, and the means to give it work."""
 
-    def __init__(self, name: str, stage: Stage, concurrency: int) -> None:
-        super().__init__(name, stage)
-        # Anew for each run: it has another broker.
-        module = importlib.reload(importlib.import_module(f"benchmarks.apps.{name}"))
-        self.app, self._module = module.app, module
-        #: Sends one job; takes account_id, points and sent.
-        self.delay: Callable[..., object] = getattr(module, "delay", module.credit.delay)
-        self._start = partial(Worker, name, stage.folder, concurrency)
+    def __init__(self, spec: Spec, stage: Stage, concurrency: int) -> None:
+        super().__init__(spec.name, stage)
+        self.spec, self.workload = spec, "delay"
+        self.app = create_app(spec.name)
+        install(PRODUCERS.get(spec.kind, spec.kind), self.app)
+        self._engine = new_engine()
+        self._outbox = Session(self._engine)
+        self._start = partial(Worker, spec, stage.folder, concurrency)
         self.worker = self._start()
 
     def restart(self) -> None:
@@ -122,49 +131,80 @@ class Variant(Contender):
 
     def stop(self) -> None:
         self.worker.stop()
+        self._outbox.close()
+        self._engine.dispose()
+
+    def delay(self, name: str = CREDITS[0], **values: Any) -> None:
+        """Send one job."""
+        if self.spec.kind == "lists":
+            self.app.tasks[name].delay(values)
+        else:
+            self.app.tasks[name].delay(**values)
 
     def accident(self, kind: str, number: int) -> None:
         """Send a job that meets an accident: see `benchmarks.apps.accidents`."""
-        delay = getattr(self._module, "delay_accident", None) or self._module.accident.delay
-        delay(kind=kind, number=number)
+        self.delay("bench.accident", kind=kind, number=number)
 
     def send(self, jobs: int) -> None:
-        # Side by side, for a harness app waits until RabbitMQ has confirmed a message: thousands of round trips.
-        with ThreadPoolExecutor(SENDERS) as threads:
-            for _ in threads.map(lambda _: self.delay(account_id=7, points=50, sent=time.time()), range(jobs)):
-                pass
+        task = self.app.tasks[CREDITS[0]]
+        values: dict[str, Any] = {"account_id": 7, "points": 50, "sent": time.time()}
+        if self.workload == "enqueue":  # committed by `consume`, so that the relay's work is measured too
+            harness: Any = Runtime.of(self.app)
+            for _ in range(jobs):
+                harness.enqueue(self._outbox, task, **values)
+            return
+        senders: dict[str, Callable[[int], object]] = {
+            "delay": lambda _: self.delay(**values),
+            "slow": lambda _: self.delay(**values, pause=0.02),
+            "types": lambda number: self.delay(CREDITS[number % len(CREDITS)], **values),
+            "chains": lambda first: chain([task.si(**values) for _ in range(min(5, jobs - first))]).delay(),
+        }
+        # Threads overlap the waits for RabbitMQ's publisher confirms.
+        with ThreadPoolExecutor(SENDERS if self.app.conf.broker_url.startswith("amqp") else 1) as threads:
+            list(threads.map(senders[self.workload], range(0, jobs, 5 if self.workload == "chains" else 1)))
 
     def consume(self, on: bool) -> None:
         """Have the worker take messages, or stop it."""
         verb = self.app.control.add_consumer if on else self.app.control.cancel_consumer
         # A worker that has just started may miss a command: it says "ready" before it listens for them on Redis.
         for _ in range(ASKED):
-            answers = verb(self.app.conf.task_default_queue, destination=[self.worker.node], reply=True, timeout=5)
+            answers = verb(self.app.conf.task_default_queue, destination=[self.worker.node], reply=True, timeout=2)
             if answers and "ok" in answers[0][self.worker.node]:
+                self._outbox.commit()
                 return
         raise RuntimeError(f"the {self.name} worker did not answer: {answers}")
 
     def pids(self) -> list[int]:
         return [self.worker.process.pid]
 
+    def backends(self) -> list[int]:
+        """Return the process IDs of the worker's PostgreSQL sessions."""
+        rows = self.sql.rows("SELECT pid FROM pg_stat_activity WHERE application_name = %s", self.name)
+        return [pid for (pid,) in rows]
+
     def usage(self) -> tuple[float, float, float]:
-        backends = self.sql.rows("SELECT pid FROM pg_stat_activity WHERE application_name = %s", self.name)
-        worker = self.worker
-        return used([worker.process.pid]), used(worker.children()), used(pid for (pid,) in backends)
+        return used([self.worker.process.pid]), used(self.worker.children()), used(self.backends())
+
+
+def candidates(kind: str, setup: str = "bare", prefetches: Iterable[int] = PREFETCHES) -> list[Spec]:
+    """Return the configurations to try for a baseline. celery-batches needs enough messages to fill its lists."""
+    return [Spec(kind, setup, prefetch) for prefetch in ([200] if kind == "batches" else prefetches)]
 
 
 @contextmanager
-def waiting(names: Iterable[str], stage: Stage, concurrency: int) -> Iterator[list[Variant]]:
+def waiting(specs: Iterable[Spec], stage: Stage, concurrency: int) -> Iterator[list[Variant]]:
     """Workers that have started and take nothing yet; they end with the context."""
     with ExitStack() as stack:
         made = []
-        for name in names:
-            made.append(Variant(name, stage, concurrency))
+        for spec in specs:
+            made.append(Variant(spec, stage, concurrency))
             stack.callback(made[-1].stop)
         for variant in made:
             variant.worker.await_ready()
             variant.consume(False)
         yield made
+        with ThreadPoolExecutor(len(made)) as threads:
+            list(threads.map(Variant.stop, made))
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,21 @@
-"""The same job in three projects. Each has a Celery app `app` and a task `credit(account_id, points, sent)`.
+"""The measured Celery applications. Each function in `KINDS` registers the same job in a different way."""
 
-All three use the recommended `celeryconfig.py`, so acknowledge late, and write the same row with the same statement.
-"""
+from pkgutil import resolve_name
+
+#: Imported on demand, so that a plain worker never imports the harness.
+KINDS = {
+    "unfenced": "plain:unfenced",
+    "handwritten": "plain:handwritten",
+    "batches": "plain:batches",
+    "harness": "jobs:single",
+    "together": "jobs:together",
+    "lists": "jobs:lists",
+    "tracked": "jobs:tracked",
+    "django_task": "django_orm:task",
+    "django_job": "django_orm:job",
+}
+
+
+def install(kind: str, app: object) -> None:
+    """Register the tasks of one kind on a Celery app."""
+    resolve_name(f"{__name__}.{KINDS[kind]}")(app)

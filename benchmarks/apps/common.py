@@ -1,35 +1,34 @@
-"""What the Celery projects share: the configuration, and an engine that outlives the fork."""
+"""Configuration shared by all Celery variants."""
 
 import os
+from collections.abc import Callable
+from typing import Any
 
 from celery import Celery
-from celery.signals import worker_process_init
-from sqlalchemy import Engine
 
-from benchmarks.apps.ledger import LEDGER, new_engine
+#: The same function is registered under each name, for the workload that interleaves task types.
+CREDITS = ("bench.credit", *(f"bench.credit{number}" for number in range(2, 31)))
+#: Task options that Celery's documentation recommends for transient errors.
+RETRIES = {"autoretry_for": (Exception,), "retry_backoff": True}
 
-__all__ = ["LEDGER", "app_of", "engine_of"]
 
-
-def app_of(variant: str) -> Celery:
-    """A Celery app with the recommended configuration and a queue of its own."""
-    app = Celery(variant, set_as_current=False)
+def create_app(name: str) -> Celery:
+    """Return an app with the recommended configuration, late acknowledgement and its own queue."""
+    app = Celery(name, set_as_current=False)
     app.config_from_object("celeryconfig")
     app.conf.update(
         broker_url=os.environ["CELERY_BROKER_URL"],
-        task_default_queue=f"bench.{variant}",
+        task_default_queue=f"bench.{name}",
         task_acks_late=True,
         task_reject_on_worker_lost=True,
+        task_send_sent_event=False,
+        worker_send_task_events=False,
     )
     return app
 
 
-def engine_of() -> Engine:
-    """An engine of one connection per process of the pool, as the harness has."""
-    engine = new_engine()
-
-    @worker_process_init.connect(weak=False)  # type: ignore[untyped-decorator]
-    def _forked(**_: object) -> None:
-        engine.dispose(close=False)
-
-    return engine
+def register(decorator: Any, credit: Callable[..., None], accident: Callable[..., None], **options: Any) -> None:
+    """Register a variant's two functions with `app.task` or `harness.job`."""
+    for name in CREDITS:
+        decorator(name=name, shared=False, **options)(credit)
+    decorator(name="bench.accident", shared=False, **options)(accident)

@@ -1,9 +1,11 @@
 """The work itself, the same in every project: one row, in one transaction. Knows neither Celery nor the harness."""
 
 import os
+import time
 from typing import Any
 
 from sqlalchemy import Engine, create_engine, make_url, text
+from sqlalchemy.orm import Session
 
 #: The ledger's row. `sent` is when the job was sent, in seconds since the epoch.
 LEDGER = text("INSERT INTO bench.ledger (account_id, points, sent) VALUES (:account_id, :points, :sent)")
@@ -12,6 +14,13 @@ LEDGER_ROWS = text(
     "INSERT INTO bench.ledger (account_id, points, sent) "
     "SELECT * FROM unnest(CAST(:account_id AS int[]), CAST(:points AS int[]), CAST(:sent AS float8[]))"
 )
+
+
+def write(session: Session, account_id: int, points: int, sent: float, pause: float = 0.0) -> None:
+    """Insert one row, after `pause` seconds that stand in for a call to another service."""
+    if pause:
+        time.sleep(pause)
+    session.execute(LEDGER, {"account_id": account_id, "points": points, "sent": sent})
 
 
 def columns(rows: list[dict[str, Any]]) -> dict[str, list[Any]]:

@@ -5,12 +5,12 @@ import os
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from benchmarks.apps.common import app_of
+from benchmarks.apps.common import create_app
 from harness import Harness
 
 STARTED = text("INSERT INTO bench.started (number, at) VALUES (:number, extract(epoch FROM clock_timestamp()))")
 
-app = app_of("relayed")
+app = create_app("relayed")
 harness = Harness(app, notify=os.environ.get("BENCH_NOTIFY") != "off", relay=os.environ.get("BENCH_RELAY", "off"))
 
 

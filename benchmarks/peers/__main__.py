@@ -15,18 +15,21 @@ import click
 from benchmarks.peers.accidents import effects
 from benchmarks.peers.workers import COMMANDS, Peer, version
 from benchmarks.pgbench import Pgbench
+from benchmarks.processes import Spec
 from benchmarks.report import machine
-from benchmarks.rounds import Rounds, Turn, in_turn, ratio
+from benchmarks.rounds import Rounds, Turn, fastest, in_turn, ratio
 from benchmarks.servers import prepared
 from benchmarks.stats import Median, median
-from benchmarks.variants import waiting
+from benchmarks.variants import candidates, waiting
 from harness.dev.process import ServiceError
 
 RESULTS = Path(__file__).with_name("results.json")
 #: Plain Celery, which all are compared with.
 BASE = "unfenced"
 PROCESSES = 2
-CELERY = (BASE, "harness", "together", "lists", "batches")
+CELERY = (BASE, "handwritten", "harness", "together", "lists", "batches")
+#: These get their best prefetch multiplier. The harness keeps Celery's default.
+TUNED = (BASE, "handwritten", "batches")
 #: How many times as long the backlogs of some are: they are so fast that the others' would end at once.
 LONGER = {"harness": 2, "together": 4, "lists": 4, "batches": 4, "pgbench": 4}
 
@@ -37,16 +40,16 @@ PACKAGES = {"batches": "celery-batches"}
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--broker", type=click.Choice(["redis", "rabbitmq"]), default="rabbitmq", show_default=True)
-@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True)
+@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True)
 @click.option("--jobs", type=click.IntRange(100, 100_000), default=1000, show_default=True, help="Of plain Celery.")
 @click.option("--only", multiple=True, type=click.Choice([*CELERY, *COMMANDS]), help="Beside plain Celery; repeatable.")
 @click.option("--accidents/--no-accidents", default=True, help="See what becomes of a job when something goes wrong.")
 @click.option("--results", type=click.Path(dir_okay=False, path_type=Path), default=RESULTS, help="Where they go.")
 def main(broker: str, rounds: int, jobs: int, only: tuple[str, ...], accidents: bool, results: Path) -> None:
-    """Measure the same job on the harness, in plain Celery, celery-batches, dramatiq, PgQueuer and Procrastinate.
+    """Compare the harness with plain Celery, a hand-written fence and other job queues.
 
-    Each has two processes that work, and writes one row per job to the same PostgreSQL. About eight minutes; the last
-    line has the medians of the paired ratios to plain Celery.
+    Each has two worker processes and writes one row per job to the same PostgreSQL. The last line of output has the
+    median throughput of each relative to plain Celery.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
@@ -63,17 +66,22 @@ def measure(broker: str, rounds: int, jobs: int, names: set[str], accidents: boo
     """What goes to results.json. Everything that was started has ended when it returns or raises."""
     load = os.getloadavg()[0]
     celery = [name for name in CELERY if name in names]
-    with prepared(broker) as stage, waiting(celery, stage, PROCESSES) as variants, ExitStack() as stack:
+    specs = [spec for kind in celery for spec in (candidates(kind) if kind in TUNED else [Spec(kind)])]
+    with prepared(broker) as stage, waiting(specs, stage, PROCESSES) as workers, ExitStack() as stack:
+        variants = {kind: fastest([one for one in workers if one.spec.kind == kind], jobs) for kind in celery}
         peers = []
         for name in [name for name in COMMANDS if name in names]:
             peers.append(Peer(name, stage, PROCESSES))
             stack.callback(peers[-1].stop)
         alone = Pgbench(stage)
         stack.callback(alone.stop)
-        turns = [Turn(one.name, one, jobs * LONGER.get(one.name, 1)) for one in (*variants, *peers, alone)]
-        measured = in_turn(turns, rounds, lambda what, share: click.echo(f"{share:4.0%} {what}", err=True))
-        click.echo("the accidents: two minutes, mostly waiting", err=True)
-        ends = effects([*variants, *peers], stage.sql) if accidents else {}
+        contenders = {**variants, **{one.name: one for one in (*peers, alone)}}
+        turns = [Turn(name, one, jobs * LONGER.get(name, 1)) for name, one in contenders.items()]
+        click.echo("Measuring throughput.", err=True)
+        measured, ends = in_turn(turns, rounds), {}
+        if accidents:
+            click.echo("Injecting failures: about two minutes.", err=True)
+            ends = effects([*variants.values(), *peers], stage.sql)
         server = str(stage.sql.value("SHOW server_version"))
     versions = {BASE: metadata.version("celery")} | {name: version(PACKAGES.get(name, name)) for name in OTHERS & names}
     return {
@@ -83,7 +91,7 @@ def measure(broker: str, rounds: int, jobs: int, names: set[str], accidents: boo
         "rounds": rounds,
         "contenders": {
             turn.name: _shown(measured, turn.name)
-            | {"effects": ends.get(turn.name, {}), "version": versions.get(turn.name, "")}
+            | {"effects": ends.get(turn.contender.name, {}), "version": versions.get(turn.name, "")}
             for turn in turns
         },
     }

@@ -9,15 +9,30 @@ from benchmarks.servers import Sql
 from benchmarks.variants import Variant
 
 #: Longer than anybody's first retry, and than what PgQueuer and the harness wait for a worker that is silent.
-PATIENCE = 80.0
+RECOVERY = 80.0
 #: After a restart of all workers, which gives a broker's messages back.
 AFTER_RESTART = 15.0
 
 
-def effects(everybody: Sequence[Variant | Peer], sql: Sql) -> dict[str, dict[str, int]]:
-    """For each name and kind of accident: 1 is right, 0 is lost, 2 is done twice. Takes two minutes, mostly waiting.
+#: Counts the unfinished or failed jobs that a project still stores, where an operator can retry them.
+RETAINED = {
+    "procrastinate": "SELECT count(*) FROM procrastinate_jobs WHERE task_name = 'accident' AND status <> 'succeeded'",
+    "pgqueuer": "SELECT count(*) FROM pgqueuer WHERE entrypoint = 'accident'",
+    "dbos": "SELECT count(*) FROM dbos.workflow_status WHERE name = 'accident' AND status <> 'SUCCESS'",
+}
+RETAINED_BY_HARNESS = "SELECT count(*) FROM core.processed_jobs WHERE starts_with(consumer, %s) AND state <> 'done'"
 
-    Whoever ends is started again, and after a while all are restarted, as at a deploy.
+
+def score(effects: dict[str, int], retained: int) -> dict[str, str]:
+    """Name each accident's outcome. Jobs without an effect are "retained" if the project still stores them all."""
+    missing = "retained" if retained >= [*effects.values()].count(0) else "not run"
+    return {kind: {0: missing, 1: "once"}.get(count, "repeated") for kind, count in effects.items()}
+
+
+def effects(everybody: Sequence[Variant | Peer], sql: Sql) -> dict[str, dict[str, str]]:
+    """Return each contender's outcome for each accident. Takes two minutes, mostly waiting.
+
+    Processes that exit are restarted, as by a supervisor. At the end all are restarted, as by a deploy.
     """
     sql.rows("TRUNCATE bench.ledger, bench.tried")
     for one in everybody:
@@ -28,12 +43,18 @@ def effects(everybody: Sequence[Variant | Peer], sql: Sql) -> dict[str, dict[str
             number = numbers[one.name, kind] = len(numbers) + 1
             one.accident(kind, number)
         _supervise(everybody, 5.0)  # so that no list of celery-batches has two of them
-    _supervise(everybody, PATIENCE)
+    _supervise(everybody, RECOVERY)
     for one in everybody:
         one.restart()
     _supervise(everybody, AFTER_RESTART)
     done = dict(sql.rows("SELECT account_id, count(*) FROM bench.ledger GROUP BY account_id"))
-    return {one.name: {kind: done.get(numbers[one.name, kind], 0) for kind in KINDS} for one in everybody}
+    return {
+        one.name: score(
+            {kind: done.get(numbers[one.name, kind], 0) for kind in KINDS},
+            sql.value(RETAINED[one.name]) if one.name in RETAINED else sql.value(RETAINED_BY_HARNESS, f"{one.name}/"),
+        )
+        for one in everybody
+    }
 
 
 def _supervise(everybody: Sequence[Variant | Peer], seconds: float) -> None:

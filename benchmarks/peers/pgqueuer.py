@@ -1,4 +1,4 @@
-"""PgQueuer: entrypoints, as its quick start writes them; asyncpg, which its benchmarks recommend."""
+"""PgQueuer on asyncpg, with retries, and with failed jobs held for an operator."""
 
 import asyncio
 import json
@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 
 import asyncpg
 from pgqueuer import PgQueuer
+from pgqueuer.core.executors import DatabaseRetryEntrypointExecutor
 from pgqueuer.db import AsyncpgDriver
 from pgqueuer.models import Job
 from pgqueuer.queries import Queries
@@ -19,6 +20,7 @@ from benchmarks.peers.commands import run
 
 URL = os.environ["HARNESS_DATABASE_URL"]
 INSERT = "INSERT INTO bench.ledger (account_id, points, sent) VALUES ($1, $2, $3)"
+RELIABLE = {"executor_factory": DatabaseRetryEntrypointExecutor, "on_failure": "hold"}
 
 
 @asynccontextmanager
@@ -28,12 +30,12 @@ async def main() -> AsyncIterator[PgQueuer]:
     pool = await asyncpg.create_pool(URL, min_size=1, max_size=10)
     engine = new_engine()
 
-    @pgq.entrypoint("credit")
+    @pgq.entrypoint("credit", **RELIABLE)
     async def credit(job: Job) -> None:
         values = json.loads(job.payload or b"")
         await pool.execute(INSERT, values["account_id"], values["points"], values["sent"])
 
-    @pgq.entrypoint("accident")
+    @pgq.entrypoint("accident", **RELIABLE)
     async def accident(job: Job) -> None:
         with Session(engine) as session, session.begin():
             credit_with(session, **json.loads(job.payload or b""))

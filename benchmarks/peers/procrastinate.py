@@ -15,15 +15,23 @@ app = App(connector=PsycopgConnector(conninfo=os.environ["HARNESS_DATABASE_URL"]
 engine = new_engine()
 
 
-@app.task(name="credit")
+@app.task(name="credit", retry=5)
 async def credit(account_id: int, points: int, sent: float) -> None:
     await app.connector.execute_query_async(INSERT, account_id=account_id, points=points, sent=sent)
 
 
-@app.task(name="accident")
+@app.task(name="accident", retry=5)
 def accident(kind: str, number: int) -> None:
     with Session(engine) as session, session.begin():
         credit_with(session, kind, number)
+
+
+@app.periodic(cron="* * * * * */15")
+@app.task(name="recover", queueing_lock="recover")
+async def recover(timestamp: int) -> None:
+    """Retry the jobs of dead workers, which Procrastinate leaves to a periodic task."""
+    for stalled in await app.job_manager.get_stalled_jobs():
+        await app.job_manager.retry_job(stalled)
 
 
 def install() -> None:

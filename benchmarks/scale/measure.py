@@ -13,7 +13,7 @@ from celery import Celery
 from celery.bin.base import CLIContext
 from sqlalchemy import event
 
-from benchmarks.apps.common import LEDGER
+from benchmarks.apps.ledger import LEDGER
 from benchmarks.scale.filling import WEEK
 from benchmarks.stats import Median, median
 from harness import Harness

@@ -17,17 +17,17 @@ PLACE = re.compile(r"(<!-- measured: [^\n]*-->\n).*?(<!-- /measured -->)", re.S)
 #: As a reader knows them.
 NAMES = {
     "unfenced": "plain Celery",
+    "handwritten": "hand-written fence",
+    "dbos": "DBOS",
     "harness": "harness",
     "together": "harness, `together=100`",
-    "lists": "harness, a list of jobs",
+    "lists": "harness, `Batch`",
     "batches": "celery-batches",
     "dramatiq": "Dramatiq",
     "procrastinate": "Procrastinate",
     "pgqueuer": "PgQueuer",
     "pgbench": "`pgbench`, no queue",
 }
-#: How often a job has taken effect.
-EFFECTS = {0: "**lost**", 1: "once", 2: "**twice**"}
 
 
 def table(found: dict[str, Any]) -> str:
@@ -36,14 +36,14 @@ def table(found: dict[str, Any]) -> str:
     lines = [
         f"Measured {found['at']}, {found['rounds']} rounds. {found['machine']}. {found['servers']}.",
         "",
-        "| | jobs a second | × plain Celery | × by processor time | killed before COMMIT | killed after | an error |",
+        "| | jobs/s | × plain Celery | × by CPU time | killed before COMMIT | killed after COMMIT | exception |",
         "|---|---|---|---|---|---|---|",
     ]
     for name, one in _by_speed(found):
         title = f"{NAMES[name]} {one['version']}".strip()
         cells = [title, f"{one['rate'][0]:.0f}", _ratio(one["ratio"])]
         if one["effects"]:
-            cells += [_ratio(one["thrift"]), *(EFFECTS[one["effects"][kind]] for kind in kinds)]
+            cells += [_ratio(one["thrift"]), *(one["effects"][kind] for kind in kinds)]
         else:  # pgbench has no jobs, and its sessions are gone when their time is asked for
             cells += [""] * 4
         lines.append(f"| {' | '.join(cells)} |")
@@ -65,10 +65,10 @@ def chart() -> Drawing:
         "peers",
         760,
         44 + 38 * len(everybody),
-        "Jobs a second, as a multiple of plain Celery",
+        "Throughput relative to plain Celery",
         f"{said}.",
     )
-    drawing.say(10, 20, "Jobs a second, as a multiple of plain Celery; and what became of three accidents", at="start")
+    drawing.say(10, 20, "Throughput relative to plain Celery, and the outcome of three injected failures", at="start")
     for number, (name, one) in enumerate(everybody):
         top, kind_text = 36 + 38 * number, _promise(one)
         length = max(3.0, 350 * one["ratio"][0] / most)
@@ -88,12 +88,13 @@ def _plain(name: str) -> str:
 
 
 def _promise(one: dict[str, Any]) -> tuple[str, str]:
-    """The kind of its bar, and in words what its jobs do after an accident."""
+    """Return the bar's style and its label."""
     if not one["effects"]:
-        return "frame", "so fast PostgreSQL commits"
-    ends = set(one["effects"].values())
-    words = [word for count, word in ((0, "lost"), (2, "done twice")) if count in ends]
-    return ("bad" if 0 in ends else "wait" if 2 in ends else "good"), " or ".join(words) or "done once"
+        return "frame", "PostgreSQL alone"
+    others = sorted(set(one["effects"].values()) - {"once"})
+    if not others:
+        return "good", "exactly once"
+    return "wait", "at least once" if others == ["repeated"] else " or ".join(others)
 
 
 if __name__ == "__main__":

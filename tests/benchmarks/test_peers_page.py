@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from benchmarks.peers.accidents import score
 from tests.docs.pages import DOCS
 
 
@@ -15,13 +16,7 @@ def test_the_table_is_that_of_the_results(monkeypatch: pytest.MonkeyPatch) -> No
     assert peers.table(found) in peers.PAGE.read_text(encoding="utf-8"), "run: python docs/make/peers.py"
 
 
-def test_a_job_that_is_lost_or_done_twice_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(DOCS / "make")
-    import peers
-
-    def ends(*effects: int) -> dict[str, object]:
-        return {"effects": dict(zip(("before", "after", "error"), effects, strict=True))}
-
-    assert peers._promise(ends(1, 1, 1)) == ("good", "done once")
-    assert peers._promise(ends(1, 2, 1)) == ("wait", "done twice")
-    assert peers._promise(ends(0, 2, 1)) == ("bad", "lost or done twice")
+@pytest.mark.parametrize(("stored", "outcome"), [(1, "retained"), (0, "not run")])
+def test_job_without_effect_counts_as_retained_if_stored(stored: int, outcome: str) -> None:
+    scored = score({"before": 1, "after": 2, "error": 0}, stored)
+    assert scored == {"before": "once", "after": "repeated", "error": outcome}

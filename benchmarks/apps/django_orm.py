@@ -1,0 +1,31 @@
+"""The job written with Django's ORM."""
+
+import django
+from celery import Celery
+from django.db import models, transaction
+
+django.setup()
+
+
+class Entry(models.Model):  # type: ignore[misc]
+    account_id = models.IntegerField()
+    points = models.IntegerField()
+    sent = models.FloatField()
+
+    class Meta:
+        app_label = "bench"
+        db_table = '"bench"."ledger"'
+
+
+def credit(account_id: int, points: int, sent: float) -> None:
+    Entry.objects.create(account_id=account_id, points=points, sent=sent)
+
+
+def task(app: Celery) -> None:
+    app.task(name="bench.credit")(transaction.atomic(credit))
+
+
+def job(app: Celery) -> None:
+    from harness import Harness
+
+    Harness(app, database="django").job(name="bench.credit")(credit)

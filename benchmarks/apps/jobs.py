@@ -1,0 +1,49 @@
+"""The job on the harness."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from celery import Celery
+from sqlalchemy.orm import Session
+
+from benchmarks.apps.accidents import credit_with
+from benchmarks.apps.common import register
+from benchmarks.apps.ledger import LEDGER_ROWS, columns, write
+from benchmarks.apps.plain import unfenced
+from harness import Batch, Harness
+
+
+@dataclass
+class Credit:
+    account_id: int
+    points: int
+    sent: float
+
+
+def single(app: Celery) -> None:
+    """One transaction per job."""
+    register(Harness(app).job, write, credit_with)
+
+
+def together(app: Celery) -> None:
+    """Up to 100 jobs per transaction."""
+    register(Harness(app).job, write, credit_with, together=100)
+
+
+def lists(app: Celery) -> None:
+    """One call and one statement for up to 100 jobs."""
+
+    def credit(session: Session, credits: Batch[Credit]) -> None:
+        session.execute(LEDGER_ROWS, columns([vars(item) for item in credits]))
+
+    def accident(session: Session, accidents: Batch[dict[str, Any]]) -> None:
+        for item in accidents:
+            credit_with(session, **item)
+
+    register(Harness(app).job, credit, accident)
+
+
+def tracked(app: Celery) -> None:
+    """The plain task, tracked."""
+    unfenced(app)
+    Harness(app, track=["*"])
