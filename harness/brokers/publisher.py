@@ -105,7 +105,7 @@ class Publisher:
         if self._sender is None:
             self._connection = connection = self.app.connection_for_write()
             connection.transport_options = _transport_options(connection)
-            connection.ensure_connection(max_retries=1, interval_start=0, timeout=5)
+            connection.ensure_connection(max_retries=len(connection.alt) or 1, interval_start=0, timeout=5)
             producer = Producer(connection.default_channel, auto_declare=False)
             if isinstance(connection.default_channel, amqp.Channel):
                 self._sender = Confirmed(connection, producer)

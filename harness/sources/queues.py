@@ -103,7 +103,7 @@ class QueueSubscription(Subscription):
     def open(self) -> None:
         heartbeat = self.harness.app.conf.broker_heartbeat or 0
         self.connection = to_consume(connect(self.harness, self.url, heartbeat=heartbeat))
-        self.connection.ensure_connection(max_retries=1, interval_start=0, timeout=5)
+        self.connection.ensure_connection(max_retries=len(self.connection.alt) or 1, interval_start=0, timeout=5)
         self.consumers = [self._consumer(source) for source in self.sources]
         self._next_begin = 0.0
 

@@ -37,6 +37,7 @@ from harness.worker.child import Reply
 from harness.worker.monitoring import send_received, watches_tasks
 from harness.worker.pauses import FIRST, KNOWN
 from harness.worker.prefetch import UNKNOWN, Prefetch
+from harness.worker.reconnect import adjust_steps
 from harness.worker.request import Recorder, is_requested
 
 log = logging.getLogger("harness")
@@ -55,6 +56,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        adjust_steps(self)
         self._refusals = Refusals()
         self._paused_queues: set[str] = set()
         self.bundler = Bundler(self)

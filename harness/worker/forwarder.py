@@ -90,7 +90,7 @@ class Forwarder:
         """Publish a row. Return the error if this message is rejected, and raise it if the broker is unavailable."""
         if self._connection is None:
             self._connection = self.harness.app.connection_for_write()
-            self._connection.ensure_connection(max_retries=1, interval_start=0, timeout=5)
+            self._connection.ensure_connection(max_retries=len(self._connection.alt) or 1, interval_start=0, timeout=5)
         producer = Producer(self._connection.default_channel, auto_declare=False)
         try:
             publish_stored(self.harness.app, producer, message_of(row))

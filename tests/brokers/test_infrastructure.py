@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from harness.worker.sidecars import relay_of
 from tests.checks.doctor import patient
 from tests.failover.servers import RedisNode, SentinelGroup, mock_sqs, sqs_options
 from tests.services import Postgres, Servers
+from tests.worker.proxy import Proxy
 from tests.worker.running import ForkedWorker, State, client, until
 from tests.worker.test_crash_loop import supervised
 
@@ -56,6 +57,32 @@ def test_job_survives_the_delivery_limit_during_an_outage(
     own_postgres.start()
     until(lambda: state.settled("held"), 60)
     assert state.effects("held") == 1
+
+
+def test_worker_reconnects_while_its_control_queue_is_locked(
+    rabbitmq_url: str, database: str, state: State, tmp_path: Path, stack: ExitStack
+) -> None:
+    sender, proxy = stack.enter_context(client(rabbitmq_url)), Proxy(rabbitmq_url)
+    stack.callback(proxy.close)
+    worker = ForkedWorker(proxy.url, database, tmp_path / "log", concurrency=1)
+    stack.callback(worker.end)
+    process = worker.start().process
+    assert process is not None
+    os.kill(process.pid, signal.SIGSTOP)
+    proxy.cut_all()
+    with sender.connection_for_write() as holder:
+
+        def take_queue() -> Any:
+            with suppress(*holder.channel_errors):
+                return holder.channel().queue_declare(f"tests{id(worker)}@test.celery.pidbox", exclusive=True)
+            return None
+
+        until(take_queue)
+        os.kill(process.pid, signal.SIGCONT)
+        sender.send_task("credit", task_id="after")
+        until(lambda: state.settled("after"), 60)
+        assert worker.has_logged("Remote control is unavailable")
+    until(lambda: sender.control.ping(timeout=2, limit=1), 60)
 
 
 @pytest.mark.parametrize(("policy", "argument", "effective"), [(-1, 3, 3), (3, -1, 3), (-1, -1, -1), (5, 3, 3)])
