@@ -87,6 +87,8 @@ def job_classes(facts: Facts) -> Iterator[Found]:
     start=Start.logs,
 )
 def unprotected_writes(facts: Facts) -> Iterator[Found]:
+    if facts.settings.database is not None or facts.settings.sessions is not None:
+        return  # the application's own ORM writes in the job's transaction
     without = [
         task.name
         for task in facts.jobs()
