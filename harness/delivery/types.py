@@ -379,7 +379,7 @@ class RunningDelivery(Protocol):
     def run(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Bring the delivery to its outcome, and return or raise what Celery's tracer should see."""
 
-    def tell(self, request: Any, raised: Exception | None) -> bool:
+    def call_hooks(self, request: Any, raised: Exception | None) -> bool:
         """Call the task's hooks for the outcome, once. Return False if the outcome has none."""
 
 
