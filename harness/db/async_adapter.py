@@ -103,6 +103,10 @@ class AsyncTransaction(SessionsTransaction):
         super()._keep_writes()
         self._run_writes()
 
+    def _settle(self, *, implicit: bool) -> None:
+        super()._settle(implicit=implicit)
+        self._run_writes()
+
     @contextmanager
     def _forward_soft_limit(self, task: "asyncio.Task[Any]") -> Iterator[None]:
         """Deliver the pool's soft time limit to the handler. Raised inside the event loop, it would never get there."""

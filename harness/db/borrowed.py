@@ -1,5 +1,6 @@
 """DBAPI proxies that let SQLAlchemy work on a connection which belongs to the application or to a test."""
 
+import inspect
 import itertools
 from collections.abc import Callable
 from contextlib import closing
@@ -36,9 +37,11 @@ class BorrowedConnection(CursorOwner):
         self.driver_connection = unwrap(raw)
         self.guard = Guard()
         self.begun = False
+        self.before_send: Callable[[], object] = lambda: None
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.raw, name)
+        value = getattr(self.raw, name)
+        return self.cursor().execute if name == "execute" else value  # psycopg 3's shortcut would skip the guard
 
     def checkout(self, engine: Engine) -> PoolProxiedConnection:
         """Wrap this proxy as if it had come from the engine's pool."""
@@ -54,12 +57,15 @@ class BorrowedConnection(CursorOwner):
         if not isinstance(self.raw, PgConnection):
             return CursorProxy(self.raw.cursor(*args, **kwargs), self)
         kwargs["cursor_factory"] = guard_cursor_class(kwargs.get("cursor_factory") or self.cursor_factory or PgCursor)
-        cursor = PgConnection.cursor(self.raw, *args, **kwargs)
+        driver = inspect.unwrap(self.driver_connection)  # tracing agents add a proxy
+        cursor: Any = PgConnection.cursor(driver, *args, **kwargs)
         cursor.connection = self
         return cursor
 
     def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
         self.ensure_begun()
+        if get_status(self.raw) == Status.OPEN:
+            self.before_send()
         return super().send(sql, parameters, execute)
 
     def ensure_begun(self) -> None:

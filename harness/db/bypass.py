@@ -2,13 +2,14 @@
 
 import sys
 from collections.abc import Callable
+from contextvars import copy_context
 from functools import cache
 from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from harness.db.cursors import get_text
+from harness.db.cursors import CursorOwner, get_text
 from harness.db.drivers import unwrap
 from harness.db.session import StoreSession, WorkSession
 from harness.db.statements import inspect_sql
@@ -64,6 +65,8 @@ def _note_commit(session: Session) -> None:
 
 def _check_sqlalchemy(connection: Connection, cursor: Any, sql: str, *_: Any) -> None:
     transaction = _get_running()
+    if transaction is None and not isinstance(connection.connection.dbapi_connection, CursorOwner):
+        _check_thread(sql, None)
     if transaction is None or connection is transaction.connection:
         return
     if unwrap(connection.connection.dbapi_connection) is not unwrap(transaction.raw):
@@ -77,12 +80,27 @@ def _check_sqlalchemy(connection: Connection, cursor: Any, sql: str, *_: Any) ->
 
 def _check_django(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
     transaction, connection = _get_running(), context["connection"]
-    if transaction is not None and connection.connection is not unwrap(transaction.raw):
+    if transaction is None:
+        _check_thread(sql, connection.connection)
+    elif connection.connection is not unwrap(transaction.raw):
         text, name = get_text(sql, connection.connection), f"Django's {connection.alias!r} connection"
         mirror = connection.settings_dict.get("TEST", {}).get("MIRROR")
         is_replica = mirror is not None and mirror == transaction.django_alias
         _check(transaction, text, _get_django_address(connection), name, is_replica)
     return execute(sql, params, many, context)
+
+
+def _check_thread(query: Any, connection: Any) -> None:
+    """Log a write from another thread. It does not fail the job, because the thread may be unrelated to it."""
+    transaction = JobTransaction.in_main_thread
+    if transaction is None or not transaction.guard.active or CURRENT in copy_context():
+        return
+    if inspect_sql(get_text(query, connection)).writes:
+        transaction.report(
+            "wrote from another thread, outside the job's transaction, so a retry would repeat the write. Write in the "
+            "handler's thread, or use job.outside_transaction() in the other one.",
+            fatal=False,
+        )
 
 
 def _check(transaction: JobTransaction, sql: str, address: Address, name: str, is_replica: bool = False) -> None:

@@ -52,7 +52,7 @@ def guard_cursor_class(base: Any) -> Any:
             return self.connection.send("COPY FROM", None, partial(super().copy_from, *args, **kwargs))
 
         def callproc(self, *args: Any, **kwargs: Any) -> Any:
-            return self.connection.send("SELECT", None, partial(super().callproc, *args, **kwargs))
+            return self.connection.send("SELECT function()", None, partial(super().callproc, *args, **kwargs))
 
     return GuardedCursor
 

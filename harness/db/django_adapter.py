@@ -2,7 +2,8 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
-from functools import cache, partial
+from contextvars import copy_context
+from functools import cache, partial, wraps
 from typing import Any
 
 from django.db import Error as DjangoError
@@ -106,8 +107,10 @@ class DjangoTransaction(JobTransaction):
         borrowed = DjangoConnection(wrapper, self.after_commit)
         borrowed.atomic._from_testcase = self.options.defer_commits  # permits atomic(durable=True) inside
         self._settings = LocalSettings(borrowed.run)
+        self._depth = len(wrapper.savepoint_ids)
+        borrowed.before_send = lambda: self._settings.switch(self._get_inner_block())
         cleanup.enter_context(wrapper.execute_wrapper(self._execute))
-        for name in ("close", "close_if_unusable_or_obsolete", "commit", "create_cursor"):
+        for name in ("close", "close_if_unusable_or_obsolete", "commit", "create_cursor", "on_commit"):
             self._override(cleanup, name)
         cleanup.callback(borrowed.close)
         return cleanup.enter_context(borrowed.connect(borrowed.engine))
@@ -143,6 +146,8 @@ class DjangoTransaction(JobTransaction):
         def method(*args: Any, **kwargs: Any) -> Any:
             if not self.guard.active or self.guard.committing:
                 return original(*args, **kwargs)
+            if name == "on_commit":
+                return self._on_commit(original, *args, **kwargs)
             if name == "create_cursor":
                 return _hold(original(*args, **kwargs))
             if name == "commit" and not self.options.defer_commits:
@@ -150,6 +155,15 @@ class DjangoTransaction(JobTransaction):
             return None  # the connection stays open until the job ends
 
         attributes[name] = method
+
+    def _on_commit(self, register: Callable[..., None], func: Any, robust: bool = False) -> None:
+        if not callable(func):
+            register(func)  # raises
+        elif self.guard.read_only:  # no commit follows job.commit()
+            func()
+        else:  # it runs after the task's base class has reset its context, such as the tenant
+            context = copy_context()
+            register(wraps(func)(lambda: context.run(func)), robust)
 
     def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
         if not self.guard.active:
@@ -180,6 +194,7 @@ class DjangoTransaction(JobTransaction):
 
     def pause(self) -> None:
         super().pause()
+        self._settings.switch(None)
         self._settings = LocalSettings(self.raw.run)
 
     def _in_savepoint(self) -> bool:

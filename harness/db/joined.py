@@ -14,11 +14,17 @@ from harness.core.errors import UsageError
 from harness.db.borrowed import BorrowedConnection, new_savepoint_name
 from harness.db.drivers import Status, get_status
 from harness.db.guard import rejection
-from harness.db.local_settings import LocalSettings
+from harness.db.local_settings import LocalSettings, SessionSettings
 from harness.db.statements import Effect, inspect_sql
 from harness.db.transaction import JobTransaction
 
 _SAVEPOINT = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK\s+TO)\s+(?:SAVEPOINT\s+)?([\w\"]+)", re.IGNORECASE)
+#: The rows that this backend has changed in the tables on which its transaction holds a write lock.
+_COUNT_CHANGES = (
+    "SELECT coalesce(sum(pg_stat_get_xact_tuples_inserted(relation) + pg_stat_get_xact_tuples_updated(relation) "
+    "+ pg_stat_get_xact_tuples_deleted(relation)), 0) FROM pg_locks "
+    "WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'"
+)
 DISCARDED = (
     "closed or rolled back a session with uncommitted changes. Pass defer_commits=True and keep the session's commit() "
     "and rollback() calls, or leave the session open: the job commits it."
@@ -42,6 +48,8 @@ class JoinState:
         #: The connections with writes that they have not committed.
         self.dirty: set[JoinedConnection] = set()
         self.settings = LocalSettings(root.run)
+        self.session_settings = SessionSettings(root.run)
+        root.before_send = lambda: self.settings.switch(None)  # a local role may not reach the harness's tables
         #: The harness is the caller: commits are allowed, and `SET LOCAL` applies to the whole job.
         self.privileged = False
         self.closed = False
@@ -52,8 +60,11 @@ class JoinState:
 class JoinedConnection(BorrowedConnection):
     """The DBAPI connection that the application's pool returns inside a job."""
 
-    def __init__(self, state: JoinState) -> None:
+    def __init__(self, state: JoinState, *, autocommit: bool) -> None:
         super().__init__(state.root.raw)
+        #: No rollback undoes this connection's statements. They still commit with the job.
+        self.autocommit = autocommit
+        state.session_settings.open(self)
         self.state, self.guard = state, state.transaction.guard
         self._name = new_savepoint_name()
 
@@ -66,17 +77,65 @@ class JoinedConnection(BorrowedConnection):
             if self.guard.active:
                 self.guard.run_pending()
             if get_status(self.raw) != Status.FAILED:
-                state.settings.switch(self)
-                if traits.sets_local and traits.effect is Effect.none and not state.privileged:
-                    state.settings.track(sql, parameters)
+                self._apply_settings(sql, parameters)
             if command := _SAVEPOINT.match(sql):
                 self._note_savepoint(command[1].upper(), command[2])
             elif traits.writes and not self.guard.read_only:
-                self._ensure_savepoint()
-                state.dirty.add(self)
-                if state.savepoints:
-                    state.savepoints[-1].writers.add(self)
+                self._note_write()
+            elif traits.calls_function and state.transaction.options.defer_commits and not self.guard.read_only:
+                return self._call_function(sql, parameters, execute)
             return super().send(sql, parameters, execute)
+
+    def _apply_settings(self, sql: str, parameters: Any) -> None:
+        state, traits = self.state, inspect_sql(sql)
+        state.settings.switch(self)
+        state.session_settings.switch(self)
+        if state.privileged:
+            return
+        if traits.effect is Effect.changes_session:
+            state.session_settings.track(self, sql, parameters)
+            if self.autocommit:
+                state.session_settings.end(self, undo=False)
+        elif traits.sets_local:
+            state.settings.track(sql, parameters)
+
+    def _note_write(self) -> None:
+        self._ensure_savepoint()
+        if not self.autocommit:
+            self.state.dirty.add(self)
+        for savepoint in self.state.savepoints[-1:]:
+            savepoint.writers.add(self)
+
+    def _call_function(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
+        """Send a SELECT for which only the server knows whether it writes."""
+        stack, name = self.state.savepoints, self._name
+        if stack and self in stack[-1].writers and self in self.state.dirty:
+            return super().send(sql, parameters, execute)
+        is_first = self._find(name) is None
+        self._ensure_savepoint()
+        before = self.run(_COUNT_CHANGES)
+        try:
+            result = super().send(sql, parameters, execute)
+        except Exception:
+            self._note_write()  # so that rollback() recovers
+            raise
+        if self.run(_COUNT_CHANGES) != before:
+            self.guard.wrote = True
+            self._note_write()
+        elif is_first and self._find(name) is not None:
+            self.run(f"RELEASE SAVEPOINT {name}")
+            stack.pop()
+        return result
+
+    def set_autocommit(self, level: Any) -> None:
+        self.autocommit = bool(level)
+
+    def set_isolation_level(self, level: Any) -> None:
+        self.autocommit = level in (0, "autocommit")  # in psycopg2's and asyncpg's terms
+
+    def close(self) -> None:
+        super().close()
+        self.state.session_settings.displaced.pop(self, None)
 
     def commit(self) -> None:
         state = self.state
@@ -87,6 +146,7 @@ class JoinedConnection(BorrowedConnection):
         ):
             self.guard.fail(rejection("commit"))
         with state.exclusive():
+            state.session_settings.end(self, undo=False)
             self._end()
 
     def rollback(self) -> None:
@@ -100,23 +160,25 @@ class JoinedConnection(BorrowedConnection):
                 if get_status(self.raw) == Status.OPEN:
                     self.guard.run_pending()
                     state.settings.switch(self)
+                    state.session_settings.switch(self)
                 self.run(f"ROLLBACK TO SAVEPOINT {self._name}")
+            state.session_settings.end(self, undo=get_status(self.raw) == Status.OPEN)
             self._end()
 
     def _end(self) -> None:
-        state, position = self.state, self._find(self._name)
+        state, stack = self.state, self.state.savepoints
         state.dirty.discard(self)
         state.settings.end(self)
-        if position is None:
-            return
-        if position == len(state.savepoints) - 1 and get_status(self.raw) == Status.OPEN:
-            self.run(f"RELEASE SAVEPOINT {self._name}")
-            self._release(position)
+        # SQLAlchemy leaves a savepoint in place after rolling back to it, and every connection uses the same names.
+        while stack and stack[-1].owner is self and get_status(self.raw) == Status.OPEN:
+            self.run(f"RELEASE SAVEPOINT {stack[-1].name}")
+            self._release(len(stack) - 1)
         self._name = new_savepoint_name()
 
     def _ensure_savepoint(self) -> None:
         state = self.state
-        if state.transaction.options.defer_commits and self not in state.dirty and self._find(self._name) is None:
+        can_roll_back = state.transaction.options.defer_commits and not self.autocommit
+        if can_roll_back and self not in state.dirty and self._find(self._name) is None:
             self.run(f"SAVEPOINT {self._name}")
             state.savepoints.append(_Savepoint(self, self._name))
 

@@ -1,8 +1,7 @@
 """The sessions that the harness creates: one for handlers, one for its own statements."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, NoReturn
 
 from sqlalchemy import Connection
@@ -64,24 +63,3 @@ def guarded(connection: Connection) -> Iterator[None]:
         yield
     finally:
         guard.active = False
-
-
-def defer_after_commit(session: Session, queue: list[Callable[[], object]]) -> Callable[[], None]:
-    """Queue the session's `after_commit` events instead of firing them. Return a function that undoes this."""
-    dispatch: Any = session.dispatch
-    listeners = dispatch.after_commit.for_modify(dispatch)
-    dispatch.after_commit = _DeferredEvent(listeners, queue)
-    return lambda: setattr(dispatch, "after_commit", listeners)
-
-
-class _DeferredEvent:
-    """Replaces a listener collection, because SQLAlchemy has no hook for postponing an event."""
-
-    def __init__(self, listeners: Any, queue: list[Callable[[], object]]) -> None:
-        self._listeners, self._queue = listeners, queue
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._listeners, name)
-
-    def __call__(self, session: Session) -> None:
-        self._queue.extend(partial(listener, session) for listener in self._listeners)

@@ -9,20 +9,27 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import Pool, PoolProxiedConnection
 
 from harness.core.errors import UsageError
+from harness.db.after_commit import defer_after_commit
 from harness.db.app_sessions import SessionSource
 from harness.db.borrowed import BorrowedConnection, SavepointConnection
 from harness.db.connections import OwnConnection
 from harness.db.database import OWN_ISOLATION, Database
 from harness.db.joined import DISCARDED, JoinedConnection, JoinState
 from harness.db.local_settings import LocalSettings
-from harness.db.session import StoreSession, defer_after_commit
+from harness.db.session import StoreSession
 from harness.db.transaction import CURRENT, JobTransaction, T, TransactionOptions, has_changes
+
+_ENDINGS = ("commit", "rollback", "close")
+_ABANDONED = (
+    "left changes that it neither committed nor rolled back, which a plain task would discard. With "
+    "defer_commits=True, call commit() to keep them or rollback() to drop them."
+)
 
 
 class SessionsTransaction(JobTransaction):
@@ -38,13 +45,15 @@ class SessionsTransaction(JobTransaction):
         self._sessions: dict[Session, Callable[[], None]] = {}
         self._injected: Any = None
         self._pooled: Any = None
+        self._autocommit = getattr(self.engine.dialect, "_on_connect_isolation_level", None) == "AUTOCOMMIT"
+        self._pool = self.engine.pool
+        #: The sessions that had uncommitted writes when the handler's body returned, and that no wrapper has ended.
+        self._left_open: set[Session] = set()
 
     def _connect(self, cleanup: ExitStack) -> Connection:
         cleanup.enter_context(self.source.context())
         self._set_scoped_session_aside(cleanup)
-        pool = self.engine.pool
-        if "connect" not in vars(pool):  # no pool event can replace the connection that is checked out
-            vars(pool)["connect"] = partial(_check_out, pool)
+        _intercept_checkouts(self.engine)
         root = self._borrow(cleanup)
         self.state = JoinState(self, root)
         connection = cleanup.enter_context(root.connect(self.engine))
@@ -66,6 +75,7 @@ class SessionsTransaction(JobTransaction):
         connection = cleanup.enter_context(self._open_connection())
         self._pooled = connection.connection
         if self._pooled.dbapi_connection.autocommit:
+            self._autocommit |= self.isolation is None  # an execution option is applied to each view instead
             connection.execution_options(isolation_level=OWN_ISOLATION)
         cleanup.callback(self._discard_if_unfit, connection)
         return BorrowedConnection(self._pooled.dbapi_connection)
@@ -76,7 +86,7 @@ class SessionsTransaction(JobTransaction):
     def _discard_if_unfit(self, connection: Connection) -> None:
         if isinstance(raw := self._pooled.dbapi_connection, OwnConnection):
             raw.reset_due = True
-        if self.is_unfit:
+        if self.is_unfit or self.engine.pool is not self._pool:
             connection.invalidate()
 
     def _set_scoped_session_aside(self, cleanup: ExitStack) -> None:
@@ -94,7 +104,7 @@ class SessionsTransaction(JobTransaction):
 
     def join(self, pool: Pool) -> PoolProxiedConnection:
         """Return a view of the job's connection, and run the pool's `checkout` listeners for it."""
-        joined = JoinedConnection(self.state)
+        joined = JoinedConnection(self.state, autocommit=self._autocommit)
         pooled = joined.checkout(self.engine)
         if self._pooled is not None:
             pooled.info.update(self._pooled.info)
@@ -108,8 +118,8 @@ class SessionsTransaction(JobTransaction):
             super().note_session(session)
             return
         self._sessions[session] = defer_after_commit(session, self.after_commit)
-        if not self.options.defer_commits:
-            vars(session)["close"] = partial(self._close_session, session)  # there is no before-close event
+        for name in _ENDINGS:  # there is no event before a close, nor for ending a session that has no transaction
+            vars(session)[name] = partial(self._end_session, session, name)
 
     def _uses_engine(self, session: Session) -> bool:
         binds: list[Engine | Connection] = list(
@@ -119,16 +129,23 @@ class SessionsTransaction(JobTransaction):
             binds.append(session.get_bind())
         return any(bind.engine.pool is self.engine.pool for bind in binds)
 
-    def _close_session(self, session: Session) -> None:
-        if has_changes(session):
+    def _end_session(self, session: Session, method: str) -> None:
+        left_open = session in self._left_open and not self.state.privileged
+        if left_open:
+            self._left_open.discard(session)
+        if self.options.defer_commits:
+            if left_open and method == "close":
+                self._commit_sessions([session], implicit=True)
+        elif (method == "close" and has_changes(session)) or (method == "rollback" and left_open):
             self.report(DISCARDED, fatal=True)
-        type(session).close(session)
+        getattr(type(session), method)(session)
 
     def _detach_sessions(self) -> None:
         sessions, self._sessions, self._injected = self._sessions, {}, None
         for session, restore in sessions.items():
             restore()
-            vars(session).pop("close", None)
+            for name in _ENDINGS:
+                vars(session).pop(name, None)
             with suppress(Exception):
                 session.close()
 
@@ -138,6 +155,7 @@ class SessionsTransaction(JobTransaction):
         return result
 
     def inject(self, session_type: type | None = None) -> Any:
+        self.injected |= session_type is not None
         if self._injected is None or hasattr(self.source.create, "registry"):  # whose scope may have changed
             self._injected = self.source.create()
         if session_type is not None and not isinstance(self._injected, session_type):
@@ -151,6 +169,8 @@ class SessionsTransaction(JobTransaction):
         session = self.inject()
         with self._privileged():
             super().configure(lambda _: hook(getattr(session, "sync_session", session)))
+        self.state.dirty.clear()
+        self.state.savepoints.clear()
 
     def flush(self) -> None:
         for session in list(self._sessions):
@@ -158,14 +178,39 @@ class SessionsTransaction(JobTransaction):
 
     def _keep_writes(self) -> None:
         self.flush()
+        self._left_open.update(filter(self._has_written, self._sessions))
+        if not self.options.defer_commits:  # otherwise a base class may still commit or roll back
+            self._settle(implicit=False)
+
+    def _settle(self, *, implicit: bool) -> None:
+        self._commit_sessions(list(self._sessions), implicit=implicit)
+        if implicit and self.state.dirty:  # a connection without a session
+            self._report_abandoned()
+        self.state.dirty.clear()
+        if self.options.defer_commits:
+            self._left_open.clear()
+
+    def _commit_sessions(self, sessions: list[Session], *, implicit: bool) -> None:
+        if implicit and any(map(self._has_written, sessions)):
+            self._report_abandoned()
         with self._privileged():
-            for session in list(self._sessions):
+            for session in sessions:
                 if session.in_transaction():
                     session.commit()
-        self.state.dirty.clear()
+
+    def _report_abandoned(self) -> None:
+        if self.options.defer_commits and not self.injected:
+            self.report(_ABANDONED, fatal=True, where="its end")
+
+    def _has_written(self, session: Session) -> bool:
+        used = getattr(session.get_transaction(), "_connections", {}).values()
+        return any(
+            not c.invalidated and not c.closed and c.connection.dbapi_connection in self.state.dirty for c, *_ in used
+        )
 
     def pause(self) -> None:
         super().pause()
+        self.state.settings.switch(None)
         self.state.savepoints.clear()
         self.state.settings = LocalSettings(self.state.root.run)
 
@@ -185,6 +230,14 @@ class SessionsTransaction(JobTransaction):
             yield
         finally:
             self.state.privileged = False
+
+
+def _intercept_checkouts(engine: Engine) -> None:
+    pool = engine.pool
+    if "connect" not in vars(pool):  # no pool event can replace the connection that is checked out
+        vars(pool)["connect"] = partial(_check_out, pool)
+        if not event.contains(engine, "engine_disposed", _intercept_checkouts):  # which creates a new pool
+            event.listen(engine, "engine_disposed", _intercept_checkouts)
 
 
 def _check_out(pool: Pool) -> PoolProxiedConnection:

@@ -21,6 +21,8 @@ class Traits(NamedTuple):
     writes: bool
     sets_local: bool
     releases_lock: bool
+    #: A SELECT that starts with the call of a function which may write.
+    calls_function: bool
 
 
 _FLAGS = re.IGNORECASE | re.DOTALL
@@ -50,6 +52,11 @@ _WRITES = re.compile(
 #: `set_config(name, value, true)` is SET LOCAL.
 _LOCAL_CONFIG = re.compile(r"set_config\s*\((?:[^()]|\([^()]*\))*,\s*(?:true|'t(?:rue)?'|'on')\s*\)", _FLAGS)
 _SETS_LOCAL = re.compile(rf"{_START}SET\s+LOCAL\b|\bset_config\b", _FLAGS)
+_CALLS_FUNCTION = re.compile(
+    r"\s*SELECT\s+(?:[\w.*, ]+\sFROM\s+)?(?!pg_|(?:count|sum|min|max|avg|exists|coalesce|cast|now|nextval|set_config"
+    r"|current_setting|distinct)\b)[\w.]+\s*\(",
+    _FLAGS,
+)
 _MAX_CACHED_LENGTH = 4096
 
 
@@ -65,7 +72,8 @@ def _inspect(sql: str) -> Traits:
         effect = Effect.ends_transaction
     elif _CHANGES_SESSION.search(code) or ("set_config" in code and "set_config" in _LOCAL_CONFIG.sub("", sql).lower()):
         effect = Effect.changes_session
-    return Traits(effect, bool(_WRITES.search(code)), bool(_SETS_LOCAL.search(code)), "pg_advisory_unlock" in code)
+    writes, sets_local = bool(_WRITES.search(code)), bool(_SETS_LOCAL.search(code))
+    return Traits(effect, writes, sets_local, "pg_advisory_unlock" in code, bool(_CALLS_FUNCTION.match(code)))
 
 
 _inspect_cached = lru_cache(maxsize=1024)(_inspect)

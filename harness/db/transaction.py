@@ -3,12 +3,13 @@
 import asyncio
 import logging
 import sys
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from sqlalchemy import Connection, Executable, Row
 from sqlalchemy.exc import PendingRollbackError
@@ -17,6 +18,7 @@ from sqlalchemy.orm import Session
 from harness.core.errors import HarnessError, TransactionRefused
 from harness.core.failure import is_users
 from harness.db import errors
+from harness.db.after_commit import defer_after_commit
 from harness.db.borrowed import BorrowedConnection
 from harness.db.connections import OwnConnection
 from harness.db.cursors import CursorOwner
@@ -24,7 +26,7 @@ from harness.db.database import Database
 from harness.db.drivers import Status, get_status, is_lost
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
 from harness.db.guard import Guard
-from harness.db.session import WorkSession, defer_after_commit
+from harness.db.session import WorkSession
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
@@ -102,6 +104,8 @@ class JobTransaction(ABC):
     isolation: str | None = None
     #: The job in whose transaction this one runs as a savepoint, through a nested `apply()`.
     enclosing: "JobTransaction | None" = None
+    #: The job that a worker is running in its main thread, as the prefork and solo pools do.
+    in_main_thread: ClassVar["JobTransaction | None"] = None
 
     def __init__(self, database: Database, options: TransactionOptions) -> None:
         self.database, self.options = database, options
@@ -127,6 +131,9 @@ class JobTransaction(ABC):
         if self.outer is not None and self.outer.strict:
             self.outer.flush()  # this job becomes a savepoint in it
         token, cleanup = CURRENT.set(None), ExitStack()
+        if not self.options.eager and threading.current_thread() is threading.main_thread():
+            JobTransaction.in_main_thread = self
+            cleanup.callback(setattr, JobTransaction, "in_main_thread", None)
         try:
             self._open(cleanup)
             return body()
@@ -162,6 +169,7 @@ class JobTransaction(ABC):
         try:
             result = handler(self.session, job)
             self.finish()
+            self._settle(implicit=True)
             self._verify()
             self._check_foreign_sessions()
             return result
@@ -215,6 +223,7 @@ class JobTransaction(ABC):
                 "that block."
             )
         self.finish()
+        self._settle(implicit=False)
         self._verify()
         self.guard.active = self.finishing = False
 
@@ -365,6 +374,10 @@ class JobTransaction(ABC):
 
     def _keep_writes(self) -> None:
         self.flush()
+
+    def _settle(self, *, implicit: bool) -> None:
+        """Commit the application's open sessions into the job. `implicit`: the handler has not asked for it."""
+        return
 
     def _in_savepoint(self) -> bool:
         return self.session.in_nested_transaction()

@@ -5,6 +5,7 @@ import os
 import random
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import psycopg2
@@ -230,6 +231,20 @@ async def applies(db, job):
     assert job.attempt == 2
 
 
+@scenario()
+async def starts_thread(db, job):
+    with ThreadPoolExecutor() as threads:
+        threads.submit(record_failure, job.id).result()
+
+
+@scenario(defer_commits=True, policy=quickly(1))
+async def sets_role(db, job):
+    async with db.savepoint():
+        await db.sql("SET LOCAL ROLE pg_monitor")
+    await db.commit()
+    await settle(job.checkpoint(1))
+
+
 # The application's own sessions
 
 
@@ -326,6 +341,15 @@ if KIND == "django":
         row = Row.objects.create(job_id=job.id, note="a")
         with suppress(IntegrityError):
             Row.objects.create(id=row.id)
+
+    @scenario()
+    async def registers_callbacks(db, job):
+        db.on_commit(lambda: Row.objects.create(job_id=job.id, note=backends.TENANT.get()))
+
+    @scenario()
+    async def registers_callback_after_commit(db, job):
+        job.commit()
+        db.on_commit(lambda: note_visible(job))
 
     @scenario()
     async def sets_rollback(db, job):

@@ -129,7 +129,7 @@ elif KIND == "async":
 elif KIND == "sqlmodel":
     import sqlmodel
 
-    engine = create_engine(URL, isolation_level="AUTOCOMMIT")
+    engine = create_engine(URL)
     SessionType, SessionLocal = sqlmodel.Session, lambda: sqlmodel.Session(bind=engine)
     adoption = {"sessions": engine}
 else:

@@ -45,6 +45,10 @@ CASES = [
     ("half_converted", ALL, [], r"half_converted at \S+app.py:\d+ changed objects"),
     ("escapes", (*DJANGO, *ASYNC, "flask-psycopg2"), ["intended"], r"escapes at \S+app.py:\d+ wrote through"),
     ("escapes", OWN, ["intended", "escaped"], None),
+    ("starts_thread", DJANGO + SYNC_SESSIONS, ["hook"], None),
+    ("sets_role", ALL, [], None),
+    ("registers_callbacks", DJANGO, ["acme"], None),
+    ("registers_callback_after_commit", DJANGO, ["saw 0"], None),
     ("helper_commits", SESSIONS, ["kept"], None),
     ("interleaves", SESSIONS, [], "after another session had written"),
     ("closes_unflushed", SESSIONS, [], r".py:\d+ closed or rolled back a session"),
@@ -60,6 +64,7 @@ CASES = [
     ("iterates", DJANGO, ["a", "b", "A", "B"], None),
 ]
 LOGGED = {
+    "starts_thread": "wrote from another thread",
     "callback_raises": "KeyError: 'callback failed'",
     "commits_early": "job.commit() has completed this job",
     "unlocks": "released an advisory lock",
