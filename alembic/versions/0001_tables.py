@@ -1,6 +1,6 @@
-"""The tables: processed_jobs, inbox, dead_letters, audit_log, audit_seals.
+"""Create the fence, inbox, dead letter and audit tables.
 
-Locks: none on a table that was there.
+Locks: none on existing tables.
 """
 
 import sqlalchemy as sa

@@ -1,6 +1,6 @@
-"""presence: when the relays and beat of a service were last seen at work.
+"""Add heartbeats for relays and beat.
 
-Locks: none on a table that was there. Code of 0001 goes on as it is.
+Locks: none on existing tables.
 """
 
 import sqlalchemy as sa

@@ -1,6 +1,6 @@
-"""Enqueue: the SQL function for other languages, and the index by which the relay finds what is urgent.
+"""Add the SQL function `enqueue` and the relay's priority index.
 
-Locks: inbox SHARE, which holds off its writers while CREATE INDEX reads it (two seconds for a million rows, measured).
+Locks: inbox SHARE, which blocks its writers while CREATE INDEX reads it.
 
 Releases before this one work with it unchanged.
 """

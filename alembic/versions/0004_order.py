@@ -1,7 +1,7 @@
-"""Order: the places of dead letters in the order of their keys; the indexes by which the relay finds whose turn it is.
+"""Add indexes for ordering keys, and the positions of dead letters.
 
-Locks: inbox SHARE, which holds off its writers while CREATE INDEX reads it (20 seconds for a million rows on a busy
-machine, measured); inbox ACCESS EXCLUSIVE for a moment, to drop two indexes.
+Locks: inbox SHARE, which blocks its writers while CREATE INDEX reads it; inbox ACCESS EXCLUSIVE briefly, to drop two
+indexes.
 
 Releases before this one work with it unchanged; what they send is in no order.
 """

@@ -1,6 +1,6 @@
-"""The SQL function `enqueue` compares arguments as Python does, also with those of a job that is done or dead.
+"""Make the SQL function `enqueue` detect conflicts with finished jobs.
 
-Locks: none on tables. The function is replaced; calls that have begun go on with the old one.
+Locks: none on tables. The function is replaced; running calls continue with the old one.
 
 Releases before this one work with it unchanged.
 """

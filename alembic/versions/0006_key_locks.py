@@ -1,7 +1,7 @@
-"""Order: the position of a job is its sequence alone, and only a transaction that has enqueued into a key may hold it.
+"""Order jobs by sequence alone, with advisory locks per key.
 
-Locks: inbox SHARE, which holds off its writers while CREATE INDEX reads it (some seconds for a million rows); inbox
-ACCESS EXCLUSIVE for a moment, to drop an index.
+Locks: inbox SHARE, which blocks its writers while CREATE INDEX reads it; inbox ACCESS EXCLUSIVE briefly, to drop an
+index.
 
 Releases before this one work with it unchanged; what they send is in no order.
 """

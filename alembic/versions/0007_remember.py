@@ -1,7 +1,6 @@
-"""Remember: each fence says for how long it is kept.
+"""Store a retention period in each fence.
 
-Locks: processed_jobs ACCESS EXCLUSIVE, for a moment, to add a column; processed_jobs SHARE ROW EXCLUSIVE, to add a
-trigger.
+Locks: processed_jobs ACCESS EXCLUSIVE, briefly, to add a column; processed_jobs SHARE ROW EXCLUSIVE, to add a trigger.
 
 Releases before this one work with it unchanged. They don't know the column: the trigger keeps what they would prune.
 """

@@ -1,6 +1,6 @@
-"""Nothing any more. It made an index on the age of fences, in whose place 0020 puts a better one.
+"""Do nothing: 0020 replaces this revision's index.
 
-Locks: none on a table that was there. Code of the releases before goes on as it is.
+Locks: none on existing tables.
 """
 
 revision = "0008"

@@ -1,6 +1,6 @@
-"""Console: who may use it, and an index for those who see some tenants only.
+"""Add console tokens, and index dead letters by tenant.
 
-Locks: dead_letters SHARE, which holds off its writers while CREATE INDEX reads it (a second for a million rows).
+Locks: dead_letters SHARE, which blocks its writers while CREATE INDEX reads it.
 
 Releases before this one work with it unchanged.
 """

@@ -1,10 +1,9 @@
-"""Causes of dead letters, with their counts: nobody has to count dead letters any more.
+"""Add causes and their dead letter counts.
 
 A trigger notes each change of a dead letter in a row of `dead_letter_changes`; `harness.store.causes` adds these up.
 So releases before this one are counted, too, and need no new rights.
 
-Locks: dead_letters SHARE ROW EXCLUSIVE, which holds off new dead letters while the ones that are there are counted
-(five seconds for a million, measured).
+Locks: dead_letters SHARE ROW EXCLUSIVE, which blocks new dead letters while existing ones are counted.
 """
 
 import sqlalchemy as sa

@@ -1,6 +1,6 @@
-"""Audit: what a dead letter was is kept beside the log, and acts on other things than dead letters have rows.
+"""Keep dead letters' messages in the audit log, and audit other actions.
 
-Locks: audit_log ACCESS EXCLUSIVE, for a moment, to add columns; audit_log SHARE ROW EXCLUSIVE, to add a trigger.
+Locks: audit_log ACCESS EXCLUSIVE, briefly, to add columns; audit_log SHARE ROW EXCLUSIVE, to add a trigger.
 
 Releases before this one work with it unchanged, and their dead letters are kept as well: the trigger does it.
 """

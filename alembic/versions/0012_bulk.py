@@ -1,6 +1,6 @@
-"""Bulk: acts on many dead letters, requests that are done once, and an index by which a job's arguments are found.
+"""Add bulk operations, idempotent requests and an index on arguments.
 
-Locks: dead_letters SHARE, which holds off its writers while CREATE INDEX reads it.
+Locks: dead_letters SHARE, which blocks its writers while CREATE INDEX reads it.
 
 Releases before this one work with it unchanged.
 """

@@ -1,6 +1,6 @@
-"""Alerts: which are open, what each channel was told of them, and what is muted.
+"""Add alerts, notifications and mutes.
 
-Locks: none on a table that was there. Code of the releases before goes on as it is.
+Locks: none on existing tables.
 """
 
 import sqlalchemy as sa

@@ -1,6 +1,6 @@
-"""Search: indexes by which the console finds dead letters by job, error and correlation id.
+"""Index dead letters by job, error and correlation ID.
 
-Locks: dead_letters SHARE, which holds off its writers while each CREATE INDEX reads it.
+Locks: dead_letters SHARE, which blocks its writers while each CREATE INDEX reads it.
 
 Releases before this one work with it unchanged.
 """

@@ -1,6 +1,6 @@
-"""What was received: a row for each message that a source has taken in, kept after its job is done.
+"""Add records of received messages.
 
-Locks: none on a table that was there. Code of the releases before goes on as it is.
+Locks: none on existing tables.
 """
 
 import sqlalchemy as sa

@@ -1,6 +1,6 @@
-"""Pauses: which jobs, queues, tenants and ordering keys wait, and an index for the rows that they hold.
+"""Add pauses, and index paused inbox rows.
 
-Locks: inbox SHARE, which holds off its writers while CREATE INDEX reads it (some seconds for a million rows).
+Locks: inbox SHARE, which blocks its writers while CREATE INDEX reads it.
 
 Releases before this one work with it unchanged, and know of no pause.
 """

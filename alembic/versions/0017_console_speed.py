@@ -1,7 +1,7 @@
-"""Speed of the console: indexes for what it lists among a million closed dead letters, and the cause of a bulk act.
+"""Add indexes for console lists, and the cause of a bulk operation.
 
-Locks: dead_letters SHARE and audit_log SHARE, which hold off their writers while each CREATE INDEX reads the table
-(about a second for a million rows); bulk_acts ACCESS EXCLUSIVE, for a moment, to add a column.
+Locks: dead_letters SHARE and audit_log SHARE, which block their writers while each CREATE INDEX reads the table;
+bulk_acts ACCESS EXCLUSIVE, briefly, to add a column.
 
 Releases before this one work with it unchanged.
 """

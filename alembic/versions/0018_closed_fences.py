@@ -1,7 +1,6 @@
-"""Fences of dead letters: one says whether its dead letter is closed, so that prune reads no other.
+"""Mark a fence when its dead letter closes.
 
-Locks: processed_jobs ACCESS EXCLUSIVE, for a moment, to add a column; dead_letters SHARE ROW EXCLUSIVE, to add a
-trigger.
+Locks: processed_jobs ACCESS EXCLUSIVE, briefly, to add a column; dead_letters SHARE ROW EXCLUSIVE, to add a trigger.
 
 Releases before this one work with it unchanged: the trigger writes the column, whoever closes the dead letter.
 """

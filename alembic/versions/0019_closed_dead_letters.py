@@ -1,6 +1,6 @@
-"""Closed dead letters: the index by which prune finds the old ones. Marks the fences of those that are closed already.
+"""Index closed dead letters for pruning, and mark their fences.
 
-Locks: dead_letters SHARE, which holds off its writers while CREATE INDEX reads it (about a second for a million rows).
+Locks: dead_letters SHARE, which blocks its writers while CREATE INDEX reads it.
 
 Releases before this one work with it unchanged.
 """

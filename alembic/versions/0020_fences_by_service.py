@@ -1,6 +1,6 @@
-"""Fences by service and age: the index by which prune finds what is old of its own service, and reads nothing else.
+"""Index fences by service and age for pruning.
 
-Locks: processed_jobs SHARE, which holds off its writers while CREATE INDEX reads it (some seconds for a million rows).
+Locks: processed_jobs SHARE, which blocks its writers while CREATE INDEX reads it.
 
 Releases before this one work with it unchanged.
 """

@@ -1,7 +1,7 @@
-"""Lists among many services: indexes for the audit log, and by which prune finds what it has to look at.
+"""Index the audit log, received messages and positions by service.
 
-Locks: received SHARE, order_places SHARE and audit_log SHARE, which hold off their writers while each CREATE INDEX
-reads the table (about a second for a million rows).
+Locks: received SHARE, order_places SHARE and audit_log SHARE, which block their writers while each CREATE INDEX reads
+the table.
 
 Releases before this one work with it unchanged.
 """

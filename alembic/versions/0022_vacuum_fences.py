@@ -1,6 +1,6 @@
-"""Fences are vacuumed after each fiftieth part of them has gone, not after a fifth: prune passes what is deleted.
+"""Vacuum fences when 2% of them are deleted, instead of 20%.
 
-Locks: none on a table that was there. Code of the releases before goes on as it is.
+Locks: none on existing tables.
 """
 
 from alembic import op

@@ -142,7 +142,7 @@ def settings() -> str:
 | Keywords, which take precedence | `Harness(app, service="billing")` |
 | The environment | Only `HARNESS_DATABASE_URL`, which overrides `harness_database_url` |
 
-A duration is a number of seconds, a `timedelta` or a string such as `"5m"`. An unknown `harness_*` setting stops the
+A duration is a number in the stated unit, a `timedelta` or a string such as `"5m"`. An unknown `harness_*` setting stops the
 worker at startup.
 
 | Setting | Type | Default | Description |
@@ -203,6 +203,8 @@ change them through the commands, which lock in the right order and write the au
 
 {_lines(parts)}
 ## Migrations
+
+Allow several seconds per million rows for each index build or backfill.
 
 | revision | change | locks that workers wait for |
 |---|---|---|
