@@ -69,7 +69,7 @@ bench-peers: $(READY) $(READY_FOR_PEERS) ## Compare with other job queues and a 
 	$(BIN)/python docs/make/peers.py
 
 bench-relay: $(READY) ## Measure the relay's latency and throughput (5 min per broker)
-	$(BIN)/python -m benchmarks.relay --results docs/reference/relay.md
+	$(BIN)/python -m benchmarks.relay --results benchmarks/RELAY.md
 
 ROWS ?= 10
 bench-scale: $(READY) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]

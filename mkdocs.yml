@@ -78,9 +78,8 @@ nav:
   - Concepts:
       - Guarantees: explanation/guarantees.md
       - Limits and alternatives: explanation/limits.md
-      - What a job costs: explanation/performance.md
-      - What it costs: explanation/costs.md
-      - Beside other job queues: explanation/peers.md
+      - Performance: explanation/performance.md
+      - Other job queues: explanation/peers.md
       - Glossary: glossary.md
   - Reference:
       - Celery compatibility: reference/celery.md
@@ -94,4 +93,3 @@ nav:
       - HTTP API: reference/http-api.md
       - Metrics: reference/metrics.md
       - Events and log lines: reference/events.md
-      - How fast the relay is, measured: reference/relay.md

@@ -20,7 +20,7 @@ from harness.dev.process import ServiceError
 from harness.store.migrations import upgrade
 from tests.rabbitmq import HOW_TO_GET, find_server
 
-RESULTS = Path(__file__).parents[2] / "docs" / "reference" / "relay.md"
+RESULTS = Path(__file__).parents[1] / "RELAY.md"
 APP = "benchmarks.apps.relayed"
 
 

@@ -1,6 +1,6 @@
 """A few shapes for drawings: boxes, arrows and text, legible on light and on dark pages.
 
-Colours come from the page's own theme where the drawing stands inside it, and from the reader's system elsewhere.
+Colours come from the page's own theme where the drawing is inlined, and from the reader's system elsewhere.
 """
 
 from dataclasses import dataclass, field
@@ -66,7 +66,7 @@ class Drawing:
             self._parts.append(f'<polygon class="tip" points="{x:g},{y:g} {left} {right}"/>')
 
     def life(self, x: float, top: float, bottom: float) -> None:
-        """The thin line of somebody who takes part in a sequence."""
+        """Draw a lifeline of a sequence diagram."""
         self._parts.append(f'<path class="life" d="M{x:g} {top:g} L{x:g} {bottom:g}"/>')
 
     def svg(self) -> str:

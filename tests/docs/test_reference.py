@@ -1,4 +1,4 @@
-"""The reference says what the code says, and every page that is linked is there, in a plain checkout."""
+"""Generated pages are current, and all links resolve."""
 
 import re
 import subprocess
@@ -27,8 +27,8 @@ def page(file: str) -> str:
     return (REFERENCE / file).read_text(encoding="utf-8")
 
 
-def test_the_pages_are_those_of_the_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    """But for the breaks of lines, which depend on the version of click."""
+def test_generated_pages_are_current(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Line breaks are ignored, because they depend on the version of click."""
     monkeypatch.syspath_prepend(DOCS / "make")
     import reference
 

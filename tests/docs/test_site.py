@@ -71,7 +71,7 @@ def test_nothing_is_loaded_from_elsewhere(site: Path) -> None:
         assert [url for url in re.findall(r"(?:url\(|@import )['\"]?([^'\")]+)", text) if foreign(url)] == [], sheet
 
 
-def test_the_check_above_sees_a_font() -> None:
+def test_external_resources_are_detected() -> None:
     loaded = Loaded()
     loaded.feed('<link rel="stylesheet" href="https://fonts.example/css"><script src="//cdn.example/x.js"></script>')
     assert [foreign(url) for url in loaded.urls] == [True, True]
@@ -85,7 +85,7 @@ def text_of(site: Path, page: str) -> str:
 
 
 @pytest.mark.parametrize("picture", sorted((DOCS / "pictures").glob("*.svg")), ids=name)
-def test_a_picture(picture: Path) -> None:
+def test_picture_is_accessible_in_both_themes(picture: Path) -> None:
     """It can be read out, and takes its colours from a light and a dark palette, of page and system."""
     root = ET.fromstring(picture.read_text(encoding="utf-8"))
     svg = "{http://www.w3.org/2000/svg}"
@@ -100,7 +100,7 @@ def test_a_picture(picture: Path) -> None:
     assert 'data-md-color-scheme="slate"' in style
 
 
-def test_the_pictures_are_those_of_the_code(site: Path) -> None:
+def test_generated_pictures_are_current(site: Path) -> None:
     code = "import json, pictures; print(json.dumps(pictures.files()))"
     made = subprocess.run([sys.executable, "-c", code], cwd=MAKE, capture_output=True, text=True, check=True).stdout
     import json

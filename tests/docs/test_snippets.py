@@ -59,7 +59,7 @@ def command_lines() -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("page", "line"), command_lines())
-def test_a_command_line(page: str, line: str) -> None:
+def test_command_line_parses(page: str, line: str) -> None:
     """Each `celery -A … harness …` line is understood by the real command, with these options and values."""
     words = split_arg_string(line.split(" #")[0])
     words = words[words.index("harness") + 1 :]
@@ -83,7 +83,7 @@ def test_the_lines_are_found() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_what_is_not_run_says_why(page: Path) -> None:
+def test_skipped_snippets_give_a_reason(page: Path) -> None:
     for block in blocks(page):
         assert block.language in ("python", "sh", "text", "toml", "yaml", "ini", "sql", "json", "dockerfile", "diff"), (
             block
@@ -93,7 +93,7 @@ def test_what_is_not_run_says_why(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", ALL_PAGES, ids=name)
-def test_what_it_names_is_there(page: Path) -> None:
+def test_named_paths_and_imports_exist(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     paths = set(re.findall(rf"(?<![\w./-])(?:{FOLDERS})/[\w./-]*\w", text))
     assert {path for path in paths if not (ROOT / path).exists()} == set()
