@@ -142,8 +142,8 @@ def settings() -> str:
 | Keywords, which take precedence | `Harness(app, service="billing")` |
 | The environment | Only `HARNESS_DATABASE_URL`, which overrides `harness_database_url` |
 
-A duration is a number in the stated unit, a `timedelta` or a string such as `"5m"`. An unknown `harness_*` setting stops the
-worker at startup.
+A duration is a number in the stated unit, a `timedelta` or a string such as `"5m"`. An unknown `harness_*` setting
+stops the worker at startup.
 
 | Setting | Type | Default | Description |
 |---|---|---|---|
