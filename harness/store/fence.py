@@ -1,13 +1,10 @@
-"""The fence, `processed_jobs`: one row per job and consumer that says what became of the job.
+"""The fence, `processed_jobs`: one row per job and consumer, holding the job's state.
 
-Whoever decides anything about a job takes its fence first (`Fence.take`). A concurrent delivery waits for the
-uncommitted row until the first one has committed or rolled back, so that no two deliveries decide differently.
+Every transaction that decides a job's outcome takes its fence first. A concurrent delivery waits on the uncommitted
+row, so two deliveries cannot decide differently.
 
-A row says itself how long its job's id is remembered, `remember` in seconds, so that whoever prunes need not know the
-job: 0 is the usual time, infinity is for ever. The column came with revision 0007.
-
-Prune finds what is old by an index that begins with the service. It reads neither what other services have, nor what is
-kept for ever, nor the fence of an open dead letter; a trigger writes `closed` when that is closed (revision 0018).
+Each row stores its retention in `remember` (revision 0007): seconds, infinity, or 0 for the default. Pruning uses an
+index that skips other services, permanent IDs and the fences of open dead letters.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,7 +19,7 @@ from sqlalchemy.orm import Session
 from harness.db.database import first_row, get_timeouts
 from harness.store.tables import PRUNED_BY
 
-#: The shortest time that PostgreSQL knows.
+#: The resolution of PostgreSQL's timestamps.
 _TICK = timedelta(microseconds=1)
 _SET_TIMEOUTS = (
     "set_config('lock_timeout', %(wait)s, true) IS NOT NULL "
@@ -32,14 +29,14 @@ _SET_TIMEOUTS = (
 
 
 class Key(NamedTuple):
-    """What the fence is unique for: a job's id and the consumer (`service/task`) that runs it."""
+    """A fence's primary key: the job ID and the consumer (`service/task`)."""
 
     job_id: str
     consumer: str
 
 
 class FenceState(StrEnum):
-    """What became of a job."""
+    """The state of a job, as recorded in its fence."""
 
     DONE = "done"
     """Its effects are committed."""
@@ -53,7 +50,7 @@ class FenceState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class FenceRow:
-    """A fence as it stands, since `at`."""
+    """A stored fence, in its current state since `at`."""
 
     state: FenceState
     at: datetime
@@ -91,10 +88,10 @@ class Taken(NamedTuple):
 
 
 class Expired(NamedTuple):
-    """Fences that are older than `ttl`: those of `service`, or of one `consumer`.
+    """A selection of fences older than `ttl`, for a `service` or one `consumer`.
 
-    `remember`: only those whose row says this. None on a schema before revision 0007, where no row says anything.
-    `whose`: the condition for the service's rows.
+    `remember` is the retention value to match, or None before revision 0007. `whose` is the SQL condition for the
+    service.
     """
 
     service: str
@@ -122,12 +119,12 @@ class Fence:
         self._sql = {(relayed, remembers): self._take(relayed, remembers) for relayed in both for remembers in both}
 
     def _take(self, relayed: bool, remembers: bool) -> str:
-        """The statement of `take`. Only that of a job with `remember=` needs the column."""
+        """Build the statement for `take`. It names the `remember` column only if the job needs it."""
         column, value, change = "", "", ""
         if remembers:
             column, value, change = ", remember", ", %(remember)s", "remember = excluded.remember, "
-        # WHERE sets the time-outs before the row is written. RETURNING, which is evaluated after all waiting, restores
-        # the usual lock_timeout for the handler. All in one round trip.
+        # WHERE sets the timeouts before the row is written. RETURNING runs after any wait, and restores lock_timeout
+        # for the handler. All in one round trip.
         insert = (
             f"INSERT INTO {self.table.fullname} AS fence (job_id, consumer, state, digest, result{column}) "
             f"SELECT %(job_id)s, %(consumer)s, %(state)s, %(digest)s, %(result)s{value} "
@@ -223,7 +220,7 @@ class Fence:
         return FenceRow(FenceState(row.state), row.processed_at, digest, row.result)
 
     def known(self, session: Session, consumer: str, job_ids: Sequence[str]) -> list[str]:
-        """Those of the ids that have a fence."""
+        """Return the IDs that have a fence."""
         t = self.table
         query = select(t.c.job_id).where(t.c.consumer == consumer, t.c.job_id.in_(job_ids))
         return list(session.execute(query).scalars())
@@ -236,15 +233,15 @@ class Fence:
         return [KnownFence(row.consumer, FenceState(row.state), row.processed_at) for row in rows]
 
     def set_state(self, session: Session, key: Key, state: FenceState, remember: float = 0.0) -> None:
-        """Change a fence that this transaction already holds. `remember`: as in `take`; 0 leaves what the row says."""
+        """Update a fence that this transaction holds. A `remember` of 0 keeps the stored retention."""
         t = self.table
         values = {"state": str(state), "processed_at": text("now()")} | ({"remember": remember} if remember else {})
         session.execute(update(t).where(t.c.job_id == key.job_id, t.c.consumer == key.consumer).values(values))
 
     def leave_claim(self, session: Session, key: Key, state: FenceState, wait_ms: int) -> bool:
-        """Turn a claimed fence into `state`, held until this transaction ends; False where it is not claimed.
+        """Lock a claimed fence and set it to `state`. Return False if it is not claimed.
 
-        The inbox row says whose claim it is. Waits and fails as `take` does.
+        The inbox row identifies the claim's owner. Lock waits and errors are as in `take`.
         """
         t = self.table
         self.bound_waits(session, wait_ms)
@@ -267,7 +264,7 @@ class Fence:
         first_row(session.connection(), sql, {"result": result, **key._asdict()})
 
     def has(self, session: Session, column: str) -> bool:
-        """Does this schema have the column?"""
+        """Return whether the schema has the column."""
         query = text(
             "SELECT EXISTS (SELECT FROM pg_attribute"
             " WHERE attrelid = to_regclass(:name) AND attname = :column AND NOT attisdropped)"
@@ -275,10 +272,7 @@ class Fence:
         return bool(session.scalar(query, {"name": self.table.fullname, "column": column}))
 
     def keep(self, session: Session, consumer: str, remember: float, ttl: timedelta) -> None:
-        """Have the old fences of a job kept as it says now, whose rows were written before it said so.
-
-        One that a transaction holds is left out: prune leaves it, too.
-        """
+        """Apply a job's current retention to fences written before it was set. Locked rows are skipped."""
         if not self.has(session, "remember"):
             return
         name, whose = self.table.fullname, self._whose(session)
@@ -291,11 +285,11 @@ class Fence:
         session.execute(statement, {"service": service, "consumer": consumer, "remember": remember, "ttl": ttl})
 
     def expired(self, session: Session, service: str, ttl: timedelta) -> list[Expired]:
-        """What can be pruned: fences that are older than `ttl`, or than their own row says."""
+        """Return the selections to prune: fences older than `ttl`, or than their own retention."""
         whose = self._whose(session)
         if not self.has(session, "remember"):
             return [Expired(service, ttl, None, whose)]
-        # From each value to the next in the index: no rows are read, and nothing that is kept for ever.
+        # Skip from one retention value to the next in the index, without reading rows.
         least = f"SELECT min(f.remember) FROM {self.table.fullname} f WHERE {whose}"
         values = text(
             f"WITH RECURSIVE kept AS (SELECT ({least}) AS seconds UNION ALL"
@@ -306,7 +300,7 @@ class Fence:
         return [Expired(service, timedelta(seconds=value) if value else ttl, value, whose) for value in found]
 
     def _whose(self, session: Session) -> str:
-        """The condition for the rows of `:service` that prune may delete in time, as the index has it."""
+        """Return the condition for the prunable rows of `:service`, in the index's form."""
         if not self.has(session, "closed"):
             return "split_part(f.consumer, '/', 1) = :service"
         return f'({PRUNED_BY}) COLLATE "C" = :service'
@@ -314,15 +308,15 @@ class Fence:
     def prune(
         self, session: Session, old: Expired, inbox: Table, letters: Table, *, since: datetime | None, limit: int
     ) -> tuple[int, datetime | None]:
-        """Delete, of the next `limit` fences after `since`, the oldest first, all that may go.
+        """Scan `limit` fences after `since`, oldest first, and delete those no longer needed.
 
-        Returns how many that were, and after which time to go on; None at the end. A fence stays while its job has an
-        inbox row or an open dead letter, and while a transaction holds it.
+        Return the number deleted and the time to continue from, or None at the end. A fence is kept while it is locked,
+        or its job has an inbox row or an open dead letter.
         """
         condition, parameters = _condition(old)
         name = self.table.fullname
         next_ones = f"{name} f WHERE {condition} AND f.processed_at > CAST(:since AS timestamptz)"
-        # A query for each row, not a join: for a join the planner may read all that waits, or all that is dead.
+        # Subqueries, because a join could make the planner scan the whole inbox or all dead letters.
         statement = text(
             f"WITH part AS MATERIALIZED (SELECT (SELECT f.processed_at FROM {next_ones}"
             " ORDER BY f.processed_at OFFSET :limit - 1 LIMIT 1) AS until),"
@@ -335,7 +329,7 @@ class Fence:
         )
         parameters |= {"since": since or "-infinity", "limit": limit}
         count, until = session.execute(statement, parameters).one()
-        # After a full batch there may be more of the same time.
+        # After a full batch, more rows may have the same timestamp.
         return count, until - _TICK if until is not None and count == limit else until
 
     def consumers(self, session: Session, old: Expired) -> list[str]:
@@ -361,5 +355,5 @@ def _condition(old: Expired) -> tuple[str, dict[str, object]]:
 
 
 def _row_count(result: Result[Any]) -> int:
-    """How many rows a DELETE or UPDATE has changed."""
+    """Return the number of rows that a DELETE or UPDATE changed."""
     return cast(CursorResult[Any], result).rowcount

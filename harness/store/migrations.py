@@ -165,7 +165,7 @@ class MigrationBlocked(HarnessError):
     """Other sessions, the `blockers`, held a lock for too long. The migration under way was rolled back."""
 
     def __init__(self, what: str, patience: Patience, blockers: list[Blocker]) -> None:
-        who = "".join(f"\n  {blocker}" for blocker in blockers) or "\n  nobody that could be seen"
+        who = "".join(f"\n  {blocker}" for blocker in blockers) or "\n  no visible session"
         pids = ", ".join(f"pg_terminate_backend({blocker.pid})" for blocker in blockers)
         ending = f", or end it, which rolls its transaction back: SELECT {pids}" if pids else ""
         super().__init__(

@@ -98,6 +98,6 @@ def _log(chore: Chore, error: Exception, failures: int) -> None:
     if failures not in (1, 10) and failures % 100:
         return
     if isinstance(error, DatabaseUnavailable):
-        log.warning("watch: %s waits, PostgreSQL is away: %s", chore.name, error)
+        log.warning("watch: %s waits, PostgreSQL is unavailable: %s", chore.name, error)
     else:
         log.error("watch: %s failed; it is tried again every %g s", chore.name, chore.every, exc_info=error)

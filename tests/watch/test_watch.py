@@ -42,7 +42,7 @@ def test_a_chore_that_fails_keeps_no_other_from_its_time_and_is_logged_once(capl
         watch(harness, stop, chores)
     assert min(map(done.count, ("away", "breaks", "counts"))) >= 4
     assert [record.getMessage() for record in caplog.records] == [
-        "watch: away waits, PostgreSQL is away: no server",
+        "watch: away waits, PostgreSQL is unavailable: no server",
         "watch: breaks failed; it is tried again every 0.01 s",
     ]
 
