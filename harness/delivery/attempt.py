@@ -19,7 +19,7 @@ from harness.db.transaction import Committed, JobTransaction, TransactionOptions
 from harness.delivery.conflicts import evict_other_content
 from harness.delivery.context import Call, Context, Failed, Held, Locked, Lost, NotOwner, Result
 from harness.delivery.protocol import check_age, settle_in, take_ownership
-from harness.delivery.types import CURRENT_ATTEMPT, build_job
+from harness.delivery.types import CURRENT_ATTEMPT, LOCK_WAIT_SHARE, build_job
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
@@ -158,12 +158,19 @@ class FencedAttempt(Attempt):
             if self._done:
                 return self._fail_after_commit(error)
             if self._interruption is None:
-                return explain_error(self.context, self.transaction, error)
+                return self._explain(error)
         finally:
             CURRENT_ATTEMPT.reset(token)
         if isinstance(self._interruption, Exception):
             raise self._interruption
         return self._interruption
+
+    def _explain(self, error: BaseException) -> Failed | Lost:
+        """A job that was blocked for much of its time limit, perhaps by a frozen worker, consumes no attempt."""
+        limit, elapsed = self.call.time_limit, time.perf_counter() - self._admitted
+        if limit and elapsed >= limit * LOCK_WAIT_SHARE and is_lock_timeout(error):
+            return Failed(replace(classify(error), kind=Kind.not_ready), error)
+        return explain_error(self.context, self.transaction, error)
 
     def confirm(self) -> Result:
         returned = time.perf_counter()

@@ -26,6 +26,9 @@ from harness.store.checkpoints import Checkpoint
 from harness.store.fence import Key, Timeouts
 from harness.store.inbox import Arrival, InboxRow
 
+#: The share of its hard time limit for which a handler waits for one lock. Locking a row can take two such waits.
+LOCK_WAIT_SHARE = 0.4
+
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
@@ -133,7 +136,8 @@ class Limits:
         """Return the timeouts of a job's transaction. The idle timeout releases the locks of a frozen worker."""
         own = get_timeouts(session.connection())
         idle_ms = (time_limit + 1) * 1000 if time_limit else max(self.idle_timeout * 1000, own.idle_ms)
-        return Timeouts(self.fence_wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)))
+        lock_ms = time_limit * LOCK_WAIT_SHARE * 1000 if time_limit and own.lock == "0" else 0
+        return Timeouts(self.fence_wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)), int(min(lock_ms, MAX_TIMEOUT_MS)))
 
 
 class RunningAttempt(Protocol):

@@ -59,10 +59,14 @@ class FenceRow:
 
 
 class Timeouts(NamedTuple):
-    """Milliseconds that a transaction may wait for a fence, and that it may be idle (None: the session's setting)."""
+    """Milliseconds that a transaction may wait for a fence, be idle, and wait for a lock in the handler.
+
+    None keeps the session's setting.
+    """
 
     lock_ms: int
     idle_ms: int | None = None
+    handler_lock_ms: int | None = None
 
 
 class FenceRequest(NamedTuple):
@@ -173,7 +177,7 @@ class Fence:
             "result": request.result,
             "wait": str(request.timeouts.lock_ms),
             "idle": str(request.timeouts.idle_ms or own.idle_ms),
-            "usual": own.lock,
+            "usual": str(request.timeouts.handler_lock_ms or own.lock),
             "remember": request.remember,
         }
 

@@ -7,12 +7,13 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
-from harness.db.database import first_row, get_timeouts
+from harness.db.database import first_row
 from harness.db.errors import is_lock_timeout
 
 _TAKE = (
+    "WITH own AS MATERIALIZED (SELECT current_setting('lock_timeout') AS timeout) "
     "SELECT current_setting('transaction_isolation'), set_config('lock_timeout', %(wait)s, true), "
-    "pg_advisory_xact_lock(%(key)s), set_config('lock_timeout', %(usual)s, true)"
+    "pg_advisory_xact_lock(%(key)s), set_config('lock_timeout', timeout, true) FROM own"
 )
 
 
@@ -23,7 +24,7 @@ def take_lock(session: Session, name: str, timeout: float) -> bool:
     """
     connection = session.connection()
     key = int.from_bytes(hashlib.sha256(name.encode(errors="surrogatepass")).digest()[:8], signed=True)
-    parameters = {"key": key, "wait": str(math.ceil(timeout * 1000)), "usual": get_timeouts(connection).lock}
+    parameters = {"key": key, "wait": str(math.ceil(timeout * 1000))}
     try:
         isolation = first_row(connection, _TAKE, parameters)[0]
     except DBAPIError as error:

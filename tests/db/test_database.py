@@ -13,6 +13,7 @@ from harness.core.outcome import Completed, Deferred, Duplicate
 from harness.db.database import Database
 from harness.delivery.types import Delivery, Limits
 from harness.relay import WakeUp
+from harness.store.locks import take_lock
 from harness.store.store import Store
 from harness.watch import health
 from tests.delivery.running import deliver, spec_for
@@ -141,3 +142,17 @@ def test_do_connect_listener_applies_to_migrate_and_health(empty_database, drive
         event.listen(harness.database.engine, "do_connect", lambda *call: call[-1].update(user=url.username))
         harness.migrate()
         assert [part.well for part in health.look(harness)[:2]] == [True, True]
+
+
+def test_job_blocked_by_another_transaction_consumes_no_attempt(connect, database):
+    db, lock = connect(database), "SELECT pg_advisory_xact_lock(1)"
+    with db.begin() as session:
+        session.execute(text(lock))
+        assert not run(db, "a", lock, time_limit=1).spends_attempt
+
+
+def test_lock_option_restores_the_lock_timeout(connect, database):
+    with connect(database).begin() as session:
+        session.execute(text("SET LOCAL lock_timeout = '7s'"))
+        assert take_lock(session, "a", 1)
+        assert session.scalar(text("SHOW lock_timeout")) == "7s"
