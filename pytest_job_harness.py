@@ -1,18 +1,6 @@
 """The pytest plugin: fixtures around `harness.testing`.
 
-It stands outside of the package, and imports it only inside of a fixture: pytest imports every installed plugin at each
-start, and one that brought Celery and SQLAlchemy along would slow down every test run in the environment.
-
-========================  ==========================================================================================
-``harness_app``           what stands behind ``celery -A``: the ini option ``harness_app``, or override this fixture
-``harness_session``       a Session in a transaction that is rolled back; override it with your project's own
-``harness_connection``    the Connection of that transaction
-``harness_jobs``          a ``harness.testing.Jobs`` on ``harness_session``
-``harness_worker``        a ``harness.testing.Worker`` that has started; its log is shown where the test fails
-``harness_start_worker``  starts workers with options of your own
-``harness_database_url``  the configured database, which must be migrated, else an embedded one
-``harness_broker_url``    the configured broker, else an embedded one
-========================  ==========================================================================================
+pytest imports every installed plugin at startup, so this module imports the harness only inside fixtures.
 """
 
 from __future__ import annotations
@@ -71,7 +59,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Any:
 
 @pytest.fixture(scope="session")
 def harness_app(pytestconfig: pytest.Config) -> str | Celery | Harness:
-    """The app whose jobs are tested: a text as for `celery -A`, the Celery object, or its Harness."""
+    """The app under test: its name for `celery -A`, the Celery object, or its Harness."""
     name: str = pytestconfig.getini("harness_app")
     if not name:
         raise pytest.UsageError(
@@ -94,7 +82,7 @@ def harness_servers() -> Iterator[Servers]:
 def harness_database_url(
     request: pytest.FixtureRequest, harness_app: str | Celery | Harness, harness_servers: Servers
 ) -> str:
-    """Where the test database is. One of your own must have been migrated."""
+    """The URL of Django's test database, the configured database, or else an embedded one."""
     if _has_django():
         request.getfixturevalue("django_db_setup")
     return harness_servers.database_url(harness_app)
@@ -102,7 +90,7 @@ def harness_database_url(
 
 @pytest.fixture(scope="session")
 def harness_broker_url(harness_app: str | Celery | Harness, harness_servers: Servers) -> str:
-    """Where the broker is."""
+    """The URL of the configured broker, or else of an embedded one."""
     return harness_servers.broker_url(harness_app)
 
 

@@ -1,6 +1,6 @@
-"""How an app sends its tasks. If one does not get to the broker, its sender has an error.
+"""Publish tasks so that the sender gets an error whenever a message does not reach a queue.
 
-`install` puts `AMQP` in the place of Celery's `app.amqp`. RabbitMQ confirms each message, or says why it does not.
+`install` replaces Celery's `app.amqp` with `AMQP`, which enables publisher confirms on RabbitMQ.
 """
 
 import os
@@ -57,9 +57,9 @@ def install(app: Celery, find_sink: Callable[[], Sink | None] = lambda: None) ->
 
 
 class Channel(pyamqp.Channel):  # type: ignore[misc]
-    """kombu's, which waits for the confirm of each message, and gives up a connection that does not answer.
+    """A channel that waits for each message's confirm, and drops an unresponsive connection.
 
-    py-amqp would wait for ever if the other end is gone. It also takes any confirm for that of the last message.
+    py-amqp would wait forever for a dead peer, and attributes any confirm to the latest message.
     """
 
     _confirm_selected: bool
@@ -72,10 +72,11 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
         super().__init__(*args, **kwargs)
 
     def basic_publish_confirm(self, message: amqp.Message, *args: Any, **options: Any) -> None:
-        """Publish, and return when the broker has the message. Raises what it says against it.
+        """Publish a message and wait for its confirm.
 
-        Raises RecoverableConnectionError if nothing comes back: the connection is dead, and kombu tries a new one.
-        Raises OperationalError if that has never confirmed anything either: the broker takes no messages now.
+        Raises:
+            RecoverableConnectionError: The connection stopped responding. kombu retries on a new one.
+            OperationalError: The broker is blocked, or a new connection got no confirm either.
         """
         seconds = options.pop("confirm_timeout", None) or options.get("timeout") or CONFIRMED_WITHIN
         options["timeout"] = options.get("timeout") or TAKEN_WITHIN
@@ -94,7 +95,7 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
             self._wait_for_confirm(seconds)
 
     def wait(self, method: Any, callback: Any = None, timeout: float | None = None, returns_tuple: bool = False) -> Any:
-        """py-amqp's wait for the answer to a command, with a time-out."""
+        """Wait for a reply, with a default timeout."""
         try:
             return super().wait(method, callback, timeout or ANSWERED_WITHIN, returns_tuple)
         except TimeoutError as error:
@@ -134,7 +135,7 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
         ) from error
 
     def _drop(self) -> None:
-        """Forget the connection. To close it in good order would be to wait for an answer once more."""
+        """Discard the connection without the closing handshake, which would block again."""
         if self.connection is not None:
             self.connection.collect()
 
@@ -155,7 +156,7 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
         return True
 
     def _on_basic_return(self, code: int, text: str, exchange: str, routing_key: str, message: Any) -> None:
-        """No queue takes the message. Its confirm comes after this, and has to be read before the next one's."""
+        """Record an unroutable message. Its confirm follows and must still be read."""
         if self._awaited is None or self.events.get("basic_return"):
             super()._on_basic_return(code, text, exchange, routing_key, message)
         else:
@@ -163,13 +164,13 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
 
 
 class WatchedConnection:
-    """Goes before py-amqp's connection: it knows whether the broker takes messages, and its time-outs are kept."""
+    """A py-amqp connection mixin that tracks whether the broker is blocked and enforces timeouts."""
 
     blocking_read: Callable[[float | None], Any]
     is_blocked = False
 
     def drain_events(self, timeout: float | None = None) -> None:
-        """py-amqp's begins to count anew after each heartbeat, and would wait for as long as those come."""
+        """Read until a deadline. py-amqp restarts its timeout at every heartbeat."""
         end = None if timeout is None else monotonic() + timeout
         # 0 does not wait at all: py-amqp looks so before each message whether the broker is blocked.
         while not self.blocking_read(None if end is None else max(0.0, end - monotonic())):
@@ -185,13 +186,13 @@ class WatchedConnection:
 
 
 def _may_be_lost(message: amqp.Message, exchange: Any) -> bool:
-    """Is it an event for monitors, or an answer to remote control? A worker's event loop must not wait for those."""
+    """Return whether this is a monitoring event or control reply, which must not block a worker's event loop."""
     transient = message.properties.get("delivery_mode") == 1
     return bool(exchange) and transient and "task" not in (message.properties.get("application_headers") or {})
 
 
 class Connection(kombu.Connection):  # type: ignore[misc]
-    """kombu's, with confirms on RabbitMQ unless `broker_transport_options` has `confirm_publish: False`."""
+    """A connection with publisher confirms, unless `broker_transport_options` sets `confirm_publish` to False."""
 
     transport_options: dict[str, Any]
 
@@ -205,11 +206,11 @@ class Connection(kombu.Connection):  # type: ignore[misc]
         return transport_class(super().get_transport_cls())
 
     def __eqhash__(self) -> HashedSeq:
-        """What kombu's pools are found by: another app in this process has its own."""
+        """Return a pool key that differs from that of other apps in this process."""
         return HashedSeq("harness", *super().__eqhash__())
 
     def Pool(self, limit: int | None = None, **kwargs: Any) -> "Pool":
-        """kombu's pools are made by this."""
+        """Create a pool of connections of this class."""
         return Pool(self, limit, **kwargs)
 
 
@@ -218,7 +219,7 @@ class Pooled(Connection, PooledConnection):  # type: ignore[misc]
 
 
 class Pool(ConnectionPool):  # type: ignore[misc]
-    """kombu's, which would make connections of kombu's own class."""
+    """A pool that creates `Pooled` connections."""
 
     def new(self) -> Pooled:
         return Pooled(self, **self.connection.info())
@@ -226,7 +227,7 @@ class Pool(ConnectionPool):  # type: ignore[misc]
 
 @cache
 def transport_class(usual: Any) -> Any:
-    """The transport class that sends in the place of kombu's `usual`."""
+    """Return the subclass of the transport `usual` that is used for publishing."""
     if issubclass(usual, kombu_redis.Transport):
         # Else a sender waits for ever for a server that is gone. The project's own transport options win.
         limits = {"socket_timeout": ANSWERED_WITHIN, "socket_connect_timeout": REACHED_WITHIN}
@@ -265,14 +266,14 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
 
 @cache
 def amqp_class(usual: Any) -> Any:
-    """The class of `app.amqp` in the place of `usual`, which may be the project's own."""
+    """Combine `AMQP` with the app's configured class."""
     if issubclass(usual, AMQP):
         return usual
     return AMQP if usual is CeleryAMQP else type("AMQP", (AMQP, usual), {})
 
 
 class _Producer:
-    """The producer that Celery's sender was given; the message of a task goes out by `publish`."""
+    """Wrap a producer so that task messages go through `publish`."""
 
     def __init__(self, app: Celery, producer: kombu.Producer) -> None:
         self._app, self._producer = app, producer
@@ -317,7 +318,7 @@ def publish(app: Celery, producer: kombu.Producer, body: Any, options: dict[str,
 
 
 def _is_dropped(channel: Any, exchange: str, routing_key: str) -> bool:
-    """Is it a Redis-protocol broker, or another of kombu's own making, where no queue is bound? kombu says nothing."""
+    """Return whether a virtual transport, such as Redis, silently dropped the message for lack of a binding."""
     if not isinstance(channel, VirtualChannel) or channel.typeof(exchange).type == "fanout":
         return False
     return not channel._lookup(exchange, routing_key)
@@ -332,7 +333,7 @@ def _no_route(task: str, exchange: str, options: dict[str, Any], said: str) -> N
 
 
 def _is_fanout(app: Celery, exchange: Any) -> bool:
-    """Does it go to whoever listens, be it nobody?"""
+    """Return whether the exchange is a fanout, which may legitimately have no consumers."""
     if isinstance(exchange, kombu.Exchange):
         return bool(exchange.type == "fanout")
     declared = (queue.exchange for queue in app.amqp.queues.values() if queue.exchange)

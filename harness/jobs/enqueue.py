@@ -14,7 +14,7 @@ from harness.core.failpoints import failpoint
 from harness.core.message import Message, digest
 from harness.jobs.caller import is_async, run_async, run_steps
 from harness.jobs.enqueue_canvas import build_canvas_entries
-from harness.jobs.entry import OPTIONS, EnqueueOptions, entry_of, entry_of_call, refuse_arguments
+from harness.jobs.entry import OPTIONS, EnqueueOptions, entry_of, entry_of_call, reject_arguments
 from harness.jobs.sending import job_transaction, redirect, transaction_sink
 from harness.jobs.task import JobTask
 from harness.jobs.typed import Both, Call, Late, Later, One, P, Plain, Several, TypedJob, WithJob, WithSession
@@ -149,7 +149,7 @@ class Enqueues(Runtime):
         if not isinstance(job, Signature):
             steps = _steps(self, [entry_of_call(self.app, job, positional, arguments, options)])
         else:
-            refuse_arguments(positional, arguments)
+            reject_arguments(positional, arguments)
             if type(job) is Signature:
                 steps = _steps(self, [entry_of(self.app, job, EnqueueOptions(**options))])
             else:
@@ -185,7 +185,7 @@ class Enqueues(Runtime):
         entries = []
         for call in calls:
             if not isinstance(call, Signature):
-                raise UsageError(f"{call!r} is no signature. Write harness.enqueue_many(session, [job.s(…), …]).")
+                raise UsageError(f"{call!r} is not a signature. Write harness.enqueue_many(session, [job.s(…), …]).")
             entries.append(entry_of(self.app, call, EnqueueOptions()))
         if is_async(session):
             return run_async(self, session, _steps(self, entries))

@@ -1,7 +1,4 @@
-"""From a call of `enqueue` to the row of the inbox: its options, and the message that `.delay()` would have sent.
-
-Begin with `entry_of`, which takes `job.s(…)`, or `entry_of_call`, which takes a job and its arguments.
-"""
+"""Build an inbox row from a call to `enqueue`, with the message that `.delay()` would have sent."""
 
 import difflib
 from collections.abc import Mapping, Sequence
@@ -48,10 +45,7 @@ Seconds = Annotated[
 
 
 class EnqueueOptions(BaseModel):
-    """The options of one enqueue. Raises UsageError, which quotes the description of the field.
-
-    `passed` are those that only a signature may have; they go to Celery's sender.
-    """
+    """The validated options of one enqueue. `passed` holds signature options that go to Celery unchanged."""
 
     model_config = ConfigDict(strict=True, frozen=True, extra="forbid")
 
@@ -77,14 +71,14 @@ class EnqueueOptions(BaseModel):
 
 #: The options that `enqueue` takes beside the job.
 OPTIONS = tuple(name for name in EnqueueOptions.model_fields if name != "passed")
-#: Those that a signature may have besides.
+#: Further options that a signature may have.
 _PASSED = ("queue", "headers", "link", "link_error", "serializer", "compression", "shadow")
 #: Names that Celery's signatures have for options of an enqueue.
 _RENAMED = {"task_id": "job_id", "countdown": "delay"}
 
 
 def entry_of(app: Any, call: Signature, options: EnqueueOptions) -> Entry:
-    """The row of `job.s(…)`; `options` win over those of the signature."""
+    """Build the row for a signature. `options` override the signature's own."""
     call = maybe_signature(call, app=app)
     if type(call) is not Signature:
         raise UsageError(f"enqueue_many() takes single jobs, got a {call.subtask_type}. Pass it to harness.enqueue().")
@@ -106,10 +100,10 @@ def entry_of(app: Any, call: Signature, options: EnqueueOptions) -> Entry:
 def entry_of_call(
     app: Any, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Entry:
-    """The row of a job with its arguments. UsageError for what is no job, and for what looks like a slip."""
+    """Build the row for a job and its arguments. Raises UsageError for other tasks and misspelt options."""
     task = resolve_task(app, job)
     if isinstance(task, str):
-        is_one = "is the name of a job" if getattr(app.tasks.get(task), "is_job", False) else "is a text"
+        is_one = "is the name of a job" if getattr(app.tasks.get(task), "is_job", False) else "is a string"
         raise UsageError(
             f"{task!r} {is_one}. Give the job itself, whose signature is known: harness.enqueue(session, job, …)"
             f", or harness.enqueue(session, job.s(…)). By name: app.tasks[{task!r}]."
@@ -121,11 +115,11 @@ def entry_of_call(
         for name in kwargs:
             if name not in parameters and (close := difflib.get_close_matches(name, OPTIONS, n=1, cutoff=0.8)):
                 raise UsageError(
-                    f"{name}= is no parameter of {task.name} and no option of an enqueue; is {close[0]}= meant?"
+                    f"{name}= is not a parameter of {task.name} or an enqueue option. Did you mean {close[0]}=?"
                 )
     if both := [name for name in options if name in parameters]:
         raise UsageError(
-            f"{both[0]}= is an option of an enqueue and a parameter of {task.name}. Say which is which: "
+            f"{both[0]}= is an option of an enqueue and a parameter of {task.name}. Separate them: "
             f"harness.enqueue(session, {task.__name__}.s(…), {both[0]}=…)."
         )
     return make_entry(task, args, kwargs, EnqueueOptions(**options))
@@ -141,31 +135,31 @@ def resolve_task(app: Any, task: Any) -> Any:
     return task._get_current_object() if isinstance(task, Proxy) else task
 
 
-def refuse_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-    """Raise UsageError for arguments beside a signature, which has its own."""
+def reject_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Raise UsageError if arguments were passed in addition to a signature."""
     if not (args or kwargs):
         return
     named = ", ".join([*(f"{name}=" for name in kwargs), *(repr(value)[:40] for value in args)])
     close = [f"{found[0]}=" for name in kwargs if (found := difflib.get_close_matches(name, OPTIONS, n=1))]
-    meant = f"; is {', '.join(close)} meant?" if close else "."
+    meant = f". Did you mean {', '.join(close)}?" if close else "."
     raise UsageError(
-        f"{named}: no option of an enqueue{meant} A signature has its arguments already: "
+        f"{named}: not an enqueue option{meant} A signature has its arguments already: "
         f"harness.enqueue(session, job.s(…), job_id=…). Options: {', '.join(OPTIONS)}."
     )
 
 
 def not_a_job(name: object) -> UsageError:
-    """The error for a plain task, a task of another app, or anything else."""
+    """Return the error for anything that is not a job of this app."""
     return UsageError(
-        f"{name!r} is no job of this app, and the inbox takes jobs only. Make it one with @harness.job, or send "
-        "it with .delay()."
+        f"{name!r} is not a job of this app. Make it one with @harness.job, or send "
+        "it with .delay() inside harness.sending()."
     )
 
 
 def make_entry(
     task: JobTask, args: Sequence[Any], kwargs: Mapping[str, Any], options: EnqueueOptions, *, validate: bool = True
 ) -> Entry:
-    """The row. InvalidPayload for arguments that the handler would not take, UsageError for options that can't be."""
+    """Build the row. Raises InvalidPayload or UsageError."""
     args, kwargs = task.spec.signature.write(args, kwargs)  # first: the check would use up an iterator
     if validate:
         task.spec.signature.validate(args, kwargs)
@@ -192,7 +186,7 @@ def make_entry(
 def _message_of(
     task: JobTask, job_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: EnqueueOptions
 ) -> tuple[Message, datetime | None]:
-    """The message, and when it expires. UsageError for what cannot be, and what the serialiser raises."""
+    """Return the message and its expiry time. Raises UsageError or EncodeError."""
     app = task.app
     passed: dict[str, Any] = dict(task._get_exec_options()) | options.passed
     time_limit, soft_time_limit = passed.pop("time_limit", None), passed.pop("soft_time_limit", None)
@@ -237,7 +231,7 @@ def _message_of(
 
 
 def resolve_expiry(options: EnqueueOptions, of_task: Any = None) -> datetime | None:
-    """As Celery counts: seconds from now, or a time. The database's clock says later whether it has passed."""
+    """Return the expiry time from the options, or else from the task's `expires`."""
     expires = options.expires
     if expires is None and of_task is not None:
         expires = EnqueueOptions(expires=of_task).expires
@@ -252,7 +246,7 @@ def _headers(task: JobTask, options: EnqueueOptions, given: Any) -> dict[str, An
 
 
 def _root_and_parent(app: Any, options: dict[str, Any]) -> tuple[Any, Any]:
-    """The ids that Celery gives to what is sent inside of a task; `options` may inherit its priority."""
+    """Return the root and parent IDs of a message sent from a task, and add its inherited priority to `options`."""
     current = app.current_worker_task
     if not current:
         return None, None

@@ -1,8 +1,7 @@
-"""Enqueue: any number of jobs into the inbox with one statement, in the caller's transaction.
+"""SQL that inserts jobs into the inbox in the caller's transaction.
 
-`put_in` has the steps of an enqueue. It yields statements instead of executing them, so that synchronous and
-asynchronous callers share them. Each statement takes its rows as one JSON text, which every driver can send and which
-no limit on the number of parameters applies to.
+`put_in` yields statements instead of executing them, so that it works on any connection. Multiple rows travel as one
+JSON string, which avoids the drivers' limits on the number of parameters.
 """
 
 import base64
@@ -26,7 +25,7 @@ from harness.store.key_locks import KeyLocks
 
 
 class EnqueueState(StrEnum):
-    """What an enqueue found. Only `enqueued` has written anything."""
+    """The result of an enqueue. Only `enqueued` means that a row was written."""
 
     enqueued = "enqueued"
     """The job is new. It is in the inbox when the caller's transaction commits."""
@@ -40,14 +39,14 @@ class EnqueueState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
-    """The answer to an enqueue."""
+    """The ID and state of an enqueued job."""
 
     job_id: str
     state: EnqueueState = EnqueueState.enqueued
 
     @property
     def is_new(self) -> bool:
-        """Did this call enqueue the job?"""
+        """Whether this call enqueued the job."""
         return self.state is EnqueueState.enqueued
 
 
@@ -77,10 +76,10 @@ class Statement:
 
 #: Returns the digest of a stored message's arguments. May raise anything.
 Read = Callable[[Message], bytes]
-#: Are the entry's arguments those with this digest, written in another way?
+#: Returns whether the entry's arguments are an equivalent form of those with this digest.
 Same = Callable[[Entry, bytes], bool]
 Steps = Generator[Statement, Sequence[Row[Any]], list[Enqueued]]
-#: Others may enqueue and finish the same job between the two statements, which are then repeated; so often at most.
+#: Maximum repeats when another transaction enqueues and finishes the same job between the two statements.
 _ROUNDS = 5
 
 
@@ -131,13 +130,13 @@ def _existing(rows: Sequence[Row[Any]], wanted: dict[Key, Entry], read: Read, sa
 
 
 def alike(entry: Entry, known: bytes | None, same: Same) -> bool:
-    """Does the entry have the arguments with the digest `known`? True where either digest is unknown."""
+    """Return whether the entry's arguments match the digest `known`. An unknown digest always matches."""
     digest = entry.arrival.digest
     return known is None or digest is None or known == digest or same(entry, known)
 
 
 def digest_of(row: Row[Any], read: Read) -> bytes | None:
-    """The digest of the arguments that the job has in the database; None where there is none."""
+    """Return the digest of the stored job's arguments, if there is one."""
     stored = row.row_digest if row.fence_digest is None else row.fence_digest
     if stored is not None:
         return bytes(stored)
@@ -151,13 +150,13 @@ def digest_of(row: Row[Any], read: Read) -> bytes | None:
 
 def _conflict(key: Key, where: str) -> ConflictingJob:
     return ConflictingJob(
-        f"The job id {key.job_id!r} of {key.consumer!r} was used {where} with other arguments, so this is not the same "
-        "job again and nothing is enqueued. Enqueue it under another job_id, or do nothing if the first one is right."
+        f"Job ID {key.job_id!r} of {key.consumer!r} was used {where} with other arguments. This job was not enqueued. "
+        "Enqueue it under another job_id."
     )
 
 
 class Enqueueing:
-    """The two statements of an enqueue for one schema."""
+    """The enqueue statements for one schema."""
 
     def __init__(self, inbox: str, fences: str, locks: KeyLocks) -> None:
         self._inbox, self._fences = inbox, fences
@@ -300,7 +299,7 @@ def _row(entry: Entry) -> dict[str, Any]:
 
 
 def _arrival(arrival: Arrival) -> dict[str, Any]:
-    """The job as JSON has it: bytes as base64."""
+    """Convert a job to JSON values, with bytes as base64."""
     message = arrival.message
     return {
         "consumer": arrival.consumer,
@@ -325,7 +324,7 @@ def _base64(data: bytes) -> str:
 
 
 class Conflicts:
-    """The one statement that files a conflict, a known job id with other arguments: fence, dead letter, audit row."""
+    """Record a job ID reused with different arguments: fence, dead letter and audit entry in one statement."""
 
     def __init__(self, fences: str, letters: str, audit: str) -> None:
         self.forms = Forms()
@@ -403,5 +402,5 @@ class Conflicts:
 
 
 def with_texts(sql: str, *names: str) -> TextClause:
-    """The statement, with text parameters of these names."""
+    """Build a statement whose named parameters are bound as text."""
     return text(sql).bindparams(*(bindparam(name, type_=Text) for name in names))

@@ -1,9 +1,4 @@
-"""Helpers for the tests of a project whose tasks are jobs. `docs/howto/testing.md` shows them at work.
-
-`Jobs`          runs jobs in the test's own transaction; asserts on what was sent, deferred, dead (`harness_jobs`)
-`Worker`        a real worker as a process, with fail points (`harness_worker`)
-`delays`, `steady_jitter`  what a policy draws
-"""
+"""Test helpers: `Jobs` runs jobs in a test's transaction, and `Worker` runs a real worker with fail points."""
 
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale

@@ -1,4 +1,4 @@
-"""What the tables know of a job, and assertions about it; one that fails says what was there instead."""
+"""The stored state of jobs, and assertions about it."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -19,10 +19,12 @@ from harness.testing.sent import Sent
 
 @dataclass(frozen=True)
 class JobRows:
-    """All that the tables know of one job.
+    """The stored state of one job.
 
-    `state` is its fence's: "done", "waiting", "dead", "claimed", or None without one. `row` is its row in the inbox,
-    due in `due_in` seconds; `letter` its newest dead letter.
+    Attributes:
+        state: The fence's state: "done", "waiting", "dead", "claimed" or None.
+        row: The inbox row, which is due in `due_in` seconds.
+        letter: The newest dead letter.
     """
 
     job_id: str
@@ -39,12 +41,12 @@ class JobRows:
 
     @property
     def deferred(self) -> bool:
-        """It waits for another try, a replay or its time; a job that was only enqueued, or is claimed, does not."""
+        """Whether the job is waiting for a retry, a replay or its ETA."""
         return self.row is not None and not self.enqueued and self.state != FenceState.CLAIMED
 
     @property
     def enqueued(self) -> bool:
-        """It stands in the inbox and nobody has worked on it yet."""
+        """Whether the job is in the inbox and has not been attempted."""
         return self.row is not None and is_enqueued(self.row)
 
     @property
@@ -55,7 +57,7 @@ class JobRows:
 
     @property
     def attempts(self) -> int:
-        """How many tries it has had, where it waits or is dead; 0 otherwise, for success leaves no count."""
+        """The number of attempts of a waiting or dead job. Completed jobs report 0."""
         return self.row.attempts if self.row else self.letter.attempts if self.letter else 0
 
     def __str__(self) -> str:
@@ -75,14 +77,14 @@ class JobRows:
 
 
 def is_enqueued(row: InboxRow) -> bool:
-    """Was it written by whoever sent the job, rather than by a verdict or a replay?"""
+    """Return whether a producer wrote the row, as opposed to a retry or replay."""
     return not (row.generation or row.attempts or row.failures or row.letter_id)
 
 
 def job_rows(
     session: Session, schema: str, service: str, *, job_id: str | None = None, mine: bool = False
 ) -> list[JobRows]:
-    """The jobs of a service in the order of their fences; with `mine`, those that this very transaction has touched."""
+    """Return a service's jobs. With `mine`, only those that this transaction has touched."""
     tables, store = tables_of(schema), Store.of(schema)
     fences, inbox, letters = tables.processed_jobs, tables.inbox, tables.dead_letters
     # Rows of this transaction carry its time (to the microsecond), and the inbox also its number.
@@ -130,16 +132,16 @@ Error = type[BaseException] | str
 
 
 class Assertions(ABC):
-    """What can be said of jobs. `job` is a job or the name of its task; without one, any job will do."""
+    """Assertions about jobs. `job` is a job or a task name, and None matches any job."""
 
     @property
     @abstractmethod
     def sent(self) -> Sequence[Sent]:
-        """All that was sent."""
+        """The sent jobs and tasks."""
 
     @abstractmethod
     def rows(self) -> Sequence[JobRows]:
-        """What the tables know."""
+        """Return the stored state of each job."""
 
     def assert_enqueued(
         self,
@@ -152,9 +154,9 @@ class Assertions(ABC):
         queue: str | None = None,
         times: int | None = None,
     ) -> Sent:
-        """It was sent: by `delay`, `apply_async`, or as a row in the inbox. Returns the last one that fits.
+        """Assert that a task was sent or enqueued, and return the last match.
 
-        `kwargs` may be a part of them. Without `times` once is enough.
+        `kwargs` may be a subset. `times` is the exact number of matches; by default, at least one.
         """
         __tracebackhide__ = True
         fitting = [
@@ -172,7 +174,7 @@ class Assertions(ABC):
         return fitting[-1] if fitting else _NOTHING
 
     def assert_not_enqueued(self, job: Any = None, /) -> None:
-        """Nothing was sent, or nothing of this job."""
+        """Assert that the task was not sent."""
         __tracebackhide__ = True
         fitting = [one for one in self.sent if _named(job, one.task)]
         if fitting:
@@ -188,10 +190,12 @@ class Assertions(ABC):
         attempts: int | None = None,
         error: Error | None = None,
     ) -> InboxRow:
-        """It waits in the inbox for another try or for its time. Returns its row.
+        """Assert that a job is waiting for a retry or its ETA, and return its inbox row.
 
-        `delay` is what it waits from now, in seconds (to a hundredth), or the shortest and the longest; `attempts` the
-        tries that are spent; `error` what failed last.
+        Args:
+            delay: Seconds until it is due, or a range of them.
+            attempts: The number of attempts so far.
+            error: The last error's type, or part of its text.
         """
         __tracebackhide__ = True
         low, high = (delay, delay) if not isinstance(delay, tuple) else delay
@@ -219,7 +223,7 @@ class Assertions(ABC):
         attempts: int | None = None,
         error: Error | None = None,
     ) -> DeadLetter:
-        """It is a dead letter that is still open. Returns the letter."""
+        """Assert that a job has an open dead letter, and return it."""
         __tracebackhide__ = True
         for found in self._of(job, job_id):
             letter = found.letter
@@ -233,10 +237,10 @@ class Assertions(ABC):
             ):
                 return letter
         said = _with(job_id=job_id, reason=reason, attempts=attempts, error=error)
-        raise AssertionError(f"{_name(job)}{said} is no dead letter. {_listed('There is', self.rows())}")
+        raise AssertionError(f"{_name(job)}{said} is not a dead letter. {_listed('There is', self.rows())}")
 
     def assert_done(self, job: Any = None, /, *, job_id: str | None = None) -> None:
-        """It has had its effect, and nothing waits for it."""
+        """Assert that a job has completed."""
         __tracebackhide__ = True
         if not any(found.state == "done" and found.row is None for found in self._of(job, job_id)):
             raise AssertionError(f"{_name(job)}{_with(job_id=job_id)} is not done. {_listed('There is', self.rows())}")

@@ -1,4 +1,4 @@
-"""Time in a test: what a policy draws, without the chance in it, and a clock that the test moves."""
+"""Control retry delays and the passage of time in tests."""
 
 import random
 from collections.abc import Iterator
@@ -19,10 +19,13 @@ from harness.store.tables import tables_of
 
 
 def delays(policy: Any, error: BaseException | None = None, *, queue: str = "", most: int = 100) -> list[float]:
-    """The waits, in seconds, of a job that fails on each try with `error` (any transient one), until it is dead.
+    """Return the retry delays, in seconds, of a job that always fails.
 
-    `policy` is a Policy or a job, whose policy is then that of `queue`, if the queue has one. A policy without an end
-    gives `most` waits. Each call draws anew; see `steady_jitter`.
+    Args:
+        policy: A `Policy` or a job.
+        error: The exception that each attempt raises. Defaults to a transient one.
+        queue: The queue whose policy applies to the job.
+        most: The maximum number of delays to return.
     """
     spec = getattr(policy, "spec", None)
     found: Policy = policy if spec is None else spec.policy_for(queue)
@@ -40,10 +43,13 @@ def delays(policy: Any, error: BaseException | None = None, *, queue: str = "", 
 
 @contextmanager
 def steady_jitter(at: float = 0.5) -> Iterator[None]:
-    """Inside the block each wait is drawn at the same place of its window: 0 the shortest, 1 the longest.
+    """Make `harness.backoff` and tenacity's random waits deterministic inside the block.
 
-    It holds for `harness.backoff` and the random waits of tenacity, in this process, and for no other randomness.
-    ValueError unless `at` is from 0 to 1.
+    Args:
+        at: The position in each delay's range, from 0 (shortest) to 1 (longest).
+
+    Raises:
+        ValueError: `at` is out of range.
     """
     if not 0 <= at <= 1:
         raise ValueError(f"at={at!r} must be from 0 (the shortest wait) to 1 (the longest).")
@@ -75,10 +81,7 @@ class _Steady:
 
 
 class Clock:
-    """Moves the rows that this transaction has put into the inbox back in time, as if it had passed for them.
-
-    PostgreSQL's now() stands still inside a transaction. What other transactions have written stays as it is.
-    """
+    """Simulate time by backdating this transaction's inbox rows, because `now()` is fixed within a transaction."""
 
     def __init__(self, schema: str, service: str) -> None:
         self.store, self.service = Store.of(schema), service
@@ -97,7 +100,7 @@ class Clock:
         return None if row is None else (Key(row.job_id, row.consumer), max(0.0, float(row.due_in)))
 
     def passes(self, session: Session, duration: float) -> None:
-        """Let so many seconds pass."""
+        """Advance time by `duration` seconds."""
         t = self.table
         times = (t.c.created_at, t.c.available_at, t.c.leased_until)
         session.execute(
@@ -105,7 +108,7 @@ class Clock:
         )
 
     def lease(self, session: Session, key: Key) -> InboxRow | None:
-        """The row as the relay takes it: dispatched once more, its first dispatch counted as a delivery."""
+        """Lease and return a row as the relay would."""
         t = self.table
         session.execute(
             update(t)

@@ -1,11 +1,8 @@
-"""Fail points: places in a job's life at which a test makes a real worker fail.
+"""Inject faults into a real worker at named points.
 
-`POINTS` names them all, `arm` arms one. The product says where a job is: by the names of its transactions,
-`database.begin("verdict", job_id)`, and elsewhere by `failpoint("before_ack", job_id)`. In production nobody listens.
-In a worker that a test has started, `install` does.
-
-A point is armed by a file in the folder that HARNESS_FAIL_POINTS names. The process that comes there renames the file,
-so each file fires once.
+The harness announces points through transaction names and `failpoint()` calls, which do nothing until `install` runs.
+`arm` creates a file in the HARNESS_FAIL_POINTS directory. The first process to reach the point renames that file, so
+each one fires once.
 """
 
 import hashlib
@@ -144,7 +141,7 @@ WITHOUT_JOB_ID = (
 
 
 class Fault(StrEnum):
-    """What goes wrong at a point."""
+    """A fault to inject."""
 
     kill_process = "kill_process"
     """SIGKILL to the process that comes there: the pool's child, the parent or the relay."""
@@ -159,7 +156,7 @@ class Fault(StrEnum):
 
 
 class FailPointError(Exception):
-    """What `Fault.raise_error` raises."""
+    """Raised by `Fault.raise_error`."""
 
 
 @dataclass(frozen=True)
@@ -237,7 +234,7 @@ def _passed(place: str, job_id: str) -> None:
 
 
 def point_at(place: str) -> str | None:
-    """The point at a place that the product names; None where there is none: most transactions have no points."""
+    """Return the fail point for an announced place, if it has one."""
     point = _POINT_AT.get(place, place)
     return point if point in POINTS else None
 
@@ -258,7 +255,7 @@ def hit(point: str, job_id: str) -> None:
 
 
 def _fail(fault: Fault, point: str, job_id: str) -> int:
-    """Let the fault happen; returns how many connections it has broken."""
+    """Inject the fault and return the number of connections that it broke."""
     match fault:
         case Fault.kill_worker:
             os.killpg(os.getpgrp(), signal.SIGKILL)

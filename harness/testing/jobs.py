@@ -1,4 +1,4 @@
-"""`Jobs`: runs jobs inside a test's own transaction, and says what was sent, deferred and given up there."""
+"""Run jobs inside a test's transaction."""
 
 import math
 from collections.abc import Iterator
@@ -39,8 +39,8 @@ _ENDED = (
     "connection is gone. Bind the session to a connection with join_transaction_mode='create_savepoint', as the "
     "fixture harness_session does."
 )
-#: A job that begets jobs, or waits in short steps for a day, must not keep a test for ever.
-MOST_RUNS = 1000
+#: Stops a test whose jobs keep sending or deferring themselves.
+MAX_RUNS = 1000
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class Jobs(Assertions):
     def __enter__(self) -> Self:
         if not names_a_database(self.harness):
             self.app.conf.harness_database_url = self.database.url.render_as_string(hide_password=False)
-        # A connection that breaks does not come back: that is told at once.
+        # A connection that breaks cannot be replaced, so fail immediately.
         self.settings = self.harness.settings.model_copy(update={"outage_hold": 0.1})
         self.clock = Clock(self.settings.schema_name, self.settings.service)
         self.app.loader.import_default_modules()  # as a worker does: what is sent by name may be a job of theirs
@@ -103,12 +103,17 @@ class Jobs(Assertions):
     # Running
 
     def run(self, job: Any, /, *args: Any, job_id: str | None = None, **kwargs: Any) -> Outcome:
-        """Run one delivery of a job as a worker does: serialise, validate, fence, handler, verdict.
+        """Run one delivery as a worker would. Callbacks and chains are not followed.
 
-        Returns the outcome. `job` is a job, or a signature of one where the message needs options:
-        `run(credit_points.s(7, 50).set(countdown=60))`. `job_id` is Celery's task id; a new one without it. What the
-        handler wrote before an error is rolled back to a savepoint; the rows of the verdict stay. Callbacks (`link`,
-        chains) are not followed. Raises UsageError for what is no job, and what the serializer raises.
+        Args:
+            job: A job, or a signature if the message needs options. Its arguments follow.
+            job_id: The task ID. Defaults to a new one.
+
+        Returns:
+            The outcome. After a failure, the handler's writes are rolled back and the retry decision is kept.
+
+        Raises:
+            UsageError: `job` is not a job of this app, or `task_always_eager` is on.
         """
         found: list[Sent] = []
         options = {} if job_id is None else {"task_id": job_id}
@@ -119,23 +124,26 @@ class Jobs(Assertions):
         return self._deliver(found[0].received).outcome
 
     def drain(self) -> list[Ran]:
-        """Run all that was sent and all that waits, each as if its time had come, until nothing is left.
+        """Run every sent or waiting job, including retries, until none is left. Plain tasks are not run.
 
-        Returns what ran, in order: a job that fails on each try is in it once a try. Runs jobs only; plain Celery tasks
-        stay in `sent`. AssertionError where there is no end (1,000 runs).
+        Returns:
+            One entry per attempt, in order.
+
+        Raises:
+            AssertionError: Jobs were still left after 1,000 runs.
         """
         return self.advance(math.inf)
 
     def advance(self, seconds: float) -> list[Ran]:
-        """Let so many seconds pass: run what was sent, then what comes due within them, at its time and in order."""
+        """Run the jobs that were sent or become due within `seconds`, and return the runs in order."""
         ran: list[Ran] = []
         left = seconds
         while (step := self._next(left)) is not None:
             received, waited = step
             left -= waited
             ran.append(self._deliver(received))
-            if len(ran) >= MOST_RUNS:
-                raise AssertionError(f"no end after {MOST_RUNS} runs; the last were {ran[-3:]}")
+            if len(ran) >= MAX_RUNS:
+                raise AssertionError(f"no end after {MAX_RUNS} runs; the last were {ran[-3:]}")
         return ran
 
     def _next(self, left: float) -> tuple[BrokerMessage, float] | None:
@@ -164,7 +172,7 @@ class Jobs(Assertions):
         name, job_id = str(received.header("task")), str(received.header("id"))
         task = self.app.tasks.get(name)
         if task is None or not getattr(task, "is_job", False):
-            raise UsageError(f"{name!r} is no job of this app. Jobs are made by @harness.job, or with base=JobTask.")
+            raise UsageError(f"{name!r} is not a job of this app. Jobs are made by @harness.job, or with base=JobTask.")
         reject_async_engine(self.harness, task)
         args, kwargs = arguments_of(self.app, received.message)
         delivery = delivery_of(received, self.settings.service, task.spec.consumer)
@@ -179,7 +187,7 @@ class Jobs(Assertions):
     # Replay
 
     def can_replay(self, job: Any = None, *, job_id: str | None = None) -> bool:
-        """What the job's gate (`can_replay=`) says of its open letter. UsageError for a job without one."""
+        """Call the job's `can_replay` function for its open dead letter. Raises UsageError if it has none."""
         letter = self.assert_dead(job, job_id=job_id)
         spec = self.harness.jobs()[letter.task]
         if spec.can_replay is None:
@@ -189,7 +197,7 @@ class Jobs(Assertions):
             return ask_gate(spec, session, arguments)
 
     def replay(self, job: Any = None, *, job_id: str | None = None) -> list[Ran]:
-        """Replay the job's open letter as an operator would, and run it with all that is due then; see `drain`."""
+        """Replay the job's open dead letter, run everything that is due, and return the runs."""
         letter: DeadLetter = self.assert_dead(job, job_id=job_id)
         harness = self.harness
         replay(self.database, harness.store, self.settings.service, letter.id, "test", harness.events)
@@ -203,10 +211,7 @@ class Jobs(Assertions):
 
     @property
     def sent(self) -> list[Sent]:
-        """All that was sent in this test, in order: messages, then what was written to the inbox and not rolled back.
-
-        A job that `run` was called with is not in it.
-        """
+        """The test's messages, followed by its inbox and outbox rows. Jobs passed to `run` are not included."""
         for job in self.rows():
             if job.row is not None:
                 self._note(job.row)
@@ -226,12 +231,12 @@ class Jobs(Assertions):
         return list(new.values())
 
     def rows(self) -> list[JobRows]:
-        """What the tables know of the jobs that this test's transaction has touched."""
+        """Return the stored state of every job that the test's transaction has touched."""
         with self._transaction() as session:
             return job_rows(session, self.settings.schema_name, self.settings.service, mine=True)
 
     def _note(self, row: InboxRow) -> None:
-        """Remember what a row was written for, before it runs and is gone."""
+        """Record an enqueued row before running it deletes it."""
         if row.id not in self._enqueued and is_enqueued(row):
             self._enqueued[row.id] = sent_of(self.app, dispatched(self.app, row), "inbox")
 
@@ -247,7 +252,7 @@ class Jobs(Assertions):
             raise UsageError(f"{_ENDED} ({error})") from None
 
     def _is_the_same(self, began: Any) -> None:
-        """A commit that was a real one would leave rows behind, and split what belongs together."""
+        """Raise UsageError if the test's transaction was committed or rolled back."""
         self._began = self._began or began
         if began != self._began:
             raise UsageError(_ENDED)
@@ -257,7 +262,7 @@ class Jobs(Assertions):
 def _as_in_a_worker(
     task: Any, received: BrokerMessage, args: Any, kwargs: Any, current: CurrentDelivery
 ) -> Iterator[None]:
-    """Make it so, for one delivery of `task`."""
+    """Set up the current task and request as a worker does."""
     request = dict(received.message.headers)
     request |= {"hostname": WORKER, "is_eager": False, "called_directly": False}
     request["delivery_info"] = {"routing_key": received.message.queue}

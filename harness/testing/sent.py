@@ -1,4 +1,4 @@
-"""What was sent while a test looked: messages are caught where Celery would hand them to the broker."""
+"""Record the messages that an app sends during a test."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -23,10 +23,9 @@ _MISSING = object()
 
 @dataclass(frozen=True)
 class Sent:
-    """One job or task that was sent. `args` and `kwargs` are as its worker will read them, so after serialisation.
+    """A sent job or task, with its arguments as the worker would decode them.
 
-    `via`: "celery" for a message (`delay`, `apply_async`, `send_task`), "inbox" for a row that the code under test has
-    written in the transaction. `headers` are Celery's, with `eta` and `expires` as ISO 8601 texts.
+    `via` is "celery" for a published message and "inbox" for a row written in the transaction.
     """
 
     task: str
@@ -40,9 +39,9 @@ class Sent:
     signature: Signature | None = field(default=None, repr=False)
 
     def carries(self, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> bool:
-        """Has it these arguments, written as they are in the message or as `delay` was given them?
+        """Return whether the arguments match, before or after serialisation.
 
-        `kwargs` may be a part of them; None is any.
+        `kwargs` may be a subset. None matches anything.
         """
         wanted = [(tuple(args or ()), kwargs or {})]
         if self.signature is not None:
@@ -94,7 +93,7 @@ def captured(app: Celery, take: Callable[[Sent], None]) -> Iterator[None]:
 
 
 def dispatched(app: Celery, row: InboxRow) -> BrokerMessage:
-    """A row of the inbox as the copy that the relay sends of it."""
+    """Return the message that the relay would publish for a row."""
     found: list[BrokerMessage] = []
     _Relayed(app, found.append)([row])
     return found[0]
@@ -102,7 +101,7 @@ def dispatched(app: Celery, row: InboxRow) -> BrokerMessage:
 
 @contextmanager
 def attribute(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Set an attribute of this very object for a while."""
+    """Set an instance attribute for the duration of the block."""
     before = owner.__dict__.get(name, _MISSING)
     owner.__dict__[name] = value
     try:
@@ -115,7 +114,7 @@ def attribute(owner: Any, name: str, value: Any) -> Iterator[None]:
 
 
 class _Recorder(Producer):  # type: ignore[misc]
-    """kombu's producer up to the point where the message would go out: serialised, compressed, with its headers."""
+    """A producer that records each serialised message instead of publishing it."""
 
     def __init__(self, app: Celery, keep: Callable[[BrokerMessage], None]) -> None:
         super().__init__(None)

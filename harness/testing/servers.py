@@ -1,4 +1,4 @@
-"""Where a test session's PostgreSQL and broker are: the configured ones, or embedded ones that end with it."""
+"""Locate or start the PostgreSQL server and broker for a test session."""
 
 import shutil
 import tempfile
@@ -23,9 +23,9 @@ class Servers(ExitStack):
     """Embedded servers, started when first asked for. As a context manager it ends them."""
 
     def database_url(self, app: str | Celery | Harness) -> str:
-        """The configured database's URL, which must have the tables; else that of an embedded one, which is given them.
+        """Return the URL of Django's test database, the configured database, or else an embedded one.
 
-        Raises ConfigError where the tables are missing: a database that is not ours is not changed unasked.
+        Raises ConfigError if the configured database is unreachable or not migrated.
         """
         harness = harness_of(app)
         if not names_a_database(harness):

@@ -1,4 +1,4 @@
-"""`Worker`: a real worker on a real broker and database, started, killed and watched, and what becomes of its jobs."""
+"""Start, kill and observe a real worker from a test."""
 
 import itertools
 import json
@@ -40,17 +40,19 @@ class WorkerFailed(AssertionError):
 
 
 class Worker:
-    """`celery -A app worker` as a process of its own, with fail points. Also a context manager: starts, stops.
+    """A `celery worker` subprocess with fail points. It never outlives the test process.
 
         with Worker("shop:app", folder, broker_url=…, database_url=…, service="shop") as worker:
             credit_points.apply_async(…, task_id="order-1")
             worker.wait("order-1")
 
-    `app` is what stands behind `celery -A`. `folder` (a new one) keeps its log and its fail points. `longest_wait` caps
-    the delay of every retry, in seconds; None leaves them as the policies draw them. `settings` are put into the app's
-    configuration (JSON values), `options` into the command line, `environment` into the environment. No watch process
-    runs beside it, unless `settings` has `harness_watch`.
-    It ends with this process, whatever becomes of that.
+    Args:
+        app: The value for `celery -A`.
+        folder: A new directory for the log and fail points.
+        longest_wait: The maximum retry delay in seconds. None keeps the policy's delays.
+        settings: Celery settings, as JSON values. The watch process is off unless `harness_watch` is set.
+        options: Extra command-line arguments.
+        environment: Extra environment variables.
     """
 
     def __init__(
@@ -91,7 +93,7 @@ class Worker:
         }
 
     def start(self, seconds: float = 60.0) -> Self:
-        """Start it and wait until it consumes; also after it was killed. WorkerFailed where it does not."""
+        """Start or restart the worker and wait until it consumes. Raises WorkerFailed."""
         self.points.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.ready.unlink(missing_ok=True)
         name = f"test{os.getpid()}-{next(_numbers)}@localhost"
@@ -113,11 +115,11 @@ class Worker:
 
     @property
     def alive(self) -> bool:
-        """Does its parent process run?"""
+        """Whether the main process is running."""
         return self.process is not None and self.process.poll() is None
 
     def stop(self, seconds: float = 15.0) -> None:
-        """Warm shutdown: what is at work ends. SIGKILL to what is left after so many seconds."""
+        """Request a warm shutdown, and kill whatever remains after `seconds`."""
         if self.process is not None:
             self.process.end(seconds)
 
@@ -133,19 +135,22 @@ class Worker:
         self.stop()
 
     def text(self) -> str:
-        """All that it has logged so far."""
+        """Return the log so far."""
         return self.log.read_text(errors="replace") if self.log.exists() else ""
 
     def fail(self, point: str, fault: Fault | str, *, job_id: str | None = None, times: int = 1) -> FailPoint:
-        """Let `fault` happen when a job comes to `point` (see `harness.testing.POINTS`): `job_id`'s, or any.
+        """Inject `fault` the next `times` times that `job_id`, or any job, reaches `point`.
 
-        It happens `times` times. ValueError for a point that there is not, or where the fault can't be.
+        Raises:
+            ValueError: The point is not in `POINTS`, or the fault cannot occur there.
         """
         return failpoints.arm(self.points, point, fault, job_id, times)
 
     def until(self, condition: Callable[[], Any], seconds: float = 30.0, what: str = "the condition holds") -> Any:
-        """Wait until `condition()` is true and return it; WorkerFailed with the log when it never is, or at once when
-        the worker has ended by itself, unless a fail point has killed it."""
+        """Wait until `condition()` is true and return its value.
+
+        Raises WorkerFailed on timeout or an unexpected exit.
+        """
         __tracebackhide__ = True
         if self.process is None:
             raise WorkerFailed("the worker was never started")
@@ -159,10 +164,10 @@ class Worker:
         return create_engine(with_driver(self.database_url), poolclass=NullPool)
 
     def wait(self, job_id: str, until: Until = "ended", seconds: float = 30.0) -> JobRows:
-        """Wait until every job of this id has ended (done or dead), or is `done`, `dead` or `deferred`; its rows.
+        """Wait until every job with this ID reaches the state `until`, and return its stored state.
 
-        WorkerFailed after so many seconds, or at once where it is done and was to be dead or the reverse: with the rows
-        that are there and the end of the log.
+        Raises:
+            WorkerFailed: `seconds` have passed, or the job ended in another state.
         """
         __tracebackhide__ = True
         seen: list[JobRows] = []
@@ -184,13 +189,13 @@ class Worker:
         return next((one for one in seen if one.deferred), seen[0]) if until == "deferred" else seen[0]
 
     def wait_dead(self, job_id: str, *, reason: Reason | str | None = None, error: Error | None = None) -> DeadLetter:
-        """Wait until the job is dead; its letter, which must fit as `Jobs.assert_dead` says."""
+        """Wait for the job's dead letter, check it as `Jobs.assert_dead` does, and return it."""
         __tracebackhide__ = True
         self.wait(job_id, "dead")
         return _Committed(self._rows(job_id)).assert_dead(job_id=job_id, reason=reason, error=error)
 
     def wait_deferred(self, job_id: str, *, error: Error | None = None) -> InboxRow:
-        """Wait until the job waits for another try; its row, which must fit as `Jobs.assert_deferred` says."""
+        """Wait until the job is deferred, check it as `Jobs.assert_deferred` does, and return its inbox row."""
         __tracebackhide__ = True
         found = self.wait(job_id, "deferred")
         return _Committed([found]).assert_deferred(job_id=job_id, error=error)
@@ -231,7 +236,7 @@ def _django_database_names() -> dict[str, str]:
 
 
 def main() -> Any:
-    """Celery's command in a process that a `Worker` has started: with what the test wants of it."""
+    """Apply the test's configuration and run Celery. This is the subprocess's entry point."""
     wanted = json.loads(os.environ.pop(_WANTED))
     sys.path[:] = list(dict.fromkeys([*wanted["path"], *sys.path]))
     from celery.bin.celery import main as celery  # looks for commands of other packages, ours among them: on that path

@@ -124,14 +124,14 @@ def test_routes_are_honoured(database: str) -> None:
         (lambda h, s, j: h.enqueue(s, j.credit.s(), ordering_key="\x00"), UsageError, "ordering_key"),
         (lambda h, s, j: h.enqueue(s, j.credit.s(), points=1), UsageError, "signature"),
         (lambda h, s, j: h.enqueue_many(s, [chain(j.credit.s(), j.credit.s())]), UsageError, "single jobs"),
-        (lambda h, s, j: h.enqueue(s, j.plain.s()), UsageError, "no job"),
-        (lambda h, s, j: h.enqueue(s, j.plain), UsageError, "no job"),
+        (lambda h, s, j: h.enqueue(s, j.plain.s()), UsageError, "not a job"),
+        (lambda h, s, j: h.enqueue(s, j.plain), UsageError, "not a job"),
         (lambda h, s, j: h.enqueue(s, "credit"), UsageError, "the name of a job"),
-        (lambda h, s, j: h.enqueue(s, j.clash, tenant="a"), UsageError, "Say which is which"),
+        (lambda h, s, j: h.enqueue(s, j.clash, tenant="a"), UsageError, "Separate them"),
         (lambda h, s, j: h.enqueue(s, j.credit.s().set(chord="x")), UsageError, "chord"),
         (lambda h, s, j: h.enqueue(s, j.credit.s().set(exchange="x")), UsageError, "exchange"),
         (lambda h, s, j: h.enqueue("session", j.credit.s()), UsageError, "SQL"),
-        (lambda h, s, j: h.enqueue_many(s, [j.credit.s(), j.credit]), UsageError, "no signature"),
+        (lambda h, s, j: h.enqueue_many(s, [j.credit.s(), j.credit]), UsageError, "not a signature"),
         (lambda h, s, j: h.enqueue_many(s, [j.credit.s(), j.credit.s(points=0)]), InvalidPayload, "points"),
         (lambda h, s, j: h.enqueue(s, j.echo.s(x=object())), Exception, "serializable"),
     ],
@@ -392,6 +392,6 @@ def test_a_second_app_cannot_enqueue_the_firsts_jobs(shop: Shop, database: str) 
     from harness import Harness
 
     other = Harness(Celery("other", broker="memory://", set_as_current=False), database_url=database)
-    with shop.begin() as session, pytest.raises(UsageError, match="no job of this app"):
+    with shop.begin() as session, pytest.raises(UsageError, match="not a job of this app"):
         other.enqueue(session, shop.credit, points=1)
     assert session.execute(text("SELECT 1")).scalar() == 1

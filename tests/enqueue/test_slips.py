@@ -23,13 +23,13 @@ def shop(database: str) -> Iterator[Shop]:
 def test_what_looks_like_an_option(shop: Shop) -> None:
     loose: Any = shop.harness.enqueue
     with shop.begin() as session:
-        with pytest.raises(UsageError, match=r"^jobid=: no option of an enqueue; is job_id= meant"):
+        with pytest.raises(UsageError, match=r"^jobid=: not an enqueue option\. Did you mean job_id="):
             loose(session, shop.credit.s(points=1), jobid="x")
-        with pytest.raises(UsageError, match=r"^points=, 7: no option of an enqueue\. A signature has"):
+        with pytest.raises(UsageError, match=r"^points=, 7: not an enqueue option\. A signature has"):
             loose(session, shop.credit.s(points=1), 7, points=1)
-        with pytest.raises(UsageError, match=r"jobid= is no parameter of credit .* is job_id= meant"):
+        with pytest.raises(UsageError, match=r"jobid= is not a parameter of credit .* Did you mean job_id="):
             loose(session, shop.credit, points=1, jobid="x")
-        with pytest.raises(UsageError, match=r"orderingkey= .* is ordering_key= meant"):
+        with pytest.raises(UsageError, match=r"orderingkey= .* Did you mean ordering_key="):
             loose(session, shop.credit, points=1, orderingkey="x")
         with pytest.raises(UsageError, match=r"^jobid="):  # the first one, in every process
             loose(session, shop.credit, jobid="x", tennant="y", orderingkey="z", prioritty=1, dellay=2)
@@ -42,5 +42,5 @@ def test_the_name_of_a_job_is_no_job(shop: Shop) -> None:
     with shop.begin() as session:
         with pytest.raises(UsageError, match=r"^'credit' is the name of a job\. Give the job itself"):
             loose(session, "credit", 1)
-        with pytest.raises(UsageError, match=r"^'nobody' is a text\. Give the job itself"):
+        with pytest.raises(UsageError, match=r"^'nobody' is a string\. Give the job itself"):
             loose(session, "nobody", 1)

@@ -103,7 +103,7 @@ def test_the_request_is_that_of_a_worker(harness_jobs: Jobs, bank: Any) -> None:
 def test_what_cannot_be_sent_does_not_run(harness_jobs: Jobs, bank: Any) -> None:
     with pytest.raises(EncodeError):
         harness_jobs.run(bank.credit, points=object())
-    with pytest.raises(UsageError, match="no job"):
+    with pytest.raises(UsageError, match="not a job"):
         harness_jobs.run(bank.plain, 1)
     assert harness_jobs.rows() == []
 
@@ -217,7 +217,7 @@ def test_gate_and_replay(harness_jobs: Jobs, bank: Any, harness_session: Session
     assert harness_jobs.can_replay(bank.needs_parent) is True
     assert [ran.outcome for ran in harness_jobs.replay(bank.needs_parent)] == [Completed()]
     harness_jobs.assert_done(bank.needs_parent)
-    with pytest.raises(AssertionError, match="no dead letter"):
+    with pytest.raises(AssertionError, match="not a dead letter"):
         harness_jobs.assert_dead(bank.needs_parent)
     harness_jobs.run(bank.credit, points=0)
     with pytest.raises(UsageError, match="no gate"):
@@ -301,7 +301,7 @@ def test_drivers_own_ways_are_the_same_transaction(harness_jobs: Jobs, harness: 
 
 @pytest.mark.filterwarnings("ignore:.* is sent from inside of a handler")
 def test_without_end(harness_jobs: Jobs, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jobs, "MOST_RUNS", 20)
+    monkeypatch.setattr(jobs, "MAX_RUNS", 20)
 
     @harness.job(name="again", shared=False)
     def again(session: Session) -> None:

@@ -42,7 +42,7 @@ def test_of_deferred_and_dead(harness_jobs: Jobs, bank: Any, harness: Harness) -
     service = harness.settings.service
     with pytest.raises(AssertionError) as told:
         harness_jobs.assert_dead(bank.fails, reason="exhausted")
-    assert str(told.value) == "fails with reason='exhausted' is no dead letter. There is nothing."
+    assert str(told.value) == "fails with reason='exhausted' is not a dead letter. There is nothing."
     with steady_jitter(0):
         harness_jobs.run(bank.fails, job_id="b")
     harness_jobs.run(bank.credit, job_id="a")
