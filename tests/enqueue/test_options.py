@@ -64,5 +64,5 @@ def test_a_next_step_that_could_never_be_sent(call: Any) -> None:
     for name in ("link", "link_error"):
         with pytest.raises(UsageError, match="could never be sent"):
             call(name, "the next task")
-        with pytest.raises(UsageError, match="names no task"):
+        with pytest.raises(UsageError, match="has no task name"):
             call(name, [{"args": []}])

@@ -54,7 +54,7 @@ def test_of_deferred_and_dead(harness_jobs: Jobs, bank: Any, harness: Harness) -
         f"\n  'c' of {service}/credit: dead (invalid_payload) after 1 try, last {letter.error_type}: "
     )
     for call, text in (
-        (lambda: harness_jobs.assert_dead(bank.fails, error=ValueError), "fails with error=ValueError is no dead"),
+        (lambda: harness_jobs.assert_dead(bank.fails, error=ValueError), "fails with error=ValueError is not a dead"),
         (lambda: harness_jobs.assert_deferred(bank.fails, delay=11), "fails with delay=11 is not deferred. There is:"),
         (lambda: harness_jobs.assert_deferred(bank.fails, error=KeyError), "with error=KeyError is not deferred"),
         (lambda: harness_jobs.assert_deferred("credit"), "credit is not deferred"),
