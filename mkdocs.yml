@@ -47,19 +47,19 @@ nav:
   - Start:
       - Tutorial: tutorial.md
       - Migrating from Celery: howto/from-plain-celery.md
-      - Django, beside SQLAlchemy: howto/django.md
+      - Django: howto/django.md
       - SQLAlchemy, Flask and FastAPI: howto/sqlalchemy.md
       - Tracked tasks: howto/tracking.md
   - Guides:
       - Retries: howto/retries.md
       - Locks, commits and checkpoints: howto/transactions.md
-      - Enqueue a job in your transaction: howto/enqueue.md
+      - Transactional enqueue: howto/enqueue.md
       - Arguments and typing: howto/typing.md
       - Chains, groups and chords: howto/canvas.md
       - Ordering: howto/ordering.md
       - External effects: howto/external-effects.md
       - Batching: howto/batching.md
-      - Test your jobs: howto/testing.md
+      - Testing: howto/testing.md
       - Sources: howto/receive.md
       - Webhooks: howto/receive-webhooks.md
       - Streams, Pub/Sub and broker dead letters: howto/receive-streams.md
