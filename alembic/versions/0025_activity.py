@@ -1,7 +1,7 @@
 """Activity: worker status and job counters for the console, search by ID prefix, and the peak of each alert.
 
-Locks: dead_letters SHARE and cause_deaths SHARE, which block their writers while each index is built; alerts ACCESS
-EXCLUSIVE, briefly, to add columns.
+Locks: dead_letters SHARE and cause_deaths SHARE, which block their writers while the indexes are built; alerts ACCESS
+EXCLUSIVE, briefly, to add columns; dead_letters ACCESS EXCLUSIVE, briefly, to drop an index.
 
 Earlier releases work with it unchanged.
 """
@@ -49,10 +49,13 @@ def upgrade() -> None:
     op.create_index("cause_deaths_slot_idx", "cause_deaths", ["slot"], schema=schema, if_not_exists=True)
     op.add_column("alerts", sa.Column("peak", sa.BigInteger), schema=schema)
     op.add_column("alerts", sa.Column("peak_title", sa.Text), schema=schema)
+    # The prefix index also serves equality lookups.
+    op.drop_index("dead_letters_job_idx", table_name="dead_letters", schema=schema, if_exists=True)
 
 
 def downgrade() -> None:
     schema = op.get_context().version_table_schema
+    op.create_index("dead_letters_job_idx", "dead_letters", ["service", "job_id"], schema=schema)
     op.drop_index("dead_letters_prefix_idx", table_name="dead_letters", schema=schema)
     op.drop_index("cause_deaths_slot_idx", table_name="cause_deaths", schema=schema)
     for column in ("peak_title", "peak"):

@@ -210,6 +210,6 @@ class Scope:
                 by_tenant[tenant].append(row_id)
         if by_tenant and self.store.audit.has_messages(session):
             action = Action.revealed if reveal else Action.viewed
-            common = {"service": self.service, "actor": self.identity.name, "action": str(action)}
+            common: dict[str, Any] = {"service": self.service, "actor": self.identity.name, "action": str(action)}
             entries = [common | {"tenant": tenant, "details": {key: ids}} for tenant, ids in by_tenant.items()]
             session.execute(insert(self.store.audit.table), entries)

@@ -50,6 +50,7 @@ from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
 from harness.core.quoting import escape, quote, quote_positional
 from harness.core.reasons import ONE_BY_ONE, REPLAY_WARNING, SELDOM_REPLAYED
+from harness.runtime import Runtime
 from harness.store.causes import Cause
 from harness.store.dead_letters import Argument, DeadLetter, Filter
 from harness.store.tables import DEAD_LETTER_STATUSES
@@ -247,7 +248,7 @@ def _note(dead_letter: DeadLetter) -> str:
     return f"  ({', '.join(notes)})" if notes else ""
 
 
-def _nothing_matches(harness: Harness, task: str | None) -> str:
+def _nothing_matches(harness: Runtime, task: str | None) -> str:
     """Report an empty result, suggesting similar names for an unknown task."""
     text = "no dead letter matches"
     if task is None:

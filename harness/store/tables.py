@@ -300,7 +300,6 @@ def dead_letters(metadata: MetaData) -> Table:
         postgresql_using="gin",
         postgresql_ops={"payload": "jsonb_path_ops"},
     )
-    Index("dead_letters_job_idx", table.c.service, table.c.job_id)
     Index("dead_letters_prefix_idx", table.c.service, table.c.job_id, postgresql_ops={"job_id": "text_pattern_ops"})
     Index("dead_letters_error_idx", table.c.service, table.c.fingerprint, table.c.id)
     Index("dead_letters_correlation_idx", table.c.service, table.c.correlation_id)

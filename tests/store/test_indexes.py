@@ -71,7 +71,7 @@ USES = {
     "inbox_lanes_idx": ("relay", 6000),
     "inbox_sequence_idx": ("relay", 6000),
     "dead_letters_unresolved_idx": ("dead-letters list --newer 1d", 500),
-    "dead_letters_job_idx": ("job dead-604", 10),
+    "dead_letters_prefix_idx": ("job dead-604", 10),
     "dead_letters_error_idx": ("dead-letters list --fingerprint f204", 100),
     "dead_letters_tenant_idx": ("dead-letters list --tenant tenant-1", 2000),
     "dead_letters_payload_idx": ("dead-letters list --argument account=204", 10),
