@@ -36,7 +36,7 @@ def test_the_commands() -> None:
     assert set(ALL) == {
         "", "check", "migrate", "dev", "relay", "receive", "watch", "metrics", "health", "job", "attachment",
         "inbox", "inbox now", "inbox cancel", "inbox received", "inbox postpone", "pause", "resume",
-        "schedule", "reorder", "explain", "enqueue", "prune", "replay-sweep",
+        "inbox resend", "schedule", "reorder", "explain", "enqueue", "prune", "replay-sweep",
         "dead-letters", "dead-letters list", "dead-letters causes",
         "dead-letters show", "dead-letters replay",
         "adopt", "dead-letters retry", "dead-letters discard",
