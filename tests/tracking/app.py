@@ -87,7 +87,7 @@ def perform(self, *steps, **kwargs):
             case "unpicklable":
                 raise Unpicklable(7, detail="")
             case "retry":
-                raise self.retry(countdown=0, max_retries=2)
+                raise self.retry(countdown=0)
             case "ignore":
                 raise Ignore
             case "reject" | "requeue":
