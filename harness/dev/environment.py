@@ -67,7 +67,7 @@ def configured(app_name: str) -> Configured:
     harness = harness_of(app_name)
     conf = harness.app.conf
     try:
-        database = os.environ.get(DATABASE) or harness.database_url
+        database: str | None = os.environ.get(DATABASE) or harness.database_url
         uses_app_connection = harness.settings.database is not None or harness.settings.sessions is not None
     except ConfigError:  # no database; the child processes report any other configuration error
         database, uses_app_connection = os.environ.get(DATABASE), False
