@@ -61,6 +61,11 @@ NOT_RUN = pytest.StashKey[list[str]]()
 #: Side by side, these files go first, the longest of all before the others: begun last, one of them would keep the rest
 #: of the machine waiting.
 LONG = (
+    "tests/db/test_conformance.py",
+    "tests/contrib/",
+    "tests/tracking/",
+    "tests/differential/",
+    "tests/brokers/test_infrastructure.py",
     "tests/worker/test_outages.py",
     "tests/restarts/test_restarts.py",
     "tests/worker/test_canvas.py",

@@ -92,6 +92,7 @@ class Conformance:
     def site(cls, servers, tmp_path_factory):
         url, broker = servers.databases().make(), servers.redis_url()
         site = Site(broker, url, tmp_path_factory.mktemp(cls.adapter) / "log", environment={"ADAPTER": cls.adapter})
+        site.options = ["-I", "tests.worker.patient_bundles"]
         site.state, site.client, site.place = State(url), client(broker), Place(url)
         site.state.sql("CREATE TABLE deferred (n int UNIQUE INITIALLY DEFERRED); CREATE TABLE counter AS SELECT 0 AS n")
         yield site.start()

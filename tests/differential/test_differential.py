@@ -39,7 +39,12 @@ def run(servers, folder, mode, profile):
         app = stack.enter_context(make_app(mode, "bare", broker, database))
         Model.metadata.create_all(state.engine)
         worker = DifferentialWorker(
-            broker, database, folder / "worker.log", concurrency=1, environment=environment, options=["-Q", "jobs,slow"]
+            broker,
+            database,
+            folder / "worker.log",
+            concurrency=1,
+            environment=environment,
+            options=["-Q", "jobs,slow", "-I", "tests.worker.patient_bundles"],
         )
         stack.callback(worker.end)
         worker.start()

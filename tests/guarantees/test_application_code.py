@@ -48,7 +48,9 @@ class TestPrefork:
     @pytest.fixture(scope="class")
     @classmethod
     def site(cls, servers, tmp_path_factory):
-        with running(servers, tmp_path_factory.mktemp("prefork"), concurrency=1) as site:
+        with running(
+            servers, tmp_path_factory.mktemp("prefork"), concurrency=1, options=["-I", "tests.worker.patient_bundles"]
+        ) as site:
             yield site
 
     def test_error_swallowed_before_commit_is_a_failed_attempt(self, site):

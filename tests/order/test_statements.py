@@ -1,4 +1,4 @@
-"""What order costs, as the server's own log tells it: nothing without a key; two round trips with one."""
+"""What order costs, as the server's own log tells it: nothing without a key; three round trips with one."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ def test_one_statement_in_the_transaction_and_one_behind_it(
     before = len(statements(logging_postgres))
     assert relayed(app, key).outcome == "completed"
     found = statements(logging_postgres)[before:]
-    work = found[next(n for n, one in enumerate(found) if one.startswith("BEGIN; INSERT")) :]
+    work = found[next(n for n, one in enumerate(found) if one.startswith("BEGIN; ")) :]
     # Of a statement of many lines the log has the first one in reach.
     kinds = ["pg_try_advisory_xact_lock" in one or one.startswith("WITH head AS") for one in work]
     usual = [one for one, of_order in zip(work, kinds, strict=True) if not of_order]
-    assert [one.split()[0].rstrip(";") for one in usual] == ["BEGIN", "DELETE", "SELECT", "COMMIT"]
+    assert [one.split()[0].rstrip(";") for one in usual] == ["BEGIN", *["DELETE"] * bool(key), "SELECT", "COMMIT"]
     assert sum(kinds) == (0 if key is None else 2)
     if key is not None:
         assert work[-1].startswith("WITH head AS"), "behind the commit, and outside of a transaction"
-        assert work.index("COMMIT") == len(work) - 2
+        assert work[-2].startswith("COMMIT")

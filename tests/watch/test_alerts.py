@@ -26,6 +26,7 @@ from harness.watch.audit_seals import seal
 from tests.docs.pages import DOCS, blocks
 from tests.letters import SERVICE, Place
 from tests.watch.receivers import Answer, BetterStack, Receiver
+from tests.worker.running import until
 
 SECRET, OLD_SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_b2xkLXNlY3JldC1vbGQtc2VjcmV0"
 Make = Callable[..., Harness]
@@ -281,7 +282,7 @@ def test_a_slow_channel_holds_up_no_other(place: Place, make: Make) -> None:
         look(harness)
         deliver(harness, patience=0.2)
         deliver(harness, patience=30)
-        assert len(hook.requests) == 2
+        until(lambda: len(hook.requests) == 2)
 
 
 def test_muted_quiet_and_off(place: Place, make: Make) -> None:

@@ -1,13 +1,15 @@
 """A TCP proxy before a server: it cuts all connections, or (PostgreSQL) one at the COMMIT of a chosen transaction."""
 
 import contextlib
+import re
 import socket
 import threading
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit, urlunsplit
 
-COMMIT = b"Q\x00\x00\x00\x0bCOMMIT\x00"
-ROLLBACK = b"Q\x00\x00\x00\x0dROLLBACK\x00"
+#: Simple queries that end a transaction. The statements that reset the session may follow.
+COMMIT = re.compile(rb"Q.{4}COMMIT[;\0]", re.DOTALL)
+ROLLBACK = re.compile(rb"Q.{4}ROLLBACK[;\0]", re.DOTALL)
 
 
 @dataclass
@@ -134,14 +136,14 @@ class Proxy:
         while data := client.recv(1 << 20):
             if self._cut is not None:
                 said += data
-            if data == COMMIT and (cut := self._take(said)):
+            if COMMIT.match(data) and (cut := self._take(said)):
                 # First the way back: the answer must not slip through.
                 client.shutdown(socket.SHUT_RDWR)
                 if cut.forward:
                     server.sendall(data)
                 cut.done.set()
                 return
-            if data in (COMMIT, ROLLBACK):
+            if COMMIT.match(data) or ROLLBACK.match(data):
                 said = b""
             if self._held is not None and self._held in data:
                 self._held = None
