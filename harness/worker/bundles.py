@@ -209,7 +209,9 @@ class Bundle:
         running = None if position is None else self.requests.get(position)
         if running is not None:
             self._mark_started(running)
-        self.bundler.reschedule([self.requests.pop(later) for later in [*self.requests] if later >= claimed])
+        unclaimed = [self.requests.pop(later) for later in [*self.requests] if later >= claimed]
+        # A bundle that is too slow to reach its first job would be formed and stopped again forever.
+        self.bundler.reschedule(unclaimed, alone=not claimed)
         return running
 
     def close(self) -> None:

@@ -4,8 +4,10 @@ import os
 import signal
 import time
 import traceback
+from typing import Annotated
 
 from celery import signals
+from pydantic import AfterValidator
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
@@ -36,6 +38,11 @@ harness.job(name="second", policy=once)(work)
 harness.job(name="together", policy=once, together=20)(work)
 harness.job(name="limited", policy=once, together=20, soft_time_limit=2)(work)
 harness.job(name="batch", policy=once)(work_batch)
+
+
+@harness.job(name="validates", policy=once, together=20)
+def validates_slowly(session: Session, job: Job, seconds: Annotated[float, AfterValidator(time.sleep)]) -> None:
+    work(session, job, "")
 
 
 @signals.task_success.connect

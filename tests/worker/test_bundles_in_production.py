@@ -153,3 +153,9 @@ def test_each_job_in_shared_transaction_has_its_full_time_limit(servers, tmp_pat
         ids = rig.run(*[("limited", "slow")] * 8)
         assert rig.count(ids, "bundled")["True"] > 0
         assert [(rig.state.effects(job_id), rig.seen(job_id).count("handler")) for job_id in ids] == [(1, 1)] * 8
+
+
+def test_bundle_that_is_stopped_before_its_first_job_still_makes_progress(servers, tmp_path):
+    with running(servers, tmp_path, harness_passive_receivers=["tests"], test_start_window=0.25) as rig:
+        ids = rig.run(*[("validates", 0.3)] * 4)
+        assert [rig.state.effects(job_id) for job_id in ids] == [1] * 4
