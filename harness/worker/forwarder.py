@@ -108,7 +108,8 @@ class Forwarder:
         received = BrokerMessage(message_of(row), False, "relay", head={"task": row.task})
         delivery = delivery_of(received, service, job.consumer if job else consumer_of(service, row.task))
         with harness.database.begin("outbox") as session:
-            if harness.store.fence.look(session, delivery.key) is not None:  # task IDs need not be unique
+            # A plain task's ID need not be unique. A job keeps its ID, or a replay would bypass its fence.
+            if job is None and harness.store.fence.look(session, delivery.key) is not None:
                 delivery = replace(delivery, arrival=replace(delivery.arrival, job_id=row.job_id))
         failure = replace(classify(error), kind=Kind.permanent)
         outcome = Executor(harness.build_context(delivery), failure).run()

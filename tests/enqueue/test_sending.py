@@ -148,6 +148,16 @@ def test_unroutable_message_becomes_a_dead_letter(live):
     assert tasks(live) == []
 
 
+def test_unroutable_job_keeps_its_id_so_that_replay_cannot_double_it(live):
+    with live.begin() as session, live.harness.sending(session):
+        for points in (1, 1, 2):
+            live.credit.apply_async((points,), task_id="a", exchange="missing", routing_key="nowhere")
+    live.state.sql("UPDATE core.inbox SET dispatches = :n", n=MAX_REJECTIONS)
+    until(lambda: not forward(live))
+    assert sorted(letter.reason for letter in live.state.letters()) == ["conflict", "permanent"]
+    assert tasks(live) == []
+
+
 def test_canvas_is_deduplicated_by_job_id_and_left_unchanged(shop):
     canvas = group(shop.credit.si(1), shop.credit.si(2) | shop.credit.si(3))
     with shop.begin() as session:
