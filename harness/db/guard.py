@@ -26,6 +26,8 @@ class Guard:
     ended: bool = False
     #: The handler called `job.commit()` and may only read.
     read_only: bool = False
+    #: `job.commit()` or `job.checkpoint()` failed, so the handler no longer holds the fence.
+    interrupted: bool = False
     used: bool = False
     wrote: bool = False
     set_local: bool = False
@@ -46,6 +48,10 @@ class Guard:
         traits = inspect_sql(sql)
         if traits.effect is Effect.ends_transaction:
             reject(f"send {sql.strip()[:60]!r}")
+        if self.interrupted and not traits.releases_lock:  # Django would run it in autocommit mode
+            raise TransactionRefused(
+                "This attempt ended in job.commit() or job.checkpoint(), so it cannot use the database any more."
+            )
         if traits.writes and self.read_only:
             raise TransactionRefused(
                 "job.commit() has completed this job, so it cannot write. Move the write before it."

@@ -210,7 +210,7 @@ class FencedAttempt(Attempt):
         transaction = self.transaction
         if self._done:
             return
-        transaction.pause()
+        self._pause()
         self._interrupt_on(self._commit("work", partial(self._write_done, b"" if self.call.keep else None)))
         self._done = transaction.guard.read_only = True
         transaction.resume()
@@ -240,19 +240,23 @@ class FencedAttempt(Attempt):
         if self._done:
             raise UsageError("job.checkpoint() cannot follow job.commit(), which has completed the job.")
         encoded = Checkpoint(self.progress.number + 1, state).encode()
-        self.transaction.pause()
+        self._pause()
         self._interrupt_on(self._commit("checkpoint", partial(self._write_checkpoint, encoded)))
         self.progress = Checkpoint.decode(encoded)
         if not self.call.eager:
             self.context.delivery = self.context.delivery.after_count()
-        result: Result | Exception | None
         try:
-            result = self.admit()
+            self._interrupt_on(self._readmit())
+            self.transaction.resume()
+            self._configure()
+        except Exception as error:  # such as a soft time limit: a handler that caught it would continue unfenced
+            self._interrupt_on(explain_error(self.context, self.transaction, error))
+
+    def _readmit(self) -> Result | Exception | None:
+        try:
+            return self.admit()
         except (DBAPIError, DatabaseUnavailable) as error:
-            result = error
-        self._interrupt_on(result)
-        self.transaction.resume()
-        self._configure()
+            return error
 
     def _write_checkpoint(self, encoded: bytes) -> None:
         context, store, session = self.context, self.context.store, self.transaction.session
@@ -269,12 +273,17 @@ class FencedAttempt(Attempt):
         lease = context.limits.recount_lease
         store.inbox.keep_running(session, self.row or context.delivery.arrival, deliveries=deliveries, lease=lease)
 
+    def _pause(self) -> None:
+        if self.spec.together:  # even when it runs alone, so that the error does not depend on load
+            raise UsageError("job.commit() and job.checkpoint() cannot be combined with together= or Batch.")
+        self.transaction.pause()
+
     def _configure(self) -> None:
         if (hook := self.spec.on_begin) is not None:
             self.transaction.configure(lambda session: hook(session, self.context.delivery.arrival.tenant))
 
     def _interrupt_on(self, result: Result | Exception | None) -> None:
         if result is not None:
-            self._interruption, self.transaction.guard.active = result, True
-            self.transaction.guard.violation = Interrupted()
+            self._interruption, guard = result, self.transaction.guard
+            guard.active, guard.interrupted, guard.violation = True, True, Interrupted()
             raise Interrupted

@@ -7,6 +7,7 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from unittest.mock import patch
 
 import psycopg2
 import tenacity
@@ -165,6 +166,32 @@ async def checkpoints_in_savepoint(db, job):
     async with db.savepoint():
         await db.add("a")
         await settle(job.checkpoint(1))
+
+
+@scenario(policy=quickly(1))
+async def writes_after_failed_checkpoint(db, job):
+    await db.sql("INSERT INTO deferred VALUES (1), (1)")
+    try:
+        await settle(job.checkpoint(1))
+    finally:
+        await db.add("unfenced")
+
+
+@scenario(policy=quickly(1))
+async def times_out_in_checkpoint(db, job):
+    await db.add("a")
+    try:
+        with patch("harness.delivery.attempt.take_ownership", side_effect=SoftTimeLimitExceeded):
+            await settle(job.checkpoint(1))
+    except SoftTimeLimitExceeded:
+        await db.add("unfenced")
+
+
+@scenario(together=10)
+async def shares_and_commits(db, job):
+    await db.add("a")
+    alias = job  # hides the call from the check at definition time, as a helper function does
+    await settle(alias.commit())
 
 
 @scenario(policy=quickly(20))
