@@ -139,9 +139,11 @@ class ExternalAttempt(Attempt):
                 failpoint("done committed", self.key.job_id)
                 return self._completed()
             error = committed.error
-        if transaction.classify(error) is not ErrorKind.DISCONNECTED and wrote:
-            return self._fail(_commit_failed(error))
-        self._failure = _outcome_lost("the handler's writes were lost with its connection", error) if wrote else None
+        lost = transaction.classify(error) is ErrorKind.DISCONNECTED
+        if wrote:  # if the commit did take place, recording the failure finds the job done
+            problem = "the handler's writes were lost with its connection"
+            return self._fail(_outcome_lost(problem, error) if lost else _commit_failed(error))
+        self._failure = None
         raise DatabaseUnavailable(f"COMMIT was not confirmed: {error}") from error
 
     def _write_done(self, session: Session) -> bool:
@@ -164,7 +166,7 @@ class ExternalAttempt(Attempt):
         if not (self._called and isinstance(outcome, Stale)):
             return
         store, worker = self.context.store, self.context.delivery.worker
-        ended = f"ended with {self._failure.error_type}" if self._failure else "returned"
+        ended = f"ended with {self._failure.error_type}" if self._failure and not self._returned else "returned"
         log.error(
             "job %s: its handler %s after its claim had been given up. Its writes were rolled back, but its external "
             "effect may have taken place.",

@@ -258,6 +258,15 @@ class ExternalRequest(JobRequest):
         limit = self.time_limits[0] or self.task.time_limit or self.task.spec.external.limit
         self._claim = Claim.new(float(limit))
 
+    def execute_using_pool(self, pool: Any, **options: Any) -> Any:
+        if isinstance(pool, PreforkPool):
+            return super().execute_using_pool(pool, **options)
+        # The startup check sees only default routes, not `queue=`.
+        text = (
+            "Jobs with external effects need the prefork pool to enforce their time limit. Replay it to such a queue."
+        )
+        return self.record(Failure(Kind.permanent, "UnsupportedPool", text, fingerprint=f"{self.type}:pool"))
+
     def exact_message(self, revoked: str | None = None) -> BrokerMessage:
         received = super().exact_message(revoked)
         return replace(received, marks=received.marks | {CLAIM: str(self._claim)})

@@ -19,3 +19,10 @@ def test_job_completes_after_error_outside_handler(pool, start_worker, sender, s
         sender.send_task("mixed", task_id=job_id)
     until(lambda: all(map(state.settled, attempts)), 60, "all jobs end")
     assert {row.job_id: row.note.split()[1] for row in state.sql("SELECT * FROM ledger")} == attempts
+
+
+@on_one_broker
+def test_external_job_sent_to_a_threads_worker_is_not_run(start_worker, sender, state):
+    start_worker(options=["-P", "threads", "-Q", "other", "-I", "tests.sweep.outside"])
+    sender.send_task("outside", task_id="misrouted", queue="other")
+    assert until(lambda: state.letter("misrouted"), 60).error_type == "UnsupportedPool"
