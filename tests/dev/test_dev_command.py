@@ -106,9 +106,7 @@ def test_a_whole_run_from_the_start_to_the_end_in_order(tmp_path: Path) -> None:
     configured = {name: f"{scheme}://nobody:secret@127.0.0.1:1/0" for name, scheme in GONE.items()}
     with running(tmp_path, "sources", flower=True, programs=5, **configured) as dev:
         dev.wait_for(r"worker \|.* ready\.")
-        received = dev.wait_for(
-            r"worker \|.*receive: ready, receiver pid=(\d+) takes in from letters \(queue letters\)"
-        )
+        received = dev.wait_for(r"worker \|.*receive: ready, receiver pid=(\d+) reads from letters \(queue letters\)")
         dev.wait_for(r"dev \| flower +http://harness:[\w-]+@127\.0\.0\.1:\d+/")
         link = dev.wait_for(r"dev \| console +(http://127\.0\.0\.1:\d+/sign-in\?link=\S+)  \(signs you in, once\)")
         with urllib.request.build_opener(urllib.request.HTTPCookieProcessor()).open(link[1]) as page:
@@ -120,7 +118,7 @@ def test_a_whole_run_from_the_start_to_the_end_in_order(tmp_path: Path) -> None:
         # What is configured is left alone.
         assert environment["HARNESS_DATABASE_URL"].startswith("postgresql+psycopg2://harness:")
         assert environment["CELERY_RESULT_BACKEND"] == environment["CELERY_BROKER_URL"].removesuffix("/0") + "/1"
-        said = "not used  postgresql://127.0.0.1:1/0, redis://127.0.0.1:1/0  (to run on what is configured: --conf"
+        said = "not used  postgresql://127.0.0.1:1/0, redis://127.0.0.1:1/0  (pass --configured"
         assert said in dev.output
 
         # A job takes effect.

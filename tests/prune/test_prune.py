@@ -321,7 +321,7 @@ def test_one_tenants_failure_does_not_stop_the_others(place: Place, caplog: pyte
 
 
 def test_letters_are_deleted_in_batches_until_none_is_left(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys.modules["harness.prune"], "BATCH", 2)
+    monkeypatch.setattr(sys.modules["harness.admin.prune"], "BATCH", 2)
     for n in range(5):
         discard(place.database, place.store, SERVICE, place.dead(f"j{n}"), "ann", Events(), "no need")
     place.run("UPDATE core.dead_letters SET resolved_at = now() - interval '99 days'")

@@ -66,9 +66,11 @@ def test_canvas_patches_skip_other_apps():
 
 def test_first_chain_of_an_implicit_harness_gets_new_ids():
     app = make_app()
-    app.conf.update(harness_service="implicit", harness_database_url="postgresql://127.0.0.1:1/none")
+    app.conf.update(
+        task_default_queue="unused", harness_service="implicit", harness_database_url="postgresql://127.0.0.1:1/none"
+    )
 
-    @app.task(base=JobTask, shared=False, queue="unused")
+    @app.task(base=JobTask, shared=False)
     def step() -> None: ...
 
     flow = step.si() | step.si()

@@ -94,8 +94,8 @@ def a_message_that_came_too_late(desk: Desk) -> None:
     late = xmap(desk.s("step"), [1], app=desk.app).set(headers={"expires": "2020-01-01T00:00:00+00:00"})
     desk.fails((late | desk.s("step")).apply_async())
     desk.fails(chord([late, desk.s("step")], desk.s("total")).apply_async())
-    late.link_error(desk.s("errback"))
-    desk.fails(late.apply_async(task_id=outer))
+    # Celery 5.5 ignores the options of a map signature that is sent on its own.
+    desk.fails(late.apply_async(task_id=outer, headers=late.options["headers"], link_error=desk.s("errback")))
     until(lambda: [run for run in desk.runs("errback") if run["got"] == outer], 30, "its errback")
     assert desk.state.letter(outer).reason == "expired"
 
