@@ -208,7 +208,7 @@ def unlogged(facts: Facts) -> Iterator[Found]:
 
 
 @check(
-    "`statement_timeout`, `idle_in_transaction_session_timeout`, `transaction_timeout` of the role",
+    "`statement_timeout`, `transaction_timeout` of the role",
     Answer(
         Verdict.warning,
         means="PostgreSQL interrupts jobs that may take longer. A cancelled statement is a failed attempt. A closed "
@@ -220,7 +220,7 @@ def unlogged(facts: Facts) -> Iterator[Found]:
 def session_timeouts(facts: Facts) -> Iterator[Found]:
     # Assume an hour if no job has a limit.
     longest = max(facts.hard_limits().values(), default=3600.0)
-    for name in ("statement_timeout", "idle_in_transaction_session_timeout", "transaction_timeout"):
+    for name in ("statement_timeout", "transaction_timeout"):
         seconds = float(facts.server.setting(name) or 0) / 1000
         if 0 < seconds < longest:
             yield f"{name} is {seconds:g} s{_of(facts.server, name)}. Jobs may take {longest:g} s."

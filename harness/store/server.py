@@ -101,7 +101,6 @@ SETTINGS = (
     "default_transaction_read_only",
     "fsync",
     "full_page_writes",
-    "idle_in_transaction_session_timeout",
     "max_connections",
     "reserved_connections",
     "server_encoding",

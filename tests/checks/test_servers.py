@@ -71,7 +71,6 @@ def assert_named(url: str, name: str, verdict: str, says: str, caplog: pytest.Lo
         ("synchronous-commit", "broken", ["SET synchronous_commit = off"], "is off for the role 'app_"),
         ("read-only", "broken", ["SET default_transaction_read_only = on"], "is on for the role"),
         ("session-timeouts", "warning", ["SET statement_timeout = '20s'"], "statement_timeout is 20 s for the role"),
-        ("session-timeouts", "warning", ["SET idle_in_transaction_session_timeout = '10s'"], "session_timeout is 10 s"),
         (
             "connections",
             "warning",

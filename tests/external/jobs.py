@@ -57,7 +57,7 @@ def soft_outside(job: Job, url: str) -> None:
     time.sleep(60)
 
 
-@harness.job(name="stopped", policy=quick, effects="external", time_limit=1, claim_margin=1)
+@harness.job(name="stopped", policy=quick, effects="external", time_limit=4, claim_margin=1)
 def stopped(session: Session, job: Job, url: str, seconds: float) -> None:
     """Goes on after its time, as a process that was stopped and let go: nothing ends it, and it is blind meanwhile."""
     signal.signal(signal.SIGALRM, signal.SIG_IGN)

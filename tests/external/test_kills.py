@@ -113,7 +113,7 @@ def test_a_worker_that_is_stopped_past_the_deadline_can_change_nothing(
 ) -> None:
     worker, job_id = start(concurrency=1), uuid4().hex
     assert worker.process is not None
-    sender.send_task("stopped", kwargs={"url": service.url, "seconds": 4}, task_id=job_id)
+    sender.send_task("stopped", kwargs={"url": service.url, "seconds": 6}, task_id=job_id)
     until(lambda: calls("stopped", job_id), 60, f"it has called; see {worker.log}")
     # Only the child that works, and the parent that would kill it at its limit; the relay goes on.
     [child] = {row.pid for row in state.sql(IN_TRANSACTION)}

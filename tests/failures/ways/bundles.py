@@ -28,6 +28,7 @@ def in_backlog(name: str, way: int, how: str) -> Case:
         JOBS,
         before=Place.stop_worker,
         wrong=work_off_backlog,
+        settings={"worker_prefetch_multiplier": 4},
         seconds=90,
     )
 

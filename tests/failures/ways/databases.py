@@ -189,8 +189,6 @@ CASES = [
         8,
         "the handler is idle for longer than the role's limit, each time",
         [Send("sql", {"statement": "SELECT 1", "pause": 2})],
-        0,
-        {"crashed": 1},
         before=limit("idle_in_transaction_session_timeout", "500ms"),
         after=no_limit,
         settings={"harness_max_deliveries": 3},

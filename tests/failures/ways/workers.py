@@ -3,6 +3,7 @@
 from tests.failures.case import Case, Send
 from tests.failures.place import Place
 from tests.worker.proxy import Proxy
+from tests.worker.running import until
 
 
 def kill_in_the_middle(place: Place) -> None:
@@ -19,7 +20,8 @@ def revive(place: Place) -> None:
         place.wait(0.1)
         if not place.worker.alive:
             place.worker.kill()
-            place.worker.start()
+            place.worker.launch()  # the job may kill it again as soon as it is ready
+            until(lambda: place.worker.has_logged(" ready.") or not place.worker.alive, 120)
         if place.harness and place.state.letters():
             return
 
