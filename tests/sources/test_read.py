@@ -145,7 +145,7 @@ def harness() -> Harness:
         ({"exchange": "e", "exchange_type": "topics"}, "Known: direct"),
         ({"read": 7}, "Pass Fields"),
         ({"read": Fields}, "Pass Fields"),
-        ({"read": lambda m: Incoming(id="1"), "job": print}, "is no job of this app"),
+        ({"read": lambda m: Incoming(id="1"), "job": print}, "is not a job of this app"),
         ({"read": "CloudEvents"}, "Pass Fields"),
     ],
 )

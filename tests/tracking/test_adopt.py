@@ -10,6 +10,7 @@ from celery import Celery, Task
 
 from harness import Harness
 from harness.core.errors import ConfigError
+from harness.tracking import source
 from harness.tracking.observer import Observation
 from harness.tracking.profile import Profile
 from harness.tracking.report import build_report
@@ -74,6 +75,15 @@ def swallows(row):
         row.save()
     except KeyError:
         return
+
+
+@pytest.fixture(autouse=True)
+def only_this_folder(monkeypatch):
+    """The scanner treats a top-level package as one application, which here would include every other test."""
+    index = source._index_methods("tests")
+    own = {name: [m for m in methods if m.__module__.startswith(__package__)] for name, methods in index.items()}
+    monkeypatch.setattr(source, "_index_methods", lambda package: own)
+    source._scan.cache_clear()
 
 
 def records_failure(row):
