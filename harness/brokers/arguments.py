@@ -1,6 +1,6 @@
 """The arguments of jobs in a message that leaves: as pydantic writes what the jobs' handlers declare.
 
-Begin with `written`. It sees every message of an app, whoever sends it, and the next steps that travel inside of one.
+Begin with `written`. It sees every message of an app, however it is sent, and the callbacks embedded in one.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence

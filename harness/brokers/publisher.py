@@ -331,7 +331,7 @@ class Pipelined:
     """For brokers of the Redis protocol: many rows in one round trip.
 
     A row counts as confirmed when the server has answered each of its commands without an error. Where the connection
-    breaks before the answers, nobody knows which rows the server has taken, and all are sent again.
+    breaks before the answers, it is unknown which rows the server has taken, and all are sent again.
     """
 
     spoilt = False

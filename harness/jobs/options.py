@@ -3,6 +3,7 @@
 import difflib
 import functools
 import inspect
+import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
@@ -170,15 +171,20 @@ def build_spec(task: Task) -> JobSpec:
     )
 
 
+@functools.cache
+def _warn_once(message: str) -> None:
+    logging.getLogger("harness").warning("%s", message)
+
+
 def apply_job_options(task: str, options: dict[str, Any]) -> dict[str, Any]:
     """Return `apply_async` options with `tenant` copied to its header. Celery ignores options it does not know.
 
     Raises:
-        UsageError: The tenant is invalid, or an option is only supported by `enqueue`.
+        UsageError: The tenant is invalid.
     """
     for name, advice in _ENQUEUE_ONLY.items():
         if options.get(name) is not None:
-            raise UsageError(f"{task}: {name}= is only supported by harness.enqueue(). {advice}")
+            _warn_once(f"{task}: {name}= is ignored, because only harness.enqueue() supports it. {advice}")
     if (tenant := options.get("tenant")) is None:
         return options
     try:

@@ -319,7 +319,7 @@ class JobTask(Task):  # type: ignore[misc]
             The job's `AsyncResult`.
 
         Raises:
-            UsageError: `tenant` is invalid, or an option is only supported by `enqueue`.
+            UsageError: `tenant` is invalid.
         """
         if not self.is_job:
             return super().apply_async(args, kwargs, task_id, *more, **options)
