@@ -138,7 +138,7 @@ class Webhooks(Sender):
             self.port = free.getsockname()[1]
         self.arguments = ("--http", "--port", str(self.port))
         self._queues: list[SimpleQueue[bytes | None]] = [SimpleQueue() for _ in range(self.senders)]
-        self._left = 0
+        self._left, self._closed = 0, False
         self._lock = threading.Lock()
         self._threads = [threading.Thread(target=self._deliver, args=(one,)) for one in self._queues]
         for thread in self._threads:
@@ -155,6 +155,7 @@ class Webhooks(Sender):
         return self._left
 
     def close(self) -> None:
+        self._closed = True
         for one in self._queues:
             one.put(None)
         for thread in self._threads:
@@ -163,7 +164,7 @@ class Webhooks(Sender):
     def _deliver(self, bodies: SimpleQueue[bytes | None]) -> None:
         connection = HTTPConnection("127.0.0.1", self.port, timeout=15)
         while (body := bodies.get()) is not None:
-            while not self._accepts(connection, body):
+            while not self._closed and not self._accepts(connection, body):
                 time.sleep(0.1)
             with self._lock:
                 self._left -= 1

@@ -84,3 +84,9 @@ def selects_into(session: Session, job: Job, note: str):
 def meets(session: Session, job: Job, note: str):
     seven.wait(20)
     write(session, job.id, note)
+
+
+@harness.job(name="pauses", together=50, soft_time_limit=2)
+def pauses(session: Session, job: Job, note: str):
+    time.sleep(float(note or 0))
+    write(session, job.id, note)

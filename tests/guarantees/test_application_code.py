@@ -86,3 +86,8 @@ class TestPrefork:
 def test_connection_pool_fits_the_threads_pool(servers, tmp_path):
     with running(servers, tmp_path, concurrency=7, options=["-P", "threads"]) as site:
         assert len(site.run("meets", "meets", plain(7))) == 7
+
+
+def test_each_job_in_a_shared_transaction_has_its_full_time_limit(servers, tmp_path):
+    with running(servers, tmp_path, concurrency=1) as site:
+        assert len(site.run_bundled("pauses", "pauses", [(number, "0.4", None) for number in range(10)])) == 10

@@ -26,8 +26,8 @@ def test_jobs_of_a_worker(start_worker: Callable[..., Worker], sender: Celery, s
     assert done.stderr == "", "the answer stands alone"
 
     sender.send_task("credit", kwargs={"pause": 20}, task_id="long")
-    until(lambda: "at work on" in harness("job", "long").stdout, 15, "the worker says what it is doing")
+    until(lambda: "running on" in harness("job", "long").stdout, 15, "the worker says what it is doing")
     sender.send_task("credit", task_id="next")
-    assert re.fullmatch(r"long: at work on tests\d+@test, for the first time\n", harness("job", "long").stdout)
+    assert re.fullmatch(r"long: running on tests\d+@test, for the first time\n", harness("job", "long").stdout)
     behind = harness("job", "next").stderr
     assert "Most likely it still waits in its queue for a worker (jobs: 1 message)." in behind
