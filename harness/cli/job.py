@@ -159,7 +159,8 @@ def _find_workers(app: Celery, job_id: str) -> dict[str, str]:
 
 
 def _unknown_json(held: dict[str, str]) -> list[dict[str, Any]]:
-    return [{"state": "held", "held_by": held}] if held else []
+    released = {node: "at work" if what == "running" else what for node, what in held.items()}
+    return [{"state": "held", "held_by": released}] if held else []
 
 
 def _report_unknown(harness: Harness, job_id: str, held: dict[str, str]) -> None:

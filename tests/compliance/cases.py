@@ -256,7 +256,7 @@ def database_away(place: Place) -> Figures:
     traffic = Traffic("away")
     with place.database_away():
         place.sender.send(traffic.mixed(20))
-        until(lambda: place.receiver.says("away") or place.receiver.says("refused"), 30, "it has noticed")
+        until(lambda: place.receiver.says("unavailable") or place.receiver.says("refused"), 30, "it has noticed")
         assert place.sender.left() > 0
     assert place.receiver.alive
     return place.account(traffic)
