@@ -2,8 +2,8 @@
 
     Invocation.call -> base class __call__ -> task.run -> decorators -> handler
 
-Base classes see only the sent arguments: `task.run` adds the injected ones. The session is flushed as soon as the
-handler returns, while any context that its wrappers set up, such as the current tenant, is still active.
+`task.run` adds the injected arguments, so base classes see them only with `inject_into_call`. The session is flushed as
+soon as the handler returns, while any context that its wrappers set up, such as the current tenant, is still active.
 """
 
 import contextlib
@@ -22,9 +22,10 @@ from sqlalchemy.orm import Session
 from harness.core.errors import InvalidPayload, OutcomeUnknown, SignatureError, UsageError
 from harness.core.failure import ask_retry
 from harness.core.text import safe_str, type_name
-from harness.core.validation import Handler, without_injected
+from harness.core.validation import Arguments, Handler, without_injected
 from harness.db.transaction import CURRENT
-from harness.delivery.types import Job
+from harness.delivery.types import Job, JobSpec
+from harness.deprecated.bases import expects_injected
 from harness.jobs.transactions import is_async
 
 CURRENT_INVOCATION: ContextVar["Invocation | None"] = ContextVar("harness_invocation", default=None)
@@ -59,7 +60,8 @@ class Invocation:
             self.transaction.configure(lambda session: hook(session, self.job.tenant))
         token = CURRENT_INVOCATION.set(self)
         try:
-            result = entry(*args, **kwargs)
+            positional, named = self._complete(args, kwargs) if self.task.inject_into_call else (args, kwargs)
+            result = entry(*positional, **named)
             self._reject_unfinished(result)
         except Exception as error:
             if isinstance(self.pending_error, OutcomeUnknown):
@@ -77,9 +79,9 @@ class Invocation:
 
     def run(self, function: Handler, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call the task's function with the injected values."""
-        spec, transaction = self.task.spec, self.transaction
-        session = transaction.inject(spec.session_type) if transaction and spec.session_type else self.session
-        args, kwargs = spec.signature.bind(args, kwargs, {"session": session, "job": self.job})
+        transaction = self.transaction
+        if not self.task.inject_into_call:
+            args, kwargs = self._inject(args, kwargs)
         self.running = True
         try:
             result = self.finish(function(*args, **kwargs))
@@ -91,6 +93,23 @@ class Invocation:
             return result
         finally:
             self.running = False
+
+    def _inject(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
+        spec: JobSpec = self.task.spec
+        session = self.transaction.inject(spec.session_type) if self.transaction and spec.session_type else self.session
+        return spec.signature.bind(args, kwargs, {"session": session, "job": self.job})
+
+    def _complete(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
+        """Add the injected values and the defaults. Keywords stay keywords."""
+        args, kwargs = self._inject(args, kwargs)
+        for position, each in enumerate(self.task.spec.signature.full.parameters.values()):
+            if each.default is each.empty or each.name in kwargs:
+                continue
+            if each.kind is each.KEYWORD_ONLY or position > len(args):
+                kwargs[each.name] = each.default
+            elif position == len(args):
+                args += (each.default,)
+        return args, kwargs
 
     def finish(self, result: Any, flush: bool = True) -> Any:
         """Flush after the handler has returned `result`. For a coroutine, flush when it has been awaited."""
@@ -177,7 +196,11 @@ def build_run(task: Task, injected: Mapping[type, str]) -> Handler:
 
     functools.update_wrapper(run, get_function())
     with contextlib.suppress(SignatureError):  # reported when the task is bound
-        vars(run)["__signature__"] = without_injected(get_function(), injected)
+        sent = without_injected(get_function(), injected)
+        if task.inject_into_call is None and (names := inspect.signature(run).parameters.keys() - sent.parameters):
+            task.inject_into_call = expects_injected(type(task), names)
+        if not task.inject_into_call:
+            vars(run)["__signature__"] = sent
     return run
 
 

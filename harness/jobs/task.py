@@ -79,6 +79,8 @@ class JobTask(Task):  # type: ignore[misc]
     - `lock`: a template such as `"account:{account_id}"`, or a function of some of the job's parameters. Jobs with the
       same lock name exclude each other until they commit. Waiting consumes no attempt.
     - `defer_commits`: set to `True` to turn the handler's `commit()` calls into savepoints instead of rejecting them.
+    - `inject_into_call`: whether a custom `__call__` also receives the injected arguments and the defaults, and passes
+      them on. By default it does if it refers to the session or the job.
     - `together`: maximum number of jobs that share a transaction. If one fails, each runs alone. Defaults to 100 for a
       handler that takes a `Batch`.
 
@@ -111,6 +113,7 @@ class JobTask(Task):  # type: ignore[misc]
     together: ClassVar[int | None] = None
     defer_commits: ClassVar[bool] = False
     send_on_commit: ClassVar[bool | None] = None
+    inject_into_call: bool | None = None
     _validate_arguments: ClassVar[bool] = True
     #: The definition error, if it could not be raised when the task was created.
     refusal: ClassVar[HarnessError | None] = None
