@@ -7,10 +7,9 @@ Names are imported on first use, because every `celery` command imports this pac
 """
 
 from importlib import import_module
-from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from harness.deprecated import imports as _imports  # noqa: F401
+from harness.deprecated import imports as _imports
 
 _EXPORTS = {
     "harness.app": ["Harness"],
@@ -73,9 +72,7 @@ else:
             if name in names:
                 value = globals()[name] = getattr(import_module(module), name)
                 return value
-        if name.isidentifier() and not name.startswith("_") and find_spec(f"{__name__}.{name}"):
-            return import_module(f"{__name__}.{name}")
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return _imports.import_submodule(__name__, name)
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__all__})

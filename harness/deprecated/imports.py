@@ -4,6 +4,7 @@ import sys
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from pkgutil import resolve_name
 from types import ModuleType
 
@@ -40,6 +41,13 @@ RELOCATED = {
         "sqlstate": "harness.db.errors:sqlstate",
     },
 }
+
+
+def import_submodule(package: str, name: str) -> ModuleType:
+    """Serve as a package's `__getattr__`. In release 0.1.0, `import harness` alone gave access to its submodules."""
+    if name.isidentifier() and not name.startswith("_") and find_spec(f"{package}.{name}"):
+        return import_module(f"{package}.{name}")
+    raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
 
 class _MovedModules(MetaPathFinder, Loader):

@@ -1,1 +1,9 @@
 """All SQL, one module per table. Functions take a session and never commit. Begin with `store/fence.py`."""
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from harness.deprecated.imports import import_submodule
+
+if not TYPE_CHECKING:
+    __getattr__ = partial(import_submodule, __name__)
