@@ -9,9 +9,12 @@ from typing import Any
 from celery import Celery
 from celery.canvas import Signature
 from kombu.exceptions import EncodeError
+from kombu.utils import json
 
 from harness.core import validation
+from harness.core.message import digest
 from harness.core.serialization import is_json
+from harness.deprecated.digests import ORIGINAL_DIGEST, link_digests
 
 
 def written(app: Celery, task: str, body: Any) -> Any:
@@ -26,6 +29,18 @@ def written(app: Celery, task: str, body: Any) -> Any:
         return _with_steps(app, {**body, "args": args, "kwargs": kwargs})
     args, kwargs, embedded = body
     return _with_steps(app, (*_arguments(app, task, args, kwargs), embedded))
+
+
+def build_original_header(original: Any, sent: Any) -> dict[str, str]:
+    """Return the header that identifies the caller's `(args, kwargs, ...)`, if a container in them was rewritten."""
+    try:
+        forms = [(body["args"], body["kwargs"]) if isinstance(body, Mapping) else body[:2] for body in (original, sent)]
+        before, after = ([*args, *kwargs.values()] for args, kwargs in forms)
+        if not any(isinstance(old, dict | list | tuple) and old != new for old, new in zip(before, after, strict=True)):
+            return {}
+        return {ORIGINAL_DIGEST: link_digests(*(digest(*json.loads(json.dumps(form))) for form in forms))}
+    except Exception:  # kombu cannot serialize the original, so no release has sent it
+        return {}
 
 
 #: Celery's tasks that call another one for each item, and how an item is called.

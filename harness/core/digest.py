@@ -20,7 +20,7 @@ from harness.core.message import Message, digest, job_key
 from harness.core.serialization import Adapter, rewrite, rewrite_briefly, typed
 from harness.core.text import safe_repr
 from harness.core.validation import Signature
-from harness.deprecated.digests import former_spellings
+from harness.deprecated.digests import ORIGINAL_DIGEST, former_spellings, link_digests
 
 #: Header of a scheduled run, which several beat processes may send.
 FIRING = "harness_firing"
@@ -48,8 +48,11 @@ class Forms:
 
     def is_same(self, task: str, message: Message, known: bytes) -> bool:
         """Return whether `known` is the digest of an equivalent form of the message's arguments."""
-        found = self._arguments(task, message)
-        return found is not None and same_content(known, *found)
+        if (found := self._arguments(task, message)) is None:
+            return False
+        if (link := message.headers.get(ORIGINAL_DIGEST)) and link == link_digests(known, digest(*found[1:])):
+            return True
+        return same_content(known, *found)
 
     def digest_of(self, task: str, message: Message) -> bytes | None:
         """Return the `named_digest` of the message's arguments, or None if they cannot be read."""

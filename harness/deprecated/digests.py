@@ -3,9 +3,13 @@
 That release sent a value as the caller wrote it, and kombu preserved the types that JSON lacks. Later releases send it
 as pydantic dumps the declared type: `{"price": Decimal("2.50")}` becomes `{"price": "2.50", "quantity": 1}`. Only a
 hash of the first form is stored, so this module enumerates spellings that give the handler the same value.
+
+A worker cannot guess what validation has dropped or coerced, so the producer also vouches for the first form in the
+`ORIGINAL_DIGEST` header.
 """
 
 import dataclasses
+import hashlib
 from collections.abc import Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -16,10 +20,16 @@ from uuid import UUID
 from pydantic import RootModel
 from pydantic_core import to_jsonable_python
 
+ORIGINAL_DIGEST = "harness_original_digest"
 #: One way to spell a value differently, and the keys that lead to it. All items of a list share a path.
 _Variant = tuple[str, tuple[Any, ...]]
 _LIKELIEST_FIRST = ("omitted", "unaliased", "computed", "number", "string", "isoformat")
 _PRESERVED_BY_KOMBU = (bytes, date, time, Decimal, UUID)
+
+
+def link_digests(original: bytes, sent: bytes) -> str:
+    """Return the header's value. It covers both forms, so it has no effect if copied to another message."""
+    return hashlib.sha256(original + sent).hexdigest()[:32]
 
 
 def former_spellings(sent: Any, validated: Any) -> Iterator[Any]:

@@ -13,7 +13,7 @@ from kombu.common import Broadcast
 from kombu.exceptions import EncodeError
 from pydantic import AfterValidator, AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
-from harness.brokers.arguments import no_form
+from harness.brokers.arguments import build_original_header, no_form
 from harness.brokers.capture import Captured, CapturingProducer
 from harness.brokers.messages import CORRELATION, ORDERING_KEY, TENANT, arguments_of
 from harness.canvas.callbacks import WrongStep, check_steps
@@ -160,6 +160,7 @@ def make_entry(
     task: JobTask, args: Sequence[Any], kwargs: Mapping[str, Any], options: EnqueueOptions, *, validate: bool = True
 ) -> Entry:
     """Build the row. Raises InvalidPayload or UsageError."""
+    original = args, kwargs
     args, kwargs = task.spec.signature.write(args, kwargs)  # first: the check would use up an iterator
     if validate:
         task.spec.signature.validate(args, kwargs)
@@ -167,6 +168,8 @@ def make_entry(
             raise mismatch
     job_id = options.job_id or uuid7()
     message, expires = _message_of(task, job_id, args, kwargs, options)
+    if header := build_original_header(original, (args, kwargs)):
+        message = replace(message, headers={**message.headers, **header})
     headers, priority = message.headers, message.properties.get("priority")
     arrival = Arrival(
         service=task.spec.service,
