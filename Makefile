@@ -50,16 +50,16 @@ test: $(READY) ## Run the test suite on real servers
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=25
 
 compat: $(READY) ## Test the supported dependency versions [LANES=lowest] [SHORT=1]
-	$(BIN)/python -m tests.versions $(LANES) $(if $(SHORT),--short)
+	$(BIN)/python -m tests.compat.versions $(LANES) $(if $(SHORT),--short)
 
 lock: ## Update constraints.txt after editing pyproject.toml; UPGRADE=1 moves every pin. Needs uv
 	uv pip compile pyproject.toml --quiet --all-extras --universal --python-version 3.11 --no-annotate \
 		--custom-compile-command 'make lock' --output-file constraints.txt $(if $(UPGRADE),--upgrade)
 
 screenshots: $(READY) ## Regenerate docs/images
-	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/flower -k redis
-	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/pages/test_week.py
-	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/watch/test_end_to_end.py
+	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/worker/flower -k redis
+	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/console/pages/test_operator_workflow.py
+	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/campaigns/watch/test_end_to_end.py
 
 bench: $(READY) $(READY_FOR_PEERS) ## Compare jobs with plain Celery in each profile; about ten minutes. ARGS="--profile bare"
 	$(BIN)/python -m benchmarks $(ARGS)
@@ -76,48 +76,48 @@ bench-scale: $(READY) ## Measure jobs, pruning and queries with 10 million fence
 	$(BIN)/python -m benchmarks.scale --rows $(ROWS)
 
 failures: $(READY) ## Compare failure scenarios with plain Celery on both brokers
-	$(BIN)/python -m tests.failures
+	$(BIN)/python -m tests.campaigns.failures
 
 model: $(READY) ## Model-check the delivery protocol
-	$(BIN)/python -m tests.model
+	$(BIN)/python -m tests.campaigns.model
 
 crash-sweep: $(READY) ## Inject faults at every fail point on both brokers
-	$(BIN)/python -m tests.sweep $(if $(ADAPTER),--adapter $(ADAPTER))
+	$(BIN)/python -m tests.campaigns.crash_sweep $(if $(ADAPTER),--adapter $(ADAPTER))
 
 COUNT ?= 1000
 failover: $(READY) ## Test PostgreSQL and broker failovers: RABBITMQ4_PREFIX=DIR [K=sentinel] [COUNT=100]
-	$(BIN)/python -m tests.failover --jobs $(COUNT) $(K)
+	$(BIN)/python -m tests.campaigns.failover --jobs $(COUNT) $(K)
 
 MINUTES ?= 5
 soak: $(READY) ## Kill workers and servers under load, then account for every job [MINUTES=5]
-	$(BIN)/python -m tests.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m tests.campaigns.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 BROKER ?= rabbitmq
 order: $(READY) ## Verify the order of 20,000 jobs under failures [BROKER=redis]
-	$(BIN)/python -m tests.order --broker $(BROKER) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m tests.campaigns.order --broker $(BROKER) $(if $(SEED),--seed $(SEED))
 
 sources: $(READY) ## Test every kind of source under kills and disconnects (10 min)
-	$(BIN)/python -m tests.compliance
+	$(BIN)/python -m tests.campaigns.sources
 
 rollout: $(READY) ## Test released code on newer schemas, and this code on older ones
-	EVERY_REVISION=1 $(BIN)/python -m pytest tests/migration/test_rollout.py
+	EVERY_REVISION=1 $(BIN)/python -m pytest tests/compat/migration/test_rollout.py
 
 RACES ?= 2000
 races: $(READY) ## Race duplicate deliveries on both brokers [RACES=5000]
 	RACES=$(RACES) $(BIN)/python -m pytest tests/worker/test_races.py
 
 fuzz: $(READY) ## Run the state machine and send 10,000 mutated messages (10 min)
-	$(BIN)/python -m tests.machine
-	$(BIN)/python -m tests.fuzz
+	$(BIN)/python -m tests.campaigns.state_machine
+	$(BIN)/python -m tests.campaigns.fuzz
 
 console-e2e: $(READY) ## Test the console's permissions, inputs and scale
-	$(BIN)/python -m tests.console
+	$(BIN)/python -m tests.campaigns.console
 
 watch-e2e: $(READY) ## Test alerts, Prometheus and audit verification end to end
-	$(BIN)/python -m tests.watch
+	$(BIN)/python -m tests.campaigns.watch
 
 celery-suite: $(READY) ## Run Celery's integration suite with plain tasks and with jobs [K=test_tasks]
-	$(BIN)/python -m tests.celery_suite --broker $(BROKER) $(if $(K),-k "$(K)")
+	$(BIN)/python -m tests.campaigns.celery_suite --broker $(BROKER) $(if $(K),-k "$(K)")
 
 docs: $(READY) ## Build the documentation in site/
 	$(BIN)/python docs/make/build.py

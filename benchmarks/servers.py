@@ -67,7 +67,7 @@ def prepared(broker: str) -> Iterator[Stage]:
 def _broker(name: str, folder: Path) -> Service:
     if name == "redis":
         return Valkey(folder, fsync=False)  # the append-only file reaches the disk once a second, as is usual
-    from tests.rabbitmq import RabbitMQ
+    from tests.rigs.rabbitmq import RabbitMQ
 
     return RabbitMQ(folder)
 

@@ -3,7 +3,7 @@
 ==================  =====================================================================================
 ``postgres_url``    superuser's URL of the shared server (HARNESS_TEST_DATABASE_URL wins)
 ``database``        URL of a fresh, migrated database; dropped after the test
-``place``           a :class:`tests.letters.Place`: jobs and dead letters of any state in ``database``
+``place``           a :class:`tests.rigs.dead_letters.Place`: jobs and dead letters of any state in ``database``
 ``empty_database``  URL of a fresh database without the schema
 ``redis_url``       URL of an emptied database of the shared Valkey (HARNESS_TEST_REDIS_URL wins)
 ``rabbitmq_url``    URL of a fresh virtual host (RABBITMQ_URL wins)
@@ -14,7 +14,7 @@
 ``own_broker``      both of these in turn
 ``pgbouncer``       a :class:`PgBouncer` in front of ``database``
 ``servers``         the session's :class:`Servers`, for fixtures of wider scope
-``browser``         a headless :class:`tests.browser.Browser` without any page; one for all tests of a module
+``browser``         a headless :class:`tests.rigs.browser.Browser` without any page; one for all tests of a module
 ==================  =====================================================================================
 """
 
@@ -29,13 +29,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from celery import Celery
 from hypothesis import settings
 
-from tests.browser import Browser, chromium_missing
-from tests.browser import running as browser_running
-from tests.letters import Place
-from tests.pgbouncer import PgBouncer
-from tests.services import (
+from tests.rigs.browser import Browser, chromium_missing
+from tests.rigs.browser import running as browser_running
+from tests.rigs.dead_letters import Place
+from tests.rigs.pgbouncer import PgBouncer
+from tests.rigs.servers import (
     Databases,
     Postgres,
     RabbitMQ,
@@ -46,6 +47,7 @@ from tests.services import (
     prometheus_missing,
     rabbitmq_missing,
 )
+from tests.rigs.workers import ForkedWorker, State, Worker, client
 
 # On a busy machine any example may take long.
 settings.register_profile("tests", deadline=None)
@@ -64,58 +66,58 @@ LONG = (
     "tests/db/test_conformance.py",
     "tests/contrib/",
     "tests/tracking/",
-    "tests/differential/",
+    "tests/compat/differential/",
     "tests/brokers/test_infrastructure.py",
     "tests/worker/test_outages.py",
-    "tests/restarts/test_restarts.py",
-    "tests/worker/test_canvas.py",
-    "tests/migration/test_rollout.py",
+    "tests/campaigns/restarts/test_restarts.py",
+    "tests/canvas/test_canvas.py",
+    "tests/compat/migration/test_rollout.py",
     "tests/worker/test_kills.py",
-    "tests/flower/test_flower.py",
-    "tests/soak/test_soak.py",
-    "tests/benchmarks/test_quick.py",
+    "tests/worker/flower/test_flower.py",
+    "tests/campaigns/soak/test_soak.py",
+    "tests/project/benchmarks/test_quick.py",
     "tests/worker/test_outcomes.py",
     "tests/worker/test_observers.py",
     "tests/dev/test_dev_command.py",
     "tests/worker/test_malformed.py",
     "tests/dev/test_embedded.py",
     "tests/worker/test_bundles.py",
-    "tests/worker/test_heartbeats.py",
-    "tests/sweep/test_sweep.py",
-    "tests/model/test_model.py",
-    "tests/machine/test_machine.py",
-    "tests/worker/test_inherited.py",
-    "tests/pages/test_everybody.py",
-    "tests/worker/test_fetch.py",
+    "tests/brokers/test_redis_heartbeats.py",
+    "tests/campaigns/crash_sweep/test_sweep.py",
+    "tests/campaigns/model/test_model.py",
+    "tests/campaigns/state_machine/test_machine.py",
+    "tests/worker/test_fork_inheritance.py",
+    "tests/console/pages/test_accessibility.py",
+    "tests/brokers/test_redis_fetch.py",
     "tests/checks/test_servers.py",
     "tests/core/test_message.py",
     "tests/watch/test_metrics_port.py",
     "tests/sources/test_outages.py",
     "tests/sources/test_killed.py",
-    "tests/worker/test_unpack.py",
-    "tests/pages/test_week.py",
-    "tests/external/test_kills.py",
-    "tests/enqueue/test_transaction.py",
+    "tests/brokers/test_compression.py",
+    "tests/console/pages/test_operator_workflow.py",
+    "tests/delivery/external/test_kills.py",
+    "tests/jobs/enqueue/test_transaction.py",
     "tests/sources/test_with_a_worker.py",
-    "tests/worker/test_beat.py",
-    "tests/worker/test_redis_rights.py",
+    "tests/jobs/test_beat.py",
+    "tests/brokers/test_redis_acl.py",
     "tests/store/test_migrations.py",
     "tests/worker/test_pauses.py",
-    "tests/worker/test_unsent.py",
-    "tests/deploy/test_compose.py",
-    "tests/deploy/test_signals.py",
+    "tests/canvas/test_unsendable_callbacks.py",
+    "tests/project/deploy/test_compose.py",
+    "tests/project/deploy/test_signals.py",
     "tests/testing/test_plugin.py",
-    "tests/fuzz/test_fuzz.py",
+    "tests/campaigns/fuzz/test_fuzz.py",
     "tests/store/test_indexes.py",
-    "tests/worker/test_canvas_outages.py",
+    "tests/canvas/test_outages.py",
     "tests/cli/test_commands.py",
-    "tests/console/test_matrix.py",
-    "tests/enqueue/test_enqueue.py",
+    "tests/console/test_permission_matrix.py",
+    "tests/jobs/enqueue/test_enqueue.py",
     "tests/testing/test_worker.py",
-    "tests/prune/test_prune.py",
-    "tests/order/test_workers.py",
+    "tests/admin/test_prune.py",
+    "tests/campaigns/order/test_workers.py",
     "tests/worker/test_races.py",
-    "tests/examples/test_demo.py",
+    "tests/project/examples/test_demo.py",
 )
 #: Marker: the fixtures that need it, what it is called, why it can't be had.
 NEEDED: dict[str, tuple[set[str], str, Callable[[], str | None]]] = {
@@ -312,3 +314,52 @@ def browser(_chromium: Browser) -> Iterator[Browser]:
     yield _chromium
     _chromium.forget()
     _chromium.troubles.clear()
+
+
+@pytest.fixture
+def state(database: str) -> Iterator[State]:
+    made = State(database)
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def start_worker(broker_url: str, database: str, state: State, tmp_path: Path) -> Iterator[Callable[..., Worker]]:
+    """Starts workers on `broker_url` and `database`; ended after the test."""
+    started: list[Worker] = []
+
+    def start(**options: Any) -> Worker:
+        worker = ForkedWorker(broker_url, database, tmp_path / f"worker{len(started)}.log", **options)
+        started.append(worker)
+        return worker.start()
+
+    yield start
+    for worker in started:
+        worker.end()
+
+
+@pytest.fixture
+def worker(start_worker: Callable[..., Worker]) -> Worker:
+    return start_worker()
+
+
+@pytest.fixture
+def sender(broker_url: str) -> Iterator[Celery]:
+    app = client(broker_url)
+    yield app
+    app.close()
+
+
+@pytest.fixture
+def told_to(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
+    """The file to which the workers write what their project is told (`tests.rigs.apps.recorded_hooks`)."""
+    path = tmp_path / "told"
+    path.touch()
+    monkeypatch.setenv("TOLD", str(path))
+    return path
+
+
+@pytest.fixture
+def odd_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The workers have the jobs of `tests.rigs.apps.odd_jobs`, too."""
+    monkeypatch.setenv("ODD_JOBS", "1")

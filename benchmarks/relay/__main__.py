@@ -18,7 +18,7 @@ from benchmarks.relay.figures import Figures, Sizes, figures
 from benchmarks.relay.stage import TABLE, Stage
 from harness.dev.process import ServiceError
 from harness.store.migrations import upgrade
-from tests.rabbitmq import HOW_TO_GET, find_server
+from tests.rigs.rabbitmq import HOW_TO_GET, find_server
 
 RESULTS = Path(__file__).parents[1] / "RELAY.md"
 APP = "benchmarks.apps.relayed"

@@ -19,7 +19,7 @@ from harness.dev.postgres import Postgres
 from harness.dev.process import ServiceError
 from harness.dev.valkey import Valkey
 from harness.store.migrations import upgrade
-from tests.letters import Place
+from tests.rigs.dead_letters import Place
 
 RESULTS = Path(__file__).parents[1] / "SCALE.md"
 MILLION = 1_000_000

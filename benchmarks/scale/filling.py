@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from benchmarks.servers import Sql
-from tests.letters import Place
+from tests.rigs.dead_letters import Place
 
 SERVICE = "'service-' || n % {services}"
 #: QUIET has no old fences, BUSY has `Rows.expired` of them; all others what grows old in an hour.

@@ -24,7 +24,7 @@ from harness.core.text import uuid7
 from harness.db.database import Database
 from harness.store.fence import FenceState, Key
 from harness.worker.sidecars import relay_of
-from tests.letters import Place
+from tests.rigs.dead_letters import Place
 
 BATCHES, JOBS = 15, 200
 SENT = 5000

@@ -1,6 +1,6 @@
 """Generate the reference pages for settings, commands, tables, metrics, events and the APIs.
 
-`python docs/make/reference.py` writes them to docs/reference; tests/docs/test_reference.py compares them.
+`python docs/make/reference.py` writes them to docs/reference; tests/project/docs/test_reference.py compares them.
 """
 
 import ast

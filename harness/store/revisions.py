@@ -7,7 +7,7 @@ from enum import StrEnum
 from pathlib import Path
 
 #: The oldest revision on which the code of this release works, so that it can be rolled out before the migrations are.
-#: tests/migration runs real workers on every revision from this one on; older code is run on every newer schema.
+#: tests/compat/migration runs real workers on every revision from this one on; older code is run on every newer schema.
 OLDEST = "0001"
 VERSION_TABLE = "harness_version"
 _PACKAGE = Path(__file__).resolve().parent.parent

@@ -14,13 +14,13 @@ from kombu import Consumer, Queue
 
 from harness.brokers import rabbitmq, redis
 from harness.brokers.connection import Connection
+from tests.brokers.fetching import calls, notes
 from tests.conftest import BROKERS
-from tests.services import Servers
-from tests.worker.fetching import calls, notes
-from tests.worker.proxy import Proxy
-from tests.worker.queues import messages
-from tests.worker.running import ForkedWorker, State, client, until
-from tests.worker.wires import Raw, Wires, body
+from tests.rigs.proxy import Proxy
+from tests.rigs.queues import messages
+from tests.rigs.raw_messages import Raw, Wires, body
+from tests.rigs.servers import Servers
+from tests.rigs.workers import ForkedWorker, State, client, until
 
 
 @dataclass

@@ -17,11 +17,11 @@ from harness.checks.facts import QueueFacts
 from harness.checks.rabbitmq import _of_server
 from harness.dev.process import free_port
 from harness.worker.sidecars import relay_of
+from tests.campaigns.failover.servers import RedisNode, SentinelGroup, mock_sqs, sqs_options
 from tests.checks.doctor import patient
-from tests.failover.servers import RedisNode, SentinelGroup, mock_sqs, sqs_options
-from tests.services import Postgres, Servers
-from tests.worker.proxy import Proxy
-from tests.worker.running import ForkedWorker, State, client, until
+from tests.rigs.proxy import Proxy
+from tests.rigs.servers import Postgres, Servers
+from tests.rigs.workers import ForkedWorker, State, client, until
 from tests.worker.test_crash_loop import supervised
 
 

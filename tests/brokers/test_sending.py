@@ -16,9 +16,9 @@ from kombu.exceptions import OperationalError
 
 from harness import Harness, JobTask, NoRoute
 from harness.brokers.sending import BLOCKED_FOR, WatchedConnection, publish
-from tests.worker.proxy import Proxy
-from tests.worker.queues import messages
-from tests.worker.running import until
+from tests.rigs.proxy import Proxy
+from tests.rigs.queues import messages
+from tests.rigs.workers import until
 
 
 def app_on(url: str, **settings: Any) -> Celery:

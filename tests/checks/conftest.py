@@ -2,7 +2,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.services import Servers
+from tests.rigs.servers import Servers
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.checks.doctor import patient
-from tests.worker import forked
+from tests.rigs import forked
 
 ROOT = Path(__file__).parents[2]
 APP = """

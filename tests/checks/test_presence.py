@@ -14,8 +14,8 @@ from harness.sources.receiver import ReceiverHeartbeats
 from harness.store.heartbeats import HeartbeatSender
 from harness.store.migrations import downgrade, upgrade
 from tests.checks.doctor import patient
-from tests.letters import Place
-from tests.publishing import in_turn
+from tests.rigs.dead_letters import Place
+from tests.rigs.publishing import in_turn
 
 
 def relay(place: Place, seconds: float, service: str = "billing") -> None:

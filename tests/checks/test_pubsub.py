@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from harness import PubSub
 from harness.checks.pubsub import AGENT
 from tests.checks.doctor import patient
-from tests.watch.receivers import Receiver
+from tests.rigs.alert_receivers import Receiver
 
 SUBSCRIPTION = "projects/test/subscriptions/suite"
 NAMES = ("pubsub-retry-policy", "pubsub-dead-letter-rights", "pubsub-times")
@@ -30,7 +30,7 @@ def declare(harness: Any) -> None:
 def test_a_subscription(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from google.pubsub_v1 import types  # gRPC: not for each process that collects the tests
 
-    from tests.compliance.fake_pubsub import FakePubSub
+    from tests.campaigns.sources.fake_pubsub import FakePubSub
 
     bad = types.Subscription(
         name=SUBSCRIPTION,

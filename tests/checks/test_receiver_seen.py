@@ -11,8 +11,8 @@ from sqlalchemy.orm import Session
 
 from harness.store.migrations import downgrade
 from tests.checks.doctor import Patient, patient
+from tests.rigs.workers import State, until
 from tests.sources.running import Receiver
-from tests.worker.running import State, until
 
 
 def sources(*names: str) -> Any:

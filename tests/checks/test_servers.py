@@ -30,10 +30,10 @@ from harness.store.key_locks import HeldKey, Transaction
 from harness.store.migrations import downgrade
 from harness.watch.alerts import watch_alerts
 from tests.checks.doctor import Patient, named, patient, start
-from tests.letters import Place
-from tests.rabbitmq import RabbitMQ
-from tests.services import Servers, run_sql
-from tests.worker.running import ForkedWorker
+from tests.rigs.dead_letters import Place
+from tests.rigs.rabbitmq import RabbitMQ
+from tests.rigs.servers import Servers, run_sql
+from tests.rigs.workers import ForkedWorker
 
 
 @pytest.fixture
@@ -182,7 +182,7 @@ def test_a_server_without_fsync(database: str, caplog: pytest.LogCaptureFixture)
 def test_settings_of_the_server(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:
     own = servers.own_postgres(synchronous_commit="remote_write", max_connections="5", transaction_timeout="30s")
     try:
-        from tests.services import Databases
+        from tests.rigs.servers import Databases
 
         url = Databases(own.url).make()
         run_sql(own.url, "ALTER SYSTEM SET synchronous_standby_names = 'other'")
@@ -200,7 +200,7 @@ def test_settings_of_the_server(servers: Servers, caplog: pytest.LogCaptureFixtu
 
 def test_another_encoding(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:
     from harness.store.migrations import upgrade
-    from tests.services import with_database
+    from tests.rigs.servers import with_database
 
     root = servers.postgres_url()
     run_sql(root, "CREATE DATABASE latin TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'")

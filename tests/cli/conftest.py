@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from harness.app import Harness
 from harness.cli.main import harness as group
-from tests.letters import SERVICE, Place
+from tests.rigs.dead_letters import SERVICE, Place
 
 
 class Shell:

@@ -9,8 +9,8 @@ import pytest
 from harness.checks.run import diagnose
 from harness.watch.alerts import deliver, look
 from tests.cli.conftest import Shell
-from tests.letters import Place
-from tests.watch.receivers import Receiver
+from tests.rigs.alert_receivers import Receiver
+from tests.rigs.dead_letters import Place
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from harness.core.outcome import JobDead
 from harness.core.text import with_app
 from harness.observe import log_event
 from tests.cli.conftest import Shell
-from tests.letters import Place
+from tests.rigs.dead_letters import Place
 
 TEXT = "Run `celery -A yourapp harness check`."
 SHOWN = "Run `celery -A shop.tasks harness check`."

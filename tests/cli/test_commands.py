@@ -17,9 +17,9 @@ from harness.cli.main import harness as group
 from harness.store.migrations import current_revision
 from harness.store.revisions import newest_revision
 from tests.cli.conftest import Shell
-from tests.letters import Place
-from tests.worker import forked
-from tests.worker.running import ROOT, until
+from tests.rigs import forked
+from tests.rigs.dead_letters import Place
+from tests.rigs.workers import ROOT, until
 
 
 def commands(command: click.Command, path: str = "") -> Iterator[tuple[str, click.Command]]:

@@ -13,7 +13,7 @@ from harness.core.failure import Reason
 from harness.core.message import Message
 from harness.store.fence import FenceState
 from tests.cli.conftest import Shell
-from tests.letters import Place
+from tests.rigs.dead_letters import Place
 
 
 def test_list_shows_pending_dead_letters_newest_first(place: Place, shell: Shell) -> None:

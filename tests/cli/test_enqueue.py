@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.cli.conftest import Shell
-from tests.letters import Place
+from tests.rigs.dead_letters import Place
 
 
 def test_a_job_from_the_command_line(shell: Shell, place: Place) -> None:

@@ -1,6 +1,6 @@
 """Record a release's surface and data in `releases/`: `python -m tests.compat.record NAME`.
 
-Add the release to `tests/migration/RELEASED` first. Recording needs the Git history; the tests do not.
+Add the release to `tests/compat/migration/RELEASED` first. Recording needs the Git history; the tests do not.
 """
 
 import os
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from harness.dev.postgres import Postgres
 from harness.dev.valkey import Valkey
-from tests.migration.releases import released
+from tests.compat.migration.releases import released
 
 HERE = Path(__file__).parent
 

@@ -145,7 +145,7 @@ def describe_events():
 
 
 def describe_metrics(tree):
-    """Map each metric to its labels. The page is generated, and `tests/docs` checks that it is current."""
+    """Map each metric to its labels. The page is generated, and `tests/project/docs` checks that it is current."""
     text = "\n".join(page.read_text() for page in tree.glob("docs/reference/metrics*.md"))
     rows = re.findall(r"^\| `(harness_\w+)` \|(.*)\|.*\|$", text, re.MULTILINE)
     return {name: " ".join(sorted(re.findall(r"`(\w+)`", cells))) for name, cells in rows}

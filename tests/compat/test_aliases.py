@@ -23,7 +23,7 @@ from harness.store import migrations
 from harness.testing import Reason, failpoints
 from tests.checks.doctor import patient
 from tests.cli.conftest import Shell
-from tests.services import run_sql
+from tests.rigs.servers import run_sql
 
 DAY = 86_400
 TEXTS = ("service", "consumer", "job_id", "error_type", "message", "fingerprint", "traceback")

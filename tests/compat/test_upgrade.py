@@ -11,11 +11,11 @@ import redis
 
 from harness.store import migrations
 from tests.compat.app import commands, shop
-from tests.migration.releases import RELEASED
-from tests.order.lane import Lane
-from tests.services import run_sql
-from tests.worker.forked import Forked
-from tests.worker.running import until
+from tests.compat.migration.releases import RELEASED
+from tests.delivery.ordering.lane import Lane
+from tests.rigs.forked import Forked
+from tests.rigs.servers import run_sql
+from tests.rigs.workers import until
 
 HERE = Path(__file__).parent
 #: A release, and the revision at which its rows are found. The last is a database that c800b81 has already migrated.

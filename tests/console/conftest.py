@@ -16,7 +16,7 @@ from harness.admin.identity import HIGHEST, Identity, Permission
 from harness.admin.reader import Reader
 from harness.app import Harness
 from harness.console.app import create_app
-from tests.letters import SERVICE, Place
+from tests.rigs.dead_letters import SERVICE, Place
 
 EVERYTHING = frozenset(Permission)
 

@@ -16,7 +16,7 @@ from fastapi import Request
 
 from harness.admin.identity import Identity, Permission
 from tests.console.conftest import Console
-from tests.letters import Place, message
+from tests.rigs.dead_letters import Place, message
 
 API = "/api/v1"
 #: An attached content, as a message has it.

@@ -15,7 +15,7 @@ from harness.admin.identity import Permission
 from harness.core.attached import Attached
 from harness.store.fence import FenceState
 from tests.console.conftest import EVERYTHING, Console
-from tests.letters import Place, message
+from tests.rigs.dead_letters import Place, message
 
 API = "/api/v1"
 VIEW, PAYLOAD, PLATFORM = Permission.view, Permission.view_payload, Permission.platform

@@ -14,7 +14,7 @@ from harness.admin.identity import Permission
 from harness.core import failpoints as hooks
 from harness.core.failure import Reason
 from tests.console.conftest import Console
-from tests.letters import SERVICE, Place, arrival
+from tests.rigs.dead_letters import SERVICE, Place, arrival
 
 API = "/api/v1"
 MAY = (Permission.view, Permission.replay, Permission.discard, Permission.bulk)

@@ -16,7 +16,7 @@ from harness.admin.replay import replay
 from harness.core.failure import Reason
 from harness.store.causes import Cause, State
 from tests.console.conftest import Console
-from tests.letters import SERVICE, Place
+from tests.rigs.dead_letters import SERVICE, Place
 
 VIEW, PAYLOAD = Permission.view, Permission.view_payload
 

@@ -17,7 +17,7 @@ from harness.core.redaction import MASK
 from harness.store.audit import Action
 from harness.store.fence import FenceState
 from tests.console.conftest import EVERYTHING, Console
-from tests.letters import Place, message
+from tests.rigs.dead_letters import Place, message
 
 API = "/api/v1"
 

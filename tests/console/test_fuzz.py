@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.console.conftest import Console
 from tests.console.fuzz import fuzz
-from tests.letters import Place
+from tests.rigs.dead_letters import Place
 
 
 def test_the_api_is_as_it_describes_itself(console: Console, place: Place) -> None:

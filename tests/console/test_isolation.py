@@ -16,7 +16,7 @@ from harness.admin.identity import Identity, Permission
 from harness.console.acts import HANDLERS
 from harness.console.pages import PAGES
 from harness.store.tables import Tenants
-from tests.letters import SERVICE, arrival, message
+from tests.rigs.dead_letters import SERVICE, arrival, message
 
 #: Occurs in all of globex's content, and in no request.
 CANARY = "canary"

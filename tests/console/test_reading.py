@@ -17,7 +17,7 @@ from harness.admin.errors import Forbidden, NotFound
 from harness.admin.identity import Permission
 from harness.store.dead_letters import Filter
 from tests.console.conftest import EVERYTHING, Console
-from tests.letters import SERVICE, Place
+from tests.rigs.dead_letters import SERVICE, Place
 
 VIEW, PAYLOAD, PLATFORM, AUDIT = Permission.view, Permission.view_payload, Permission.platform, Permission.audit
 

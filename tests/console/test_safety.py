@@ -10,7 +10,7 @@ from harness.admin.identity import Permission
 from harness.console import system
 from harness.core.failure import classify
 from harness.watch.audit_seals import seal
-from tests.letters import SERVICE
+from tests.rigs.dead_letters import SERVICE
 
 API = "/api/v1"
 HANDLER = """

@@ -23,7 +23,7 @@ from harness.core.outcome import Dead
 from harness.core.redaction import MASK, mask_by_hint, mask_by_repr
 from harness.observe import event_of, send_to_sentry
 from tests.cli.conftest import Shell
-from tests.letters import SERVICE, arrival, message
+from tests.rigs.dead_letters import SERVICE, arrival, message
 
 KEY, CARD, TOKEN = "dummy-api-key", "dummy-card", "dummy-header"
 

@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.worker.forked import Forked, celery
-from tests.worker.running import until
+from tests.rigs.forked import Forked, celery
+from tests.rigs.workers import until
 
 APP = """
 from celery import Celery

@@ -6,7 +6,7 @@ from typing import Any
 
 from harness.admin.identity import Permission
 from tests.console.conftest import EVERYTHING, Console
-from tests.letters import Place
+from tests.rigs.dead_letters import Place
 
 API = "/api/v1"
 MAY = (Permission.view, Permission.steer)

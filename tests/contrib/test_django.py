@@ -12,7 +12,7 @@ from celery import Celery
 from sqlalchemy import make_url
 
 from harness.testing import Worker
-from tests.worker.running import ROOT, State
+from tests.rigs.workers import ROOT, State
 
 EXAMPLE = ROOT / "examples/django_shop"
 PROJECT = ROOT / "tests/contrib/project"

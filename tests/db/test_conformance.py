@@ -9,8 +9,8 @@ from sqlalchemy.orm import Session
 
 from harness.admin.replay import replay
 from harness.store.locks import take_lock
-from tests.letters import Place, arrival, message
-from tests.worker.running import State, Worker, client, until
+from tests.rigs.dead_letters import Place, arrival, message
+from tests.rigs.workers import State, Worker, client, until
 
 OWN = ("own-psycopg2", "own-psycopg")
 DJANGO = ("django-psycopg2", "django-psycopg")
@@ -95,7 +95,7 @@ class Conformance:
     def site(cls, servers, tmp_path_factory):
         url, broker = servers.databases().make(), servers.redis_url()
         site = Site(broker, url, tmp_path_factory.mktemp(cls.adapter) / "log", environment={"ADAPTER": cls.adapter})
-        site.options = ["-I", "tests.worker.patient_bundles"]
+        site.options = ["-I", "tests.rigs.apps.patient_bundles"]
         site.state, site.client, site.place = State(url), client(broker), Place(url)
         site.state.sql("CREATE TABLE deferred (n int UNIQUE INITIALLY DEFERRED); CREATE TABLE counter AS SELECT 0 AS n")
         yield site.start()

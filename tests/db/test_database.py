@@ -17,9 +17,9 @@ from harness.store.locks import take_lock
 from harness.store.store import Store
 from harness.watch import health
 from tests.delivery.running import deliver, spec_for
-from tests.letters import arrival
-from tests.services import run_sql
-from tests.worker.running import until
+from tests.rigs.dead_letters import arrival
+from tests.rigs.servers import run_sql
+from tests.rigs.workers import until
 
 
 @pytest.fixture(params=["psycopg2", "psycopg"])

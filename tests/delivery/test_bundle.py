@@ -7,7 +7,7 @@ from harness.delivery.bundle import BundleCallbacks, Member, SharedAttempt
 from harness.delivery.context import Context
 from harness.delivery.types import Delivery, Limits
 from tests.delivery.running import spec_for
-from tests.letters import arrival
+from tests.rigs.dead_letters import arrival
 
 
 @pytest.fixture(autouse=True)

@@ -21,9 +21,9 @@ from kombu import Connection
 
 from harness.dev import supervisor
 from tests.dev.test_embedded import ROOT, gone
-from tests.services import run_sql
-from tests.worker.forked import Forked, celery
-from tests.worker.running import until
+from tests.rigs.forked import Forked, celery
+from tests.rigs.servers import run_sql
+from tests.rigs.workers import until
 
 pytestmark = pytest.mark.process
 

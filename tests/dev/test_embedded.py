@@ -20,9 +20,9 @@ from harness.dev.postgres import Postgres
 from harness.dev.process import ProcessTree, ServiceError, free_port, port_is_free
 from harness.dev.server import Service
 from harness.dev.valkey import Valkey
-from tests.services import run_sql
-from tests.worker.forked import Forked
-from tests.worker.running import until
+from tests.rigs.forked import Forked
+from tests.rigs.servers import run_sql
+from tests.rigs.workers import until
 
 pytestmark = pytest.mark.process
 

@@ -7,8 +7,8 @@ import kombu
 import pytest
 
 from tests.dev.test_embedded import ROOT
-from tests.services import run_sql
-from tests.worker.forked import celery
+from tests.rigs.forked import celery
+from tests.rigs.servers import run_sql
 
 
 def test_broker_url_is_an_empty_broker(broker_url: str) -> None:
@@ -37,7 +37,7 @@ def collect_without_programs(*tests: str, **env: str) -> subprocess.CompletedPro
 
 
 HERE = "tests/dev/test_fixtures.py"
-A_PAGE = "tests/flower/test_flower.py::test_a_login_is_needed"
+A_PAGE = "tests/worker/flower/test_flower.py::test_a_login_is_needed"
 NOT_RUN = "not run: 1 RabbitMQ tests: rabbitmq-server is not installed (apt-get install rabbitmq-server)"
 NO_BROWSER = "not run: 1 browser tests: chromium is not installed (apt-get install chromium)"
 
@@ -49,7 +49,7 @@ def test_without_rabbitmq_or_a_browser_their_tests_are_left_out_aloud() -> None:
     assert [line for line in result.stdout.splitlines() if line.startswith("not run: ")] == [NOT_RUN, NO_BROWSER]
     assert f"{HERE}::test_broker_url_is_an_empty_broker[redis]" in result.stdout
     assert "[rabbitmq]" not in result.stdout
-    assert "tests/flower" not in result.stdout
+    assert "tests/worker/flower" not in result.stdout
 
 
 @pytest.mark.process

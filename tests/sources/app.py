@@ -1,4 +1,7 @@
-"""An app with sources, for the receivers and workers of these tests. Its environment is that of `tests.worker.app`."""
+"""An app with sources, for the receivers and workers of these tests.
+
+Its environment is that of `tests.rigs.apps.standard`.
+"""
 
 import json
 import os
@@ -7,7 +10,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from harness import CloudEvents, Delivered, Fields, Incoming, Job
-from tests.worker.app import app, effect, harness, quick
+from tests.rigs.apps.standard import app, effect, harness, quick
 
 app.conf.update(harness_receive="off", harness_receive_batch=20)
 app.conf.update(json.loads(os.environ.get("TEST_SETTINGS", "{}")))

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import BROKERS
-from tests.enqueue.conftest import Shop, shop
-from tests.services import Servers
+from tests.jobs.enqueue.conftest import Shop, shop
+from tests.rigs.raw_messages import Wires
+from tests.rigs.servers import Servers
+from tests.rigs.workers import State
 from tests.sources.running import Receiver
-from tests.worker.running import State
-from tests.worker.wires import Wires
 
 __all__ = ["Shop", "shop"]
 

@@ -8,9 +8,9 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from tests.worker.forked import Forked
-from tests.worker.running import ROOT, until
-from tests.worker.wires import Raw
+from tests.rigs.forked import Forked
+from tests.rigs.raw_messages import Raw
+from tests.rigs.workers import ROOT, until
 
 
 def environment(broker: str, database: str, **settings: Any) -> dict[str, str]:

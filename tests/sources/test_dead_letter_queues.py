@@ -15,7 +15,7 @@ from harness import DeadLetterQueue, Harness, UsageError
 from harness.admin.replay import replay_many
 from harness.sources.intake import Intake
 from harness.store.store import Store
-from tests.worker.running import State, until
+from tests.rigs.workers import State, until
 
 ARGUMENTS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "given_up"}
 

@@ -17,8 +17,8 @@ from harness.admin.replay import replay_many
 from harness.sources.intake import Intake
 from harness.sources.subscription import Origin
 from harness.store.store import Store
+from tests.rigs.workers import State
 from tests.sources.test_dead_letter_queues import drain
-from tests.worker.running import State
 
 ORDERS = "projects/test/subscriptions/orders"
 
@@ -51,7 +51,7 @@ def pay(harness: Harness, job_id: str, points: int) -> None:
 
 
 def test_a_dead_letter_topic(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    from tests.compliance.fake_pubsub import SUBSCRIPTION, FakePubSub
+    from tests.campaigns.sources.fake_pubsub import SUBSCRIPTION, FakePubSub
 
     server = FakePubSub()
     monkeypatch.setenv("PUBSUB_EMULATOR_HOST", server.address)

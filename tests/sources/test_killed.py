@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tests.rigs.forked import celery
+from tests.rigs.proxy import Proxy
+from tests.rigs.raw_messages import Wires
+from tests.rigs.workers import ROOT, State, until
 from tests.sources.running import Receiver, environment, message
-from tests.worker.forked import celery
-from tests.worker.proxy import Proxy
-from tests.worker.running import ROOT, State, until
-from tests.worker.wires import Wires
 
 TIMES = 100
 

@@ -11,9 +11,9 @@ from kombu import Connection
 
 from harness.brokers.messages import LARGEST
 from harness.sources.subscription import HEAVY
+from tests.rigs.raw_messages import Wires
+from tests.rigs.workers import State, until
 from tests.sources.running import Receiver
-from tests.worker.running import State, until
-from tests.worker.wires import Wires
 
 MB = 1024 * 1024
 #: Bytes that a receiver may use for each byte in its hand: the message, its text, the row, the statement.

@@ -1,4 +1,4 @@
-"""Queues of brokers that are not the app's. What such a source stands is in `tests.compliance`."""
+"""Queues of brokers that are not the app's. What such a source stands is in `tests.campaigns.sources`."""
 
 from __future__ import annotations
 

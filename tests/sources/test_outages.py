@@ -7,12 +7,12 @@ from pathlib import Path
 
 import psutil
 
-from tests.services import Postgres, Servers
+from tests.campaigns.crash_sweep.left import Broker
+from tests.rigs.proxy import Proxy
+from tests.rigs.raw_messages import Raw, Wires
+from tests.rigs.servers import Postgres, Servers
+from tests.rigs.workers import State, until
 from tests.sources.running import Receiver, message
-from tests.sweep.left import Broker
-from tests.worker.proxy import Proxy
-from tests.worker.running import State, until
-from tests.worker.wires import Raw, Wires
 
 
 def _rows(state: State) -> int:
@@ -22,7 +22,7 @@ def _rows(state: State) -> int:
 def test_database_and_broker_away(
     servers: Servers, broker_url: str, own_postgres: Postgres, own_database: str, tmp_path: Path
 ) -> None:
-    """PostgreSQL is killed. The broker can't be reached; `tests.restarts` kills it under receivers."""
+    """PostgreSQL is killed. The broker can't be reached; `tests.campaigns.restarts` kills it under receivers."""
     state, wires, proxy = State(own_database), Wires(broker_url, "orders"), Proxy(broker_url)
     receiver = Receiver(proxy.url, own_database, tmp_path / "log", "orders", "own", harness_receive_batch=5)
     receiver.start()

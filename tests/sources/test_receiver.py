@@ -7,10 +7,10 @@ from hashlib import sha256
 from typing import Any
 from uuid import uuid4
 
+from tests.rigs.raw_messages import JSON, Raw
+from tests.rigs.workers import ROOT, until
 from tests.sources.conftest import Place
 from tests.sources.running import Receiver, message
-from tests.worker.running import ROOT, until
-from tests.worker.wires import JSON, Raw
 
 
 def test_taken_in_once(place: Place) -> None:

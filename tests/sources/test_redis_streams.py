@@ -20,7 +20,7 @@ from harness.sources.intake import Intake
 from harness.sources.redis_streams import StreamEntry, StreamGroup, connect, trim
 from harness.sources.subscription import HeldMessage
 from harness.store.store import Store
-from tests.worker.running import State
+from tests.rigs.workers import State
 
 GROUP = "billing"
 

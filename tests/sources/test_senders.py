@@ -41,10 +41,10 @@ from harness.sources.readers import FORM
 from harness.sources.subscription import read_message
 from harness.store.inbox import message_of
 from harness.watch.schedule import run_prune, run_sweep
+from tests.rigs.workers import State
 from tests.sources.test_dead_letter_queues import drain
 from tests.sources.test_dead_letters_elsewhere import receiver
 from tests.sources.test_webhooks import JSON, Answer, one, signed
-from tests.worker.running import State
 
 BODY = Fields(arguments={"payload": "body"})
 EVENT = {"specversion": "1.0", "source": "/shop", "type": "paid"}

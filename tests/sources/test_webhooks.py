@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 from harness import Fields, Harness, Hmac, Http, UsageError
 from harness.sources import server, webhooks
 from harness.sources.webhooks import Webhooks
-from tests.worker.running import ROOT, State, until
+from tests.rigs.workers import ROOT, State, until
 
 JSON = {"content-type": "application/json"}
 Answer = tuple[int, dict[str, str], str]

@@ -12,10 +12,10 @@ from celery import Celery
 from harness import Harness
 from harness.admin.replay import replay_many
 from harness.store.store import Store
+from tests.rigs.raw_messages import Raw
+from tests.rigs.workers import ForkedWorker, Worker, until
 from tests.sources.conftest import Place
 from tests.sources.running import message
-from tests.worker.running import ForkedWorker, Worker, until
-from tests.worker.wires import Raw
 
 
 class WorkerWithSources(ForkedWorker):

@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import event
 from sqlalchemy.pool import Pool
 
-from tests.services import run_sql
+from tests.rigs.servers import run_sql
 
 #: A statement may read so much of a large table: it looks at all that a service has, or at all that is new.
 SHARE = 0.3

@@ -18,7 +18,7 @@ from harness.delivery.types import Delivery, Limits
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.delivery.running import attempt as work
-from tests.services import run_sql
+from tests.rigs.servers import run_sql
 
 MESSAGE = Message(b"{}", "application/json", "utf-8", {}, {}, "q")
 

@@ -18,7 +18,7 @@ from harness.core.outcome import Events
 from harness.store.causes import Cause, State
 from harness.store.fence import Key
 from harness.store.migrations import downgrade, grants, upgrade
-from tests.letters import SERVICE, Place
+from tests.rigs.dead_letters import SERVICE, Place
 
 #: The same numbers, counted in the dead letters themselves.
 COUNTED = """

@@ -11,7 +11,7 @@ from harness.core.failure import Reason
 from harness.db.errors import sqlstate
 from harness.store.inbox import Arrival
 from harness.store.tables import FENCE_STATES
-from tests.letters import Place, arrival
+from tests.rigs.dead_letters import Place, arrival
 
 CHECK, UNIQUE, APPEND_ONLY = "23514", "23505", "23001"
 

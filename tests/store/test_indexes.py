@@ -15,8 +15,8 @@ from benchmarks.scale.filling import BIG, Rows, fill_fences, fill_jobs
 from benchmarks.servers import Sql
 from harness.worker.sidecars import relay_of
 from tests.cli.conftest import Shell
-from tests.letters import Place
-from tests.services import Servers
+from tests.rigs.dead_letters import Place
+from tests.rigs.servers import Servers
 from tests.store.plans import explain_all, plans, read, without_index
 
 ROWS = Rows(fences=40_000, waiting=20_000, dead_letters=20_000, expired=1000, keys=2000)

@@ -16,7 +16,7 @@ from harness.store import migrations as migrate
 from harness.store.migrations import current_revision, downgrade, upgrade
 from harness.store.revisions import newest_revision, revisions
 from harness.store.tables import tables_of
-from tests.letters import Place
+from tests.rigs.dead_letters import Place
 
 #: All that PostgreSQL knows of a schema's tables, without the schema's name in it.
 CATALOG = {

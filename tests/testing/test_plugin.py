@@ -11,8 +11,8 @@ from celery import Celery
 from harness import Harness
 from harness.core.errors import ConfigError
 from harness.testing.servers import Servers
-from tests.docs.pages import NO_OTHER_PLUGINS
-from tests.services import run_sql
+from tests.project.docs.pages import NO_OTHER_PLUGINS
+from tests.rigs.servers import run_sql
 
 SHOP = """\
 from celery import Celery

@@ -13,7 +13,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 from harness import Harness, UsageError
 from harness.testing import Completed, Jobs
 from harness.testing.servers import Servers
-from tests.worker.running import State
+from tests.rigs.workers import State
 
 INSERT, COUNT = text("INSERT INTO ledger (note) VALUES ('a')"), text("SELECT count(*) FROM ledger")
 

@@ -9,12 +9,12 @@ from celery import Celery
 
 from harness.testing.failpoints import Fault
 from harness.testing.worker import Worker, WorkerFailed
-from tests.worker.running import State
+from tests.rigs.workers import State
 
 
 def worker_of(broker_url: str, database: str, folder: Path) -> Worker:
     return Worker(
-        "tests.worker.app",
+        "tests.rigs.apps.standard",
         folder,
         broker_url=broker_url,
         database_url=database,

@@ -5,8 +5,8 @@ from collections import defaultdict
 
 from celery import Celery
 
-from tests.worker import forked
-from tests.worker.running import ROOT, ForkedWorker, State, Worker, until
+from tests.rigs import forked
+from tests.rigs.workers import ROOT, ForkedWorker, State, Worker, until
 
 APP = "tests.tracking.app"
 

@@ -14,8 +14,8 @@ from harness.tracking import source
 from harness.tracking.observer import Observation
 from harness.tracking.profile import Profile
 from harness.tracking.report import build_report
+from tests.rigs.workers import until
 from tests.tracking.shop import Shop
-from tests.worker.running import until
 
 app = Celery("adopt", set_as_current=False)
 

@@ -9,8 +9,8 @@ from redis import Redis
 from sqlalchemy import text
 
 from harness.store.migrations import upgrade
+from tests.rigs.workers import until
 from tests.tracking.shop import Shop
-from tests.worker.running import until
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from harness import Harness
 from harness.admin.identity import Identity, Permission
 from harness.admin.service import Admin
 from harness.store.activity import Activity
-from tests.worker.running import ForkedWorker, State, until
+from tests.rigs.workers import ForkedWorker, State, until
 
 
 @pytest.fixture

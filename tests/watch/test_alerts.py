@@ -23,10 +23,10 @@ from harness.store.heartbeats import RELAY
 from harness.watch import alerts, channels
 from harness.watch.alerts import deliver, look, watch_alerts
 from harness.watch.audit_seals import seal
-from tests.docs.pages import DOCS, blocks
-from tests.letters import SERVICE, Place
-from tests.watch.receivers import Answer, BetterStack, Receiver
-from tests.worker.running import until
+from tests.project.docs.pages import DOCS, blocks
+from tests.rigs.alert_receivers import Answer, BetterStack, Receiver
+from tests.rigs.dead_letters import SERVICE, Place
+from tests.rigs.workers import until
 
 SECRET, OLD_SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_b2xkLXNlY3JldC1vbGQtc2VjcmV0"
 Make = Callable[..., Harness]

@@ -13,9 +13,9 @@ from harness.admin.replay import replay
 from harness.core.outcome import Events
 from harness.db.database import Database
 from harness.store.store import Store
-from tests.watch.campaign import campaign
-from tests.watch.receivers import Receiver
-from tests.worker.running import State, Worker, until
+from tests.campaigns.watch.alerts import campaign
+from tests.rigs.alert_receivers import Receiver
+from tests.rigs.workers import State, Worker, until
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)

@@ -32,9 +32,9 @@ from harness.store.fence import Key
 from harness.store.migrations import grants
 from harness.watch import audit_seals
 from tests.cli.conftest import Shell
-from tests.docs.pages import DOCS, blocks
-from tests.letters import SERVICE, Place, message
-from tests.services import run_sql
+from tests.project.docs.pages import DOCS, blocks
+from tests.rigs.dead_letters import SERVICE, Place, message
+from tests.rigs.servers import run_sql
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from harness.store.heartbeats import RELAY
 from tests.cli.conftest import Shell
-from tests.letters import SERVICE, Place
+from tests.rigs.dead_letters import SERVICE, Place
 
 
 def test_all_is_well_or_it_says_what_is_not(place: Place, empty_database: str) -> None:

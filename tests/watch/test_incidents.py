@@ -8,7 +8,7 @@ import pytest
 from harness.settings import AlertChannel
 from harness.store.alerts import CLOSED, OPENED, Delivery
 from harness.watch.channels import send
-from tests.watch.receivers import Receiver, Request
+from tests.rigs.alert_receivers import Receiver, Request
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # raised by importing Apprise's plugins
 

@@ -10,7 +10,7 @@ from harness import Harness
 from harness.watch.maintenance import get_intervals, run_if_overdue
 from harness.watch.schedule import PRUNE
 from harness.watch.watch import start_maintenance
-from tests.worker.running import State, until
+from tests.rigs.workers import State, until
 
 
 @pytest.fixture

@@ -27,9 +27,9 @@ from harness.watch import metrics
 from harness.watch.metrics import PARTS, ServiceMetrics, exposition
 from harness.watch.schedule import PRUNE, REPLAY
 from tests.cli.conftest import Shell
-from tests.letters import SERVICE, Place
-from tests.worker.forked import Forked
-from tests.worker.running import until
+from tests.rigs.dead_letters import SERVICE, Place
+from tests.rigs.forked import Forked
+from tests.rigs.workers import until
 
 ROOT = Path(__file__).resolve().parents[2]
 #: A server that nobody runs.

@@ -30,8 +30,8 @@ from harness.watch.counters import (
     WorkerCounts,
 )
 from harness.watch.metrics_port import STUCK, Port
-from tests.services import Service
-from tests.worker.running import ROOT, ForkedWorker, State, Worker, until
+from tests.rigs.servers import Service
+from tests.rigs.workers import ROOT, ForkedWorker, State, Worker, until
 
 
 def test_totals_arrive_however_often_a_pipe_was_full_or_a_reader_lost() -> None:

@@ -9,8 +9,8 @@ from harness import Harness
 from harness.admin.replay import discard_many
 from harness.core.errors import ConfigError
 from harness.watch import alerts, health
-from tests.letters import SERVICE
-from tests.watch.receivers import Receiver
+from tests.rigs.alert_receivers import Receiver
+from tests.rigs.dead_letters import SERVICE
 from tests.watch.test_alerts import later, make, run, webhook  # noqa: F401
 
 # ruff: noqa: F811

@@ -14,8 +14,8 @@ from celery import Celery
 from harness import Harness
 from harness.db.errors import DatabaseUnavailable
 from harness.watch.watch import Chore, watch
-from tests.worker.forked import Forked
-from tests.worker.running import ROOT, State, Worker, until
+from tests.rigs.forked import Forked
+from tests.rigs.workers import ROOT, State, Worker, until
 
 NOTHING = "postgresql://nobody@127.0.0.1:9/none"
 
@@ -76,7 +76,7 @@ def test_a_worker_keeps_one_and_takes_it_along(start_worker: Callable[..., Worke
 def test_alone_it_runs_until_it_is_told_to_end(database: str, state: State, redis_url: str, tmp_path: Path) -> None:
     environment = os.environ | {"BROKER_URL": redis_url, "HARNESS_DATABASE_URL": database}
     log = tmp_path / "log"
-    process = Forked(["-A", "tests.worker.app", "harness", "watch"], ROOT, environment, log)
+    process = Forked(["-A", "tests.rigs.apps.standard", "harness", "watch"], ROOT, environment, log)
     try:
         until(lambda: watched(state) is not None, 60, "its heartbeat")
         assert "watching service 'tests'" in log.read_text()

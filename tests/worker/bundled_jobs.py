@@ -12,8 +12,8 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Batch, Job, Permanent
-from tests.worker.app import effect, harness, once
-from tests.worker.production import note
+from tests.rigs.apps.production import note
+from tests.rigs.apps.standard import effect, harness, once
 
 
 def work(session: Session, job: Job, action: str) -> str | None:

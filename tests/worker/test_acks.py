@@ -6,7 +6,7 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from tests.worker.running import State, Worker, until
+from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("odd_jobs")
 

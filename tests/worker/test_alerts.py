@@ -7,7 +7,7 @@ from uuid import uuid4
 from celery import Celery
 
 from harness.testing import failpoints
-from tests.worker.running import State, Worker, until
+from tests.rigs.workers import State, Worker, until
 
 
 def test_a_process_that_dies_right_after_the_verdict(

@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from tests.worker.running import State, Worker, on_one_broker, until
+from tests.rigs.workers import State, Worker, on_one_broker, until
 
 pytestmark = pytest.mark.usefixtures("odd_jobs")
 
@@ -122,7 +122,7 @@ def test_jobs_that_share_a_transaction(start_worker: Callable[..., Worker], send
 def test_a_handler_that_takes_many_jobs_at_once(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:
-    worker = start_worker(worker_prefetch_multiplier=40, options=["-I", "tests.worker.patient_bundles"])
+    worker = start_worker(worker_prefetch_multiplier=40, options=["-I", "tests.rigs.apps.patient_bundles"])
     for sent in range(60, 1200, 60):
         send(sender, 60, "lists", several="")
         until(functools.partial(done, state, sent), 30, "the first ones")

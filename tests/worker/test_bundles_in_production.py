@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy.orm import Session
 
 from harness import Harness
-from tests.worker.held import held
-from tests.worker.running import ForkedWorker, State, client, until
+from tests.rigs.held import held
+from tests.rigs.workers import ForkedWorker, State, client, until
 
 SUCCESS = ["prerun", "handler", "success with 1 committed", "postrun SUCCESS", "sentry transaction"]
 
@@ -51,7 +51,7 @@ def running(servers, folder, **settings):
         database,
         folder / "worker.log",
         concurrency=1,
-        options=["-I", "tests.worker.bundling,tests.worker.bundled_jobs"],
+        options=["-I", "tests.rigs.apps.bundling,tests.worker.bundled_jobs"],
         worker_prefetch_multiplier=32,
         broker_transport_options={"visibility_timeout": 3600},
         harness_lease=300,
@@ -70,7 +70,7 @@ def running(servers, folder, **settings):
 
 @pytest.fixture(scope="module")
 def rig(servers, tmp_path_factory):
-    with running(servers, tmp_path_factory.mktemp("bundles"), harness_passive_receivers=["tests.worker"]) as made:
+    with running(servers, tmp_path_factory.mktemp("bundles"), harness_passive_receivers=["tests"]) as made:
         yield made
 
 
@@ -145,7 +145,7 @@ def test_max_tasks_per_child_counts_jobs(servers, tmp_path):
 def test_undeclared_prerun_receiver_runs_before_each_handler(servers, tmp_path):
     with running(servers, tmp_path) as rig:
         assert [rig.seen(job_id) for job_id in rig.run(*[("together", "ok")] * 3)] == [SUCCESS] * 3
-        assert rig.worker.has_logged("tests.worker.production.on_prerun")
+        assert rig.worker.has_logged("tests.rigs.apps.production.on_prerun")
 
 
 def test_each_job_in_shared_transaction_has_its_full_time_limit(servers, tmp_path):

@@ -9,8 +9,8 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from tests.worker.queues import messages
-from tests.worker.running import State, Worker, until
+from tests.rigs.queues import messages
+from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("odd_jobs")
 

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.brokers.messages import is_amqp
-from tests.worker.running import State, Worker, client, until
+from tests.rigs.workers import State, Worker, client, until
 
 
 def test_a_job_that_expires_in_the_queue(

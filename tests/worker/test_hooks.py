@@ -15,9 +15,9 @@ from harness import Harness
 from harness.brokers.messages import BrokerMessage
 from harness.core.message import Message
 from harness.worker import child
-from tests.worker.running import State, Worker, on_one_broker, until
-from tests.worker.told import told
-from tests.worker.wires import Raw, Wires, body
+from tests.rigs.apps.recorded_hooks import told
+from tests.rigs.raw_messages import Raw, Wires, body
+from tests.rigs.workers import State, Worker, on_one_broker, until
 
 EXPIRED = (datetime.now(UTC) - timedelta(hours=1)).isoformat()
 #: What kills the job: its task, its arguments, the reason of its dead letter, and the type and text that are told.
@@ -108,7 +108,7 @@ def test_a_death_is_told_once(
 def test_an_attempt_that_fails_is_a_retry_and_a_wait_is_nothing(
     start_worker: Callable[..., Worker], sender: Celery, state: State, told_to: Path
 ) -> None:
-    start_worker(result_backend="tests.worker.observed:Failing", task_track_started=True)
+    start_worker(result_backend="tests.rigs.apps.observed:Failing", task_track_started=True)
     success = {"on_success": 1, "task_success": 1, "after_return": 1}
     jobs: dict[str, tuple[str, dict[str, Any], dict[str, int]]] = {
         "fails": ("fails_until", {"good": 3}, {"on_retry": 2, "task_retry": 2, **success}),

@@ -6,8 +6,8 @@ from uuid import uuid4
 from celery import Celery
 from sqlalchemy.engine import make_url
 
-from tests.services import run_sql
-from tests.worker.running import State, Worker, on_one_broker, until
+from tests.rigs.servers import run_sql
+from tests.rigs.workers import State, Worker, on_one_broker, until
 
 
 @on_one_broker

@@ -9,8 +9,8 @@ from uuid import uuid4
 from celery import Celery
 
 from harness.testing import failpoints
-from tests.worker.queues import messages
-from tests.worker.running import State, Worker, until
+from tests.rigs.queues import messages
+from tests.rigs.workers import State, Worker, until
 
 Case = tuple[str, str, str, dict[str, int]]
 WORK = ("before_fence", "after_fence", "before_commit", "after_commit")

@@ -20,9 +20,9 @@ from harness.admin.replay import replay_many
 from harness.store import inbox as codec
 from harness.store.store import Store
 from tests.conftest import BROKERS
-from tests.services import Servers
-from tests.worker.running import ForkedWorker, State, Worker, client, until
-from tests.worker.wires import JSON, Raw, Wires, body
+from tests.rigs.raw_messages import JSON, Raw, Wires, body
+from tests.rigs.servers import Servers
+from tests.rigs.workers import ForkedWorker, State, Worker, client, until
 
 UNDECODABLE, INVALID = "undecodable", "invalid_payload"
 #: What a job named in its headers can still have wrong with it, and the reason of its letter.

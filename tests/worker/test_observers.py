@@ -13,9 +13,9 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from tests.worker.observed import BACKEND, HOOKS, SIGNALS
-from tests.worker.running import State, Worker, on_one_broker, until
-from tests.worker.wires import Raw, Wires
+from tests.rigs.apps.observed import BACKEND, HOOKS, SIGNALS
+from tests.rigs.raw_messages import Raw, Wires
+from tests.rigs.workers import State, Worker, on_one_broker, until
 
 #: Task, arguments, effects, state of the fence.
 WAYS: list[tuple[str, dict[str, Any], int, str]] = [
@@ -68,7 +68,7 @@ def assert_outcomes(state: State, sent: dict[str, tuple[str, dict[str, Any], int
 def test_hooks_signals_and_backend_that_raise(
     start_worker: Callable[..., Worker], sender: Celery, state: State, wires: Wires
 ) -> None:
-    worker = start_worker(result_backend="tests.worker.observed:Failing", task_track_started=True)
+    worker = start_worker(result_backend="tests.rigs.apps.observed:Failing", task_track_started=True)
     sent = {}
     for point in (*HOOKS, *SIGNALS, *BACKEND):
         sent |= send_each_way(sender, point)

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from celery import Celery
 
-from tests.worker.forked import celery
-from tests.worker.running import ROOT, State, Worker, until
+from tests.rigs.forked import celery
+from tests.rigs.workers import ROOT, State, Worker, until
 
 
 def test_jobs_of_a_worker(start_worker: Callable[..., Worker], sender: Celery, state: State) -> None:

@@ -10,10 +10,10 @@ import pytest
 from celery import Celery
 from kombu import Connection
 
-from tests.services import Postgres, RabbitMQ, Servers, Service
-from tests.worker.proxy import Proxy
-from tests.worker.queues import messages
-from tests.worker.running import ForkedWorker, State, Worker, client, until
+from tests.rigs.proxy import Proxy
+from tests.rigs.queues import messages
+from tests.rigs.servers import Postgres, RabbitMQ, Servers, Service
+from tests.rigs.workers import ForkedWorker, State, Worker, client, until
 
 AWAY = 20.0
 Start = Callable[[str, str], Worker]

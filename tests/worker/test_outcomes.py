@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 
 from harness.worker.consumer import notice_deaths
-from tests.worker.running import State, Worker, until
+from tests.rigs.workers import State, Worker, until
 
 DEAD = [
     ("fails", {}, "exhausted", 5, "ValueError"),

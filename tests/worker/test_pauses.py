@@ -17,7 +17,7 @@ from harness import Harness
 from harness.admin.steer import pause, resume
 from harness.store.pauses import What
 from harness.testing import failpoints
-from tests.worker.running import State, Worker, on_one_broker, until
+from tests.rigs.workers import State, Worker, on_one_broker, until
 
 
 @pytest.fixture

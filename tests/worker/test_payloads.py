@@ -16,8 +16,8 @@ from harness.core.message import Message
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from harness.worker.sidecars import relay_of
-from tests.worker.running import State, Worker, until
-from tests.worker.wires import JSON, Raw, Wires, body
+from tests.rigs.raw_messages import JSON, Raw, Wires, body
+from tests.rigs.workers import State, Worker, until
 
 EMBED = b', {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
 

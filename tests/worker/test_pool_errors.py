@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.worker.running import on_one_broker, until
+from tests.rigs.workers import on_one_broker, until
 
 
 @on_one_broker
@@ -23,6 +23,6 @@ def test_job_completes_after_error_outside_handler(pool, start_worker, sender, s
 
 @on_one_broker
 def test_external_job_sent_to_a_threads_worker_is_not_run(start_worker, sender, state):
-    start_worker(options=["-P", "threads", "-Q", "other", "-I", "tests.sweep.outside"])
+    start_worker(options=["-P", "threads", "-Q", "other", "-I", "tests.campaigns.crash_sweep.outside"])
     sender.send_task("outside", task_id="misrouted", queue="other")
     assert until(lambda: state.letter("misrouted"), 60).error_type == "UnsupportedPool"

@@ -6,7 +6,7 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from tests.worker.running import State, Worker, until
+from tests.rigs.workers import State, Worker, until
 
 
 def test_an_unknown_task_waits_for_the_worker_that_knows_it(

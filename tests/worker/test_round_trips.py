@@ -15,7 +15,7 @@ from harness.core.message import Message
 from harness.core.text import uuid7
 from harness.db.database import with_driver
 from harness.worker.child import Reply, trace_job
-from tests.services import Databases, Postgres, Servers
+from tests.rigs.servers import Databases, Postgres, Servers
 
 SEEN: list[str] = []
 

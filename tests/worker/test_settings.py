@@ -11,7 +11,7 @@ from celery import Celery
 from harness import Harness, Policy
 from harness.checks.run import at_start
 from harness.core.errors import ConfigError
-from tests.worker.forked import celery
+from tests.rigs.forked import celery
 
 DAY = 86_400
 URL = "postgresql://nobody@127.0.0.1:1/none"
@@ -90,7 +90,7 @@ def test_a_job_that_is_remembered_for_longer_may_be_tried_for_longer(monkeypatch
     made.job(name="for 5 days", shared=False, policy=long, remember=timedelta(days=5))(slow)
     made.job(name="for ever", shared=False, policy=long, remember="forever")(slow)
     made.app.finalize()
-    made.app.tasks.pop("shared", None)  # each app has it once `tests.worker.app` is imported
+    made.app.tasks.pop("shared", None)  # each app has it once `tests.rigs.apps.standard` is imported
     at_start(made)
 
 

@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 from kombu import Exchange
 
-from tests.worker.running import State, Worker, until
+from tests.rigs.workers import State, Worker, until
 
 #: As `task_queues`: by name, how each is bound.
 QUEUES = {

@@ -11,8 +11,8 @@ from harness.admin.replay import replay
 from harness.core.outcome import Events
 from harness.db.database import Database
 from harness.store.store import Store
-from tests.worker.running import State, Worker, until
-from tests.worker.told import told
+from tests.rigs.apps.recorded_hooks import told
+from tests.rigs.workers import State, Worker, until
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 

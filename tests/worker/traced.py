@@ -15,7 +15,7 @@ from sentry_sdk.transport import Transport
 from tenacity import stop_after_attempt, wait_none
 
 from harness import Harness, Job, Policy
-from tests.worker.told import ONCE, write
+from tests.rigs.apps.recorded_hooks import ONCE, write
 
 
 def install(app: Celery, harness: Harness) -> None:

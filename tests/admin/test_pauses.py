@@ -1,0 +1,100 @@
+"""What the relay does with rows that a pause is about, statement by statement."""
+
+from __future__ import annotations
+
+import pytest
+
+from harness.store.fence import FenceState
+from harness.store.pauses import What
+from tests.rigs.dead_letters import SERVICE, Place, arrival
+
+
+def pause(place: Place, what: What, name: str, **more: object) -> None:
+    with place.database.begin() as session:
+        place.store.pauses.put(session, SERVICE, what, name, reason="the bank is down", actor="ann", **more)  # type: ignore[arg-type]
+
+
+def end(place: Place, what: What, name: str, **more: float) -> bool:
+    with place.database.begin() as session:
+        return place.store.pauses.end(session, SERVICE, what, name, **more) is not None
+
+
+def send(place: Place, limit: int = 1000) -> list[str]:
+    """One round of a relay: the ids of the jobs that it would send."""
+    with place.database.begin() as session:
+        place.store.pauses.release(session, SERVICE)
+    with place.database.begin() as session:
+        rows = place.store.inbox.lease_due(session, SERVICE, limit=limit, lease=300, longest=300)
+    return sorted(row.job_id for row in rows)
+
+
+def put(place: Place, *job_ids: str, task: str = "pay", **more: object) -> None:
+    with place.database.begin() as session:
+        for job_id in job_ids:
+            assert place.store.inbox.add(session, arrival(job_id, task, **more))
+
+
+@pytest.mark.parametrize(
+    ("what", "name"), [(What.job, "pay"), (What.queue, "payments"), (What.tenant, "acme"), (What.key, "k1")]
+)
+def test_a_pause_holds_what_it_names_and_nothing_else(place: Place, what: What, name: str) -> None:
+    pause(place, what, name)
+    put(place, "held", tenant="acme", ordering_key="k1")
+    other = arrival("free", "ship", tenant="other", ordering_key="k2")
+    with place.database.begin() as session:
+        assert place.store.inbox.add(session, other)
+    expected = [] if what is What.queue else ["free"]
+    assert send(place) == expected
+    assert place.waiting("held").dispatches == 0
+    assert end(place, what, name)
+    assert send(place) == sorted({"held", "free"} - set(expected))
+    assert not end(place, what, name)
+
+
+def test_a_pause_ends_by_itself(place: Place) -> None:
+    put(place, "a")
+    pause(place, What.job, "pay", until=3600.0)
+    assert send(place) == []
+    place.run("UPDATE core.pauses SET until = now(), released_at = now() - interval '1 s'")
+    assert send(place) == ["a"]
+    place.run("UPDATE core.pauses SET until = now() - interval '11 s', released_at = now() - interval '1 s'")
+    assert send(place) == []
+    assert place.one("SELECT count(*) FROM core.pauses") == 0
+
+
+def test_many_go_on_at_a_rate(place: Place) -> None:
+    put(place, *(f"j{n:02}" for n in range(20)))
+    pause(place, What.job, "pay")
+    assert send(place) == []
+    assert end(place, What.job, "pay", rate=2.0)
+    assert len(send(place)) == 2
+    assert send(place) == []  # half a second is not over
+    for many in (10, 8):  # after a long time, those of five seconds
+        place.run("UPDATE core.pauses SET released_at = now() - interval '1 hour'")
+        assert len(send(place)) == many
+    put(place, "new")
+    assert send(place) == ["new"], "what comes after the end does not wait"
+
+
+def test_a_slowed_job_goes_on_at_its_rate(place: Place) -> None:
+    pause(place, What.job, "pay", rate=2.0)
+    put(place, *"abcde")
+    put(place, "other", task="ship")
+    assert send(place) == ["other"]
+    place.run("UPDATE core.pauses SET released_at = now() - interval '1 s'")
+    assert len(send(place)) == 2
+    assert send(place) == []
+    pause(place, What.tenant, "acme")
+    put(place, "f", tenant="acme")
+    place.run("UPDATE core.pauses SET released_at = now() - interval '1 hour'")
+    assert len(send(place)) == 3
+    place.run("UPDATE core.pauses SET released_at = now() - interval '1 hour'")
+    assert send(place) == [], "f is paused by its tenant as well"
+
+
+def test_a_claim_whose_time_is_over_is_settled_all_the_same(place: Place) -> None:
+    """Its handler has run: a pause comes too late."""
+    put(place, "a")
+    place.fence("a", FenceState.CLAIMED)
+    pause(place, What.job, "pay")
+    assert send(place) == ["a"]

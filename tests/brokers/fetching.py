@@ -1,0 +1,80 @@
+"""Channels that fetch from a Redis-protocol broker, and what the broker says of it."""
+
+import json
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import kombu
+import pytest
+from kombu import Consumer, Exchange, Queue
+
+from harness.brokers.connection import Connection
+from harness.dev.valkey import Valkey
+from tests.rigs.workers import until
+
+
+@contextmanager
+def consuming(url: str, *names: str, kombus: bool = False, no_ack: bool = False, **options: Any) -> Iterator[Any]:
+    """A channel that consumes the queues `names`; what it was given is in `channel.found`."""
+    made = kombu.Connection if kombus else Connection
+    with made(url, transport_options={"visibility_timeout": 1, **options}) as connection:
+        channel = connection.channel()
+        channel.found = []
+        queues = [Queue(name, Exchange("", "direct"), name, channel=channel) for name in names or ("jobs",)]
+        consumer = Consumer(channel, queues, on_message=channel.found.append, accept=["json"], no_ack=no_ack)
+        consumer.consume()
+        channel.consumer = consumer
+        yield channel
+
+
+def drain(channel: Any, count: int = 1, seconds: float = 10.0) -> list[Any]:
+    """Wait until `channel` was given so many messages."""
+    until(lambda: drained(channel, count), seconds, f"{count} messages, not {len(channel.found)}")
+    return list(channel.found)
+
+
+def drained(channel: Any, count: int) -> bool:
+    """Wait a moment; was `channel` given so many messages?"""
+    try:
+        channel.connection.client.drain_events(timeout=0.1)
+    except TimeoutError:
+        pass
+    return len(channel.found) >= count
+
+
+def breaks(channel: Any, handed: threading.Event, cut: Callable[[], object]) -> None:
+    """Fetch; once an answer was `handed` over, and swallowed, `cut` the connection, which `channel` notices.
+
+    From another thread: of what the server has sent, a part may have arrived, and `channel` wait for the rest.
+    """
+    cutting = threading.Thread(target=lambda: handed.wait(30) and cut())
+    cutting.start()
+    with pytest.raises(channel.connection_errors):
+        drain(channel, 1, 40)
+    cutting.join()
+
+
+def publish(url: str, body: Any, queue: str = "jobs", **options: Any) -> None:
+    with kombu.Connection(url, transport_options=options.pop("transport", {})) as connection:
+        connection.Producer().publish(body, routing_key=queue, **options)
+
+
+def notes(server: Valkey) -> list[Any]:
+    return [json.loads(one) for one in server.client().hvals("unacked")]
+
+
+def calls(server: Valkey, command: str) -> int:
+    return int(server.client().info("commandstats").get(f"cmdstat_{command}", {"calls": 0})["calls"])
+
+
+def looks(server: Valkey) -> int:
+    """Fetches that found nothing."""
+    return calls(server, "exists")
+
+
+def restricted(server: Valkey, rules: str) -> str:
+    """URL for a user without some rights."""
+    server.client().execute_command("ACL", "SETUSER", "limited", "on", ">limited", "~*", "&*", "+@all", *rules.split())
+    return server.url.replace(f":{server.password}@", "limited:limited@")

@@ -1,0 +1,261 @@
+"""What a dead worker held comes back within seconds, and who is alive keeps what it holds.
+
+On Redis-protocol brokers that is done by heartbeats, long before the visibility time-out.
+"""
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from celery import Celery
+
+from harness.brokers.redis_heartbeats import Heartbeat
+from harness.dev.valkey import Valkey
+from tests.brokers.fetching import consuming, drain, drained, publish, restricted
+from tests.rigs.proxy import Proxy
+from tests.rigs.queues import messages
+from tests.rigs.workers import ForkedWorker, State, Worker, client, until
+
+#: A dead worker is noticed after some five seconds. The visibility time-out is an hour, as by default.
+QUICK = {"visibility_timeout": 3600, "heartbeat_timeout": 2}
+
+
+def at_work(state: State) -> int:
+    return len(state.sql("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"))
+
+
+# -- workers -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_worker_is_killed_and_started_again(
+    start_worker: Callable[..., Worker], sender: Celery, state: State, broker_url: str
+) -> None:
+    """Under the same node name, as systemd does it. A plain task comes back as well."""
+    settings = {"broker_transport_options": QUICK} if broker_url.startswith("redis") else {}
+    worker, jobs = start_worker(concurrency=1, worker_prefetch_multiplier=3, **settings), [uuid4().hex, uuid4().hex]
+    for job_id in jobs:
+        sender.send_task("credit", kwargs={"pause": 1}, task_id=job_id)
+    sender.send_task("plain", args=(1,), task_id="plain")
+    until(lambda: at_work(state) and worker.has_logged("[plain] received"), 30)
+    worker.kill()
+    worker.start()
+    until(lambda: all(map(state.settled, jobs)) and worker.has_logged("[plain] succeeded"), 20, "all come again")
+    assert [state.effects(job_id) for job_id in jobs] == [1, 1]
+    until(lambda: messages(broker_url) == 0, 10, "all are acknowledged")
+
+
+def test_what_was_in_hand_when_the_server_restarted(
+    own_redis: Valkey, database: str, state: State, tmp_path: Path
+) -> None:
+    """A new connection can't acknowledge what the old one was given: it comes again, and is a duplicate."""
+    worker = ForkedWorker(own_redis.url, database, tmp_path / "log", broker_transport_options=QUICK).start()
+    sender, job_id = client(own_redis.url), uuid4().hex
+    try:
+        sender.send_task("credit", kwargs={"pause": 2}, task_id=job_id)
+        until(lambda: at_work(state), 30)
+        own_redis.restart()
+        until(lambda: state.settled(job_id) and messages(own_redis.url) == 0, 30, "it is acknowledged")
+        assert state.effects(job_id) == 1
+    finally:
+        worker.end()
+        sender.close()
+
+
+def test_a_worker_that_is_cut_off_goes_on(own_redis: Valkey, database: str, state: State, tmp_path: Path) -> None:
+    """Its connections seem well, but nothing passes. What it held comes again over new ones."""
+    proxy, sender, job_id = Proxy(own_redis.url), client(own_redis.url), uuid4().hex
+    options = QUICK | {"socket_timeout": 1}
+    worker = ForkedWorker(proxy.url, database, tmp_path / "log", broker_transport_options=options).start()
+    try:
+        sender.send_task("credit", kwargs={"pause": 1}, task_id=job_id)
+        until(lambda: at_work(state), 30)
+        assert proxy.go_silent()
+        until(lambda: state.settled(job_id) and messages(own_redis.url) == 0, 20, "it is acknowledged")
+        assert state.effects(job_id) == 1
+    finally:
+        worker.end()
+        sender.close()
+        proxy.close()
+
+
+def test_a_worker_that_stood_still_does_no_harm(redis_url: str, database: str, state: State, tmp_path: Path) -> None:
+    """What it held is given to another one meanwhile. It ends what it has begun, and begins nothing of the rest."""
+    settings: dict[str, Any] = {"worker_prefetch_multiplier": 2, "broker_transport_options": QUICK}
+    workers = [
+        ForkedWorker(redis_url, database, tmp_path / name, concurrency=1, **settings)
+        for name in ("still.log", "other.log")
+    ]
+    still, other = workers
+    sender, job_id = client(redis_url), uuid4().hex
+    try:
+        still.start()
+        sender.send_task("credit", kwargs={"pause": 2}, task_id=job_id)
+        sender.send_task("plain", args=(1,), task_id="plain")
+        until(lambda: at_work(state) and still.has_logged("[plain] received"), 30)
+        assert still.process is not None
+        os.killpg(still.process.pid, signal.SIGSTOP)
+        other.start()
+        until(lambda: all(other.has_logged(f"[{one}] received") for one in (job_id, "plain")), 20, "another has them")
+        os.killpg(still.process.pid, signal.SIGCONT)
+        until(lambda: state.settled(job_id) and messages(redis_url) == 0, 20, "both copies have ended")
+        assert state.effects(job_id) == 1
+        assert [worker.has_logged("[plain] succeeded") for worker in workers] == [False, True]
+        again = uuid4().hex
+        other.kill()
+        sender.send_task("credit", task_id=again)
+        until(lambda: state.settled(again), 20, "it goes on")
+    finally:
+        for worker in workers:
+            worker.end()
+        sender.close()
+
+
+def test_a_worker_that_ends_keeps_its_job(redis_url: str, database: str, state: State, tmp_path: Path) -> None:
+    """Whatever its pool: the event loop stands still then, and in the solo pool while any job runs."""
+    workers = [
+        ForkedWorker(
+            redis_url,
+            database,
+            tmp_path / pool,
+            concurrency=1,
+            broker_transport_options=QUICK,
+            options=["--pool", pool],
+        )
+        for pool in ("prefork", "solo", "threads", "watches")
+    ]
+    watcher = workers.pop()
+    watcher.options = []
+    sender, jobs = client(redis_url), [uuid4().hex for _ in workers]
+    try:
+        for worker in workers:
+            worker.start()
+        for job_id in jobs:
+            sender.send_task("credit", kwargs={"pause": 8}, task_id=job_id)
+        until(lambda: at_work(state) == len(jobs), 30, "each has a job")
+        watcher.start()
+        for worker in workers:
+            worker.terminate()
+        until(lambda: all(map(state.settled, jobs)), 30)
+        assert not watcher.has_logged("received"), "no job was given back"
+        assert [state.effects(job_id) for job_id in jobs] == [1] * len(jobs)
+    finally:
+        for worker in (*workers, watcher):
+            worker.end()
+        sender.close()
+
+
+# -- channels ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("prefix", ["", "shop:"])
+def test_who_is_late_does_not_touch_the_new_copy(own_redis: Valkey, prefix: str) -> None:
+    both: dict[str, Any] = QUICK | {"global_keyprefix": prefix}
+    for n in range(3):
+        publish(own_redis.url, {"n": n}, transport=both)
+    server, unacked = own_redis.client(), f"{prefix}unacked"
+    with consuming(own_redis.url, **both) as late:
+        first, second, _ = drain(late, 3)
+        with consuming(own_redis.url, **both) as other:
+            new = drain(other, 3, 20)  # `late` is not served meanwhile, so that it sends no heartbeats
+            assert sorted(message.payload["n"] for message in new) == [0, 1, 2]
+            assert all(message.delivery_info["redelivered"] for message in new)
+            first.ack()
+            second.reject(requeue=True)
+            late.close()  # gives back all that it holds
+            assert (server.hlen(unacked), server.llen(f"{prefix}jobs")) == (3, 0)
+            for message in new:
+                message.ack()
+            assert not server.exists(unacked, f"{unacked}_index", f"{prefix}jobs")
+            until(lambda: drained(other, 4) or server.zcard(f"{unacked}_heartbeats") == 1, 10, "it is forgotten")
+
+
+def test_who_is_alive_or_has_no_name_keeps_what_it_holds(own_redis: Valkey) -> None:
+    """Also when the server has stood still, and nobody's heartbeats were heard."""
+    for n in range(3):
+        publish(own_redis.url, {"n": n}, f"queue{n}")
+    server = own_redis.client()
+    with (
+        consuming(own_redis.url, "queue0", kombus=True, **QUICK) as plain,
+        consuming(own_redis.url, "queue1", **QUICK) as one,
+        consuming(own_redis.url, "queue2", **QUICK) as two,
+    ):
+        for channel in (plain, one, two):
+            drain(channel)
+        names = server.zrange("unacked_heartbeats", 0, -1)
+        assert len(names) == 2
+        server.zadd("unacked_heartbeats", dict.fromkeys(names, 1.0))
+        end = time.monotonic() + 4
+        while time.monotonic() < end:
+            drained(one, 2)
+            drained(two, 2)
+        assert (len(one.found), len(two.found), server.hlen("unacked")) == (1, 1, 3)
+        assert not server.exists("queue0", "queue1", "queue2")
+
+
+def test_a_full_memory_takes_heartbeats(own_redis: Valkey, caplog: pytest.LogCaptureFixture) -> None:
+    server = own_redis.client()
+    with consuming(own_redis.url, **QUICK) as channel:
+        drained(channel, 1)
+        ((name, before),) = server.zrange("unacked_heartbeats", 0, -1, withscores=True)
+        server.config_set("maxmemory", "1")
+        until(lambda: drained(channel, 1) or (server.zscore("unacked_heartbeats", name) or 0) > before, 10)
+        server.config_set("maxmemory", "0")
+    assert "heartbeat" not in caplog.text
+
+
+def test_a_large_message_is_given_back_under_load(own_redis: Valkey) -> None:
+    """kombu begins anew whenever somebody takes or acknowledges a message meanwhile."""
+    stop, end = threading.Event(), time.monotonic() + 10
+
+    def load() -> None:
+        with own_redis.client() as busy:
+            while not stop.is_set() and time.monotonic() < end:
+                busy.hset("unacked", "another", "message")
+                busy.hdel("unacked", "another")
+
+    publish(own_redis.url, {"n": "x" * 2_000_000})
+    with consuming(own_redis.url, **QUICK) as dead, consuming(own_redis.url, **QUICK) as other:
+        (message,) = drain(dead)
+        thread = threading.Thread(target=load)
+        thread.start()
+        other.qos.restore_by_tag(message.delivery_tag)
+        assert time.monotonic() < end, "only when the load had ended"
+        stop.set()
+        thread.join()
+        assert drain(other)[0].body == message.body
+
+
+def test_a_full_memory_lets_a_message_be_given_back(own_redis: Valkey) -> None:
+    publish(own_redis.url, {"n": 1})
+    with consuming(own_redis.url, **QUICK) as channel:
+        (message,) = drain(channel)
+        own_redis.client().config_set("maxmemory", "1")
+        message.reject(requeue=True)
+        assert own_redis.client().llen("jobs") == 1
+        assert not own_redis.client().exists("unacked", "unacked_index")
+        own_redis.client().config_set("maxmemory", "0")
+
+
+def test_a_server_that_refuses_heartbeats(own_redis: Valkey, caplog: pytest.LogCaptureFixture) -> None:
+    """Work goes on, and the log says what is missing."""
+    url = restricted(own_redis, "resetkeys ~jobs ~unacked ~unacked_index ~unacked_mutex ~_kombu*")
+    publish(own_redis.url, {"n": 1})
+    with consuming(url, priority_steps=[0], **QUICK) as channel:
+        drain(channel)[0].ack()
+        assert not own_redis.client().exists("unacked", "unacked_index", "jobs")
+    assert caplog.text.count("rejected a heartbeat") == 1
+
+
+def test_who_reads_is_told_what_the_thread_has_noticed() -> None:
+    """A worker that works itself, with threads for instance, must forget what was given to others meanwhile."""
+    heartbeat = Heartbeat.__new__(Heartbeat)
+    heartbeat.lost, heartbeat._next = ConnectionResetError("given to others"), float("inf")
+    with pytest.raises(ConnectionResetError, match="given to others"):
+        heartbeat.check()
+    heartbeat.check()

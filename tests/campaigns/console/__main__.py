@@ -1,0 +1,200 @@
+"""`make console-e2e`: test every permission, fuzz the API, load a million dead letters and run the browser tests.
+
+Each part says how far it is, has a time limit, and ends what it has started. Exit code 0: nothing failed, and each page
+has a p95 below 300 ms.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+from harness.admin import scope
+from harness.dev.process import ProcessTree
+from tests.campaigns.console.load import Load, fill, slowest, tell
+from tests.console.conftest import Console
+from tests.console.fuzz import fuzz
+from tests.console.matrix import matrix, people
+from tests.console.test_isolation import MEMBERSHIPS, check_isolation
+from tests.rigs.dead_letters import Place
+from tests.rigs.servers import Servers, end_on_sigterm
+from tests.rigs.workers import ROOT
+
+#: Milliseconds.
+LONGEST = 300
+#: Seconds that each part may take.
+PATIENCE = {"rights": 900, "isolation": 900, "fuzz": 900, "load": 1500, "pages": 900}
+#: What each part has found, in the last line.
+NOTICES = {
+    "pages": ("journeys", "axe"),
+    "fuzz": ("schemathesis",),
+    "rights": ("authz",),
+    "isolation": ("isolation",),
+    "load": ("p95_ms",),
+}
+#: Seconds that one statement may take.
+STATEMENT = 300
+JOURNEYS = (
+    "tests/console/pages",
+    "tests/cli/test_input.py",
+    *(f"tests/console/test_{name}.py" for name in ("access", "safety", "secrets")),
+)
+
+
+class TooLong(Exception):
+    """A part has not ended in its time."""
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.console", description=__doc__)
+    parser.add_argument("--letters", type=int, default=1_000_000, help="dead letters under load (default: 1000000)")
+    parser.add_argument("--seconds", type=float, default=60, help="of load (default: 60)")
+    parser.add_argument("--replays", type=int, default=100_000, help="dead letters replayed at once (default: 100000)")
+    parser.add_argument("--examples", type=int, default=100, help="made-up requests for each route (default: 100)")
+    parser.add_argument("--rounds", type=int, default=15, help="passes over every route and form (default: 15)")
+    parser.add_argument("--only", choices=tuple(PATIENCE), help="only this part")
+    asked = parser.parse_args()
+    end_on_sigterm()
+    servers, good = Servers(), True
+    told: dict[str, str] = {}
+    parts: dict[str, Callable[[], tuple[dict[str, str], bool]]] = {
+        "pages": _pages,
+        "fuzz": lambda: _in_database(servers, lambda start, place: _fuzz(start, place, asked.examples)),
+        "rights": lambda: _in_database(servers, _rights),
+        "isolation": lambda: _isolation(servers, asked.rounds),
+        "load": lambda: _in_database(servers, lambda start, place: _load(servers, place, asked)),
+    }
+    try:
+        for name, run in parts.items():
+            if asked.only in (None, name):
+                tell(f"{name}: it may take {PATIENCE[name] / 60:g} minutes")
+                try:
+                    with _bounded(name):
+                        found, is_good = run()
+                except Exception:
+                    traceback.print_exc()
+                    found, is_good = dict.fromkeys(NOTICES[name], "failed"), False
+                told, good = told | found, good and is_good
+    finally:
+        servers.close()
+    print("console: " + " ".join(f"{name}={value}" for name, value in told.items()))
+    return 0 if good else 1
+
+
+@contextmanager
+def _bounded(name: str) -> Iterator[None]:
+    """Raise TooLong in the block when its time is over, and again if it does not end then."""
+
+    def stop(*_: object) -> None:
+        raise TooLong(f"{name}: not within {PATIENCE[name]} s")
+
+    signal.signal(signal.SIGALRM, stop)
+    signal.setitimer(signal.ITIMER_REAL, PATIENCE[name], 60)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def _in_database(servers: Servers, run: Callable[[Callable[..., Console], Place], Any]) -> Any:
+    """Run a part in a database of its own."""
+    url = servers.databases().make()
+    place, made = Place(url), []
+    # A signal does not interrupt a statement: the server has to.
+    place.run(f"ALTER DATABASE {url.rpartition('/')[2]} SET statement_timeout = '{STATEMENT}s'")
+    place.database.dispose()
+
+    def start(**settings: Any) -> Console:
+        made.append(Console(place, **settings))
+        return made[-1]
+
+    try:
+        return run(start, place)
+    finally:
+        for each in made:
+            each.close()
+        place.database.dispose()
+        servers.databases().drop(url)
+
+
+def _rights(start: Callable[..., Console], place: Place) -> tuple[dict[str, str], bool]:
+    scope.NOT_FOUND_AFTER = 0.0
+    made, everybody = matrix(start, place), people()
+    for number, who in enumerate(everybody, 1):
+        made.check(who)
+        if number % 20 == 0 or number == len(everybody):
+            tell(f"{number} of {len(everybody)} identities, {made.asked} requests, {len(made.wrong)} wrong answers")
+    for wrong in made.wrong[:20]:
+        print(f"WRONG: {wrong}")
+    return {"authz": f"{made.asked - len(made.wrong)}/{made.asked}"}, not made.wrong
+
+
+def _isolation(servers: Servers, rounds: int) -> tuple[dict[str, str], bool]:
+    """Raises AssertionError at the first request that crosses tenants."""
+    sent = sum(_in_database(servers, partial(check_isolation, groups=groups, rounds=rounds)) for groups in MEMBERSHIPS)
+    return {"isolation": f"{sent}_requests"}, True
+
+
+def _fuzz(start: Callable[..., Console], place: Place, examples: int) -> tuple[dict[str, str], bool]:
+    for number in range(20):
+        place.dead(f"j{number}", tenant="A")
+    sent, faults = fuzz(start(), examples, tell)
+    tell(f"{sent} made-up requests")
+    for fault in faults:
+        print(f"FAULT: {fault}")
+    return {"schemathesis": str(len(faults))}, not faults
+
+
+def _load(servers: Servers, place: Place, asked: argparse.Namespace) -> tuple[dict[str, str], bool]:
+    fill(place, asked.letters)
+    with tempfile.TemporaryDirectory() as folder:
+        load = Load(place, Path(folder), servers.redis_url())
+        longest, is_replayed = slowest(load.pages(asked.seconds)), True
+        try:
+            if asked.replays:
+                load.replay(min(asked.replays, asked.letters), seconds=600)
+        except Exception:
+            traceback.print_exc()
+            is_replayed = False
+    return {"p95_ms": f"{longest:.0f}"}, is_replayed and longest < LONGEST
+
+
+def _pages() -> tuple[dict[str, str], bool]:
+    """The tests of the pages, in a real browser."""
+    with tempfile.TemporaryDirectory() as folder:
+        log, report = Path(folder, "log"), Path(folder, "report.xml")
+        command = [sys.executable, "-m", "pytest", "-v", "--color=no", *JOURNEYS, f"--junitxml={report}"]
+        command += ["-o", "junit_family=xunit1"]  # with the properties of each test
+        process, seen = ProcessTree(command, folder=ROOT, log=log), 0
+        try:
+            while process.poll() is None:
+                time.sleep(1)
+                lines = log.read_text(errors="replace").splitlines()
+                for line in lines[seen:-1]:
+                    if line.startswith("tests/"):
+                        tell(line)
+                seen = max(seen, len(lines) - 1)
+        finally:
+            process.kill_all()
+        if process.returncode:
+            print(log.read_text(errors="replace")[-10_000:])
+        suite = ElementTree.parse(report).getroot()
+    cases = [*suite.iter("testcase")]
+    bad = sum(any(case.find(what) is not None for what in ("failure", "error", "skipped")) for case in cases)
+    axe = [each.attrib["value"] for each in suite.iter("property") if each.attrib["name"] == "axe"]
+    told = {"journeys": f"{len(cases) - bad}/{len(cases)}", "axe": axe[0] if axe else "unknown"}
+    return told, process.returncode == 0 and not bad
+
+
+if __name__ == "__main__":
+    sys.exit(main())

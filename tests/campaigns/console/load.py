@@ -1,0 +1,174 @@
+"""A million dead letters: twenty people who each open a page a second, then a replay of a hundred thousand."""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx2
+
+from harness.admin.causes import count_causes
+from harness.admin.identity import Permission
+from harness.dev.process import ProcessTree
+from tests.rigs.dead_letters import SERVICE, Place
+
+PEOPLE, GROUPS = 20, 10_000
+APP = """
+import os
+from celery import Celery
+from harness import Harness
+app = Celery("billing", broker=os.environ["BROKER_URL"], set_as_current=False)
+app.conf.update(task_default_queue="payments", worker_hijack_root_logger=False)
+harness = Harness(app, sentry=False)
+def pay() -> None: ...
+for number in range(100):
+    harness.job(name=f"pay{number}", shared=False)(pay)
+"""
+#: What they open. {id}, {cause}: any dead letter, any cause. {group}: a number in the error of a hundred of them.
+PAGES = (
+    "/", "/causes", "/causes/{cause}", "/dead-letters", "/dead-letters?q=timeout", "/dead-letters?q=from+{group}+in",
+    "/dead-letters/{id}", "/jobs?id=job-{id}", "/inbox", "/system", "/audit", "/api/v1/dead-letters?tenant=t7",
+    "/api/v1/dead-letters?argument=account:{id}", "/api/v1/causes", "/jobs?id=job-", "/jobs?id={id}",
+)  # fmt: skip
+FILL = """
+INSERT INTO core.dead_letters (
+    service, consumer, task, job_id, body, content_type, content_encoding, headers, properties, queue, tenant, payload,
+    reason, attempts, deliveries, error_type, error_message, traceback, fingerprint, failures, created_at, updated_at
+)
+SELECT 'billing', 'billing/pay' || g % 100, 'pay' || g % 100, 'job-' || n, '[[], {}, {}]', 'application/json', 'utf-8',
+    convert_to('{"id": "job-' || n || '", "task": "pay' || g % 100 || '"}', 'UTF8'), '{}', 'payments', 't' || n % 50,
+    jsonb_build_object('args', jsonb_build_array(), 'kwargs', jsonb_build_object('account', n)),
+    'exhausted', 5, 1, 'Timeout', 'no answer from ' || g || ' in 10 s', 'Traceback', 'f' || g, '[]', at, at
+FROM (
+    SELECT n, n % :groups AS g, now() - (CAST(:all - n AS float8) / :all) * interval '7 days' AS at
+    FROM generate_series(:first, :last) n
+) each
+"""
+#: Without its trigger, which would copy each message.
+LOG = """
+SET LOCAL session_replication_role = replica;
+INSERT INTO core.audit_log (service, actor, action, letter_id, consumer, job_id, tenant)
+SELECT service, 'w1', 'dead_lettered', id, consumer, job_id, tenant FROM core.dead_letters ORDER BY id
+"""
+FENCES = """
+INSERT INTO core.processed_jobs (job_id, consumer, state)
+SELECT job_id, consumer, 'dead' FROM core.dead_letters ORDER BY id LIMIT :count
+"""
+
+
+def tell(what: str) -> None:
+    print(f"{time.strftime('%H:%M:%S')} {what}", flush=True)
+
+
+def fill(place: Place, letters: int) -> None:
+    """Write so many dead letters, of a week, with their rows in the audit log, and count their causes."""
+    step = 50_000
+    for first in range(1, letters + 1, step):
+        last = min(first + step - 1, letters)
+        place.run(FILL, first=first, last=last, all=letters, groups=GROUPS)
+        count_causes(place.database, place.store, SERVICE)
+        tell(f"{last:,} dead letters written")
+    place.run(LOG)
+    place.run("ANALYZE")
+
+
+class Load:
+    """A console in a process of its own, for the dead letters of `place`."""
+
+    def __init__(self, place: Place, folder: Path, broker: str) -> None:
+        self.place, self.folder = place, folder
+        (folder / "shop.py").write_text(APP)
+        self.environment = os.environ | {"HARNESS_DATABASE_URL": place.url, "BROKER_URL": broker}
+        with place.database.begin() as session:
+            options = {"permissions": set(Permission), "tenants": None, "clearance": 3}
+            secret = place.store.tokens.create(session, SERVICE, "load", **options)
+        self.headers = {"Authorization": f"Bearer {secret}"}
+
+    @contextmanager
+    def celery(self, *arguments: str) -> Iterator[ProcessTree]:
+        """A command of the app. Whatever happens, it is gone at the end, with all that it has started."""
+        command = [sys.executable, "-m", "celery", "-A", "shop", *arguments]
+        log = self.folder / f"{arguments[0]}.log"
+        log.unlink(missing_ok=True)  # of the one before, which had another port
+        process = ProcessTree(command, folder=self.folder, log=log, env=self.environment)
+        try:
+            yield process
+        finally:
+            process.end()
+
+    @contextmanager
+    def console(self) -> Iterator[str]:
+        """The address of the console."""
+        with self.celery("harness", "console", "--port", "0") as process:
+            log = self.folder / "harness.log"
+            found = process.wait_until(lambda: re.search(r" at (http://\S+)/;", log.read_text()), 60, "it answers")
+            yield found[1]
+
+    def pages(self, seconds: float) -> dict[str, float]:
+        """The p95 of each page in milliseconds."""
+        last = self.place.one("SELECT max(id) FROM core.dead_letters")
+        causes = self.place.one("SELECT max(id) FROM core.causes")
+        took: dict[str, list[float]] = defaultdict(list)
+
+        def open_pages(person: int) -> None:
+            chance = random.Random(person)
+            time.sleep(person / PEOPLE)
+            with httpx2.Client(base_url=url, headers=self.headers, timeout=30) as client:
+                while (begun := time.monotonic()) < until:
+                    page = chance.choice(PAGES)
+                    numbers = {"id": chance.randint(1, last), "cause": chance.randint(1, causes)}
+                    got = client.get(page.format(**numbers, group=chance.randrange(GROUPS)))
+                    took[page].append(time.monotonic() - begun)
+                    assert got.status_code in (200, 404), (page, got.status_code, got.text[:300])
+                    time.sleep(max(0.0, begun + 1 - time.monotonic()))
+
+        with self.console() as url, ThreadPoolExecutor(PEOPLE) as people:
+            with httpx2.Client(base_url=url, headers=self.headers, timeout=30) as first:
+                for page in PAGES:  # what is compiled once for all
+                    first.get(page.format(id=1, cause=1, group=1))
+            until = time.monotonic() + seconds
+            looking = [people.submit(open_pages, person) for person in range(PEOPLE)]
+            while time.monotonic() < until:
+                time.sleep(min(10.0, seconds))
+                tell(f"{sum(map(len, took.values()))} pages opened")
+            for each in looking:
+                each.result()
+        return {page: 1000 * sorted(times)[int(len(times) * 0.95)] for page, times in sorted(took.items())}
+
+    def replay(self, count: int, seconds: float) -> str:
+        """Replay the oldest dead letters, with a worker that runs their jobs. Says how long it took."""
+        self.place.run(FENCES, count=count)
+        with (
+            self.celery("worker", "-c", "1", "-Q", "payments"),
+            self.console() as url,
+            httpx2.Client(base_url=f"{url}/api/v1", headers=self.headers, timeout=60) as client,
+        ):
+            begun = time.monotonic()
+            body = {"action": "replay", "expect": count, "limit": count, "rate": None}
+            act = client.post("/dead-letters/bulk", json=body)
+            assert act.status_code == 202, act.text
+            while True:
+                now = client.get(f"/bulk/{act.json()['id']}").json()
+                took = time.monotonic() - begun
+                done = f"{now['total'] - now['waiting']:,} replayed in {took:.0f} s, {now['succeeded']:,} succeeded"
+                tell(done)
+                assert now["refused"] == now["failed_again"] == 0, now
+                if not now["waiting"]:
+                    return done
+                assert took < seconds, f"{done}, and {seconds:.0f} s are over"
+                time.sleep(5)
+
+
+def slowest(took: dict[str, float], told: Callable[[str], None] = tell) -> float:
+    """Print the p95 of each page; returns the highest, in milliseconds."""
+    for page, milliseconds in took.items():
+        told(f"{milliseconds:6.0f} ms  {page}")
+    return max(took.values())

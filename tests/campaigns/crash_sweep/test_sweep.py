@@ -1,0 +1,120 @@
+"""A part of the sweep on each broker, and that neither plan nor checks have a hole. All of it: make crash-sweep."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from harness.testing.failpoints import POINTS, Fault
+from tests.campaigns.crash_sweep.checks import Watch
+from tests.campaigns.crash_sweep.plan import COMMANDS, FAULTS, IMPOSSIBLE, PAIRS, WAYS, Pair
+from tests.campaigns.crash_sweep.run import Run, Sweep, _blame, sweep
+from tests.rigs.forked import celery
+from tests.rigs.servers import Servers
+from tests.rigs.workers import ROOT
+
+#: Each kind of process, and each fault; what tests/worker/test_kills.py and the canvas tests have is left out.
+FEW = (
+    Pair("before_pool", Fault.kill_process),
+    Pair("after_record", Fault.kill_worker),
+    Pair("before_ack", Fault.lose_broker),
+    Pair("before_commit", Fault.lose_broker),
+    Pair("after_stand_aside", Fault.lose_database),
+    Pair("wait_committed", Fault.kill_process),
+    Pair("claim_committed", Fault.kill_worker),
+    Pair("before_give_up", Fault.lose_database),
+    Pair("checkpoint_committed", Fault.lose_database),
+    Pair("turn_taken", Fault.lose_database),
+    Pair("after_turn_back", Fault.kill_process),
+    Pair("before_pass_on", Fault.kill_process),
+    Pair("take_written", Fault.lose_database),
+    Pair("take_committed", Fault.kill_process),
+    Pair("before_take_dead_letter", Fault.lose_broker),
+    Pair("before_send", Fault.kill_process),
+    Pair("after_send", Fault.lose_broker),
+    Pair("before_row_removed", Fault.lose_database),
+    Pair("relay_lease_written", Fault.kill_process),
+    Pair("relay_before_release", Fault.lose_database),
+    Pair("replay_written", Fault.lose_broker),
+    Pair("after_commit", Fault.kill_process, "bundle"),
+    Pair("before_ack", Fault.lose_broker, "bundle"),
+    Pair("after_handler", Fault.kill_process, "together"),
+    Pair("before_commit", Fault.lose_database, "together"),
+    Pair("after_commit", Fault.kill_process, "batch"),
+)
+
+
+@pytest.mark.parametrize(
+    "kind", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("rabbitmq", "redis")]
+)
+def test_a_part_of_the_sweep(servers: Servers, kind: str, tmp_path: Path) -> None:
+    # What a lost PostgreSQL does to a worker on RabbitMQ, tests/worker/test_outages.py has.
+    few = [pair for pair in FEW if kind == "redis" or pair.fault is not Fault.lose_database]
+    made = sweep(servers, [(kind, pair) for pair in few], lanes=3, folder=tmp_path)
+    assert made.unfinished == []
+    assert {str(run.pair): run.problem for run in made.runs if run.problem} == {}
+    assert {run.pair for run in made.runs} == set(few)
+    assert made.looks > 100
+
+
+def test_every_point_has_a_way_and_every_pair_is_run_or_said_to_be_impossible() -> None:
+    assert WAYS.keys() | COMMANDS.keys() == POINTS.keys()
+    assert not WAYS.keys() & COMMANDS.keys()
+    assert {*PAIRS, *IMPOSSIBLE} == {Pair(point, fault) for point in POINTS for fault in FAULTS}
+    assert len(PAIRS) + len(IMPOSSIBLE) == len(POINTS) * len(FAULTS)
+    assert set(Fault) - set(FAULTS) == {Fault.raise_error}
+
+
+FENCE = "INSERT INTO core.processed_jobs (job_id, consumer, state) VALUES ('j', 's/t', '{}')"
+EFFECT = "INSERT INTO ledger (job_id) VALUES ('j')"
+
+
+@pytest.mark.parametrize(
+    ("rows", "broken"),
+    [
+        ([EFFECT], True),
+        ([FENCE.format("done")], True),
+        ([FENCE.format("waiting")], True),
+        ([FENCE.format("dead")], True),
+        ([FENCE.format("done"), EFFECT, EFFECT], True),
+        ([FENCE.format("done"), EFFECT], False),
+    ],
+)
+def test_the_watch_sees_what_is_broken(database: str, rows: list[str], broken: bool) -> None:
+    watch = Watch(database)
+    for row in rows:
+        watch.state.sql(row)
+    watch.look()
+    assert bool(watch.broken) is broken
+    run = Run("redis", PAIRS[0], jobs=("j",))
+    made = Sweep(runs=[run])
+    _blame(made, watch.broken)
+    assert (made.violated, "seen meanwhile" in run.problem) == (int(broken), broken)
+    watch.state.sql("INSERT INTO pruned VALUES ('j')")
+    watch.broken.clear()
+    watch.look()
+    assert watch.broken == {}
+    watch.close()
+
+
+def test_an_effect_of_nobodys_job_counts_as_well(database: str) -> None:
+    watch = Watch(database)
+    watch.state.sql(EFFECT)
+    watch.look()
+    made = Sweep()
+    _blame(made, watch.broken)
+    assert made.violated == 1
+    watch.close()
+
+
+@pytest.mark.process
+def test_the_command_names_its_pairs_and_refuses_others() -> None:
+    def command(*words: str) -> "subprocess.CompletedProcess[str]":
+        return celery(["tests/campaigns/crash_sweep/__main__.py", *words], os.environ, ROOT)
+
+    told = command("--list", "--only", "before_ack")
+    modes, faults = ("", ":bundle", ":together", ":batch"), ("kill_process", "kill_worker", "lose_broker")
+    assert told.stdout.split() == [f"before_ack:{fault}{mode}" for mode in modes for fault in faults]
+    wrong = command("--only", "nowhere")
+    assert (wrong.returncode, "no such point or pair: nowhere" in wrong.stderr) == (1, True)

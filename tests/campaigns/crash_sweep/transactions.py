@@ -1,0 +1,19 @@
+"""Worker module: a job that takes a lock, commits checkpoints and completes with `job.commit()`."""
+
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from harness import Job
+from tests.rigs.apps.standard import effect, harness, quick
+
+
+@harness.job(name="in_parts", policy=quick, lock="{key}")
+def in_parts(session: Session, job: Job, key: str) -> int:
+    for part in range(job.state or 0, 3):
+        session.execute(text("INSERT INTO parts VALUES (:id, :part)"), {"id": job.id, "part": part})
+        job.checkpoint(part + 1)
+    parts = session.scalars(text("SELECT part FROM parts WHERE job_id = :id"), {"id": job.id})
+    assert sorted(parts) == [0, 1, 2]
+    effect(session, job)
+    job.commit()
+    return 3

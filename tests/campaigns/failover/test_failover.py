@@ -1,0 +1,17 @@
+"""One short scenario of `make failover`."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.campaigns.failover.postgresql import writer_becomes_reader
+from tests.campaigns.failover.rig import Rig
+
+
+@pytest.mark.process
+def test_workers_leave_a_writer_that_became_a_reader(tmp_path: Path) -> None:
+    with Rig(tmp_path, jobs=40) as rig:
+        writer_becomes_reader(rig, seconds=3)
+        result = rig.finish()
+    assert result.is_clean, result
+    assert result.runs == 48

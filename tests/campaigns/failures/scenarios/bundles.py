@@ -1,0 +1,43 @@
+"""Accidents in the middle of a backlog of short jobs. On the harness, each one strikes a job inside a bundle."""
+
+from pathlib import Path
+
+from tests.campaigns.failures.case import Case, Send
+from tests.campaigns.failures.place import Place
+from tests.rigs.workers import until
+
+JOBS = 300
+
+
+def work_off_backlog(place: Place) -> None:
+    worker = place.worker = place.make_worker(place.case)
+    worker.launch()
+    until(Path(place.filled("{file}")).exists, 150, "the accident happens, which on the harness needs a bundle")
+    if place.case.send[0].kwargs["how"] in ("worker", "quit"):
+        until(lambda: not worker.alive, 60, "the worker exits")
+        worker.kill()
+        worker.start()
+
+
+def in_backlog(name: str, way: int, how: str) -> Case:
+    return Case(
+        f"bundled: {name}",
+        way,
+        f"once, in a backlog of {JOBS} short jobs",
+        [Send("short", {"how": how, "marker": "{file}"}, JOBS)],
+        JOBS,
+        before=Place.stop_worker,
+        wrong=work_off_backlog,
+        settings={"worker_prefetch_multiplier": 4},
+        seconds=90,
+    )
+
+
+CASES = [
+    in_backlog("child killed", 1, "kill"),
+    in_backlog("hard limit", 1, "hang"),
+    in_backlog("worker killed", 2, "worker"),
+    in_backlog("exception", 5, "raise"),
+    in_backlog("connection ended", 8, "disconnect"),
+    in_backlog("cold shutdown", 9, "quit"),
+]

@@ -1,0 +1,325 @@
+"""What every kind of source has to stand, and how it is found out: each message that was sent is accounted for.
+
+The receiver is a real process. No relay and no worker run, so that each message that was taken in is still to be seen.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, fields
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import psutil
+
+from harness.dev.process import free_port
+from harness.testing.failpoints import VARIABLE, Fault, arm
+from tests.campaigns.sources.kinds import KINDS
+from tests.rigs.servers import Servers, run_sql
+from tests.rigs.workers import State, until
+from tests.sources.running import Receiver
+
+#: Where a receiver is killed, and whether the message is one that can't be read.
+POINTS = {
+    "before_take": False,
+    "take_written": False,
+    "take_committed": False,
+    "take_acknowledged": False,
+    "before_take_dead_letter": True,
+    "after_take_dead_letter": True,
+}
+#: Bytes that a receiver may use for each byte in its hand, see docs/howto/receive.md.
+EACH = 15
+IN_HAND = 16 * 1024 * 1024
+
+
+@dataclass
+class Figures:
+    """What went wrong. `swallowed`: conflicts without a dead letter; `without_evidence`: unreadable ones without."""
+
+    lost: int = 0
+    doubled: int = 0
+    swallowed: int = 0
+    without_evidence: int = 0
+
+    def __add__(self, other: Figures) -> Figures:
+        return Figures(*(getattr(self, one.name) + getattr(other, one.name) for one in fields(self)))
+
+    def __str__(self) -> str:
+        return " ".join(f"{one.name.replace('_', ' ')}={getattr(self, one.name)}" for one in fields(self))
+
+
+@dataclass
+class Traffic:
+    """What one case has sent."""
+
+    name: str
+    good: dict[str, int] = field(default_factory=dict)
+    keys: dict[str, list[int]] = field(default_factory=dict)
+    conflicts: list[str] = field(default_factory=list)
+    garbage: list[bytes] = field(default_factory=list)
+
+    def make(self, count: int, key: str | None = None, padding: str = "", **more: str) -> list[bytes]:
+        """So many new messages."""
+        made = []
+        for _ in range(count):
+            number = len(self.good)
+            self.good[f"{self.name}-{number}"] = number
+            if key is not None:
+                self.keys.setdefault(f"{self.name}-{key}", []).append(number)
+            made.append(self.body(number, key, padding, **more))
+        return made
+
+    def body(
+        self, number: int, key: str | None = None, padding: str = "", *, other: int | None = None, **more: str
+    ) -> bytes:
+        """The message of this number; `other`: the same id with other content."""
+        content = {"id": f"{self.name}-{number}", "number": number if other is None else other, "padding": padding}
+        content |= more
+        return json.dumps(content | ({"key": f"{self.name}-{key}"} if key is not None else {})).encode()
+
+    def mixed(self, count: int) -> list[bytes]:
+        """So many messages, each second one twice, some that contradict an earlier one, and some that are garbage."""
+        made = self.make(count)
+        for number in range(0, count, 5):
+            self.conflicts.append(f"{self.name}-{number}")
+            made.append(self.body(number, other=-1 - number))
+            self.garbage.append(f"<{self.name} {number}/>".encode())
+            made += [self.garbage[-1]] * 2
+        return made + made[:count:2]
+
+
+def number_in(body: bytes) -> int:
+    """The argument `number` of a job's message."""
+    return int(json.loads(bytes(body))[1]["number"])
+
+
+class Contents:
+    """An S3 server for attached contents, which runs when it is told to. It keeps them meanwhile."""
+
+    def __init__(self) -> None:
+        self.port = free_port()
+        self.url = f"http://127.0.0.1:{self.port}"
+        client = {"endpoint_url": self.url, "config_kwargs": {"retries": {"max_attempts": 0}, "connect_timeout": 2}}
+        self.environment = {"FSSPEC_S3": json.dumps(client), "AWS_ACCESS_KEY_ID": "x", "AWS_SECRET_ACCESS_KEY": "x"}
+        self._server: Any = None
+
+    def start(self) -> None:
+        from moto.server import ThreadedMotoServer  # it takes its time, and few cases need it
+
+        logging.getLogger("werkzeug").setLevel(logging.ERROR)  # it has a line for each request
+        self._server = ThreadedMotoServer(ip_address="127.0.0.1", port=self.port, verbose=False)
+        self._server.start()
+
+    def close(self) -> None:
+        server, self._server = self._server, None
+        if server is not None:
+            server.stop()
+
+    def client(self) -> Any:
+        import boto3
+
+        keys = {"aws_access_key_id": "x", "aws_secret_access_key": "x", "region_name": "us-east-1"}
+        return boto3.client("s3", endpoint_url=self.url, **keys)
+
+
+class Place:
+    """One kind of source with its sender, a database, and a receiver."""
+
+    def __init__(self, kind: str, servers: Servers, folder: Path) -> None:
+        self.kind, self.servers, self.folder = kind, servers, folder
+        self.sender = KINDS[kind](servers)
+        self.database = servers.databases().make()
+        self.state = State(self.database)
+        self.contents = Contents()
+        self.points = folder / "points"
+        self.points.mkdir()
+        self.receiver = self.make_receiver("receiver")
+
+    def make_receiver(self, name: str) -> Receiver:
+        made = Receiver(self.sender.url, self.database, self.folder / f"{name}.log")
+        made.command = ["-A", "tests.campaigns.sources.app", "harness", "receive", *self.sender.arguments]
+        made.environment |= {"TEST_KIND": self.kind, VARIABLE: str(self.points), **self.sender.environment}
+        made.environment |= self.contents.environment
+        return made
+
+    def close(self) -> None:
+        self.receiver.kill()
+        self.contents.close()
+        self.sender.close()
+        self.state.close()
+        self.servers.databases().drop(self.database)
+
+    def stored(self, traffic: Traffic) -> int:
+        """How many different messages of it have a row or a dead letter."""
+        name = f"{traffic.name}-"
+        rows = self.state.sql("SELECT count(*) FROM core.inbox WHERE starts_with(job_id, :name)", name=name)
+        return int(rows[0][0]) + len(self.letters(traffic))
+
+    def letters(self, traffic: Traffic) -> list[tuple[str, str, bytes]]:
+        rows = self.state.sql("SELECT job_id, reason, body FROM core.dead_letters")
+        letters = [(row.job_id, row.reason, bytes(row.body)) for row in rows]
+        return [one for one in letters if one[0].startswith(f"{traffic.name}-") or one[2] in traffic.garbage]
+
+    def account(self, traffic: Traffic, seconds: float = 60.0) -> Figures:
+        """Wait until all is settled, then compare what was sent with what is there."""
+        wanted = len(traffic.good) + len(traffic.conflicts) + len(traffic.garbage)
+        try:
+            until(lambda: self.stored(traffic) >= wanted and self.sender.left() == 0, seconds)
+        except AssertionError:
+            print(f"{self.kind}, {traffic.name}: {self.stored(traffic)} of {wanted}, {self.sender.left()} left")
+        sql = "SELECT job_id, body FROM core.inbox WHERE starts_with(job_id, :name)"
+        rows = self.state.sql(sql, name=f"{traffic.name}-")
+        letters = self.letters(traffic)
+        garbage = Counter(body for _, reason, body in letters if reason != "conflict")
+        # Whichever of two contents comes first has the id; after a kill that may be either.
+        found = Counter((row.job_id, number_in(row.body)) for row in rows)
+        found += Counter((name.partition("#")[0], number_in(body)) for name, why, body in letters if why == "conflict")
+        each = 2 if self.sender.numbers_sendings else 1
+        good = Counter(traffic.good.items())
+        others = Counter((job_id, -1 - traffic.good[job_id]) for job_id in traffic.conflicts)
+        return Figures(
+            lost=(good - found).total(),
+            doubled=(found - good - others).total() + sum(count - each for count in garbage.values()),
+            swallowed=(others - found).total(),
+            without_evidence=sum(body not in garbage for body in traffic.garbage),
+        )
+
+    def out_of_order(self, traffic: Traffic) -> int:
+        """How many messages stand behind a later one of their key."""
+        sql = "SELECT body FROM core.inbox WHERE ordering_key = :key ORDER BY sequence"
+        wrong = 0
+        for key in traffic.keys:
+            numbers = [number_in(row.body) for row in self.state.sql(sql, key=key)]
+            wrong += sum(first > second for first, second in pairwise(numbers))
+        return wrong
+
+    @contextmanager
+    def database_away(self) -> Iterator[None]:
+        """Its connections end, and it takes no new ones."""
+        name = urlsplit(self.database).path.lstrip("/")
+        server = self.servers.postgres_url()
+        run_sql(server, f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
+        run_sql(server, f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}'")
+        try:
+            yield
+        finally:
+            run_sql(server, f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
+
+
+# -- the cases ---------------------------------------------------------------------------------------------------------
+# Each begins and ends with a receiver that runs.
+
+
+def duplicates_conflicts_garbage(place: Place) -> Figures:
+    traffic = Traffic("mixed")
+    place.sender.send(traffic.mixed(50))
+    return place.account(traffic)
+
+
+def killed(place: Place, points: Sequence[str] = tuple(POINTS)) -> Figures:
+    """At each step between taking a message and having it acknowledged."""
+    total = Figures()
+    for point in points:
+        traffic = Traffic(f"killed_at_{point}")
+        armed = arm(place.points, point, Fault.kill_process)
+        place.sender.send(traffic.mixed(10))
+        until(lambda armed=armed: armed.fired and not place.receiver.alive, 60, f"{place.kind}: dies at {point}")
+        place.receiver.start()
+        total += place.account(traffic)
+    return total
+
+
+def restart(place: Place) -> Figures:
+    """Told to end in the middle of it; the order per key is kept."""
+    traffic = Traffic("restart")
+    for _ in range(10):
+        place.sender.send([body for key in ("a", "b", "c") for body in traffic.make(10, key)])
+        if len(traffic.good) == 150:
+            assert place.receiver.stop() == 0, place.receiver.text()[-3000:]
+            place.receiver.start()
+    figures = place.account(traffic)
+    wrong = place.out_of_order(traffic)
+    assert wrong == 0, f"{place.kind}: {wrong} messages stand behind a later one of their key"
+    return figures
+
+
+def database_away(place: Place) -> Figures:
+    """Nothing is acknowledged meanwhile, and it goes on by itself."""
+    traffic = Traffic("away")
+    with place.database_away():
+        place.sender.send(traffic.mixed(20))
+        until(lambda: place.receiver.says("unavailable") or place.receiver.says("refused"), 30, "it has noticed")
+        assert place.sender.left() > 0
+    assert place.receiver.alive
+    return place.account(traffic)
+
+
+def pressure(place: Place) -> Figures:
+    """PostgreSQL stands still while large messages come: what is in hand is bounded."""
+    traffic = Traffic("pressure")
+    assert place.receiver.process is not None
+    process = psutil.Process(place.receiver.process.pid)
+    before = process.memory_info().rss
+    with place.state.engine.connect() as connection:
+        transaction = connection.execution_options(isolation_level="READ COMMITTED").begin()
+        connection.exec_driver_sql("LOCK TABLE core.inbox IN ACCESS EXCLUSIVE MODE")
+        place.sender.send(traffic.make(100, padding="x" * 1_000_000))
+        most = 0
+        for _ in range(30):
+            time.sleep(0.1)
+            most = max(most, process.memory_info().rss)
+        transaction.rollback()
+    figures = place.account(traffic, 120)
+    most = max(most, process.memory_info().rss) - before
+    assert most < IN_HAND * EACH, f"{place.kind}: {most:,} bytes more for 100 MB of messages"
+    return figures
+
+
+def contents_in_s3(place: Place) -> Figures:
+    """Large arguments go to S3. While that is away no message is acknowledged, nor taken for one that can't be read."""
+    traffic, contents = Traffic("contents"), place.contents
+    contents.start()
+    client = contents.client()
+    client.create_bucket(Bucket="bucket")
+    place.sender.send(traffic.make(10, report="r" * 5000))
+    figures = place.account(traffic)
+    contents.close()
+    place.sender.send(traffic.make(30, report="s" * 5000))  # more than a receiver has in its hand
+    until(lambda: place.receiver.says("does not take a content now"), 30, "it has noticed")
+    assert place.sender.left() > 0
+    contents.start()
+    figures += place.account(traffic)
+    stored = {one["Key"] for one in client.list_objects_v2(Bucket="bucket")["Contents"]}
+    rows = place.state.sql("SELECT body FROM core.inbox WHERE starts_with(job_id, 'contents-')")
+    named = {json.loads(bytes(row.body))[1]["report"]["url"].removeprefix("s3://bucket/") for row in rows}
+    assert len(named) == 40
+    assert named <= stored, f"{place.kind}: {len(named - stored)} contents are not there"
+    contents.close()
+    return figures
+
+
+def many(place: Place, count: int = 10_000) -> Figures:
+    """Ten thousand messages, two receivers, one of which is killed in between."""
+    traffic = Traffic("many")
+    bodies = traffic.make(count)
+    other = place.make_receiver("other").start() if not place.sender.arguments else None
+    place.sender.send(bodies[: count // 2])
+    (other or place.receiver).kill()
+    if other is None:
+        place.receiver.start()
+    place.sender.send(bodies[count // 2 :])
+    return place.account(traffic, 300)
+
+
+CASES: dict[str, Callable[[Place], Figures]] = {
+    case.__name__: case
+    for case in (duplicates_conflicts_garbage, killed, restart, database_away, contents_in_s3, pressure, many)
+}

@@ -1,0 +1,136 @@
+"""Products that break one law each. The machine has to find every one of them, or it proves nothing.
+
+What takes three rare things in a row is in tests/campaigns/model, which tries every interleaving.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from sqlalchemy import delete, text
+
+from harness.core.failure import Reason
+from harness.core.outcome import Dead
+from harness.delivery.conflicts import conflict_failure, utc_now
+from harness.delivery.context import Held, NotOwner
+from harness.store.dead_letters import DeadLetter, DeadLetters
+from harness.store.fence import Fence, FenceState
+from harness.store.inbox import Inbox
+from harness.store.store import Store
+
+Break = Callable[[pytest.MonkeyPatch], None]
+
+
+def verdict_without_the_fence(patch: pytest.MonkeyPatch) -> None:
+    def own(context, session, state):
+        copy = context.delivery
+        if copy.generation is None:
+            return Held()
+        row = context.store.inbox.lock(session, copy.key, copy.generation)
+        return Held(row) if row else NotOwner()
+
+    patch.setattr("harness.delivery.verdict.take_ownership", own)
+
+
+def prune_without_a_look_at_the_inbox(patch: pytest.MonkeyPatch) -> None:
+    def prune(self: Fence, session: Any, old: Any, *args: Any, **kwargs: Any) -> tuple[int, None]:
+        condition = text("starts_with(consumer, :whose) AND processed_at < now() - CAST(:ttl AS interval)")
+        parameters = {"whose": f"{old.service}/", "ttl": old.ttl}
+        return int(session.execute(delete(self.table).where(condition), parameters).rowcount), None
+
+    patch.setattr(Fence, "prune", prune)
+
+
+def a_retry_keeps_its_generation(patch: pytest.MonkeyPatch) -> None:
+    usual = Inbox.defer
+
+    def defer(self: Inbox, session: Any, row_id: int, **how: Any) -> None:
+        t = self.table
+        before = session.execute(t.select().where(t.c.id == row_id)).one().generation
+        usual(self, session, row_id, **how)
+        session.execute(t.update().where(t.c.id == row_id).values(generation=before))
+
+    patch.setattr(Inbox, "defer", defer)
+
+
+def a_producers_copy_takes_a_waiting_fence(patch: pytest.MonkeyPatch) -> None:
+    fence = Store.of("core").fence
+    for remembers in (False, True):
+        patch.setitem(fence._sql, (False, remembers), fence._sql[True, remembers])
+
+
+def a_relays_copy_takes_any_fence(patch: pytest.MonkeyPatch) -> None:
+    fence = Store.of("core").fence
+    for key in ((True, False), (True, True)):
+        patch.setitem(fence._sql, key, fence._sql[key].replace(" WHERE fence.state = 'waiting'", ""))
+
+
+def deliveries_are_not_counted(patch: pytest.MonkeyPatch) -> None:
+    def count(context):
+        context.delivery = replace(context.delivery, redelivered=False, dispatches=1)
+        return 1
+
+    patch.setattr("harness.delivery.executor.count_delivery", count)
+
+
+def success_leaves_the_letter_open(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(DeadLetters, "resolve", lambda self, session, key, *_: None)
+
+
+def a_letter_leaves_the_row(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Inbox, "remove", lambda self, session, key, digest=None: False)
+
+
+def a_replay_draws_no_generation(patch: pytest.MonkeyPatch) -> None:
+    usual = Inbox.add
+
+    def add(self: Inbox, session: Any, arrival: Any, **how: Any) -> bool:
+        return usual(self, session, arrival, **(how | {"fresh": False}))
+
+    patch.setattr(Inbox, "add", add)
+
+
+def another_content_is_a_duplicate(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("harness.delivery.protocol.find_conflict", lambda *_: None)
+
+
+def another_content_is_written_over_the_first(patch: pytest.MonkeyPatch) -> None:
+    def record(context, found, named=None):
+        database, store, copy = context.database, context.store, context.delivery
+        failure = conflict_failure(copy.arrival.job_id, found.known, found.mine)
+        entry = failure.to_dict() | {"at": utc_now(), "attempt": 0, "worker": ""}
+        with database.begin() as session:
+            store.fence.set_state(session, copy.key, FenceState.DEAD)
+            more = {"attempts": 0, "deliveries": 1, "failures": [entry], "payload": None}
+            letter = store.dead_letters.write(session, copy.arrival, reason=Reason.conflict, **more)
+        return Dead(Reason.conflict, 0, failure, letter)
+
+    patch.setattr("harness.delivery.executor.record_conflict", record)
+
+
+def a_replay_of_another_content_runs_as_the_first(patch: pytest.MonkeyPatch) -> None:
+    usual: Any = DeadLetter.arrival.fget  # type: ignore[attr-defined]
+
+    def arrival(self: DeadLetter) -> Any:
+        return replace(usual(self), job_id=self.job_id.partition("#")[0])
+
+    patch.setattr(DeadLetter, "arrival", property(arrival))
+
+
+VARIANTS: tuple[Break, ...] = (
+    another_content_is_a_duplicate,
+    another_content_is_written_over_the_first,
+    a_replay_of_another_content_runs_as_the_first,
+    verdict_without_the_fence,
+    prune_without_a_look_at_the_inbox,
+    a_retry_keeps_its_generation,
+    a_producers_copy_takes_a_waiting_fence,
+    a_relays_copy_takes_any_fence,
+    deliveries_are_not_counted,
+    success_leaves_the_letter_open,
+    a_letter_leaves_the_row,
+    a_replay_draws_no_generation,
+)

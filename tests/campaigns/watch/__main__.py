@@ -1,0 +1,85 @@
+"""`make watch-e2e`: fail jobs in bursts while alert channels fail and watch processes are killed, then replay.
+
+On both brokers, with a real Prometheus, for some minutes at most. Then causes come and go at random (`campaign`), and
+the audit log is tampered with in each way. Exit code 0: each alert was told of and closed once, the gauge is 0 at the
+end, and no tampering was missed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.campaigns.watch.alerts import campaign
+from tests.campaigns.watch.run import Place, Watched
+from tests.rigs.dead_letters import Place as Letters
+from tests.rigs.servers import Servers, end_on_sigterm, rabbitmq_missing
+from tests.watch.test_audit_seals import KINDS_OF_TAMPERING, tamper
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.watch", description=__doc__)
+    parser.add_argument("--storms", type=int, default=3, help="on each broker (default: 3)")
+    parser.add_argument("--deaths", type=int, default=100, help="jobs that die in a storm (default: 100)")
+    parser.add_argument("--seconds", type=float, default=30.0, help="of causes that come and go (default: 30)")
+    parser.add_argument("--seed", type=int, help="the same causes again (default: new ones)")
+    asked = parser.parse_args()
+    end_on_sigterm()
+    seed = random.SystemRandom().randrange(1_000_000) if asked.seed is None else asked.seed
+    if missing := rabbitmq_missing():
+        print(f"watch: {missing}", file=sys.stderr)
+        return 1
+    folder, servers = Path(tempfile.mkdtemp(prefix="watch-")), Servers()
+    try:
+        runs = [_watched(servers, broker, folder / broker, asked) for broker in ("rabbitmq", "redis")]
+        print(f"causes that come and go: --seed {seed}", flush=True)
+        random_causes = campaign(servers.databases().make(), asked.seconds, seed)
+        letters = Letters(servers.databases().make())
+        missed = tamper(letters)
+        letters.database.dispose()
+    finally:
+        servers.close()
+    for kind, found in missed.items():
+        print(f"NOT FOUND: {kind}: {found}")
+    both = [*runs, random_causes]
+    opened, closed = sum(run.opened for run in both), sum(run.closed for run in both)
+    lost, duplicated = sum(run.lost for run in both), sum(run.duplicated for run in both)
+    gauge = max(run.gauge_after_drain or 0 for run in both)
+    files = [f"tests/watch/test_{name}.py" for name in ("reporting", "activity")]
+    misreported = subprocess.run([sys.executable, "-m", "pytest", "-q", *files], check=False, timeout=600).returncode
+    good = not (lost or duplicated or gauge or missed or misreported)
+    if good:
+        shutil.rmtree(folder)
+    else:
+        print(f"logs: {folder}")
+    found = f"{KINDS_OF_TAMPERING - len(missed)}/{KINDS_OF_TAMPERING}"
+    print(
+        f"watch: alerts opened={opened} closed={closed} lost={lost} duplicated={duplicated} "
+        f"gauge_after_drain={gauge:.0f} tampering_found={found} reporting={'failed' if misreported else 'ok'}"
+    )
+    return 0 if good else 1
+
+
+def _watched(servers: Servers, broker: str, folder: Path, asked: argparse.Namespace) -> Watched:
+    folder.mkdir()
+    watched = Watched(rounds=asked.storms)
+    place = Place(servers, servers.rabbitmq_url() if broker == "rabbitmq" else servers.redis_url(), folder)
+    with place.stack:
+        for number in range(asked.storms):
+            place.round(number, asked.deaths, watched, trouble=True)
+            place.drain(watched)
+            told, fired = watched.seconds[-1]
+            print(
+                f"{broker}, storm {number + 1}: told after {told:.1f} s, the rule fired after {fired:.1f} s", flush=True
+            )
+        watched.count(place.hook)
+    return watched
+
+
+if __name__ == "__main__":
+    sys.exit(main())

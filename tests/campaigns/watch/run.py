@@ -1,0 +1,132 @@
+"""From dead jobs to Prometheus, to somebody's webhook, and back to silence: `watch_service`, with all of it real."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import psutil
+
+from harness.admin.replay import replay_many
+from harness.core.outcome import Events
+from harness.db.database import Database
+from harness.dev.process import free_port
+from harness.store.store import Store
+from tests.rigs.alert_receivers import Receiver, Request
+from tests.rigs.forked import Forked
+from tests.rigs.prometheus import Prometheus
+from tests.rigs.servers import Servers
+from tests.rigs.workers import ROOT, ForkedWorker, State, client, until
+
+PENDING = 'sum(harness_dead_letters{status="pending_review"})'
+
+
+@dataclass
+class Watched:
+    """What a run has seen. `opened`, `closed`: alerts that the webhook was told of; `duplicated`: once too often."""
+
+    rounds: int
+    opened: int = 0
+    closed: int = 0
+    duplicated: int = 0
+    gauge_after_drain: float | None = None
+    #: Seconds from the first death to the alert at the webhook, and until Prometheus' rule fired.
+    seconds: list[tuple[float, float]] = field(default_factory=list)
+
+    @property
+    def lost(self) -> int:
+        return 2 * self.rounds - self.opened - self.closed
+
+    def count(self, hook: Receiver) -> None:
+        """Of each alert one opening and one end. The same message may come again, with the same key."""
+        told = {(one.json["type"], one.json["data"]["alert"], one.headers["webhook-id"]) for one in _of_job(hook)}
+        alerts = {(event, alert) for event, alert, _ in told if event != "alert.updated"}
+        self.opened = sum(event == "alert.opened" for event, _ in alerts)
+        self.closed = sum(event == "alert.closed" for event, _ in alerts)
+        self.duplicated = sum(event != "alert.updated" for event, *_ in told) - len(alerts)
+
+
+class Place:
+    """A worker, `harness metrics`, a webhook, and a Prometheus that scrapes both."""
+
+    def __init__(self, servers: Servers, broker: str, folder: Path) -> None:
+        self.stack, self.folder = ExitStack(), folder
+        self.database = servers.databases().make()
+        self.stack.callback(servers.databases().drop, self.database)
+        self.state = State(self.database)
+        self.stack.callback(self.state.close)
+        self.hook = self.stack.enter_context(Receiver())
+        port, of_worker = free_port(), free_port()
+        settings = {
+            "harness_watch": "worker",
+            "harness_metrics_port": of_worker,
+            "harness_alerts": [{"type": "webhook", "url": self.hook.url}],
+        }
+        self.worker = ForkedWorker(broker, self.database, folder / "worker.log", **settings)
+        self.worker.launch()
+        self.stack.callback(self.worker.end)
+        arguments = ["-A", "tests.rigs.apps.standard", "harness", "metrics", "--port", str(port)]
+        metrics = Forked(arguments, ROOT, self.worker.environment, folder / "metrics.log")
+        self.stack.callback(metrics.kill)
+        targets = [f"127.0.0.1:{port}", f"127.0.0.1:{of_worker}"]
+        self.prometheus = self.stack.enter_context(Prometheus(folder / "prometheus", targets))
+        self.sender = client(broker)
+        self.stack.callback(self.sender.close)
+        until(lambda: self.prometheus.value("sum(up)") == 2, 90, f"both are scraped, see {folder}")
+
+    def round(self, number: int, deaths: int, watched: Watched, *, trouble: bool) -> None:
+        """Jobs die, an alert opens; they are replayed, and it closes."""
+        until(lambda: self.prometheus.value(PENDING) == 0, 60, "no dead letters")
+        before, began = len(_of_job(self.hook)), time.monotonic()
+        if trouble:  # the channel fails at first, and whoever delivers dies
+            self.hook.answers += [503, "nothing"]
+        for job in range(deaths):
+            switch = str(self.folder / f"switch-{number}-{job}")
+            self.sender.send_task("last_try", kwargs={"switch": switch}, task_id=f"job-{number}-{job}")
+        if trouble:
+            until(lambda: self.hook.requests, 60)
+            self._kill_watch()
+        until(lambda: any(one.json["type"] == "alert.opened" for one in _of_job(self.hook)[before:]), 120, "an alert")
+        told = time.monotonic() - began
+        until(lambda: self.prometheus.value(PENDING) == deaths, _enough(deaths), "the gauge")
+        until(lambda: "HarnessDeadLetters" in self.prometheus.firing(), 60, "the rule fires")
+        watched.seconds.append((told, time.monotonic() - began))
+
+    def drain(self, watched: Watched) -> None:
+        """Replay all dead letters, and wait until nobody is told of any."""
+        before, own = len(_of_job(self.hook)), Database(self.database)
+        ids = [row.id for row in self.state.letters() if row.resolved_at is None]
+        done = replay_many(own, Store.of("core"), "tests", ids, "ann", Events())
+        own.dispose()
+        assert done["replayed"] == len(ids)
+        until(lambda: self.prometheus.value(PENDING) == 0, _enough(len(ids)), "the gauge is back at 0")
+        until(lambda: "HarnessDeadLetters" not in self.prometheus.firing(), 60, "the rule is quiet")
+        until(
+            lambda: any(one.json["type"] == "alert.closed" for one in _of_job(self.hook)[before:]),
+            _enough(len(ids)) + 60,  # when they have all run again
+            f"its end: {[one.json for one in self.hook.requests[-5:]]}",
+        )
+        watched.gauge_after_drain = self.prometheus.value(PENDING)
+
+    def _kill_watch(self) -> None:
+        """The watch process is the child of the worker that listens at a port."""
+        assert self.worker.process is not None
+        for child in psutil.Process(self.worker.process.pid).children():
+            if any(one.status == "LISTEN" for one in child.net_connections("inet")):
+                os.kill(child.pid, signal.SIGKILL)
+
+
+def _enough(jobs: int) -> float:
+    """Seconds within which so many jobs are done on any machine."""
+    return 60 + jobs / 10
+
+
+def _of_job(hook: Receiver) -> list[Request]:
+    """What the webhook was told of the jobs' cause. Other alerts may open on a slow machine."""
+    told = list(hook.requests)
+    own = {one.json["data"]["alert"] for one in told if one.json["data"]["title"].startswith("last_try")}
+    return [one for one in told if one.json["data"]["alert"] in own]

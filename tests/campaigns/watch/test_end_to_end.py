@@ -1,0 +1,60 @@
+"""A job dies, a gauge rises, a rule fires, somebody is told; a replay ends all of it. And what Grafana asks."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from pathlib import Path
+from urllib.parse import urlencode
+
+import pytest
+
+from harness.watch import metrics, metrics_port
+from tests.campaigns.watch.run import PENDING, Place, Watched
+from tests.rigs.browser import SCREENSHOTS, running
+from tests.rigs.prometheus import Prometheus
+from tests.rigs.servers import Servers
+from tests.rigs.workers import ROOT, until
+
+
+@pytest.mark.prometheus
+def test_a_death_is_seen_everywhere_until_its_replay(servers: Servers, redis_url: str, tmp_path: Path) -> None:
+    watched = Watched(rounds=1)
+    place = Place(servers, redis_url, tmp_path)
+    with place.stack:
+        place.round(0, 1, watched, trouble=False)
+        the_dashboard_asks_for_what_there_is(place.prometheus)
+        place.drain(watched)
+        take_picture(place.prometheus)
+        watched.count(place.hook)
+    assert (watched.opened, watched.closed, watched.lost, watched.duplicated) == (1, 1, 0, 0)
+    assert watched.gauge_after_drain == 0
+
+
+def take_picture(prometheus: Prometheus) -> None:
+    """Of the gauge in the last minute, for the documentation, where screenshots are wanted."""
+    if SCREENSHOTS not in os.environ:
+        return
+    with running() as browser:
+        asked = urlencode({"g0.expr": PENDING, "g0.tab": 0, "g0.range_input": "1m"})
+        page = browser.open(f"{prometheus.url}/classic/graph?{asked}", height=790)
+        page.wait_for_timeout(2000)  # it draws when it has an answer
+        browser.shot(page, "prometheus-graph")
+
+
+def the_dashboard_asks_for_what_there_is(prometheus: Prometheus) -> None:
+    """Each query is run. What it asks for is there, but for sources, which this app has none of."""
+    panels = json.loads((ROOT / "deploy/grafana/harness.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]
+    assert len(queries) > 20
+    until(lambda: prometheus.value("harness_job_handler_seconds_count") is not None, 30)
+    figures = {figure.name: figure.labels for figure in (*metrics.FIGURES, *metrics_port.FIGURES)}
+    for query in queries:
+        found = prometheus.query(query.replace("$service", ".*").replace("$__rate_interval", "1m"))
+        (name,) = set(re.findall(r"harness_\w+", query))
+        labels = figures[name.removesuffix("_bucket")]
+        for grouped in re.findall(r"by \((.*?)\)", query):
+            assert set(grouped.split(", ")) <= {*labels, "le"}, query
+        if "> 0" not in query and "source" not in query:
+            assert found, query

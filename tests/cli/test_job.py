@@ -1,0 +1,285 @@
+"""`job JOB_ID`: what became of it; and what is said where a name or an id fits nothing."""
+
+from __future__ import annotations
+
+import json
+import re
+
+from harness.cli.job import why_unknown
+from harness.core.failure import Reason
+from harness.store.fence import FenceState
+from tests.cli.conftest import Shell
+from tests.rigs.dead_letters import Place
+
+FAILURES = [
+    {
+        "error_type": "ValueError",
+        "message": "bad luck",
+        "traceback": "Traceback 1 …",
+        "attempt": 1,
+        "kind": "transient",
+    },
+    {"error_type": "bank.Timeout", "message": "no answer", "attempt": 2, "kind": "transient", "worker": "w1@host"},
+]
+
+
+def test_one_job_is_shown_whole(place: Place, shell: Shell) -> None:
+    place.wait("order-1")
+    place.wait("order-2")
+    place.run(
+        "UPDATE core.inbox SET attempts = 2, failures = CAST(:failures AS jsonb), relay_error = 'no queue',"
+        " correlation_id = 'corr', available_at = now() + interval '125 minutes' WHERE job_id = 'order-1'",
+        failures=json.dumps(FAILURES),
+    )
+    out = shell("job", "order-1", "--full").stdout
+    for word in (
+        "job order-1: pay", "in 2h", "2 failed (0 deliveries", "no queue", "billing/pay", "corr", "payments",
+        '"account": 7', "2 failures", "Traceback 1 …", "bank.Timeout: no answer", "worker w1@host", "sha256",
+        "application/json",
+    ):  # fmt: skip
+        assert word in out, word
+    assert "order-2" not in out
+    [seen] = shell.json("job", "order-1")
+    assert seen["state"] == "waiting"
+    row = seen["waiting"]
+    assert (row["job_id"], row["failures"], row["arguments"]["kwargs"]) == ("order-1", FAILURES, {"account": 7})
+    assert (row["message"]["queue"], row["relay_error"], row["attempts"]) == ("payments", "no queue", 2)
+
+
+def test_an_id_of_two_jobs_shows_both(place: Place, shell: Shell) -> None:
+    place.wait("a")
+    place.wait("a", task="ship")
+    place.wait("a", service="shop")
+    assert {row["task"] for row in shell.json("job", "a")} == {"pay", "ship"}
+
+
+def test_each_state_is_told(place: Place, shell: Shell) -> None:
+    place.done("paid")
+    letter_id = place.dead("broke")
+    discarded = place.dead("dropped")
+    shell("dead-letters", "discard", discarded, "--note", "sent twice", "--actor", "ann")
+    place.wait("waits")
+    place.wait("sent")
+    place.run("UPDATE core.inbox SET leased_until = now() + interval '5 minutes' WHERE job_id = 'sent'")
+    place.wait("calls")
+    place.run("UPDATE core.processed_jobs SET state = 'claimed' WHERE job_id = 'calls'")
+    for job_id, state, said in (
+        ("paid", "done", "pay paid: done"),
+        ("broke", "dead", f"dead letter {letter_id}, exhausted"),
+        ("dropped", "discarded", f"dead letter {discarded} was discarded: sent twice"),
+        ("waits", "waiting", "attempt 1 is due now"),
+        ("sent", "sent", "sent; with the broker"),
+        ("calls", "claimed", "running an external call"),
+    ):
+        assert said in shell("job", job_id).stdout.splitlines()[0]
+        [seen] = shell.json("job", job_id)
+        assert seen["state"] == state
+    shown = shell("job", "dropped").stdout
+    assert re.search(r"written.*\n.*discarded by ann: sent twice", shown), "in order of time"
+    shown = shell("job", "broke").stdout
+    assert f"celery -A yourapp harness dead-letters show {letter_id}\n" in shown
+    assert f"celery -A yourapp harness dead-letters replay {letter_id}\n" in shown
+
+
+def test_what_waits_to_be_ready_and_what_came_with_other_content(place: Place, shell: Shell) -> None:
+    place.wait("order-1")
+    failure = {"kind": "not_ready", "message": "no label yet", "at": "2026-01-01T10:00:00+00:00", "attempt": 1}
+    place.run("UPDATE core.inbox SET failures = CAST(:failures AS jsonb)", failures=json.dumps([failure]))
+    assert "not ready yet: no label yet; looked at again now" in shell("job", "order-1").stdout
+    letter_id = place.dead("order-1#83b99b98", reason=Reason.conflict)
+    assert f"celery -A yourapp harness dead-letters show {letter_id}" in shell("job", "order-1").stdout
+    shell("dead-letters", "replay", letter_id, "--expect", 1)
+    assert f"different arguments is dead letter {letter_id}, replayed:\n" in shell("job", "order-1").stdout
+
+
+def test_a_job_that_is_not_known(shell: Shell) -> None:
+    said = " ".join(shell("job", "nobody", code=3).stderr.split())
+    for words in (
+        "does not know job nobody",
+        "never sent",
+        "more than 7d ago",
+        "plain",
+    ):
+        assert words in said
+    assert shell.json("job", "nobody", code=3) == []
+    assert "harness job order-1" in shell("inbox", "order-1", code=3).stderr
+
+
+def test_a_job_that_may_wait_in_its_queue() -> None:
+    assert why_unknown(9, "celery: 9 messages", "7d").startswith("Most likely it still waits in its queue")
+    assert why_unknown(None, "the broker does not say", "7d").startswith("Perhaps it still waits in its queue")
+    assert "empty (celery: 0 messages). So most likely it was never sent" in why_unknown(0, "celery: 0 messages", "7d")
+
+
+def test_a_job_that_waits_for_its_next_attempt_can_be_tried_now(place: Place, shell: Shell) -> None:
+    place.wait("order 1")
+    hint = "celery -A yourapp harness inbox now 'order 1'\n"
+    assert hint not in shell("job", "order 1").stdout, "it is due"
+    place.run("UPDATE core.inbox SET available_at = now() + interval '1 hour'")
+    assert hint in shell("job", "order 1").stdout
+
+
+def test_a_cause_that_is_seldom_replayed_is_looked_at_first(place: Place, shell: Shell) -> None:
+    cancelled, failed = place.dead("a", reason=Reason.revoked), place.dead("b")
+    shown = shell("dead-letters", "causes").stdout
+    assert f"celery -A yourapp harness dead-letters show {cancelled}\n" in shown
+    assert f"show {failed}" not in shown
+
+
+def test_run_now(place: Place, shell: Shell) -> None:
+    for job_id in ("a", "b", "sent"):
+        place.wait(job_id)
+    place.run("UPDATE core.inbox SET available_at = now() + interval '1 hour', attempts = 2")
+    place.run("UPDATE core.inbox SET leased_until = now() + interval '5 minutes' WHERE job_id = 'sent'")
+    assert "1 job due now: a" in shell("inbox", "now", "a").stdout
+    assert place.run("SELECT job_id, attempts FROM core.inbox WHERE available_at <= now()") == [("a", 2)]
+    assert shell.json("inbox", "now", "--task", "pay")["due"] == ["a", "b"]
+    assert "none of them waits" in shell("inbox", "now", "sent", code=3).stdout
+    assert "Specify job IDs" in shell("inbox", "now", code=2).stderr
+
+
+def test_cancel(place: Place, shell: Shell) -> None:
+    place.wait("order-1")
+    place.run("UPDATE core.inbox SET attempts = 2")
+    [cancelled] = shell.json("inbox", "cancel", "order-1", "--note", "customer left", "--actor", "ann")
+    letter_id = cancelled["dead_letter_id"]
+    letter = place.letter(letter_id)
+    assert (letter.reason, letter.error_message, letter.status) == (
+        "revoked",
+        "by ann: customer left",
+        "pending_review",
+    )
+    assert place.audit(letter_id) == [("dead_lettered", "ann", "revoked")]
+    assert (place.state("order-1"), place.waiting("order-1")) == (FenceState.DEAD, None)
+    assert "Cancelled: by ann: customer left" in shell("job", "order-1").stdout
+    shell("dead-letters", "replay", letter_id)
+    assert place.waiting("order-1").message == letter.message, "it can be run after all"
+
+
+def test_what_cannot_be_cancelled(place: Place, shell: Shell) -> None:
+    assert "does not wait" in shell("inbox", "cancel", "nobody", "--note", "x", code=3).stderr
+    assert "--note is empty" in shell("inbox", "cancel", "a", "--note", " ", code=2).stderr
+    place.wait("calls")
+    place.run("UPDATE core.processed_jobs SET state = 'claimed'")
+    assert "cannot be cancelled" in shell("inbox", "cancel", "calls", "--note", "x", code=1).stderr
+    place.run("UPDATE core.processed_jobs SET state = 'done'")
+    assert "does not wait any more" in shell("inbox", "cancel", "calls", "--note", "x", code=1).stderr
+    assert place.state("calls") is FenceState.DONE
+
+
+def test_a_stranger_does_not_steer_the_terminal(place: Place, shell: Shell) -> None:
+    place.wait("order-1")
+    place.run("UPDATE core.inbox SET relay_error = chr(27) || '[31m', correlation_id = chr(27) || ']0;x'")
+    assert chr(27) not in shell("job", "order-1", "--full").stdout
+
+
+def test_the_id_of_a_job_is_not_that_of_a_dead_letter(shell: Shell) -> None:
+    words: tuple[object, ...]
+    for words in (("show", "order-2"), ("replay", "order-2"), ("discard", "order-2", "--note", "x"), ("show", 2**63)):
+        said = " ".join(shell("dead-letters", *words, code=2).stderr.replace("│", " ").split())
+        assert f"celery -A yourapp harness job {words[1]}" in said
+
+
+def test_not_ready_spends_no_attempt(place: Place, shell: Shell) -> None:
+    letter_id = place.dead("a", reason=Reason.not_ready)
+    place.run("UPDATE core.dead_letters SET attempts = 1")
+    assert shell("dead-letters", "list").stdout.splitlines()[1].split()[3] == "0"
+    assert "  attempts       0 (" in shell("dead-letters", "show", letter_id, "--full").stdout
+
+
+def test_a_task_of_another_name(place: Place, shell: Shell) -> None:
+    place.dead("a", task="billing.credit_points")
+    assert "did you mean billing.credit_points?" in shell("dead-letters", "list", "--task", "credit_points").stdout
+    near = shell("dead-letters", "replay", "--task", "billing.credit_point", "--yes", code=3).stdout
+    assert near == (
+        "no dead letter matches; there is no task billing.credit_point: did you mean billing.credit_points?\n"
+    )
+    assert shell("dead-letters", "list", "--task", "pay").stdout == "no dead letter matches\n"
+    assert shell("dead-letters", "list", "--task", "qqqqqq").stdout.endswith("there is no task qqqqqq\n")
+
+
+def test_the_codes_are_those_of_the_help(place: Place, shell: Shell) -> None:
+    letter_id = place.dead("a")
+    shell("dead-letters", "replay", 99, code=3)
+    shell("dead-letters", "replay", 99, letter_id, code=4)
+    shell("inbox", "--limit", 1)
+    assert "also where nothing waits" in " ".join(shell("inbox", "--help").stdout.split())
+
+
+def test_a_mere_list_has_nothing_under_way() -> None:
+    away = Shell("postgresql://ann:x@127.0.0.1:1/none", outage_hold=0.1)
+    for words in (("dead-letters", "list"), ("inbox",)):
+        said = away(*words, code=1).stderr
+        assert "?." not in said
+        assert "under way" not in said
+    assert "under way" in away("dead-letters", "discard", 1, "--note", "x", "--older", "1d", code=1).stderr
+    away.close()
+
+
+def test_the_driver_of_the_url_is_named() -> None:
+    for driver in ("pg8000", "asyncpg"):
+        shell = Shell(f"postgresql+{driver}://ann:secret@127.0.0.1:1/none")
+        said = shell("inbox", code=1).stderr
+        assert f"harness_database_url = …: names the driver {driver}; the harness uses psycopg2" in said
+        assert "postgresql://user:password@host:5432/database" in said, "the example is not masked"
+        assert "secret" not in said
+        shell.close()
+    # In the second one the driver's port would be a part of the password.
+    for url in ("mysql://ann:secret@127.0.0.1:1/none", "postgresql://ann:x@y:secret@127.0.0.1:1/none"):
+        shell = Shell(url)
+        said = shell("inbox", code=1).stderr
+        assert "is not a PostgreSQL URL" in said
+        assert "secret" not in said
+        shell.close()
+
+
+def test_a_password_in_the_query_of_the_url_is_not_shown(place: Place) -> None:
+    user, password = place.database.url.username, place.database.url.password
+    url = place.database.url.set(username=None, password=None).update_query_dict({"user": user, "password": password})
+    shell = Shell(url.render_as_string(hide_password=False))
+    said = shell("migrate", "--check").stdout.replace("\n", "")  # a long line is broken anywhere
+    assert "password=***" in said
+    assert str(password) not in said
+    shell.close()
+
+
+def test_ids_are_shown_as_they_are(place: Place, shell: Shell) -> None:
+    job_id = "order:key:100"
+    letter_id = place.dead(job_id)
+    place.run("UPDATE core.dead_letters SET error_message = ':warning: left'")
+    assert job_id in shell("dead-letters", "list").stdout
+    shown = shell("dead-letters", "show", letter_id).stdout
+    assert (job_id in shown, ":warning:" in shown) == (True, True)
+
+
+def test_a_role_without_rights(place: Place) -> None:
+    place.run("CREATE ROLE one_job_test LOGIN PASSWORD 'x'")
+    try:
+        url = place.database.url.set(username="one_job_test", password="x")
+        poor = Shell(url.render_as_string(hide_password=False))
+        said = poor("inbox", code=1).stderr
+        assert "permission denied for schema core" in said
+        assert "harness migrate --grants one_job_test" in said
+        checked = " ".join(poor("check", code=1).stdout.split())
+        assert "may not: USAGE on schema core" in checked
+        assert "harness migrate --grants one_job_test" in checked
+        poor.close()
+    finally:
+        place.run("DROP ROLE one_job_test")
+
+
+def test_a_job_that_others_hear_of_is_cancelled_by_a_worker(place: Place, shell: Shell) -> None:
+    body = json.dumps([[], {"account": 7}, {"errbacks": [{"task": "told"}]}])
+    place.wait("order-1")
+    place.run("UPDATE core.inbox SET body = convert_to(:body, 'UTF8')", body=body)
+    said = " ".join(shell("inbox", "cancel", "order-1", "--note", "x", code=1).stderr.split())
+    assert "celery -A yourapp control revoke order-1" in said
+    assert place.waiting("order-1") is not None
+
+
+def test_other_content_under_the_id_of_a_dead_job_is_not_cancelled_away(place: Place, shell: Shell) -> None:
+    place.wait("order-1")
+    place.run("UPDATE core.inbox SET letter_id = NULL")
+    place.dead("order-1")
+    assert "is dead already" in shell("inbox", "cancel", "order-1", "--note", "x", code=1).stderr
+    assert place.waiting("order-1") is not None

@@ -1,0 +1,102 @@
+"""Releases of this package as trees of files: earlier ones, from the history; this one; and the next one.
+
+A release is installed nowhere: its tree comes first on the path of its processes. The next one has this one's code, and
+one more migration.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from harness.store import migrations, revisions
+from tests.rigs.workers import ROOT
+
+APP = Path(__file__).with_name("app")
+NEWEST = revisions.newest_revision()
+
+
+class Released(NamedTuple):
+    """A line of the file RELEASED."""
+
+    name: str
+    revision: str
+    commit: str
+
+
+_LINES = [line.split() for line in Path(__file__).with_name("RELEASED").read_text().splitlines()]
+RELEASED = {line[0]: Released(*line) for line in _LINES}
+
+
+class NoRelease(Exception):
+    """A release's code is not available."""
+
+
+@dataclass(frozen=True)
+class Release:
+    """One release's tree. `name` is for people.
+
+    `scripts`: the folder of its migrations. `oldest`: the first revision that it works on; of the next release only.
+    """
+
+    name: str
+    tree: Path
+    scripts: Path
+    oldest: str = ""
+
+    def environment(self, **more: str) -> dict[str, str]:
+        """For its processes, which must not find the code of another release."""
+        path = {"PYTHONPATH": f"{self.tree}{os.pathsep}{APP}", "PYTHONWARNINGS": "default"}
+        known = {"ROLLOUT_TREE": str(self.tree), "ROLLOUT_SCRIPTS": str(self.scripts), "ROLLOUT_OLDEST": self.oldest}
+        return os.environ | path | known | more
+
+    def newest(self) -> str:
+        """The revision that it brings."""
+        return max(file.name[:4] for file in (self.scripts / "versions").glob("[0-9]*.py"))
+
+    def migrate(self, url: str, revision: str = "head", schema: str = "core") -> None:
+        """Bring a database to one of its revisions: with this release's code, which the one after it has as well."""
+        with pytest.MonkeyPatch.context() as patch:
+            for module in (migrations, revisions):
+                patch.setattr(module, "scripts", lambda: self.scripts)
+            migrations.upgrade(url, schema, revision)
+
+
+def this() -> Release:
+    """The code under test, where it stands."""
+    return Release("this release", ROOT, ROOT / "alembic")
+
+
+def released(name: str, folder: Path, repository: Path = ROOT) -> Release:
+    """Extract a release from the history of `repository` into `folder`. Raises NoRelease."""
+    tree, archive = folder / name, folder / f"{name}.zip"
+    command = ["git", "-C", str(repository), "archive", "--output", str(archive), RELEASED[name].commit]
+    try:
+        subprocess.run(command, check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError) as error:
+        raise NoRelease(
+            f"Release {name} is not in the Git history. Clone the repository or run git fetch --unshallow."
+        ) from error
+    shutil.unpack_archive(archive, tree)
+    return Release(f"release {name}", tree, tree / "alembic")
+
+
+def with_migration(folder: Path, statements: str, *, locks: str = "none on a table that was there.") -> Release:
+    """A release after this one, whose only change is a migration of these SQL statements ({schema} in them)."""
+    scripts = folder / "next"
+    shutil.copytree(ROOT / "alembic", scripts)  # with what is compiled, which is valid there, too
+    (scripts / "versions" / "9001_next.py").write_text(
+        f'"""The next release.\n\nLocks: {locks}\n"""\n'
+        "from alembic import op\n"
+        f'revision, down_revision, branch_labels, depends_on = "9001", {NEWEST!r}, None, None\n\n\n'
+        "def upgrade():\n"
+        f"    op.execute({statements!r}.format(schema=op.get_context().version_table_schema))\n\n\n"
+        "def downgrade():\n    raise NotImplementedError\n"
+    )
+    return Release("the next release", ROOT, scripts, oldest=revisions.OLDEST)

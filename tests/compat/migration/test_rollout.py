@@ -1,0 +1,124 @@
+"""A roll-out: this release's code on older tables, the last release's code on newer ones, both at once.
+
+What a release must not do to the tables (rename, drop, demand) is tried as well: the same scene finds it broken.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from harness.store import migrations, revisions
+from tests.compat.migration import releases, scenario
+from tests.compat.migration.releases import NoRelease, released, this, with_migration
+from tests.compat.migration.scenario import Broken, Scene, play
+from tests.rigs.workers import until
+
+KNOWN = revisions.revisions()
+SUPPORTED = KNOWN[KNOWN.index(revisions.OLDEST) :]
+#: Set by `make rollout`. Otherwise released code runs only on the newest revision, and only with Git history.
+EVERY_REVISION = bool(os.environ.get("EVERY_REVISION"))
+
+ADDITIVE = """
+    CREATE TABLE {schema}.novelties (id bigint PRIMARY KEY);
+    ALTER TABLE {schema}.inbox ADD COLUMN novelty text;
+    ALTER TABLE {schema}.processed_jobs ADD COLUMN novelty integer NOT NULL DEFAULT 0
+"""
+RENAMED = "ALTER TABLE {schema}.inbox RENAME COLUMN deliveries TO copies"
+DROPPED = "ALTER TABLE {schema}.dead_letters DROP COLUMN lineage"
+DEMANDED = "ALTER TABLE {schema}.processed_jobs ADD COLUMN novelty integer NOT NULL CHECK (novelty > 0)"
+
+
+def upgrades(database: str, known: Sequence[str]) -> list[Callable[[], object]]:
+    """One for each revision."""
+    return [partial(migrations.upgrade, database, revision=revision) for revision in known]
+
+
+def test_this_release_on_every_revision_that_it_supports(empty_database: str, redis_url: str, tmp_path: Path) -> None:
+    """A worker and an operator who are there from the oldest one on."""
+    first, *others = upgrades(empty_database, SUPPORTED)
+    first()
+    scene = Scene(this(), empty_database, redis_url, tmp_path)
+    play(scene, then=others)
+    assert f"schema: The tables are at {SUPPORTED[0]}, behind this release" in scene.text()
+
+
+def test_this_release_on_its_own_tables(database: str, redis_url: str, tmp_path: Path) -> None:
+    scene = Scene(this(), database, redis_url, tmp_path)
+    play(scene)
+    assert "behind this release" not in scene.text()
+
+
+@pytest.mark.parametrize("name", releases.RELEASED)
+def test_released_code_runs_on_newer_revisions(name: str, empty_database: str, redis_url: str, tmp_path: Path) -> None:
+    """Its worker starts on tables that are ahead of it. The last step is the release after this one."""
+    try:
+        last = released(name, tmp_path)
+    except NoRelease as error:
+        if EVERY_REVISION:
+            raise
+        pytest.skip(str(error))
+    assert last.newest() == releases.RELEASED[name].revision
+    newer = KNOWN[KNOWN.index(last.newest()) + 1 :] if EVERY_REVISION else KNOWN[-1:]
+    next_one = with_migration(tmp_path, ADDITIVE)
+    first, *others = [*upgrades(empty_database, newer), partial(next_one.migrate, empty_database)]
+    first()
+    play(Scene(last, empty_database, redis_url, tmp_path), then=others)
+
+
+def test_a_roll_out_under_load(empty_database: str, redis_url: str, tmp_path: Path) -> None:
+    """Migrate while the old worker works; both work; the old one ends. Under a schema of another name."""
+    newer = with_migration(tmp_path, ADDITIVE)
+    migrations.upgrade(empty_database, "jobs")
+    old = Scene(this(), empty_database, redis_url, tmp_path, schema="jobs")
+    new = Scene(newer, empty_database, redis_url, tmp_path, schema="jobs")
+    old.prepare()
+    sent: list[str] = []
+
+    def send() -> None:
+        more = [f"job-{number}" for number in range(len(sent), len(sent) + 20)]
+        sent.extend(more)
+        old.send(*((job_id, "fails_once" if number % 4 == 0 else "completes") for number, job_id in enumerate(more)))
+
+    with new.worker():  # before its migration: the other order of a roll-out
+        assert f"schema: The tables are at {KNOWN[-1]}, behind this release" in new.text()
+        with old.worker():
+            send()
+            newer.migrate(empty_database, schema="jobs")
+            send()
+            until(lambda: len(old.query("SELECT 1 FROM core.processed_jobs")) > 20, 120, "the old one goes on")
+        send()
+        for scene in (old, new):
+            assert "novelt" not in scene.text()
+        new.wait("the effects", scenario.EFFECTS, dict.fromkeys(sent, 1))
+        new.wait("the fences", scenario.FENCES, dict.fromkeys(sent, "done"))
+    assert revisions.status_of(migrations.current_revision(empty_database, "jobs")) is revisions.SchemaStatus.AHEAD
+
+
+@pytest.mark.parametrize("statements", [RENAMED, DROPPED, DEMANDED], ids=["renamed", "dropped", "demanded"])
+def test_a_migration_that_breaks_older_code_is_found(
+    database: str, redis_url: str, tmp_path: Path, statements: str
+) -> None:
+    with_migration(tmp_path, statements).migrate(database)
+    with pytest.raises(Broken, match=r"deliveries|lineage|novelty|ProgrammingError|IntegrityError"):
+        play(Scene(this(), database, redis_url, tmp_path))
+
+
+def test_a_schema_that_is_too_old_is_refused(database: str, redis_url: str, tmp_path: Path) -> None:
+    newer = replace(with_migration(tmp_path, ADDITIVE), oldest="9001")
+    with (
+        pytest.raises(Broken, match=rf"has the tables of an older release \({KNOWN[-1]}\).*harness migrate"),
+        Scene(newer, database, redis_url, tmp_path).worker(),
+    ):
+        pass
+
+
+@pytest.mark.process
+def test_a_clone_without_the_release_says_how_to_get_it(tmp_path: Path) -> None:
+    with pytest.raises(NoRelease, match="git fetch --unshallow"):
+        released("c800b81", tmp_path, repository=tmp_path)

@@ -1,0 +1,136 @@
+"""`make compat`: install the package next to pinned versions and run real workers on them."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+import click
+
+from harness.dev.postgres import Postgres
+from tests.compat.versions.lanes import EXTRAS, LANES, ROOT
+from tests.rigs.servers import end_on_sigterm
+
+CACHE = ROOT / ".venv-compat"
+TEST_TOOLS = (
+    "asyncpg",
+    "django",
+    "eventlet",
+    "flask-sqlalchemy",
+    "sqlmodel",
+    "gevent",
+    "httpx",
+    "hypothesis",
+    "playwright",
+    "psutil",
+    "psycopg[binary,pool]",
+    "rich",
+)
+SHORT = (
+    "tests/compat/versions",
+    "tests/console/test_api.py",
+    "tests/db/test_conformance.py::TestDjangoPsycopg::test_retry_and_replay_resume_from_checkpoint",
+    "tests/db/test_conformance.py::TestFactoryPsycopg2::test_retry_and_replay_resume_from_checkpoint",
+    "tests/worker/test_outcomes.py::test_every_way_to_end",
+    "tests/canvas/test_resending.py",
+)
+LONG = (
+    "tests/db",
+    "tests/tracking",
+    "tests/brokers/test_redis_heartbeats.py",
+    *(f"tests/canvas/test_{name}.py" for name in ("canvas", "map", "outages")),
+    *(f"tests/worker/test_{name}.py" for name in ("bundles", "kills", "pauses", "shutdown")),
+)
+
+
+class Unavailable(Exception):
+    """This machine lacks the lane's Python or PostgreSQL."""
+
+
+def run(*command, **options):
+    return subprocess.run(command, cwd=ROOT, check=True, text=True, **options)
+
+
+def provision(package, version):
+    """Install a program from conda-forge and return its bin directory."""
+    prefix = CACHE / f"{package}-{version}"
+    if not (prefix / "bin").exists():
+        command = ["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", f"{package}={version}"]
+        if not shutil.which("micromamba") or subprocess.run(command).returncode:
+            raise Unavailable(f"install {package} {version}, or micromamba to fetch it")
+    return prefix / "bin"
+
+
+def find_python(version):
+    if version is None:
+        return sys.executable
+    found = shutil.which(f"python{version}")
+    # A version manager's shim can be on the PATH without being usable.
+    if found and subprocess.run([found, "-V"], capture_output=True).returncode == 0:
+        return found
+    return provision("python", version) / "python"
+
+
+def find_postgres(version):
+    system = Path(f"/usr/lib/postgresql/{version}/bin")
+    return system if (system / "initdb").exists() else provision("postgresql", version)
+
+
+def install(name):
+    """Install the lane's pins, then the package, and check that the package changed none of them."""
+    lane, python = LANES[name], CACHE / name / "bin" / "python"
+    run(ROOT / ".ci" / "make_venv", CACHE / name, env=os.environ | {"PYTHON": str(find_python(lane.python))})
+    pip = (python, "-m", "pip", "--disable-pip-version-check")
+
+    def list_installed():
+        listed = run(*pip, "list", "--format=json", "--exclude-editable", stdout=subprocess.PIPE).stdout
+        return {f"{package['name']}=={package['version']}" for package in json.loads(listed)}
+
+    run(*pip, "install", "--quiet", "--no-compile", *lane.pins, *TEST_TOOLS)
+    before = list_installed()
+    run(*pip, "install", "--quiet", "--no-compile", "--editable", f".[{','.join(EXTRAS)}]")
+    if replaced := before - list_installed():
+        raise click.ClickException(f"Installing the package into lane {name} replaced {', '.join(sorted(replaced))}.")
+    return python
+
+
+def run_lane(name, arguments):
+    environment = dict(os.environ)
+    with ExitStack() as stack:
+        python = install(name)
+        if version := LANES[name].postgres:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            server = stack.enter_context(Postgres(folder, fsync=False, binaries=find_postgres(version)))
+            environment["HARNESS_TEST_DATABASE_URL"] = server.url
+        # Old releases trigger each other's deprecation warnings.
+        run(python, "-m", "pytest", "-q", "-Wignore", "-p", "no:cacheprovider", *arguments, env=environment)
+
+
+@click.command()
+@click.argument("lanes", nargs=-1, type=click.Choice(list(LANES)))
+@click.option("--short", is_flag=True, help="Run only the short selection, on Redis.")
+def main(lanes, short):
+    """Test the given lanes, or all of them."""
+    end_on_sigterm()
+    results = {}
+    for name in lanes or LANES:
+        click.echo(f"== {name}: {LANES[name]}")
+        try:
+            run_lane(name, (*SHORT, "-m", "not rabbitmq") if short else SHORT + LONG)
+            results[name] = "passed"
+        except Unavailable as error:
+            results[name] = f"not run: {error}"
+        except subprocess.CalledProcessError:
+            results[name] = "FAILED"
+    for name, result in results.items():
+        click.echo(f"{name:24}{result}")
+    outcomes = set(results.values())
+    sys.exit("FAILED" in outcomes or "passed" not in outcomes)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,162 @@
+"""An operator's week in a browser: find the storm, understand it, replay a few, then the rest; settle what is left."""
+
+from __future__ import annotations
+
+import re
+
+from playwright.sync_api import Page, expect
+
+from tests.console.pages.conftest import Console
+from tests.rigs.browser import Browser
+
+
+def act(page: Page, name: str) -> None:
+    page.get_by_role("button", name=name, exact=True).click()
+
+
+def ask(page: Page, name: str) -> None:
+    """Press a button that asks first. The question opens below it, and has the focus."""
+    page.get_by_role("link", name=name, exact=True).click()
+    expect(page.locator(".confirm")).to_be_visible()
+    expect(page.locator(".confirm [autofocus]")).to_be_focused()
+
+
+def test_an_operators_week(console: Console, browser: Browser) -> None:
+    night = console.night
+    page = browser.open(console.link(), width=1280, height=1400)
+    heading, lead, told = page.locator("h1"), page.locator(".lead").first, page.locator("#told")
+
+    # At night: what is it, and must I do something?
+    expect(heading).to_have_text("3 problems need attention")
+    expect(page.locator("#fresh")).to_contain_text("Live")
+    browser.shot(page, "console-overview")
+    page.get_by_role("link", name="billing.credit_points: no answer from ledger-api in 10 s").click()
+    expect(heading).to_have_text("no answer from ledger-api in 10 s")
+    expect(lead).to_contain_text("Still failing")
+    expect(page.get_by_text("Yes, but too early")).to_be_visible()
+    browser.shot(page, "console-cause")
+
+    # The ledger answers again. Ten as a probe: what becomes of them is shown without a click.
+    act(page, "Replay 10 as a probe")
+    expect(told).to_contain_text("Replaying 10: 0 succeeded, 10 to go")
+    assert night.work() == 10
+    expect(told).to_contain_text("Replayed 10: 10 succeeded.")
+    night.hour_later()
+    expect(lead).to_contain_text("Probe worked")
+
+    # The rest, with a note; Esc closes the question, and gives the focus back.
+    page.reload()
+    ask(page, "Replay the other 140…")
+    page.keyboard.press("Escape")
+    expect(page.locator(".confirm")).to_have_count(0)
+    expect(page.get_by_role("link", name="Replay the other 140…")).to_be_focused()
+    ask(page, "Replay the other 140…")
+    page.get_by_label("Note for the audit log").fill("Ledger is back, INC-812")
+    page.get_by_label("Rate").select_option("Unlimited")
+    act(page, "Replay 140")
+    expect(told).to_contain_text("Replaying 140")
+    while night.work():
+        pass
+    expect(told).to_contain_text("Replayed 140: 140 succeeded.")
+    expect(lead).to_contain_text("None of its dead letters is open")
+
+    # A call that may have taken effect: it has, says the provider.
+    page.goto(f"{console.url}/dead-letters/{night.letters['order'][0]}")
+    expect(lead).to_contain_text("In doubt")
+    browser.shot(page, "console-in-doubt")
+    ask(page, "It took effect…")
+    page.get_by_label("Where you saw it").fill("Charged, ch_3Nq8 at the provider (Ann)")
+    act(page, "Discard")
+    expect(lead).to_contain_text("By Ann")
+
+    # A job with wrong data goes on as a new one. What the code would not take is said before anything is written.
+    page.goto(f"{console.url}/dead-letters/{night.letters['export'][0]}")
+    ask(page, "Edit and replay…")
+    expect(page.get_by_label("month")).to_have_value("2026-11")
+    page.get_by_label("copies").fill("many")
+    page.get_by_label("Reason").fill("The month was wrong (Kim, finance)")
+    act(page, "Review changes")
+    expect(told).to_contain_text("Invalid arguments. copies")
+    expect(page.get_by_label("Reason")).to_have_value("The month was wrong (Kim, finance)")
+    page.get_by_label("copies").fill("2")
+    page.get_by_label("month").fill("2026-12")
+    act(page, "Review changes")
+    act(page, "Replay as a new job")
+    expect(told).to_contain_text("A new job with these arguments is in the inbox")
+    assert [trouble[:3] for trouble in browser.troubles] == ["409"]
+    browser.troubles.clear()
+
+    # A key that stands still goes on when the dead letter in front has succeeded.
+    page.get_by_role("link", name="Inbox").click()
+    expect(heading).to_have_text("1 blocked ordering key")
+    browser.shot(page, "console-inbox")
+    page.get_by_role("link", name=re.compile("120.00 does not match invoice")).click()
+    expect(lead).to_contain_text("Blocked. 18 jobs of account-4711 wait behind it")
+    browser.shot(page, "console-dead-letter")
+    act(page, "Replay")
+    expect(told).to_contain_text("Replayed. The job is in the inbox")
+    assert night.work() == 1
+    expect(lead).to_contain_text("Succeeded")
+    page.get_by_role("link", name="Inbox").click()
+    expect(heading).to_have_text("Retries and scheduled")
+
+    # Where is my job?
+    page.keyboard.press("/")
+    page.keyboard.type("credit-order-88201")
+    page.keyboard.press("Enter")
+    expect(heading).to_contain_text("Waiting for its next attempt")
+    browser.shot(page, "console-job")
+
+    page.get_by_role("link", name="Audit").click()
+    for said in ("Charged, ch_3Nq8 at the provider (Ann)", "Ledger is back, INC-812"):
+        expect(page.get_by_role("cell", name=said).first).to_be_visible()
+    browser.assert_quiet()
+
+
+def test_what_waits_is_postponed_hurried_cancelled_and_paused(console: Console, browser: Browser) -> None:
+    page = browser.open(console.link(), width=1280, height=900)
+    heading, told = page.locator("h1"), page.locator("#told")
+    page.goto(f"{console.url}/jobs?id=reminder-7")
+    ask(page, "Postpone…")
+    page.get_by_label("Until").select_option("In 8 hours")
+    page.get_by_label("Reason").fill("The mail provider is slow")
+    act(page, "Postpone")
+    expect(heading).to_contain_text("in 8 h")
+    act(page, "Run now")
+    expect(heading).to_contain_text("due now")
+    ask(page, "Cancel…")
+    page.get_by_label("Reason").fill("Ordered twice (Kim, support)")
+    act(page, "Cancel the job")
+    expect(heading).to_have_text("It is a dead letter")
+
+    page.get_by_role("link", name="Inbox").click()
+    page.get_by_role("link", name="Add a pause…").click()
+    page.get_by_label("What").select_option("Job")
+    page.get_by_label("Name").fill("billing.nothing")
+    page.get_by_label("Reason").fill("Ledger is down, INC-812")
+    act(page, "Pause")
+    expect(told).to_contain_text("The app has no job")
+    expect(page.get_by_label("Reason")).to_have_value("Ledger is down, INC-812")
+    page.get_by_label("Name").fill("billing.credit_points")
+    act(page, "Pause")
+    expect(page.get_by_text("Paused by Ann: Ledger is down, INC-812")).to_be_visible()
+    act(page, "Resume")
+    expect(page.get_by_text("Nothing is paused.")).to_be_visible()
+    assert [trouble[:3] for trouble in browser.troubles] == ["409"]
+    browser.troubles.clear()
+
+
+def test_two_people_press_at_once(console: Console, browser: Browser) -> None:
+    [letter] = console.night.letters["import"]
+    ann, kim = (browser.open(console.link(name)) for name in ("Ann", "Kim"))
+    for page in (ann, kim):
+        page.goto(f"{console.url}/dead-letters/{letter}")
+    act(kim, "Replay")
+    expect(kim.locator("#told")).to_contain_text("Replayed.")
+    act(ann, "Replay")
+    expect(ann.locator("#told")).to_contain_text(
+        re.compile(r"Kim replayed this dead letter \d+ s before you. It runs once")
+    )
+    assert console.night.place.letter(letter).replays == 1
+    assert [trouble[:3] for trouble in browser.troubles] == ["409"]
+    browser.troubles.clear()

@@ -1,0 +1,51 @@
+"""What pages show beside their subject: jobs of the same request, the cause of a replay, attached contents."""
+
+from __future__ import annotations
+
+import re
+
+from harness.admin.causes import count_causes
+from harness.admin.identity import Permission
+from harness.store.bulk import Wanted
+from tests.console.conftest import Console
+from tests.console.matrix import REPORT
+from tests.rigs.dead_letters import SERVICE, Place, message
+
+VIEW, PAYLOAD, PLATFORM = Permission.view, Permission.view_payload, Permission.platform
+
+
+def test_other_jobs_of_the_same_correlation_id(console: Console, place: Place) -> None:
+    place.dead("asked-for", tenant="A", correlation_id="request-1")
+    place.dead("dead-too", tenant="A", correlation_id="request-1")
+    place.dead("of-another", tenant="A", correlation_id="request-2")
+    place.dead("hidden", tenant="B", correlation_id="request-1")
+    place.wait("still-waits")
+    place.run("UPDATE core.inbox SET correlation_id = 'request-1', tenant = 'A'")
+    sees, sees_less = (console.client(VIEW, *more, tenants={"A"}) for more in ([PAYLOAD], []))
+    page = sees.get("/jobs?id=asked-for").text
+    _, _, beside = page.partition('id="related"')
+    found = re.findall(r'id=([\w-]+)">[\w-]+</a> ([\w ]+)<', beside)
+    assert found == [("dead-too", "is a dead letter"), ("still-waits", "waits")]
+    assert 'id="related"' in sees.get("/jobs?id=still-waits").text
+    assert 'id="related"' not in sees_less.get("/jobs?id=asked-for").text
+
+
+def test_a_replay_is_called_by_its_cause(console: Console, place: Place) -> None:
+    letter = place.dead("a", tenant="A", task="mail")
+    count_causes(place.database, place.store, SERVICE)
+    cause = place.one("SELECT id FROM core.causes")
+    with place.database.begin() as session:
+        place.store.bulk.create(session, SERVICE, "ann", Wanted("replay", cause_id=cause), [(letter, 0)])
+    page = console.client(VIEW, PAYLOAD, PLATFORM).get("/").text
+    assert f'1 dead letter of <a href="/causes/{cause}">mail: no answer</a>' in page
+    assert (
+        f'1 dead letter of <a href="/causes/{cause}">mail: Timeout</a>' in console.client(VIEW, PLATFORM).get("/").text
+    )
+
+
+def test_an_attached_content_has_a_link(console: Console, place: Place) -> None:
+    letter = place.dead("a", tenant="A", message=message("a", report=REPORT))
+    client = console.client(VIEW, PAYLOAD)
+    [link] = re.findall(r'href="([^"]+)"[^>]*>Download the attached', client.get(f"/dead-letters/{letter}").text)
+    assert client.get(link).content == b"report"
+    assert "Download" not in console.client(VIEW).get(f"/dead-letters/{letter}").text

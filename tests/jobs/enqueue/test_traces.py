@@ -1,0 +1,29 @@
+"""An enqueued job belongs to the OpenTelemetry trace of its producer."""
+
+import json
+
+from opentelemetry.instrumentation.celery import CeleryInstrumentor
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from tests.jobs.enqueue.conftest import Shop
+
+
+def test_an_enqueued_job_is_in_the_trace_of_its_producer(shop: Shop) -> None:
+    """Its message waits in the inbox with the context, which the relay sends along."""
+    spans = InMemorySpanExporter()
+    provider = TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(spans))
+    CeleryInstrumentor().instrument(tracer_provider=provider)
+    try:
+        with provider.get_tracer("web").start_as_current_span("request"), shop.begin() as session:
+            shop.harness.enqueue(session, shop.credit, points=1)
+    finally:
+        CeleryInstrumentor().uninstrument()
+    published, request = spans.get_finished_spans()
+    assert published.parent is not None
+    assert request.context is not None
+    assert (published.name, published.parent.span_id) == ("apply_async/credit", request.context.span_id)
+    [row] = shop.rows()
+    assert json.loads(bytes(row.headers))["traceparent"].split("-")[1] == f"{request.context.trace_id:032x}"

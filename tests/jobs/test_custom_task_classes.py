@@ -1,0 +1,44 @@
+"""Ways around the base class: what a project has written before, and what runs a job's handler without a message."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from celery import Celery
+
+from tests.rigs.workers import State, Worker, until
+
+pytestmark = pytest.mark.redis
+
+
+@pytest.fixture
+def broker_url(redis_url: str) -> str:
+    return redis_url
+
+
+def test_each_way(start_worker: Callable[..., Worker], sender: Celery, state: State, redis_url: str) -> None:
+    start_worker(environment={"AROUND": "1"}, result_backend=redis_url)
+    sender.conf.result_backend = redis_url
+
+    def run(name: str, *args: Any) -> Any:
+        return sender.send_task(name, args).get(timeout=30)
+
+    def notes(task: str) -> list[str]:
+        return [row.note for row in state.sql("SELECT note FROM ledger WHERE task = :task ORDER BY id", task=task)]
+
+    # Classes of the project's own: the handler runs once, behind the fence.
+    assert (run("by_class", 3), notes("by_class")) == (3, ["3"])
+    assert (run("in_context"), notes("in_context")) == ("context", ["context"])
+    assert (run("calls_super"), notes("calls_super")) == ("super", ["super"])
+    # In a plain task: the plain function, or a fence of its own.
+    assert run("goes_around", "call") == "call"
+    assert run("goes_around", "run") == "run"
+    assert run("goes_around", "apply") == ["apply", "apply"], "the second has the first one's result"
+    replaced = sender.send_task("goes_around", ["replace"])
+    assert replaced.get(timeout=30) == "replace"
+    assert notes("noted") == ["call", "run", "apply", "replace"]
+    assert state.fence(replaced.id) == "done"
+    # In a job: a part of its transaction, or one of its own, which stays.
+    dead = sender.send_task("goes_around_in_a_job")
+    until(lambda: state.letter(dead.id), 30, "a dead letter")
+    assert notes("noted")[4:] == ["applied in a job"]

@@ -1,0 +1,45 @@
+"""`python -m benchmarks --quick` runs to its end on real servers and workers, and says what it has measured.
+
+Nothing here looks at how fast anything was: that is for `make bench` on a quiet machine.
+"""
+
+import json
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from benchmarks.counting import microseconds
+from tests.rigs.forked import celery
+
+pytestmark = pytest.mark.process
+ROOT = Path(__file__).parents[3]
+
+
+def test_a_quick_run(tmp_path: Path) -> None:
+    results = tmp_path / "RESULTS.md"
+    words = ["--quick", "--broker", "redis", "--results", str(results)]
+    profiles = ["production", "bare", "enqueue", "chains", "together"]
+    words += [f"--profile={name}" for name in profiles]
+    run = celery(["benchmarks/__main__.py", *words], os.environ, ROOT, timeout=300, programs=5)
+    assert run.returncode == 0, run.stderr[-3000:]
+    ratios = re.findall(r" (\w+)=\d+\.\d\d", run.stdout.splitlines()[-1])
+    assert ratios == [f"redis_{name}" for name in profiles]
+    round_trips = re.findall(r"^\| (baseline|harness) \|.* (\S+) \|$", results.read_text(), re.MULTILINE)
+    assert round_trips == [("baseline", "3"), ("harness", "3")]
+
+
+def test_other_job_queues(tmp_path: Path) -> None:
+    """Without those that need an environment of their own: only `make bench-peers` has it."""
+    results = tmp_path / "results.json"
+    words = ["--only", "lists", "--broker", "redis", "--rounds", "1", "--jobs", "100", "--no-accidents"]
+    words += ["--results", str(results)]
+    run = celery(["benchmarks/peers/__main__.py", *words], os.environ, ROOT, timeout=300, programs=4)
+    assert run.returncode == 0, run.stderr[-3000:]
+    assert re.fullmatch(r"bench-peers: unfenced=1\.00 lists=\d+\.\d\d pgbench=\d+\.\d\d", run.stdout.splitlines()[-1])
+    assert json.loads(results.read_text())["contenders"]["lists"]["rate"][0] > 0
+
+
+def test_the_cost_of_counting_is_measured() -> None:
+    assert microseconds(jobs=2000) > 0

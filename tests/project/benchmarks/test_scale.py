@@ -1,0 +1,24 @@
+"""`python -m benchmarks.scale --quick` runs to its end, and prune deletes what is old. Nothing here looks at times."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.rigs.forked import celery
+
+pytestmark = pytest.mark.process
+ROOT = Path(__file__).parents[3]
+
+
+def test_a_quick_run(tmp_path: Path) -> None:
+    page = tmp_path / "SCALE.md"
+    words = ["--quick", "--rows", "1", "--results", str(page)]
+    run = celery(["benchmarks/scale/__main__.py", *words], os.environ, ROOT, timeout=200)
+    assert run.returncode == 0, run.stderr[-3000:]
+    assert re.fullmatch(r"scale: fences=1000 job=\d+\.\d\d prune_longest=\d+\.\d\ds", run.stdout.splitlines()[-1])
+    text = page.read_text()
+    assert re.search(r"^\| prune with nothing to delete: .* \| 0 / ", text, re.MULTILINE)
+    assert re.search(r"^\| prune of many: .* \| 1,00\d / ", text, re.MULTILINE)
+    assert re.search(r"^\| prune of many, again: .* \| 0 / ", text, re.MULTILINE)

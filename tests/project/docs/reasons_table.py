@@ -1,0 +1,36 @@
+"""The table of reasons in docs/howto/runbook.md, made of the code.
+
+`python -m tests.project.docs.reasons_table` writes it.
+"""
+
+import re
+
+from harness.core.failure import Reason
+from harness.core.reasons import ADVICE
+from tests.project.docs.pages import DOCS
+
+PAGE = DOCS / "howto" / "runbook.md"
+PLACE = re.compile(r"(<!-- reasons: [^\n]*-->\n).*?(<!-- /reasons -->)", re.S)
+
+
+def table() -> str:
+    """Markdown: one line for each reason."""
+    lines = ["| reason | what happened | is a replay safe? | do this |", "|---|---|---|---|"]
+    for reason, advice in ADVICE.items():
+        do = f"**{advice.do}** {advice.more}".rstrip()
+        # That of outcome_unknown has a part of its own below.
+        anchor = "" if reason is Reason.outcome_unknown else f' <a id="{reason}"></a>'
+        lines.append(f"| `{reason}`{anchor} | {advice.said} | {advice.safe} | {do} |")
+    return "\n".join(lines) + "\n"
+
+
+def written() -> str:
+    """The table as the page has it now."""
+    found = PLACE.search(PAGE.read_text(encoding="utf-8"))
+    assert found is not None, "the page has lost the place of its table"
+    return found[0].removeprefix(found[1]).removesuffix(found[2])
+
+
+if __name__ == "__main__":
+    text = PAGE.read_text(encoding="utf-8")
+    PAGE.write_text(PLACE.sub(lambda found: found[1] + table() + found[2], text), encoding="utf-8")

@@ -1,0 +1,86 @@
+"""From plain Celery: the old shop and the new one pass the same tests, and the table of keys can go."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+from sqlalchemy.engine import make_url
+
+from tests.project.docs.pages import DOCS, ROOT, Block, blocks, run_tests
+from tests.rigs import forked
+from tests.rigs.servers import run_sql
+
+PAGE = DOCS / "howto" / "from-plain-celery.md"
+#: What the shop's own test can't tell, because it empties the table.
+SEND_AN_OLD_EVENT = """
+import shop
+shop.app.conf.task_always_eager = True
+shop.mail = print
+shop.payment_came("old-event", 7, 500)
+shop.payment_came("new-event", 7, 500)
+shop.credit_points.delay(7, 4)
+shop.double_points.delay(7)
+"""
+
+
+def titled(title: str, language: str) -> list[Block]:
+    return [block for block in blocks(PAGE) if (block.title, block.language) == (title, language)]
+
+
+def side(diff: str, sign: str) -> str:
+    """The text before ("-") or after ("+") a diff."""
+    return "".join(line[1:] or line for line in diff.splitlines(keepends=True) if line[0] in (" ", "\n", sign))
+
+
+def test_the_versions() -> None:
+    """README and page name the minimum versions that the package declares."""
+    asked = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    lowest = dict(re.findall(r"(\w+)>=(\d+\.\d+)", " ".join(asked["dependencies"])))
+    lowest["python"] = asked["requires-python"].removeprefix(">=")
+    readme, page = (path.read_text(encoding="utf-8") for path in (ROOT / "README.md", PAGE))
+    for name, package in (("Python", "python"), ("Celery", "celery"), ("SQLAlchemy", "sqlalchemy")):
+        assert f"{name} {lowest[package]}" in readme
+        assert re.search(rf"^\| {name}[^|]*\| {re.escape(lowest[package])} \|", page, re.M), name
+
+
+@pytest.mark.process
+def test_the_page(database: str, tmp_path: Path) -> None:
+    """All of it, in its order. The old tests pass once on the new shop; with the ids forgotten, each time."""
+    url = make_url(database).set(drivername="postgresql+psycopg2").render_as_string(hide_password=False)
+    environment = {"PATH": "", "DATABASE_URL": url, "PYTHONPATH": str(ROOT)}
+
+    def tests_say() -> str:
+        done = run_tests("test_shop.py", environment, tmp_path)
+        return done.stdout + done.stderr
+
+    def sql(title: str) -> None:
+        [block] = titled(title, "sql")
+        run_sql(database, block.text)
+
+    sql("schema.sql")
+    *shop, without_keys = (block.text for block in titled("shop.py", "diff"))
+    [tests], [forget_ids] = titled("test_shop.py", "python"), titled("test_shop.py", "diff")
+    old, new = ("\n\n".join(side(text, sign) for text in shop) for sign in "-+")
+
+    (tmp_path / "test_shop.py").write_text(tests.text)
+    (tmp_path / "shop.py").write_text(old)
+    assert "2 passed" in (out := tests_say()), out
+    (tmp_path / "shop.py").write_text(new)
+    assert "2 passed" in (out := tests_say()), out
+    assert "1 failed, 1 passed" in (out := tests_say()), out
+    before, after = (side(forget_ids.text, sign) for sign in "-+")
+    assert before in tests.text
+    (tmp_path / "test_shop.py").write_text(tests.text.replace(before, after))
+    assert "2 passed" in (out := tests_say()), out
+
+    run_sql(database, "INSERT INTO payment_keys VALUES ('old-event')")
+    sql("hand_over.sql")
+    run_sql(database, "DROP TABLE payment_keys; TRUNCATE payments")
+    assert side(without_keys, "-") in new
+    (tmp_path / "shop.py").write_text(new.replace(side(without_keys, "-"), ""))
+    (tmp_path / "send.py").write_text(SEND_AN_OLD_EVENT)
+    done = forked.celery(["send.py"], environment, tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert run_sql(database, "SELECT account, cents FROM payments") == [(7, 500)]
+    assert run_sql(database, "SELECT points FROM accounts") == [(8,)]

@@ -1,0 +1,102 @@
+"""Generated pages are current, and all links resolve."""
+
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+import harness
+from harness import observe as log
+from harness.cli.main import harness as commands
+from harness.core.failure import Reason
+from harness.settings import Settings
+from harness.store.tables import tables_of
+from tests.project.docs.pages import DOCS, PAGES, ROOT, name
+
+REFERENCE = DOCS / "reference"
+#: Pages that GitHub shows, too.
+ALL = [*sorted(ROOT.glob("*.md")), ROOT / "tests" / "README.md", *PAGES]
+_LINK = re.compile(r"(?<!`)\]\(([^)\s]+)\)")
+_CODE = re.compile(r"^```.*?^```$|`[^`\n]+`", re.M | re.S)
+
+
+def page(file: str) -> str:
+    return (REFERENCE / file).read_text(encoding="utf-8")
+
+
+def test_generated_pages_are_current(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Line breaks are ignored, because they depend on the version of click."""
+    monkeypatch.syspath_prepend(DOCS / "make")
+    import reference
+
+    made = reference.pages()
+    old = [file for file, text in made.items() if page(file).split() != text.split()]
+    assert old == [], "run: python docs/make/reference.py"
+
+
+def every_command(command: click.Command, path: str) -> Iterator[str]:
+    yield path
+    if isinstance(command, click.Group):
+        for word, inner in command.commands.items():
+            yield from every_command(inner, f"{path} {word}")
+
+
+def test_every_command_setting_and_event_is_there() -> None:
+    paths = list(every_command(commands, "harness"))
+    assert [path for path in paths if f"## {path}\n" not in page("cli.md")] == []
+    settings = {f"harness_{field.alias or key}" for key, field in Settings.model_fields.items()}
+    assert settings <= set(re.findall(r"^\| `(\w+)`", page("settings.md"), re.M))
+    assert [event for event in log._NAMES if f"`{event.__name__}`" not in page("events.md")] == []
+
+
+def test_the_api_has_every_public_name_with_its_docstring() -> None:
+    text = page("api.md")
+    for public in {*harness.__all__} - {"HarnessError"}:
+        first = (getattr(harness, public).__doc__ or "").strip().splitlines()[0]
+        assert first, public
+        assert first in text.split(f"\n### {public}\n")[1].split("\n### ")[0], public
+
+
+def test_every_column_has_a_meaning() -> None:
+    text = page("tables.md")
+    rows = [line for line in text.splitlines() if line.startswith("| `")]
+    columns = [column.name for table in tables_of("core").metadata.sorted_tables for column in table.columns]
+    assert sorted(columns) == sorted(row.split("`")[1] for row in rows)
+    assert all(len(row.split("|")[-2].strip()) > 4 for row in rows)
+
+
+def test_failure_modes_cover_every_reason() -> None:
+    named = set(re.findall(r"\| `(\w+)` \|$", page("failures.md"), re.M))
+    assert named == {str(reason) for reason in Reason}
+
+
+def anchors(file: Path) -> set[str]:
+    """The anchors of a page's headings, as GitHub and the site make them, and those that it sets itself."""
+    text = file.read_text(encoding="utf-8")
+    headings = re.findall(r"^#+ (.+)$", re.sub(r"^```.*?^```$", "", text, flags=re.M | re.S), re.M)
+    slugs = {re.sub(r"\s", "-", re.sub(r"[^\w\s-]", "", heading.lower()).strip()) for heading in headings}
+    return slugs | set(re.findall(r'<a id="([^"]+)"', text))
+
+
+@pytest.mark.parametrize("file", ALL, ids=name)
+def test_every_link_leads_somewhere(file: Path) -> None:
+    """Files that are made by a build, and those that git ignores, do not count."""
+    wrong = []
+    for link in _LINK.findall(_CODE.sub("", file.read_text(encoding="utf-8"))):
+        path, _, anchor = link.partition("#")
+        if re.match(r"[a-z]+:", link):
+            continue
+        target = (file.parent / path).resolve() if path else file
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            wrong.append(link)
+    assert wrong == []
+
+
+@pytest.mark.process
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a Git checkout")
+def test_no_page_is_ignored_by_git() -> None:
+    done = subprocess.run(["git", "check-ignore", *PAGES], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (1, ""), "git ignores these, so a checkout has not got them"

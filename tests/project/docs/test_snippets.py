@@ -1,0 +1,102 @@
+"""Every snippet of the documentation does what its page says: Python is run, command lines are parsed.
+
+The files and modules that the pages name are there.
+"""
+
+import os
+import re
+from pathlib import Path
+from pkgutil import resolve_name
+
+import click
+import pytest
+from click.shell_completion import split_arg_string
+
+from harness.cli.main import harness as commands
+from tests.project.docs.pages import DOCS, PAGES, ROOT, blocks, name, run_tests
+from tests.rigs.forked import celery
+
+#: Pages of files, which have tests of their own, and one of signatures, which is made of the code.
+NO_MODULE = (DOCS / "tutorial.md", DOCS / "howto" / "from-plain-celery.md", DOCS / "reference" / "api.md")
+
+
+def python(page: Path) -> str:
+    return "\n\n".join(block.text for block in blocks(page) if block.language == "python" and block.runs)
+
+
+#: The changelog is left out: it names what was.
+ALL_PAGES = [*sorted({*ROOT.glob("*.md")} - {ROOT / "CHANGELOG.md"}), ROOT / "tests" / "README.md", *PAGES]
+FOLDERS = "harness|tests|docs|examples|benchmarks|alembic|\\.ci|\\.github"
+#: What pages read of their own object `harness`; everything else with two dots is a module or something in one.
+OF_THE_OBJECT = ("database", "events")
+WITH_PYTHON = [page for page in PAGES if page not in NO_MODULE and python(page)]
+
+
+@pytest.mark.parametrize("page", WITH_PYTHON, ids=name)
+def test_python(page: Path, database: str, redis_url: str, tmp_path: Path) -> None:
+    """All Python of a page, from top to bottom, as one module."""
+    text = python(page)
+    (tmp_path / "test_page.py").write_text(text)
+    compile(text, str(page), "exec")  # a SyntaxWarning is an error here
+    has_tests = "\ndef test_" in text or "\nasync def test_" in text
+    environment = os.environ | {"HARNESS_DATABASE_URL": database, "CELERY_BROKER_URL": redis_url}
+    if has_tests:
+        done = run_tests("test_page.py", environment, tmp_path, workers=text.count("(harness_worker: Worker)"))
+    else:
+        done = celery(["test_page.py"], environment, tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def command_lines() -> list[tuple[str, str]]:
+    return [
+        (name(page), line)
+        for page in [ROOT / "README.md", *PAGES]
+        for block in blocks(page)
+        if block.language in ("sh", "bash", "shell")
+        for line in block.lines
+        if " harness " in line and "celery " in line
+    ]
+
+
+@pytest.mark.parametrize(("page", "line"), command_lines())
+def test_command_line_parses(page: str, line: str) -> None:
+    """Each `celery -A … harness …` line is understood by the real command, with these options and values."""
+    words = split_arg_string(line.split(" #")[0])
+    words = words[words.index("harness") + 1 :]
+    for stop in (";", "&&", "||", "|", ">", "&"):
+        if stop in words:
+            words = words[: words.index(stop)]
+    command: click.Command = commands
+    while isinstance(command, click.Group) and words and words[0] in command.commands:
+        command = command.commands[words.pop(0)]
+    if words != ["--help"]:
+        is_group = isinstance(command, click.Group) and not command.invoke_without_command
+        assert not is_group, f"{page}: no command in {line!r}"
+        command.make_context(command.name, words)  # raises UsageError for what it does not know
+
+
+def test_the_lines_are_found() -> None:
+    """The tests above would pass on a page that they can't read."""
+    pages = {page for page, _ in command_lines()}
+    assert {"README.md", "docs/tutorial.md", "docs/howto/runbook.md"} <= pages
+    assert len(WITH_PYTHON) >= 6
+
+
+@pytest.mark.parametrize("page", PAGES, ids=name)
+def test_skipped_snippets_give_a_reason(page: Path) -> None:
+    for block in blocks(page):
+        assert block.language in ("python", "sh", "text", "toml", "yaml", "ini", "sql", "json", "dockerfile", "diff"), (
+            block
+        )
+        if not block.runs:
+            assert len(block.mark) > len("not run: x"), block
+
+
+@pytest.mark.parametrize("page", ALL_PAGES, ids=name)
+def test_named_paths_and_imports_exist(page: Path) -> None:
+    text = page.read_text(encoding="utf-8")
+    paths = set(re.findall(rf"(?<![\w./-])(?:{FOLDERS})/[\w./-]*\w", text))
+    assert {path for path in paths if not (ROOT / path).exists()} == set()
+    for dotted in re.findall(r"(?<![\w./])harness(?:\.\w+){2,}", text):
+        if dotted.split(".")[1] not in OF_THE_OBJECT:
+            resolve_name(dotted)

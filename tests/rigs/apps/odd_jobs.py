@@ -1,0 +1,217 @@
+"""Jobs that only one or two files of tests need: a worker has them with ODD_JOBS in its environment, see `odd_jobs`.
+
+Each worker of the tests binds all jobs of its app as it starts, for two milliseconds each.
+"""
+
+import os
+import signal
+import sys
+import time
+from datetime import timedelta
+
+from celery.exceptions import Ignore, Reject
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from harness import Batch, Job, JobTask
+from tests.rigs.apps.standard import effect, fails_until, harness, once, quick
+
+
+@harness.job(name="mixed", policy=quick, time_limit=3)
+def mixed(session: Session, job: Job, what: str = "", pause: float = 0.0) -> None:
+    """Goes wrong once, in the way that it is told. Its effect names the process."""
+    effect(session, job, f"{os.getpid()} {job.attempt} {job.deliveries}")
+    time.sleep(pause)
+    if job.attempt > 1 or job.deliveries > 1:
+        return
+    if what == "fails":
+        raise ValueError("the first try fails")
+    if what == "kills":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if what == "cuts":
+        session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
+    if what == "sets":
+        session.execute(text("SET application_name = 'changed'"))
+    if what == "hangs":
+        time.sleep(60)
+
+
+@harness.job(name="shares", policy=quick, together=40)
+def shares(session: Session, job: Job, what: str = "") -> None:
+    """Its effect names the transaction. All of them write one row of `hot`, if there is one."""
+    effect(session, job, str(session.scalar(text("SELECT pg_current_xact_id()"))))
+    if what == "hot":
+        session.execute(text("UPDATE hot SET n = n + 1"))
+    if what == "fails" and job.attempt == 1:
+        raise ValueError("the first try fails")
+
+
+@harness.job(name="lists", policy=quick)
+def lists(session: Session, several: Batch[str]) -> None:
+    """One statement for all. The effects say how many they were, and which deliveries."""
+    rows = [
+        {"id": job.id, "note": f"{len(several)} {job.attempt} {job.deliveries}", "task": job.task}
+        for job in several.jobs
+    ]
+    session.execute(text("INSERT INTO ledger (job_id, task, note) VALUES (:id, :task, :note)"), rows)
+    for what, job in zip(several, several.jobs, strict=True):
+        if what == "fails" and job.attempt == 1:
+            raise ValueError("the first try fails")
+        if what == "kills" and job.attempt == job.deliveries == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        if what == "hangs" and job.attempt == job.deliveries == 1:
+            time.sleep(60)
+        if what == "sleeps":
+            time.sleep(1)
+
+
+@harness.job(name="kills_worker", policy=quick)
+def kills_worker(session: Session, job: Job, starts: str = "") -> None:
+    """Kills its worker each time; one byte in the file `starts` for each start."""
+    effect(session, job)
+    if starts:
+        with open(starts, "ab") as file:
+            file.write(b".")
+    os.kill(os.getppid(), signal.SIGKILL)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@harness.job(name="leaves_process", policy=once)
+def leaves_process(session: Session, job: Job, seconds: float) -> None:
+    """Starts a process that goes on after it, as a handler may; the effect names it."""
+    pid = os.fork()
+    if not pid:
+        time.sleep(seconds)
+        os._exit(0)
+    effect(session, job, str(pid))
+
+
+@harness.job(name="raises", policy=once)
+def raises(session: Session, job: Job, what: str) -> None:
+    effect(session, job)
+    if what == "system_exit":
+        sys.exit(3)
+    if what == "keyboard_interrupt":
+        raise KeyboardInterrupt
+    if what == "generator_exit":
+        raise GeneratorExit
+    if what == "recursion":
+
+        def deeper() -> None:
+            deeper()
+
+        deeper()
+    if what == "memory":
+        raise MemoryError
+    if what == "reject":
+        raise Reject("no", requeue=False)
+    if what == "ignore":
+        raise Ignore
+    if what == "bug":
+        unknown_name  # type: ignore[name-defined]  # noqa: B018, F821
+    if what == "misfit":
+        effect(session, job, nota="it has no such parameter")  # type: ignore[call-arg]
+    if what == "none":
+        session.execute(text("SELECT 1 WHERE false")).first().count(1)  # type: ignore[union-attr]
+    if what == "group":
+        raise ExceptionGroup("both", [ValueError("a"), TypeError("b")])
+    if what == "unpicklable":
+
+        class Local(Exception):
+            def __reduce__(self) -> str:
+                raise TypeError("cannot pickle")
+
+        raise Local("x")
+    if what == "speechless":
+
+        class Speechless(Exception):
+            def __str__(self) -> str:
+                raise RuntimeError("no words")
+
+            __repr__ = __str__
+
+        raise Speechless
+
+
+@harness.job(name="tries_some", policy=quick, retry=(LookupError,))
+def tries_some(session: Session, job: Job, key: bool) -> None:
+    effect(session, job)
+    raise (KeyError if key else ValueError)("some are tried again")
+
+
+@harness.job(name="for_ever", policy=quick, remember="forever")
+def for_ever(session: Session, job: Job, good: int = 1) -> None:
+    fails_until.run(session, job, good)
+
+
+@harness.job(name="for_a_month", policy=quick, remember=timedelta(days=30))
+def for_a_month(session: Session, job: Job) -> None:
+    effect(session, job)
+
+
+@harness.job(name="celery_retry", policy=quick, bind=True)
+def celery_retry(self: JobTask, session: Session, job: Job) -> None:
+    effect(session, job)
+    if job.attempt < 3:
+        self.retry(countdown=0.1)
+
+
+@harness.job(name="commits", policy=quick)
+def commits(session: Session, job: Job) -> None:
+    effect(session, job)
+    session.commit()
+
+
+@harness.job(name="swallows", policy=quick)
+def swallows(session: Session, job: Job) -> None:
+    effect(session, job)
+    try:
+        session.execute(text("SELECT 1/0"))
+    except Exception:
+        pass
+
+
+@harness.job(name="has_next_steps", policy=quick)
+def has_next_steps(session: Session, job: Job) -> None:
+    """Its second statement says nothing of what was wrong with the first."""
+    try:
+        session.execute(text("SELECT 1/0"))
+    except Exception:
+        pass
+    effect(session, job)
+
+
+@harness.job(name="asks_elsewhere", policy=quick)
+def asks_elsewhere(session: Session, job: Job) -> None:
+    """As through postgres_fdw or dblink: that the other server is away is said over our own connection."""
+    effect(session, job)
+    words = "server closed the connection unexpectedly"
+    session.execute(text(f"DO $$ BEGIN RAISE EXCEPTION '{words}' USING ERRCODE = '08006'; END $$"))
+
+
+def waiters(session: Session) -> int:
+    """How many other copies wait for this transaction's fence now."""
+    query = "SELECT count(*) FROM pg_locks WHERE NOT granted AND transactionid = pg_current_xact_id()::xid"
+    return int(session.execute(text(query)).scalar_one())
+
+
+@harness.job(name="race", policy=once)
+def race(session: Session, job: Job, pause: float, switch: str = "") -> None:
+    """Works for `pause` seconds and notes who waited. With `switch` (a new file) the first copy to run fails then."""
+    time.sleep(pause)
+    seen = waiters(session)
+    effect(session, job, str(seen))
+    if switch:
+        try:
+            file = os.open(switch, os.O_CREAT | os.O_EXCL | os.O_WRONLY)
+        except FileExistsError:
+            return
+        os.write(file, str(seen).encode())
+        os.close(file)
+        raise ValueError("the first copy fails its last try")
+
+
+@harness.job(name="early", policy=quick, acks_late=False)
+def early(session: Session, job: Job, pause: float) -> None:
+    effect(session, job)
+    time.sleep(pause)

@@ -1,0 +1,133 @@
+"""`celery …`, `python x.py` in a process that is forked off one which has imported Celery's command, with the harness.
+
+Hundreds of workers are started; each would import all that for a second of a processor. What is forked runs the
+command's own entry with its own environment, in a session of its own, as after exec. Where a start is the subject, and
+in the soak, it is a whole one. A Python script is run in the same way.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import multiprocessing
+import os
+import runpy
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+
+from tests.rigs import spares
+
+_fork_server = multiprocessing.get_context("forkserver")
+_fork_server.set_forkserver_preload(["tests.rigs.preloaded", __name__])
+
+
+class Forked:
+    """A started process, with what of `subprocess.Popen` the tests use.
+
+    `arguments` are those of `celery`; if the first one ends in .py, those of `python`. `errors`: a file for stderr.
+    `programs`: so many Python programs that it starts itself are forked as well, see `spares`.
+    """
+
+    def __init__(
+        self,
+        arguments: list[str],
+        folder: Path,
+        environment: Mapping[str, str],
+        log: Path,
+        errors: Path | None = None,
+        programs: int = 0,
+    ) -> None:
+        # A daemon, so that it does not outlive the tests' process, nor keep that from its end.
+        self._process = _fork_server.Process(
+            target=_run,
+            args=(arguments, folder, dict(environment), log, errors or log, programs),
+            name="MainProcess",
+            daemon=True,
+        )
+        self._process.start()
+        assert self._process.pid is not None
+        self.pid = self._process.pid
+        while self.poll() is None and not _leads_its_session(self.pid):
+            time.sleep(0.002)
+
+    @property
+    def returncode(self) -> int | None:
+        return self.poll()
+
+    def poll(self) -> int | None:
+        """The exit code, negative for a signal; None while it runs."""
+        return self._process.exitcode
+
+    def wait(self, timeout: float | None = None) -> int:
+        self._process.join(timeout)
+        code = self.poll()
+        if code is None:
+            raise subprocess.TimeoutExpired("celery", timeout or 0.0)
+        return code
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+def celery(
+    arguments: list[str], environment: Mapping[str, str], folder: Path, timeout: float = 120.0, programs: int = 0
+) -> subprocess.CompletedProcess[str]:
+    """The command until it has ended: exit code and output. TimeoutExpired when it takes longer."""
+    with tempfile.TemporaryDirectory() as name:
+        output, errors = Path(name, "output"), Path(name, "errors")
+        process = Forked(arguments, folder, environment, output, errors, programs)
+        try:
+            code = process.wait(timeout)
+        finally:
+            process.kill()
+        return subprocess.CompletedProcess(arguments, code, output.read_text(), errors.read_text())
+
+
+def _leads_its_session(pid: int) -> bool:
+    try:
+        return os.getsid(pid) == pid
+    except ProcessLookupError:
+        return False
+
+
+def _run(
+    arguments: list[str], folder: Path, environment: dict[str, str], log: Path, errors: Path, programs: int
+) -> None:
+    for number, file in ((1, log), (2, errors)):
+        opened = os.open(file, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        os.dup2(opened, number)
+        os.close(opened)
+    os.setsid()
+    gc.freeze()  # a quarter less for a worker's start: the collector leaves alone what was imported before
+    gc.set_threshold(20_000, 20, 20)  # nor does it look often: a worker of the tests lives for seconds
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    if action := environment.get("PYTHONWARNINGS"):
+        warnings.simplefilter(action)  # which Python has read at its start
+    if programs:
+        spares.keep(programs)
+    try:
+        if arguments[0].endswith(".py"):
+            sys.argv, sys.path[:0] = arguments, [str(folder)]
+            runpy.run_path(arguments[0], run_name="__main__")
+        else:
+            from celery.__main__ import main
+
+            sys.argv = ["celery", *arguments]
+            main()
+    finally:
+        atexit._run_exitfuncs()
