@@ -104,7 +104,7 @@ rollout: $(READY) ## Test released code on newer schemas, and this code on older
 
 RACES ?= 2000
 races: $(READY) ## Race duplicate deliveries on both brokers [RACES=5000]
-	RACES=$(RACES) $(BIN)/python -m pytest tests/worker/test_races.py
+	RACES=$(RACES) $(BIN)/python -m pytest --timeout 0 tests/worker/test_races.py
 
 fuzz: $(READY) ## Run the state machine and send 10,000 mutated messages (10 min)
 	$(BIN)/python -m tests.campaigns.state_machine

@@ -47,6 +47,7 @@ from tests.rigs.servers import (
     prometheus_missing,
     rabbitmq_missing,
 )
+from tests.rigs.tempdir import redirect_child_tempdir
 from tests.rigs.workers import ForkedWorker, State, Worker, client
 
 # On a busy machine any example may take long.
@@ -170,10 +171,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """What was imported stays. Without this, the garbage collector goes through all of it, for a tenth of the time.
-
-    And it collects less often: a test has little to throw away.
-    """
+    redirect_child_tempdir()
+    # Rescanning the imported modules would cost the garbage collector a tenth of the run.
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)
     gc.enable()
@@ -183,13 +182,6 @@ def pytest_collection_finish() -> None:
 def pytest_testnodedown(node: Any) -> None:
     """Side by side, the tests are collected by pytest-xdist's workers; the last line is the controller's."""
     node.config.stash[NOT_RUN] = getattr(node, "workeroutput", {}).get("not_run", [])
-
-
-def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
-    """For `.ci/last_failed`: was the run complete?"""
-    cache = getattr(session.config, "cache", None)  # missing with -p no:cacheprovider
-    if not hasattr(session.config, "workerinput") and cache:
-        cache.set("harness/exit_status", int(exitstatus))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

@@ -65,6 +65,8 @@ def test_pytest_django(real_database, redis_url, variant):
         "-p",
         "pytest_job_harness",
         "-p",
+        "pytest_timeout",
+        "-p",
         "no:cacheprovider",
     ]
     if variant == "psycopg2":

@@ -32,6 +32,7 @@ from harness.dev.valkey import Valkey
 from harness.store.migrations import upgrade
 from tests.rigs import pgbouncer
 from tests.rigs.rabbitmq import HOW_TO_GET, RabbitMQ, find_server
+from tests.rigs.tempdir import redirect_child_tempdir
 
 __all__ = ["Databases", "Postgres", "RabbitMQ", "Servers", "Service", "Valkey", "run_sql"]
 
@@ -226,6 +227,7 @@ class Servers:
     """What one test session has started. `together`: a folder that it has in common with those side by side."""
 
     def __init__(self, together: Path | None = None) -> None:
+        redirect_child_tempdir()
         self._folder, self._lock = make_folder()
         self._running: list[Service] = []
         self._shared: dict[str, Service] = {}

@@ -169,9 +169,9 @@ def make(seed: int, count: int, amqp: bool) -> list[Item]:
     return [item(seed, number, amqp) for number in range(count)]
 
 
-def save(items: Sequence[Item], why: str) -> Path:
+def save(items: Sequence[Item], why: str, folder: Path | None = None) -> Path:
     """Write messages to a file that `--replay` reads."""
-    with tempfile.NamedTemporaryFile("w", prefix="fuzz-", suffix=".json", delete=False) as file:
+    with tempfile.NamedTemporaryFile("w", prefix="fuzz-", suffix=".json", dir=folder, delete=False) as file:
         json.dump({"why": why[:5000], "items": [base64.b64encode(pickle.dumps(one)).decode() for one in items]}, file)
     return Path(file.name)
 

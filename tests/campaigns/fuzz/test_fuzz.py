@@ -59,5 +59,5 @@ def test_the_same_seed_makes_the_same_messages(tmp_path: Path) -> None:
     for amqp in (True, False):
         first, second = run.make(7, 60, amqp), run.make(7, 60, amqp)
         assert repr(first) == repr(second)
-        assert repr(run.load(run.save(first, "why"))) == repr(first)
+        assert repr(run.load(run.save(first, "why", tmp_path))) == repr(first)
         assert repr(run.make(8, 60, amqp)) != repr(first)

@@ -28,6 +28,7 @@ TEST_TOOLS = (
     "playwright",
     "psutil",
     "psycopg[binary,pool]",
+    "pytest-timeout",
     "rich",
 )
 SHORT = (
