@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -33,6 +33,7 @@ from harness.core.message import Message, view_of
 from harness.store.audit import Action, AuditLog
 from harness.store.fence import Key
 from harness.store.inbox import Arrival, loads, message_of, seconds
+from harness.store.search import error_contains, search_errors
 from harness.store.tables import EVERY_ROW, Tenants
 
 
@@ -145,7 +146,7 @@ class Argument:
 class Filter:
     """A selection of dead letters. Every given field must match.
 
-    `older` and `newer` are ages in seconds. `error` is a substring of the error's type or message. `newest` is the
+    `older` and `newer` are ages in seconds. `error` is a substring of "error type: message". `newest` is the
     highest ID to include, and `tenants` the caller's scope.
     """
 
@@ -174,11 +175,11 @@ class Filter:
     any_argument: tuple[tuple[str, ...], str] | None = None
 
     def terms(self, table: Table, service: str) -> tuple[ColumnElement[bool], ...]:
-        """The WHERE of this filter, for the dead letters of `service`."""
+        """Build the SQL conditions for a service's dead letters."""
         t = table.c
         terms: list[ColumnElement[bool]] = [t.service == service, *self.tenants.terms(t.tenant)]
         if self.ids:
-            terms.append(t.id.in_(self.ids))
+            terms.append(t.id == any_(literal([*self.ids], ARRAY(BigInteger))))
         for name in ("status", "task", "consumer", "queue", "job_id", "correlation_id", "fingerprint", "tenant"):
             value = getattr(self, name)
             if value is not None:
@@ -191,10 +192,10 @@ class Filter:
             terms.append(t.created_at < func.now() - seconds(self.older))
         if self.newer is not None:
             terms.append(t.created_at > func.now() - seconds(self.newer))
-        if self.unresolved or self.status == "pending_review":  # the planner does not know that these have no such time
+        if self.unresolved or self.status == "pending_review":  # lets the planner use the partial index
             terms.append(t.resolved_at.is_(None))
         if self.error:
-            terms.append(or_(*(_contains(column, self.error) for column in (t.error_message, t.error_type))))
+            terms.append(error_contains(table, self.error))
         if self.id_prefix:
             terms.append(_has_prefix(table, service, self.tenants, self.id_prefix))
         if self.any_argument:
@@ -211,16 +212,6 @@ class Filter:
 
 def _escape_like(words: str) -> str:
     return re.sub(r"[\\%_]", r"\\\g<0>", words)
-
-
-def _contains(column: ColumnElement[str], words: str) -> ColumnElement[bool]:
-    """Match a substring in any case. ASCII needs no locale, whose case folding would dominate a scan."""
-    if words.isascii():
-        # Cheap tests first: the length, and the longest run of digits, which has no case.
-        terms = [func.octet_length(column) >= len(words)]
-        terms += [column.like(f"%{digits}%") for digits in sorted(re.findall("[0-9]+", words), key=len)[-1:]]
-        return and_(*terms, func.lower(column.collate("C")).like(f"%{_escape_like(words.lower())}%"))
-    return column.icontains(words, autoescape=True)
 
 
 def _has_prefix(table: Table, service: str, tenants: Tenants, prefix: str) -> ColumnElement[bool]:
@@ -246,7 +237,7 @@ def _has_value(table: Table, service: str, names: Sequence[str], words: str) -> 
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """Where a job goes whose task or queue is gone. None: where it was. `consumer`: that of the task."""
+    """The new task, its consumer and the new queue of a replayed job. None keeps the original."""
 
     task: str | None = None
     consumer: str | None = None
@@ -349,7 +340,7 @@ class DeadLetters:
         session.execute(update(t).where(t.c.id == letter_id).values(surfaced=why, updated_at=func.now()))
 
     def note(self, session: Session, key: Key, event: str, **more: str) -> int | None:
-        """Add an event to the history of a job's open dead letter. Returns the id, None where it has none."""
+        """Add an event to the history of a job's open dead letter. Return its ID, or None if there is none."""
         t = self.table
         noted = update(t).where(*self._open(key)).values(lineage=self._lineage(event, **more))
         return session.execute(noted.returning(t.c.id)).scalar()
@@ -408,13 +399,13 @@ class DeadLetters:
     ) -> None:
         """Write the audit rows for an action on several dead letters. Call it before changing them."""
         t = self.table.c
-        told = (
+        values = (
             literal(actor),
             literal(str(action)),
             literal(reason, Text),
             func.jsonb_build_object("replays", t.replays),
         )
-        rows = select(t.service, t.id, t.consumer, t.job_id, *told).where(self._one_of(letter_ids)).order_by(t.id)
+        rows = select(t.service, t.id, t.consumer, t.job_id, *values).where(self._one_of(letter_ids)).order_by(t.id)
         names = ["service", "letter_id", "consumer", "job_id", "actor", "action", "reason", "details"]
         session.execute(insert(self.audit.table).from_select(names, rows))
 
@@ -443,7 +434,7 @@ class DeadLetters:
         return int(row.id)
 
     def get(self, session: Session, service: str, letter_id: int, *, lock: bool = False) -> DeadLetter | None:
-        """One dead letter of a service; `lock` holds it until this transaction ends."""
+        """Return one dead letter. `lock` locks its row until the transaction ends."""
         t = self.table
         query = select(t).where(t.c.id == letter_id, t.c.service == service)
         row = session.execute(query.with_for_update() if lock else query).first()
@@ -468,7 +459,7 @@ class DeadLetters:
     def find(
         self, session: Session, service: str, which: Filter, *, limit: int | None = 50, before: int | None = None
     ) -> list[DeadLetter]:
-        """The dead letters that match, newest first; with `before`, those that are older than that one."""
+        """Return matching dead letters, newest first. `before` is an ID cursor."""
         t = self.table
         query = select(t).where(*which.terms(t, service)).order_by(t.c.id.desc()).limit(limit)
         return [self._letter(row) for row in session.execute(query if before is None else query.where(t.c.id < before))]
@@ -484,7 +475,7 @@ class DeadLetters:
         after: int | None = None,
     ) -> list[Summary]:
         """Return a page of matching summaries, newest first. `before` and `after` are ID cursors."""
-        t = self.table
+        t, which = self.table, self._resolve_search(session, service, which, limit, before, after)
         plain = [t.c[name] for name in Summary.__dataclass_fields__ if name not in ("arguments", "died_at")]
         again: Any = literal_column(
             f"(SELECT max((e ->> 'at')::timestamptz) FROM jsonb_array_elements({t.fullname}.lineage) e "
@@ -504,22 +495,43 @@ class DeadLetters:
 
     def newest(self, session: Session, service: str, which: Filter, limit: int) -> list[int]:
         """Return the IDs of matching dead letters, newest first."""
-        t = self.table
+        t, which = self.table, self._resolve_search(session, service, which, limit)
         # Ordering by time is equivalent to ordering by ID, and lets the index scan stop at the filter's bound.
         by_time = [t.c.created_at.desc()] if which.newer or which.since else []
         query = select(t.c.id).where(*which.terms(t, service)).order_by(*by_time, t.c.id.desc()).limit(limit)
         return sorted(session.execute(query).scalars(), reverse=True)
 
     def ids(self, session: Session, service: str, which: Filter) -> list[int]:
-        """The ids of the dead letters that match, oldest first."""
+        """Return the IDs of matching dead letters, oldest first."""
         t = self.table
         return [*session.execute(select(t.c.id).where(*which.terms(self.table, service)).order_by(t.c.id)).scalars()]
 
     def chosen(self, session: Session, service: str, which: Filter, limit: int) -> list[tuple[int, int]]:
         """Return the ID and replay count of each matching dead letter, oldest first."""
-        t = self.table
+        t, which = self.table, self._resolve_search(session, service, which, limit, after=0)
         query = select(t.c.id, t.c.replays).where(*which.terms(t, service)).order_by(t.c.id).limit(limit)
         return [(row.id, row.replays) for row in session.execute(query)]
+
+    def _resolve_search(
+        self,
+        session: Session,
+        service: str,
+        which: Filter,
+        limit: int | None,
+        before: int | None = None,
+        after: int | None = None,
+    ) -> Filter:
+        """Replace a text search with the IDs of its first matches, unless another index narrows the filter."""
+        if not which.error or limit is None or which.ids or which.arguments or which.id_prefix or which.any_argument:
+            return which
+        rest = replace(which, error=None)
+
+        def terms(rows: Any) -> list[ColumnElement[bool]]:
+            older = [] if before is None else [rows.c.id < before]
+            return [*rest.terms(rows, service), *older, rows.c.id > (after or 0)]
+
+        ids = search_errors(session, self.table, terms, which.error, limit, oldest_first=after is not None)
+        return Filter(ids=tuple(ids) or (0,))  # no row has the ID 0
 
     def error_groups(
         self, session: Session, service: str, ids: Sequence[int], tenants: Tenants, limit: int
@@ -548,7 +560,7 @@ class DeadLetters:
     def pending_ids(
         self, session: Session, service: str, task: str, consumer: str, reason: Reason | None = None
     ) -> list[int]:
-        """The dead letters of a task that the replay sweep has to decide on, oldest first."""
+        """Return the IDs of a task's candidates for the replay sweep, oldest first."""
         t = self.table
         query = select(t.c.id).where(
             t.c.service == service,
@@ -599,7 +611,7 @@ class DeadLetters:
         session.execute(update(t).where(t.c.id == free.scalar_subquery()).values(alerted_at=func.clock_timestamp()))
 
     def prune(self, session: Session, service: str, tenant: str | None, ttl: timedelta, limit: int) -> int:
-        """Delete up to `limit` dead letters of a tenant that were closed longer ago than `ttl`; returns how many."""
+        """Delete up to `limit` dead letters of a tenant that were closed longer ago than `ttl`. Return the count."""
         t = self.table
         old = (
             select(t.c.id)
@@ -612,7 +624,7 @@ class DeadLetters:
         return len(session.execute(delete(t).where(t.c.id.in_(select(old.c.id))).returning(t.c.id)).all())
 
     def prunable_tenants(self, session: Session, service: str, ttl: timedelta) -> list[str | None]:
-        """The tenants that have dead letters which `prune` would delete."""
+        """Return the tenants that have dead letters which `prune` would delete."""
         t = self.table
         return [*session.execute(select(t.c.tenant).where(*self._prunable(service, ttl)).distinct()).scalars()]
 
@@ -639,7 +651,7 @@ class DeadLetters:
         }
 
     def _lineage(self, event: str, **facts: Any) -> ColumnElement[Any]:
-        """The dead letter's history, with one more event."""
+        """Build the expression that appends an event to the lineage."""
         pairs = [part for pair in facts.items() for part in pair]
         return self.table.c.lineage.op("||")(func.jsonb_build_object("event", event, "at", func.now(), *pairs))
 

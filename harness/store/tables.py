@@ -301,6 +301,9 @@ def dead_letters(metadata: MetaData) -> Table:
         postgresql_ops={"payload": "jsonb_path_ops"},
     )
     Index("dead_letters_prefix_idx", table.c.service, table.c.job_id, postgresql_ops={"job_id": "text_pattern_ops"})
+    keys = text(f"\"{metadata.schema}\".trigram_keys(id, error_type || ': ' || error_message)")
+    options = {"gin_pending_list_limit": 128}
+    table.append_constraint(Index("dead_letters_search_idx", keys, postgresql_using="gin", postgresql_with=options))
     Index("dead_letters_error_idx", table.c.service, table.c.fingerprint, table.c.id)
     Index("dead_letters_correlation_idx", table.c.service, table.c.correlation_id)
     Index("dead_letters_tenant_idx", table.c.service, table.c.tenant, table.c.status, table.c.id)

@@ -68,6 +68,8 @@ def test_models_and_migrations_are_the_same(empty: Place) -> None:
     upgrade(empty.url, "migrated")
     with empty.database.engine.begin() as connection:
         connection.exec_driver_sql("CREATE SCHEMA modelled")
+        indexed = connection.scalar(text("SELECT pg_get_functiondef('migrated.trigram_keys'::regproc)"))
+        connection.exec_driver_sql(indexed.replace("migrated.", "modelled."))
         tables_of("modelled").metadata.create_all(connection)
     migrated, modelled = (catalog(empty.database.engine, schema) for schema in ("migrated", "modelled"))
     for name in CATALOG:

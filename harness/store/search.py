@@ -1,0 +1,81 @@
+"""Substring search in the errors of dead letters (revision 0026).
+
+The index holds trigrams, like `pg_trgm`, but needs no extension and prefixes each with the row's block of IDs. A search
+reads block after block and stops when its page is full, so it is fast whether ten rows match or a million. A plain
+trigram index would fetch every match before it could sort them.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from sqlalchemy import ColumnElement, Table, func, literal_column, select, true
+from sqlalchemy.orm import Session
+
+#: IDs per block, as in the SQL function `trigram_keys`.
+BLOCK = 1 << 14
+#: Rows that are scanned before the index is used. This answers searches for a frequent error or in a narrow filter.
+SCANNED = 2000
+
+#: Builds the other conditions of a search, for the table or a subquery of it.
+Terms = Callable[[Any], Sequence[ColumnElement[bool]]]
+
+
+def error_text(rows: Any) -> ColumnElement[str]:
+    """Return the indexed expression: the error as a traceback prints it."""
+    text: ColumnElement[str] = rows.c.error_type + literal_column("': '") + rows.c.error_message
+    return text
+
+
+def error_contains(rows: Any, words: str) -> ColumnElement[bool]:
+    """Match a substring of the error, ignoring case."""
+    return func.strpos(func.lower(error_text(rows)), func.lower(words)) > 0
+
+
+def search_errors(
+    session: Session, table: Table, terms: Terms, words: str, limit: int, *, oldest_first: bool
+) -> list[int]:
+    """Return the first `limit` IDs of the rows that match `terms` and contain `words` in their error."""
+    t = table.c
+    order = t.id if oldest_first else t.id.desc()
+    if len(words.lower().encode()) < 3 or not _has_index(session, table):
+        query = select(t.id).where(*terms(table), error_contains(table, words))
+        return [*session.scalars(query.order_by(order).limit(limit))]
+    head = select(t.id, t.error_type, t.error_message).where(*terms(table)).order_by(order).limit(SCANNED).subquery()
+    last_id = (func.max if oldest_first else func.min)(head.c.id)
+    matches = func.array_agg(head.c.id).filter(error_contains(head, words))
+    scanned, last, ids = session.execute(select(func.count(), last_id, matches)).one()
+    found: list[int] = ids or []
+    if scanned == SCANNED and len(found) < limit:
+        found += _search_index(session, table, terms, words, limit - len(found), last, oldest_first)
+    return sorted(found, reverse=not oldest_first)[:limit]
+
+
+def _has_index(session: Session, table: Table) -> bool:
+    return session.scalar(select(func.to_regclass(f'"{table.schema}".dead_letters_search_idx'))) is not None
+
+
+def _search_index(
+    session: Session, table: Table, terms: Terms, words: str, limit: int, start: int, oldest_first: bool
+) -> Sequence[int]:
+    """Continue a search past the ID `start`."""
+    # One ID from each block that has rows. PostgreSQL evaluates this lazily and in order.
+    blocks = select(literal_column(f"{start:d}::bigint").label("id")).cte("blocks", recursive=True)
+    other, first = table.alias().c.id, blocks.c.id.op("&")(-BLOCK).self_group()
+    if oldest_first:
+        following = select(func.min(other)).where(other >= first + BLOCK)
+    else:
+        following = select(func.max(other)).where(other < first)
+    blocks = blocks.union_all(select(following.correlate(blocks).scalar_subquery()).where(blocks.c.id.is_not(None)))
+    keys = getattr(func, str(table.schema)).trigram_keys
+    indexed = keys(table.c.id, error_text(table)).op("@>")(keys(blocks.c.id, words))
+    # OFFSET 0 hides the other conditions from the planner, which could otherwise scan another index once per block.
+    rows = select(table).where(indexed).correlate(blocks).offset(literal_column("0")).lateral()
+    matches = (
+        select(rows.c.id)
+        .where(*terms(rows), error_contains(rows, words))
+        .where(rows.c.id > start if oldest_first else rows.c.id < start)
+        .order_by(rows.c.id if oldest_first else rows.c.id.desc())
+        .limit(limit)
+        .lateral()
+    )
+    return session.scalars(select(matches.c.id).select_from(blocks.join(matches, true())).limit(limit)).all()
