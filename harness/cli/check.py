@@ -20,7 +20,7 @@ _CODES = (
     "Exit codes: 0 no promise is broken; 1 one is, a server cannot be reached, or a check itself failed; 2 wrong usage."
 )
 #: A command ends at a backquote or a line end. Its spaces are protected from wrapping.
-_COMMAND, _GLUE = re.compile(r"celery -A [^`\n]+"), "\x00"
+_COMMAND, _GLUE = re.compile(r"(?:celery -A|python (?:-m )?\S+ harness) [^`\n]+"), "\x00"
 _COLOURS = {Verdict.broken: "red", Verdict.warning: "yellow", Verdict.unknown: "magenta"}
 #: Summary labels, in display order.
 _COUNTED = {

@@ -13,7 +13,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError
 
 from harness.admin.errors import AuditUnavailable
 from harness.app import Harness
-from harness.cli.terminal import COMMAND, EXIT_CODES, line, refuse, where
+from harness.cli.terminal import ARGUMENTS, COMMAND, EXIT_CODES, line, refuse, where
 from harness.core.errors import HarnessError
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, is_unavailable, sqlstate
@@ -59,6 +59,7 @@ class Guarded(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         from harness.cli.deprecated import translate
 
+        ctx.meta[ARGUMENTS] = [*args]
         name, command, args = super().resolve_command(ctx, args)
         return (name, None, args) if command is None else (name, *translate(command, args))
 

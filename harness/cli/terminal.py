@@ -17,7 +17,7 @@ from harness.admin.service import Admin
 from harness.app import Harness
 from harness.core.durations import parse_duration, parse_time
 from harness.core.quoting import escape, quote
-from harness.core.text import masked, with_app
+from harness.core.text import LAUNCHER, masked, with_app
 from harness.db.urls import parse_url
 from harness.deprecated.names import with_old_json_keys
 
@@ -25,8 +25,8 @@ from harness.deprecated.names import with_old_json_keys
 OK, REFUSED, USAGE, NOTHING, PARTLY = 0, 1, 2, 3, 4
 EXIT_CODES = "Exit codes: 0 done; 1 error or refused; 2 wrong usage; 3 nothing matched; 4 some of it failed."
 
-#: Context key of the command name.
-COMMAND = "harness.command"
+#: Context keys of the command's name, and of the words that follow `harness`.
+COMMAND, ARGUMENTS = "harness.command", "harness.arguments"
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 #: Indentation of an entry's detail lines.
 INDENT = "    "
@@ -64,6 +64,9 @@ def where(harness: Harness) -> str:
 
 def again(*more: object) -> str:
     """Return the current command line with additional options."""
+    if launcher := LAUNCHER.get():
+        args = click.get_current_context().meta[ARGUMENTS]
+        return " ".join([launcher[1], "harness", *map(quote, [*args, *map(str, more)])])
     return " ".join(map(quote, ["celery", *sys.argv[1:], *map(str, more)]))
 
 

@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 import uuid
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
@@ -91,15 +92,21 @@ def masked(text: str) -> str:
 # -- commands in texts -------------------------------------------------------------------------------------------------
 
 _APP = re.compile(r"-A yourapp(?![\w.:])")
+#: Set by another front end to the app's name and the command that replaces `celery -A app`.
+LAUNCHER: ContextVar[tuple[str, str] | None] = ContextVar("launcher", default=None)
 
 
 def with_app(text: str) -> str:
     """Replace `-A yourapp` with this process's app, so that commands in messages can be pasted into a shell."""
+    if launcher := LAUNCHER.get():
+        text = text.replace("celery -A yourapp harness", f"{launcher[1]} harness")
     return _APP.sub(lambda _: f"-A {_app_name()}", text) if "yourapp" in text else text
 
 
 def _app_name() -> str:
     """Return the `-A` argument of this process or of its worker."""
+    if launcher := LAUNCHER.get():
+        return launcher[0]
     for word, after in pairwise([*sys.argv[1:], ""]):
         if word in ("-A", "--app"):
             return after

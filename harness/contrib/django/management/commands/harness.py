@@ -11,6 +11,18 @@ from django.core.management import BaseCommand, CommandError
 
 from harness.contrib.django.project import get_app_name
 from harness.core.errors import ConfigError
+from harness.core.quoting import quote
+from harness.core.text import LAUNCHER
+
+
+def _run(args: list[str], launcher: str, **options: Any) -> Any:
+    """Run a command, whose suggestions then start with `launcher` instead of `celery -A project`."""
+    app = get_app_name()
+    token = LAUNCHER.set((app, launcher))
+    try:
+        return celery.main(["-A", app, "harness", *args], "manage.py", **options)
+    finally:
+        LAUNCHER.reset(token)
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -25,18 +37,21 @@ class Command(BaseCommand):  # type: ignore[misc]
         applied = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
         applied.add_argument("--settings")
         applied.add_argument("--pythonpath")
+        given, args = applied.parse_known_args(argv[2:])
+        # A suggested command must reach the same project and settings.
+        variables = {"DJANGO_SETTINGS_MODULE": given.settings, "PYTHONPATH": given.pythonpath}
+        prefix = "".join(f"{name}={quote(value)} " for name, value in variables.items() if value)
+        program = "-m django" if argv[0].endswith("__main__.py") else quote(argv[0])
         try:
-            # Commands build the follow-up commands that they suggest from sys.argv.
-            sys.argv[1:] = ["-A", get_app_name(), "harness", *applied.parse_known_args(argv[2:])[1]]
+            _run(args, f"{prefix}python {program}", auto_envvar_prefix="CELERY")
         except ConfigError as error:
             sys.exit(f"Error: {error}")
-        celery.main(prog_name="manage.py", auto_envvar_prefix="CELERY")
 
     def handle(self, *args: str, **options: Any) -> None:
         """Run a command for `call_command`. Raises CommandError if it fails."""
         try:
             with redirect_stdout(options.get("stdout", sys.stdout)), redirect_stderr(options.get("stderr", sys.stderr)):
-                code = celery.main(["-A", get_app_name(), "harness", *args], "manage.py", standalone_mode=False)
+                code = _run([*args], "python manage.py", standalone_mode=False)
         except click.ClickException as error:
             raise CommandError(error.format_message(), returncode=error.exit_code) from error
         except SystemExit as exited:
