@@ -168,6 +168,20 @@ def masked_values(original: Any, masked: Any) -> Iterator[str]:
         yield str(original)
 
 
+def _mask_abbreviated(text: str, secret: str) -> str:
+    """Mask the start of `secret` before an ellipsis and its end after one, as in pydantic's and reprlib's output."""
+    parts = re.split(r"(\.\.\.|…)", text)
+    for index in range(1, len(parts), 2):
+        before, after = parts[index - 1], parts[index + 1]
+        sizes = range(min(len(secret), len(before)), 3, -1) if secret[:4] in before else ()
+        if size := next((size for size in sizes if before.endswith(secret[:size])), 0):
+            parts[index - 1] = before[:-size] + MASK
+        sizes = range(min(len(secret), len(after)), 3, -1) if secret[-4:] in after else ()
+        if size := next((size for size in sizes if after.startswith(secret[-size:])), 0):
+            parts[index + 1] = MASK + after[size:]
+    return "".join(parts)
+
+
 def build_scrubber(secrets: Iterable[str]) -> Callable[[Any], Any]:
     """Return a function that masks these secrets wherever a string, or a structure of strings, quotes them."""
     forms = sorted({form for secret in secrets if len(secret) > 2 for form in _spellings(secret)}, key=len)
@@ -179,7 +193,7 @@ def build_scrubber(secrets: Iterable[str]) -> Callable[[Any], Any]:
             return [scrub(item) for item in value]
         for form in reversed(forms) if isinstance(value, str) else ():
             if len(form) >= 8:
-                value = value.replace(form, MASK)
+                value = _mask_abbreviated(value.replace(form, MASK), form)
             elif form in value:
                 value = re.sub(rf"(?<!\w){re.escape(form)}(?!\w)", MASK, value)
         return value
