@@ -11,7 +11,7 @@ from harness.admin.replay import WAIT_MS, lock_fence
 from harness.core.errors import JobBusy, NotWaiting
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, Events
-from harness.core.quoting import quote_positional
+from harness.core.quoting import escape, quote_positional
 from harness.db.database import Database
 from harness.db.errors import is_lock_timeout
 from harness.delivery.context import Context, Failed
@@ -39,21 +39,20 @@ def cancel(
     `then` adds writes to the transaction. Raises NotWaiting if the job has finished or is making an external call,
     JobBusy if it is running, or DatabaseUnavailable. An error changes nothing.
     """
-
     look = f"celery -A yourapp harness job {quote_positional(row.job_id)}"
 
     def take(session: Session) -> InboxRow:
         store.fence.bound_waits(session, WAIT_MS)
         state = lock_fence(session, store, row.key, WAIT_MS)
         if state is FenceState.CLAIMED:
-            raise NotWaiting(f"Job {row.job_id} is making an external call and cannot be cancelled.")
+            raise NotWaiting(f"Job {escape(row.job_id)} is making an external call and cannot be cancelled.")
         known = None if state is FenceState.DONE else store.inbox.find(session, row.key)
         held = known and store.inbox.lock(session, row.key, known.generation)
         if held is None:
-            raise NotWaiting(f"Job {row.job_id} does not wait any more. See: {look}")
+            raise NotWaiting(f"Job {escape(row.job_id)} does not wait any more. See: {look}")
         if held.letter_id is None and store.dead_letters.open_of(session, row.key) is not None:
             # This row has different arguments, but the open dead letter would keep the first message.
-            raise NotWaiting(f"Job {row.job_id} is dead already. To see it: {look}")
+            raise NotWaiting(f"Job {escape(row.job_id)} is dead already. To see it: {look}")
         store.audit.write(
             session,
             service=row.service,
@@ -75,7 +74,7 @@ def cancel(
     except DBAPIError as error:
         if not is_lock_timeout(error):
             raise
-        raise JobBusy(f"Job {row.job_id} is running: its rows were locked for {WAIT_MS / 1000:g} s.") from error
+        raise JobBusy(f"Job {escape(row.job_id)} is running: its rows were locked for {WAIT_MS / 1000:g} s.") from error
     assert isinstance(ended, Dead), "`take` has the fence and the row"
     report(database, store, events, event_of(row.arrival, ended))
     if row.position is not None and row.ordering_key is not None:

@@ -19,9 +19,9 @@ from kombu.utils import json as kombu_json
 from sqlalchemy.orm import Session
 
 from harness.admin.masking import Masker, without_values
-from harness.admin.replay import WAIT_MS, check_reason, lock_dead_letter
+from harness.admin.replay import WAIT_MS, check_reason, check_unchanged, lock_dead_letter, mark_discarded, wake_key
 from harness.brokers.messages import SENT_AT, payload_of
-from harness.core.errors import DeadLetterChanged, Refused
+from harness.core.errors import Refused
 from harness.core.message import Message, digest, job_key, jsonable, view_of
 from harness.core.outcome import Discarded
 from harness.core.reasons import ADVICE, NOT_TO_EDIT
@@ -31,7 +31,6 @@ from harness.delivery.types import JobSpec
 from harness.runtime import Runtime
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter
-from harness.store.fence import FenceState
 from harness.store.inbox import Arrival
 
 #: Headers that are not copied to the new message.
@@ -128,14 +127,10 @@ def edit(
         letter, session = locked.letter, locked.session
         if locked.done:
             raise NotToEdit(f"The job of dead letter {letter_id} has succeeded meanwhile. A replay only closes it.")
-        if seen is not None and (letter.replays, letter.status) != (seen, "pending_review"):
-            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by another operator.")
+        check_unchanged(letter, seen)
         shown = build_form(harness, letter).values
         arrival = _changed(harness, letter, arguments, shown)
-        store.fence.set_state(session, letter.key, FenceState.DEAD, store.remember(letter.task))
-        store.dead_letters.discard(
-            session, [letter_id], actor=actor, reason=f"goes on as job {arrival.job_id}: {reason}"
-        )
+        mark_discarded(store, locked, actor, f"replaced by job {arrival.job_id}: {reason}")
         if letter.sequence is not None:
             sequence = store.order.sequence_of(session, letter_id)
             arrival = replace(arrival, sequence=letter.sequence if sequence is None else sequence)
@@ -151,8 +146,7 @@ def edit(
         store.dead_letters.acted(session, letter, actor, Action.edited, reason, **contents)
         if then is not None:
             then(session, arrival.job_id)
-    if letter.ordering_key is not None and letter.sequence is not None:
-        store.wake.next_of(harness.database, service, letter.ordering_key)
+    wake_key(harness.database, store, letter)
     harness.events.emit(Discarded(letter_id, actor, service))
     return arrival.job_id
 

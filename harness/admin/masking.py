@@ -125,6 +125,11 @@ def mask_inbox_row(harness: Runtime, row: InboxRow) -> InboxRow:
     return replace(row, message=masker.message(row.message), failures=[masker.failure(each) for each in row.failures])
 
 
+def without_payload(letter: DeadLetter) -> DeadLetter:
+    """Return a copy without arguments or message content, which can be listed without an audit entry."""
+    return replace(letter, payload=None, message=replace(letter.message, body=b"", headers={}, properties={}))
+
+
 def without_values(view: Any) -> Any:
     """Return the shape of a call: its argument names, with every value masked."""
     if not _is_call(view):

@@ -414,12 +414,6 @@ class Reader(Scope):
             rows = scope._scan(session, fetch, scope._with_visible_letter, limit)
         return [_audit_entry(row, scope.may(Permission.view_payload, row.get("tenant"))) for row in rows]
 
-    def audit_download(self, key: str, ids: Sequence[int | str], *, reveal: bool = False) -> None:
-        """Authorise and record a read of content that is stored elsewhere: retained messages or attachments."""
-        self.need(Permission.audit, Permission.view_payload, Permission.platform)
-        with self.begin() as session:
-            self._audit_list(session, key, ((None, each) for each in ids), reveal=reveal)
-
     def alerts(self) -> tuple[dict[str, datetime], list[tuple[str, int, str]]]:
         """Return open alerts by subject, and each channel's undelivered count and last error.
 

@@ -108,3 +108,10 @@ class ErrorGroup:
     error_type: str
     message: str | None
     count: int
+
+
+def to_public_entry(row: dict[str, Any], *extra: str) -> dict[str, Any]:
+    """Return an audit entry with the field names of the API and CLI, and the `extra` columns."""
+    names = {"audit_id": "id", "at": "at", "action": "action", "actor": "actor", "dead_letter_id": "letter_id"}
+    names |= {"consumer": "consumer", "job_id": "job_id", "note": "reason", "details": "details"}
+    return {name: row[column] for name, column in names.items()} | {column: row.get(column) for column in extra}

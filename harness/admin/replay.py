@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -98,26 +98,46 @@ def replay(
         Refused: It was replayed since `seen`, or cannot be replayed. Nothing was changed.
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
-    with lock_dead_letter("replay", database, store, service, letter_id, wait_ms) as locked:
-        if locked.done:
-            _resolve(store, locked, actor, reason)
-        elif _has_changed(locked.letter, seen):
-            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by another operator.")
-        elif locked.letter.has_no_message:
+
+    def requeue(locked: Locked) -> Result:
+        if locked.letter.has_no_message:
             raise NoMessage(
-                f"Dead letter {letter_id} is a next step of which no message could be made: nothing can be replayed. "
-                "Send the step by hand as a new task, then discard the dead letter. Its arguments: celery -A yourapp "
+                f"Dead letter {letter_id} is a callback that could not be serialised, so it cannot be replayed. Send "
+                "it manually as a new task, then discard the dead letter. Its arguments: celery -A yourapp "
                 f"harness dead-letters show {letter_id}"
             )
+        _requeue(store, locked, actor, reason, to or Destination())
+        return Result.replayed
+
+    lock = lock_dead_letter("replay", database, store, service, letter_id, wait_ms)
+    return _apply(requeue, lock, database, store, events, actor, reason, seen, then)
+
+
+def _apply(
+    change: Callable[[Locked], Result],
+    lock: AbstractContextManager[Locked],
+    database: Database,
+    store: Store,
+    events: Events,
+    actor: str,
+    reason: str | None,
+    seen: int | None,
+    then: Then | None,
+) -> Result:
+    """Commit a replay or discard and announce it. A job that has already succeeded is resolved instead."""
+    with lock as locked:
+        letter, result = locked.letter, Result.resolved
+        if locked.done:
+            store.dead_letters.resolve(locked.session, letter.key, actor, reason)
         else:
-            _requeue(store, locked, actor, reason, to or Destination())
+            check_unchanged(letter, seen)
+            result = change(locked)
         if then is not None:
-            then(locked.session, Result.resolved if locked.done else Result.replayed)
-    _wake_key(database, store, locked.letter)
-    if locked.done:
-        return Result.resolved
-    events.emit(Replayed(letter_id, actor, service))
-    return Result.replayed
+            then(locked.session, result)
+    wake_key(database, store, letter)
+    if result is not Result.resolved:
+        events.emit((Replayed if result is Result.replayed else Discarded)(letter.id, actor, letter.service))
+    return result
 
 
 def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: Destination) -> None:
@@ -154,10 +174,9 @@ def _redirected(arrival: Arrival, to: Destination) -> tuple[Arrival, dict[str, A
 def _move_fence(session: Session, store: Store, letter: DeadLetter, key: Key) -> None:
     """Move the job to another consumer's fence. Raises IdTaken if that consumer has used the ID."""
     known = store.fence.look(session, key, lock=True)
-    if known is not None or store.inbox.find(session, key) or store.dead_letters.open_of(session, key):
-        raise IdTaken(f"{key.consumer} has had a job {key.job_id} of its own. Nothing was done.")
-    if not store.fence.take(session, key, FenceState.WAITING, relayed=False):
-        raise IdTaken(f"{key.consumer} has just got a job {key.job_id} of its own. Nothing was done.")
+    is_used = known is not None or store.inbox.find(session, key) or store.dead_letters.open_of(session, key)
+    if is_used or not store.fence.take(session, key, FenceState.WAITING, relayed=False):
+        raise IdTaken(f"{key.consumer} has already used the job ID {key.job_id!r}. Nothing was done.")
     store.fence.forget(session, letter.key)
 
 
@@ -179,28 +198,27 @@ def discard(
     Arguments and errors are as for `replay`. Raises ReasonMissing for an empty `reason`.
     """
     reason = check_reason(reason)
-    with lock_dead_letter("discard", database, store, service, letter_id, wait_ms) as locked:
-        if locked.done:
-            _resolve(store, locked, actor, reason)
-        elif _has_changed(locked.letter, seen):
-            raise DeadLetterChanged(f"Dead letter {letter_id} has been replayed by another operator, and failed again.")
-        else:
-            # Restart the retention period. The process that wrote the fence may not have known `remember=`.
-            remember = store.remember(locked.letter.task)
-            store.fence.set_state(locked.session, locked.letter.key, FenceState.DEAD, remember)
-            store.dead_letters.discard(locked.session, [letter_id], actor=actor, reason=reason)
-            store.dead_letters.acted(locked.session, locked.letter, actor, Action.discarded, reason)
-        if then is not None:
-            then(locked.session, Result.resolved if locked.done else Result.discarded)
-    _wake_key(database, store, locked.letter)
-    if locked.done:
-        return Result.resolved
-    events.emit(Discarded(letter_id, actor, service))
-    return Result.discarded
+
+    def close(locked: Locked) -> Result:
+        mark_discarded(store, locked, actor, reason)
+        store.dead_letters.acted(locked.session, locked.letter, actor, Action.discarded, reason)
+        return Result.discarded
+
+    lock = lock_dead_letter("discard", database, store, service, letter_id, wait_ms)
+    return _apply(close, lock, database, store, events, actor, reason, seen, then)
 
 
-def _has_changed(letter: DeadLetter, seen: int | None) -> bool:
-    return seen is not None and (letter.replays, letter.status) != (seen, "pending_review")
+def mark_discarded(store: Store, locked: Locked, actor: str, reason: str) -> None:
+    """Close a locked dead letter. The caller writes the audit entry."""
+    # Restart the retention period. The process that wrote the fence may not have known `remember=`.
+    store.fence.set_state(locked.session, locked.letter.key, FenceState.DEAD, store.remember(locked.letter.task))
+    store.dead_letters.discard(locked.session, [locked.letter.id], actor=actor, reason=reason)
+
+
+def check_unchanged(letter: DeadLetter, seen: int | None) -> None:
+    """Raise DeadLetterChanged if the dead letter was replayed since its replay count was `seen`."""
+    if seen is not None and (letter.replays, letter.status) != (seen, "pending_review"):
+        raise DeadLetterChanged(f"Dead letter {letter.id} has been replayed by another operator, and failed again.")
 
 
 def check_reason(reason: str) -> str:
@@ -402,11 +420,7 @@ def _clear_inbox(session: Session, store: Store, service: str, letter_id: int, k
         store.inbox.remove(session, key)
 
 
-def _resolve(store: Store, locked: Locked, actor: str, reason: str | None) -> None:
-    store.dead_letters.resolve(locked.session, locked.letter.key, actor, reason)
-
-
-def _wake_key(database: Database, store: Store, letter: DeadLetter) -> None:
+def wake_key(database: Database, store: Store, letter: DeadLetter) -> None:
     """After the commit, make the jobs that the dead letter blocked due. Never raises."""
     if letter.ordering_key is not None and letter.sequence is not None:
         store.wake.next_of(database, letter.service, letter.ordering_key)

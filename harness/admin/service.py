@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, cast
 
 from sqlalchemy.orm import Session
@@ -14,7 +14,8 @@ from harness.admin.edit import edit, validate_edit
 from harness.admin.errors import Forbidden, NotFound, requiring_audit
 from harness.admin.history import waiting
 from harness.admin.identity import Permission
-from harness.admin.reader import MOST, Reader
+from harness.admin.platform import PlatformAdmin
+from harness.admin.reader import MOST
 from harness.admin.replay import Progress, Result, check_reason, discard, discard_many, replay, replay_many
 from harness.core.errors import Refused
 from harness.core.outcome import Dead
@@ -32,7 +33,7 @@ def _noop(session: Session, result: Any) -> None:
     pass
 
 
-class Admin(Reader):
+class Admin(PlatformAdmin):
     """Read and change a service's jobs on behalf of one identity.
 
     Every action checks its permission against the tenant of each row it touches, and commits together with its audit
@@ -162,12 +163,6 @@ class Admin(Reader):
                 self.store.causes.unmute(session, self.service, cause_id)
             self._audit(session, Action.muted, reason, cause_id=cause_id, task=cause.task, seconds=seconds)
 
-    def _audit(self, session: Session, action: Action, reason: str | None, **details: Any) -> None:
-        actor = self.identity.name
-        self.store.audit.write(
-            session, service=self.service, actor=actor, action=action, reason=reason, details=details
-        )
-
     # -- waiting jobs --------------------------------------------------------------------------------------------------
 
     @requiring_audit()
@@ -190,6 +185,8 @@ class Admin(Reader):
     ) -> list[str]:
         """Delay waiting jobs until a time, or by seconds from now, and return the IDs changed."""
         options = self._authorize_jobs(job_ids, task) | {"until": until, "reason": reason}
+        if isinstance(until, datetime) and until.astimezone(UTC) < datetime.now(UTC):
+            raise Refused(f"Cannot postpone to a time in the past, got {until:%Y-%m-%d %H:%M %Z}. Nothing was changed.")
         return steer.postpone(self.harness, job_ids, self.identity.name, then=then, **options)
 
     @requiring_audit()

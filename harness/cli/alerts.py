@@ -6,12 +6,13 @@ from typing import Any
 
 import click
 
-from harness.app import Harness
+from harness.admin.errors import NotFound
 from harness.cli.terminal import (
     EXIT_CODES,
     NOTHING,
     Duration,
     actor_option,
+    current_admin,
     current_harness,
     json_option,
     many,
@@ -21,8 +22,7 @@ from harness.cli.terminal import (
     write_json,
     write_line,
 )
-from harness.store.alerts import ALL, OPENED, Delivery
-from harness.watch import alerts as alerting
+from harness.store.alerts import OPENED, Delivery
 from harness.watch.channels import NotSent, send
 
 ids_argument = click.argument("ids", type=int, nargs=-1, metavar="[ID]...")
@@ -42,9 +42,7 @@ def list_(closed: bool, limit: int, as_json: bool) -> None:
 
     Shows the delivery status for each channel.
     """
-    harness = _migrated()
-    with harness.database.begin("cli") as session:
-        found = harness.store.alerts.find(session, harness.settings.service, closed=closed, limit=limit)
+    found = current_admin().list_alerts(closed=closed, limit=limit)
     if as_json:
         write_json(found)
     elif found:
@@ -78,9 +76,7 @@ def retry(ids: tuple[int, ...]) -> None:
 
     Applies to the alerts ID..., or to all. They are otherwise retried every few minutes.
     """
-    harness = _migrated()
-    with harness.database.begin("cli") as session:
-        count = harness.store.alerts.retry(session, harness.settings.service, ids)
+    count = current_admin().retry_alerts(ids)
     if not count:
         refuse("Nothing waits to be sent.", NOTHING)
     write_line(f"{many(count, 'message')} due: the watch process will send them")
@@ -110,18 +106,10 @@ def unmute(ids: tuple[int, ...], actor: str) -> None:
 
 
 def _mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
-    harness = _migrated()
-    service, store = harness.settings.service, harness.store
-    with harness.database.begin("cli") as session:
-        subjects = {row["id"]: subject for subject, row in store.alerts.open(session, service).items()}
-        if unknown := [str(number) for number in ids if number not in subjects]:
-            refuse(
-                f"No open alert has the number {', '.join(unknown)}. Nothing was done. To list them: celery -A yourapp "
-                "harness alerts list",
-                NOTHING,
-            )
-        for subject in [subjects[number] for number in ids] or [ALL]:
-            alerting.mute(session, store, service, subject, actor, reason, seconds)
+    try:
+        current_admin(actor).mute_alerts(ids, reason, seconds)
+    except NotFound as error:
+        refuse(f"{error} To list alerts: celery -A yourapp harness alerts list", NOTHING)
 
 
 @alerts.command("test", epilog=EXIT_CODES)
@@ -152,11 +140,3 @@ def test(channel: str) -> None:
     except NotSent as error:
         refuse(f"{channel} has not taken the message: {error}")
     write_line(f"sent to {channel}" + (f": incident {reference}. Resolve it there" if reference else ""))
-
-
-def _migrated() -> Harness:
-    harness = current_harness()
-    with harness.database.begin("cli") as session:
-        if not harness.store.alerts.exists(session):
-            refuse("The tables of alerts are missing. Make them: celery -A yourapp harness migrate")
-    return harness

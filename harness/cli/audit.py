@@ -9,7 +9,7 @@ from typing import Any
 import click
 from sqlalchemy.exc import DBAPIError
 
-from harness.admin.masking import Masker, mask_audit_entry
+from harness.admin.records import to_public_entry
 from harness.cli.terminal import (
     EXIT_CODES,
     REFUSED,
@@ -29,9 +29,7 @@ from harness.cli.terminal import (
     write_line,
 )
 from harness.core.errors import NothingToErase
-from harness.core.message import Message, view_of
 from harness.store.audit import Action
-from harness.store.inbox import loads
 from harness.store.server import NO_RIGHT, code_of
 from harness.watch import audit_seals
 
@@ -72,10 +70,7 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
     rows = current_admin().audit(limit=limit + 1, before=before, **given)
     more, rows = len(rows) > limit, rows[:limit]
     if as_json:
-        names = {"audit_id": "id", "at": "at", "action": "action", "actor": "actor", "dead_letter_id": "letter_id"}
-        names |= {"consumer": "consumer", "job_id": "job_id", "note": "reason", "details": "details"}
-        names |= {"tenant": "tenant", "message_sha256": "message_sha256"}
-        listed = [{name: row.get(column) for name, column in names.items()} for row in rows]
+        listed = [to_public_entry(row, "tenant", "message_sha256") for row in rows]
         write_json({"next": rows[-1]["id"] if more else None, "audit": listed})
         return
     if not rows:
@@ -114,30 +109,7 @@ def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
     A `dead_lettered` entry retains the message and failures, even after the dead letter is deleted. Secrets are masked,
     and the read is audited.
     """
-    harness = current_harness()
-    with harness.database.begin("cli") as session:
-        rows = harness.store.audit.find(session, harness.settings.service, limit=1, id=audit_id)
-        kept = harness.store.audit.message(session, audit_id) if rows else None
-    if not rows:
-        refuse(f"The audit log of service {harness.settings.service!r} has no row {audit_id}.")
-    if kept is not None or reveal:
-        current_admin(actor).audit_download("audit_ids", [audit_id], reveal=reveal)
-    entry = rows[0] if reveal else mask_audit_entry(rows[0])
-    row = {name: value for name, value in entry.items() if value is not None}
-    if kept is not None:
-        about = json.loads(kept.about)
-        message = Message(
-            kept.body,
-            about["content_type"],
-            about["content_encoding"],
-            loads(kept.headers),
-            loads(kept.properties),
-            about["queue"],
-        )
-        if not reveal:
-            masker = Masker.for_message(harness, about["task"], message)
-            message, about["failures"] = masker.message(message), [masker.failure(each) for each in about["failures"]]
-        row |= about | {"message": view_of(message), "body": message.body}
+    row = current_admin(actor).audit_entry(audit_id, reveal=reveal)
     if as_json:
         write_json(row)
         return
@@ -146,7 +118,8 @@ def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
         text = value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else value
         write_line(f"{name:<16}  {moment(value) if name == 'at' else text}")
     for failure in failures:
-        say(f"\n{failure['at']}  attempt {failure.get('attempt', '?')}  {failure.get('worker', '')}")
+        write_line()
+        write_line(f"{failure['at']}  attempt {failure.get('attempt', '?')}  {failure.get('worker', '')}")
         say(indent(f"{failure['error_type']}: {failure['message']}\n{failure['traceback']}".rstrip(), "    "))
 
 
@@ -161,13 +134,10 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
     the `verify` command still passes. Requires the role that owns the tables. An existing dead letter keeps its own
     copy until it is closed and pruned.
     """
-    harness = current_harness()
     if not reason.strip():
         raise click.UsageError("--reason is empty. Give a reason for the audit log.")
     try:
-        with harness.database.begin("erase") as session:
-            for audit_id in dict.fromkeys(audit_ids):
-                harness.store.audit.erase(session, harness.settings.service, audit_id, actor, reason.strip())
+        current_admin(actor).erase(audit_ids, reason)
     except NothingToErase as error:
         refuse(f"{error} Nothing was erased.")
     except DBAPIError as error:

@@ -6,12 +6,13 @@ from ipaddress import ip_address
 import click
 
 from harness.admin.identity import HIGHEST, Permission
-from harness.app import Harness
 from harness.cli.terminal import (
     EXIT_CODES,
     NOTHING,
     Duration,
+    actor_option,
     choice,
+    current_admin,
     current_harness,
     json_option,
     many,
@@ -42,9 +43,8 @@ def console(ctx: click.Context, host: str, port: int) -> None:
         refuse("The console comes with an extra: pip install 'celery-job-harness[console]'")
     from harness.console.serve import serve  # requires the extra
 
-    harness = current_harness()
-    _needs_tokens(harness)
-    serve(harness, host, port, os_user() if is_loopback(host) else None)
+    current_admin().list_tokens()  # fails early if the tables are missing
+    serve(current_harness(), host, port, os_user() if is_loopback(host) else None)
 
 
 def is_loopback(host: str) -> bool:
@@ -75,6 +75,7 @@ def token() -> None:
 @click.option("--all-tenants", is_flag=True, help="The rows of every tenant. Rows without one need `platform`.")
 @click.option("--clearance", type=click.IntRange(0, HIGHEST), default=0, show_default=True, help="See harness_levels.")
 @click.option("--expires", type=Duration(), help="The token's lifetime: 12h, 90d.")
+@actor_option
 @json_option
 def create(
     name: str,
@@ -83,6 +84,7 @@ def create(
     all_tenants: bool,
     clearance: int,
     expires: float | None,
+    actor: str,
     as_json: bool,
 ) -> None:
     """Create and print a token for NAME.
@@ -100,18 +102,8 @@ def create(
         click.echo(f"Warning: this token has no tenants, so it will see no jobs. {hint}", err=True)
     if not name.strip():
         raise click.UsageError("NAME is empty. Name the token's owner.")
-    harness = current_harness()
-    _needs_tokens(harness)
-    with harness.database.begin("cli") as session:
-        secret = harness.store.tokens.create(
-            session,
-            harness.settings.service,
-            name.strip(),
-            permissions=permissions,
-            tenants=None if all_tenants or "platform" in permissions else tenants,
-            clearance=clearance,
-            lasts=expires,
-        )
+    scope = None if all_tenants or "platform" in permissions else tenants
+    secret = current_admin(actor).create_token(name.strip(), permissions, scope, clearance, expires)
     if as_json:
         write_json({"name": name, "token": secret})
     else:
@@ -122,10 +114,7 @@ def create(
 @json_option
 def list_(as_json: bool) -> None:
     """List valid tokens, oldest first."""
-    harness = current_harness()
-    _needs_tokens(harness)
-    with harness.database.begin("cli") as session:
-        tokens = harness.store.tokens.all(session, harness.settings.service)
+    tokens = current_admin().list_tokens()
     if as_json:
         names = ("id", "name", "permissions", "tenants", "clearance", "created_at", "expires_at")
         write_json([{name: getattr(each, name) for name in names} for each in tokens])
@@ -148,19 +137,11 @@ def list_(as_json: bool) -> None:
 
 @token.command("revoke", epilog=EXIT_CODES)
 @click.argument("token_ids", type=int, nargs=-1, required=True, metavar="ID...")
-def revoke(token_ids: tuple[int, ...]) -> None:
+@actor_option
+def revoke(token_ids: tuple[int, ...], actor: str) -> None:
     """Revoke tokens and end their sessions."""
-    harness = current_harness()
-    _needs_tokens(harness)
-    with harness.database.begin("cli") as session:
-        gone = [each for each in token_ids if harness.store.tokens.revoke(session, harness.settings.service, each)]
-    if len(gone) < len(token_ids):
-        missing = ", ".join(str(each) for each in token_ids if each not in gone)
-        refuse(f"There is no token {missing}. {many(len(gone), 'token')} revoked.", NOTHING)
-    write_line(f"{many(len(gone), 'token')} revoked")
-
-
-def _needs_tokens(harness: Harness) -> None:
-    with harness.database.begin("cli") as session:
-        if not harness.store.tokens.exists(session):
-            refuse("The tables are of an older release. Upgrade them: celery -A yourapp harness migrate")
+    revoked = current_admin(actor).revoke_tokens(token_ids)
+    if len(revoked) < len(token_ids):
+        missing = ", ".join(str(each) for each in token_ids if each not in revoked)
+        refuse(f"There is no token {missing}. {many(len(revoked), 'token')} revoked.", NOTHING)
+    write_line(f"{many(len(revoked), 'token')} revoked")

@@ -5,20 +5,18 @@ import sys
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import asdict, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
 import click
-from sqlalchemy import func, select
 
-from harness.admin.causes import CauseReader, count_causes
+from harness.admin.causes import CauseReader
 from harness.admin.errors import NotFound
-from harness.admin.masking import mask_audit_entry, mask_dead_letter
+from harness.admin.masking import mask_audit_entry
 from harness.admin.records import ErrorGroup
 from harness.admin.replay import Result, no_such_dead_letter
 from harness.admin.service import Admin
-from harness.app import Harness
 from harness.cli.show import audit_json, command, dead_letter_json, spent_attempts, write_dead_letter
 from harness.cli.terminal import (
     EXIT_CODES,
@@ -50,7 +48,6 @@ from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
 from harness.core.quoting import escape, quote, quote_positional
 from harness.core.reasons import ONE_BY_ONE, REPLAY_WARNING, SELDOM_REPLAYED
-from harness.runtime import Runtime
 from harness.store.causes import Cause
 from harness.store.dead_letters import Argument, DeadLetter, Filter
 from harness.store.tables import DEAD_LETTER_STATUSES
@@ -152,13 +149,9 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
     Shows pending ones unless --status is given. With --json, `total` counts all matches, and `next` is the value of
     --before for the next page, or null.
     """
-    harness = current_admin().harness
-    service, which = harness.settings.service, _filter(given)
-    with harness.database.begin("cli") as session:
-        letters = harness.store.dead_letters.find(session, service, which, limit=limit + 1, before=before)
-        total = harness.store.dead_letters.count(session, service, which)
-        now = session.execute(select(func.now())).scalar_one()
-    has_more, letters = len(letters) > limit, [mask_dead_letter(harness, each) for each in letters[:limit]]
+    admin, now = current_admin(), datetime.now(UTC)
+    letters, total = admin.list_records(_filter(given), limit=limit + 1, before=before)
+    has_more, letters = len(letters) > limit, letters[:limit]
     if as_json:
         found = [dead_letter_json(dead_letter, brief=True) for dead_letter in letters]
         write_json({"total": total, "next": letters[-1].id if has_more else None, "dead_letters": found})
@@ -170,7 +163,7 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
         if has_more:
             write_line(f"older ones: {again('--before', letters[-1].id)}")
     else:
-        write_line(_nothing_matches(harness, given["task"]))
+        write_line(_nothing_matches(admin, given["task"]))
 
 
 @dead_letters.command("causes", epilog=LIST_EXIT_CODES)
@@ -187,22 +180,16 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
     A cause is a task, a reason and the statement that raised. Causes that are still failing or blocking other jobs come
     first. Each shows its newest error and a suggested command.
     """
-    harness = current_harness()
-    store, service = harness.store.causes, harness.settings.service
-    with harness.database.begin("cli") as session:
-        if not store.exists(session):
-            refuse("The tables of causes are missing. Make them: celery -A yourapp harness migrate")
-    count_causes(harness.database, harness.store, service)
-    with harness.database.begin("cli") as session:
-        which: dict[str, Any] = {"reason": None if reason is None else Reason(reason), "limit": limit, **given}
-        now = session.execute(select(func.now())).scalar_one()
-    found = [cause for cause in CauseReader(current_admin()).find(tenant=tenant, **which) if cause.pending]
+    admin, now = current_admin(), datetime.now(UTC)
+    admin.update_causes()
+    which: dict[str, Any] = {"reason": None if reason is None else Reason(reason), "limit": limit, **given}
+    found = [cause for cause in CauseReader(admin).find(tenant=tenant, **which) if cause.pending]
     if as_json:
         write_json([_cause_json(cause) for cause in found])
     elif found:
         write_entries((">count", "since", "reason", "task"), [_cause(cause, tenant, now) for cause in found])
     else:
-        write_line(_nothing_matches(harness, given["task"]))
+        write_line(_nothing_matches(admin, given["task"]))
 
 
 def _cause_json(cause: Cause) -> dict[str, Any]:
@@ -248,16 +235,12 @@ def _note(dead_letter: DeadLetter) -> str:
     return f"  ({', '.join(notes)})" if notes else ""
 
 
-def _nothing_matches(harness: Runtime, task: str | None) -> str:
+def _nothing_matches(admin: Admin, task: str | None) -> str:
     """Report an empty result, suggesting similar names for an unknown task."""
     text = "no dead letter matches"
     if task is None:
         return text
-    table = harness.store.dead_letters.table
-    with harness.database.begin("cli") as session:
-        query = select(table.c.task).where(table.c.service == harness.settings.service).distinct()
-        known = {*session.execute(query).scalars()}
-    known |= {name for name in harness.app.tasks if not name.startswith("celery.")}
+    known = admin.task_names()
     if task in known:
         return text
     ends = sorted(name for name in known if name.endswith(f".{task}"))
@@ -348,9 +331,9 @@ def _bulk(
     spare: tuple[Reason, ...] = (),
     **given: Any,
 ) -> None:
-    harness, ctx = current_harness(), click.get_current_context()
-    found, named = _choose(harness, ids, given, spare)
-    found, admin = found[:limit], current_admin(actor)
+    admin, ctx = current_admin(actor), click.get_current_context()
+    found, named = _choose(admin, ids, given, spare)
+    found = found[:limit]
     if len(found) > 1 and not (named or as_json):
         _write_errors(admin.distinct_errors(found), len(found))
     if verb == "replay" and admin.has_tracked(found):
@@ -364,9 +347,9 @@ def _bulk(
                 f"would {verb} {many(len(found), 'dead letter')}: {', '.join(map(str, found))}; nothing was done"
             )
         else:
-            write_line(_nothing_matches(harness, given["task"]))
+            write_line(_nothing_matches(admin, given["task"]))
         ctx.exit(OK if found else NOTHING)
-    beside = _conflicts(harness, found) if spare and named and not yes else 0
+    beside = _conflicts(admin, found) if spare and named and not yes else 0
     if beside:
         which = many(beside, "job")
         click.echo(f"{which} would run in addition to the first job with the same ID.", err=True)
@@ -403,7 +386,7 @@ def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
 
 
 def _choose(
-    harness: Harness, ids: tuple[int, ...], given: dict[str, Any], spare: tuple[Reason, ...]
+    admin: Admin, ids: tuple[int, ...], given: dict[str, Any], spare: tuple[Reason, ...]
 ) -> tuple[list[int], bool]:
     """Return the selected IDs, and whether all were given explicitly.
 
@@ -414,23 +397,20 @@ def _choose(
             all_open = again("--status", "pending_review")
             raise click.UsageError(f"Specify IDs or filters. For all pending dead letters: {all_open}")
         return list(dict.fromkeys(ids)), True
-    service, letters, which = harness.settings.service, harness.store.dead_letters, _filter(given, ids)
-    with harness.database.begin("cli") as session:
-        found = letters.ids(session, service, which)
-        if not spare or ids or which.reason in spare:
-            return found, False
-        kept = letters.ids(session, service, replace(which, without=spare))
+    which = _filter(given, ids)
+    found = admin.matching_ids(which)
+    if not spare or ids or which.reason in spare:
+        return found, False
+    kept = admin.matching_ids(replace(which, without=spare))
     if left := len(found) - len(kept):
         what = f"{many(left, 'dead letter')} left out: {', '.join(spare)}"
         click.echo(f"{what} must be named by id, or with --reason", err=True)
     return kept, False
 
 
-def _conflicts(harness: Harness, ids: list[int]) -> int:
+def _conflicts(admin: Admin, ids: list[int]) -> int:
     """Count the ID conflicts among these dead letters."""
-    which = Filter(ids=tuple(ids), reason=Reason.conflict, unresolved=True)
-    with harness.database.begin("cli") as session:
-        return harness.store.dead_letters.count(session, harness.settings.service, which)
+    return len(admin.matching_ids(Filter(ids=tuple(ids), reason=Reason.conflict, unresolved=True)))
 
 
 def _confirm(verb: str, count: int, expect: int | None, *, sure: bool) -> None:

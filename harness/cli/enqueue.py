@@ -64,10 +64,8 @@ def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None,
         refuse(f"The app has no job {task!r}. Its jobs: {known}.")
     try:
         options["eta"] = None if eta is None else parse_time(eta)
-    except ValueError:
-        raise click.BadParameter(
-            f"{eta!r} is not a time in ISO 8601, like 2030-01-31T09:00:00+01:00.", param_hint="--eta"
-        ) from None
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--eta") from None
     with harness.database.begin("cli") as session:
         answer = harness.enqueue(session, job.signature(args, kwargs), **options)
     if as_json:

@@ -8,7 +8,7 @@ from typing import Any
 import click
 from sqlalchemy import func, select
 
-from harness.admin.steer import NotInInbox, resend
+from harness.admin.steer import NotInInbox
 from harness.app import Harness
 from harness.cli.terminal import (
     EXIT_CODES,
@@ -117,7 +117,7 @@ def resend_(ctx: click.Context, queue: str | None, actor: str, as_json: bool) ->
     Without this, they are resent when their lease expires (harness_lease). It is safe if the broker still has the
     messages: the fence deduplicates them. Running, scheduled and paused jobs are not affected.
     """
-    job_ids = resend(current_harness(), actor, queue=queue)
+    job_ids = current_admin(actor).resend(queue)
     if as_json:
         write_json({"due": job_ids})
     else:
@@ -193,11 +193,7 @@ def received(ctx: click.Context, source: str | None, since: float, limit: int, a
     Requires harness_keep_received. Unreadable messages are dead letters instead.
     """
     harness = current_harness()
-    sql, service = harness.store.received, harness.settings.service
-    with harness.database.begin("cli") as session:
-        if not sql.exists(session):
-            refuse("The schema has no table for it yet. Run: celery -A yourapp harness migrate")
-        found = sql.find(session, service, source=source, since=timedelta(seconds=since), limit=limit)
+    found = current_admin().received(source, timedelta(seconds=since), limit)
     if as_json:
         write_json([asdict(one) for one in found])
     elif found:

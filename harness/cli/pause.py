@@ -61,7 +61,7 @@ def pause(
     """
     harness = current_harness()
     if what is None:
-        _list(steer.pauses(harness), as_json)
+        _list(current_admin().pauses(), as_json)
         return
     if reason is None:
         raise click.UsageError("--reason is required.")
@@ -116,13 +116,12 @@ def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> 
 
     The last run is shown if a fence or heartbeat records it.
     """
-    harness = current_harness()
-    harness.app.loader.import_default_modules()
+    current_harness().app.loader.import_default_modules()
     if entry is not None:
         job_id = current_admin(actor).run_scheduled(entry, note)
         write_json({"entry": entry, "job_id": job_id}) if as_json else write_line(f"{entry} runs now: job {job_id}")
         return
-    found = steer.schedule(harness)
+    found = current_admin().schedule()
     if as_json:
         write_json([{name: getattr(each, name) for name in each.__dataclass_fields__} for each in found])
     elif found:

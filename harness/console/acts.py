@@ -266,7 +266,7 @@ def _cancel(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _pause(view: View, form: Form, ids: Sequence[int]) -> str:
-    target = _pause_target(form)
+    target = _pause_target({**form, "name": form.get("name", "").strip()})
     view.reader.pause(*target, form.get("reason", ""), until=given_until(form) if form.get("until") else None)
     return "unknown-queue" if steer.get_pause_warning(view.reader.harness, *target) else "paused"
 
@@ -283,7 +283,7 @@ def _resume(view: View, form: Form, ids: Sequence[int]) -> str:
 def _pause_target(form: Form) -> tuple[What, str]:
     if (kind := form.get("kind", "")) not in list(What):
         raise UsageError(f"kind must be one of {', '.join(What)}, got {kind!r}.")
-    return What(kind), form.get("name", "").strip()
+    return What(kind), form.get("name", "")
 
 
 def _run(view: View, form: Form, ids: Sequence[int]) -> str:

@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session
 from harness.admin.causes import CauseReader
 from harness.admin.edit import Form
 from harness.admin.identity import Permission
-from harness.admin.records import JobLife, Page, Row
+from harness.admin.records import Details, JobLife, Page, to_public_entry
 from harness.admin.replay import Result
 from harness.admin.service import Admin
 from harness.admin.steer import Scheduled
@@ -34,7 +34,6 @@ from harness.core.durations import parse_time
 from harness.core.errors import HarnessError, Refused
 from harness.core.failure import Reason
 from harness.core.message import Message, jsonable
-from harness.core.reasons import Advice
 from harness.store.causes import Cause
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import Heartbeat
@@ -121,39 +120,11 @@ class MessageView:
         return cls(*kind, headers, properties, len(message.body), text)
 
 
-class DeadLetter(BaseModel):
-    """One dead letter. Without `view_payload`, it has no traceback, message or error messages.
+@dataclass(frozen=True, slots=True)
+class DeadLetter(Details):
+    __doc__ = Details.__doc__
 
-    `in_inbox` means that it is being replayed, `blocks` that its ordering key waits for it, and `masked` that secrets
-    were hidden. `audit` is oldest first.
-    """
-
-    model_config = ConfigDict(from_attributes=True)
-
-    row: Row
-    advice: Advice
-    traceback: str
-    failures: list[dict[str, Any]]
-    lineage: list[dict[str, Any]]
-    reviewer: str | None
-    reviewed_at: datetime | None
-    discard_reason: str | None
-    deliveries: int
-    priority: int
-    sequence: int | None
-    message: MessageView | None
-    fence: str | None
-    in_inbox: bool
-    blocks: bool
-    audit: list[dict[str, Any]]
-    masked: bool
-
-
-def _act(row: dict[str, Any]) -> dict[str, Any]:
-    """Return an audit entry with the CLI's field names."""
-    names = {"audit_id": "id", "at": "at", "action": "action", "actor": "actor", "dead_letter_id": "letter_id"}
-    names |= {"consumer": "consumer", "job_id": "job_id", "note": "reason", "details": "details"}
-    return {name: row[column] for name, column in names.items()}
+    message: MessageView | None  # type: ignore[assignment]
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------
@@ -239,7 +210,7 @@ def show_dead_letter(
     found = read.dead_letter(dead_letter_id, reveal=reveal)
     shown = {field.name: getattr(found, field.name) for field in fields(found)}
     shown["message"] = found.message and MessageView.of(found.message)
-    return DeadLetter(**shown | {"audit": [_act(row) for row in found.audit]})
+    return DeadLetter(**shown | {"audit": [to_public_entry(row) for row in found.audit]})
 
 
 @router.get(
@@ -379,12 +350,12 @@ def list_audit(
     limit: Limit = 50,
     before: Before = None,
     actor: Annotated[Text | None, Query(description="Only what this person or program did.")] = None,
-    action: Annotated[Text | None, Query(description="Only this: replayed, discarded, viewed, …")] = None,
+    action: Annotated[Text | None, ANY_CASE, Query(description="Only this: replayed, discarded, viewed, …")] = None,
     dead_letter_id: Annotated[Id | None, Query(description="Only of this dead letter.")] = None,
 ) -> list[dict[str, Any]]:
     """Newest first."""
     rows = read.audit(limit=limit, before=before, actor=actor, action=action, letter_id=dead_letter_id)
-    return [_act(row) for row in rows]
+    return [to_public_entry(row) for row in rows]
 
 
 @router.get("/metrics", response_class=Response, summary="Get Prometheus metrics")

@@ -16,7 +16,7 @@ from harness.admin.bulk import MOST
 from harness.admin.errors import NotFound
 from harness.admin.identity import Permission
 from harness.console.access import Read
-from harness.console.api import ERRORS, Body, Chosen, DoOnce, Id, Limit, Text
+from harness.console.api import ANY_CASE, ERRORS, Body, Chosen, DoOnce, Id, Limit, Text
 from harness.core.reasons import ONE_BY_ONE
 from harness.store.bulk import BulkAct, Wanted
 
@@ -31,7 +31,7 @@ class Bulk(Body):
     replay. A discard requires a `note`.
     """
 
-    action: Literal["replay", "retry", "discard"]
+    action: Annotated[Literal["replay", "retry", "discard"], ANY_CASE]
     expect: Annotated[int, Field(ge=1, le=MOST)]
     newest: Id | None = None
     limit: Annotated[int, Field(ge=1, le=MOST)] | None = None

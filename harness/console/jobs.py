@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from markupsafe import Markup
@@ -34,7 +35,7 @@ _KINDS = {
 
 def job(view: View) -> Rendering:
     """Show the job with this ID, or search results if there is none."""
-    job_id = view.query.get("id", "").strip()
+    job_id = _get_job_id(view)
     model: dict[str, Any] = {
         "job_id": job_id,
         "jobs": [],
@@ -68,6 +69,15 @@ def job(view: View) -> Rendering:
     model["acts"] = _acts(view, found[0])
     model["do"] = view.asks(model["acts"])
     return Rendering("job.html", model)
+
+
+def _get_job_id(view: View) -> str:
+    """Strip whitespace from a pasted ID, unless a job has exactly that ID."""
+    typed = view.query.get("id", "")
+    if typed != typed.strip():
+        with suppress(NotFound):
+            return view.reader.job(typed, look=False)[0].job_id
+    return typed.strip()
 
 
 def _life(view: View, job: JobLife) -> dict[str, Any]:

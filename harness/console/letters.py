@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -25,6 +26,7 @@ from harness.console.answers import (
 from harness.console.editing import build_fields
 from harness.console.format import address, cut, in_one_line, many, number
 from harness.console.view import ROWS, Button, Rendering, View
+from harness.core.durations import coerce_duration
 from harness.core.errors import UsageError
 from harness.core.failure import Reason, own_frames
 from harness.core.message import attached_in
@@ -35,8 +37,6 @@ from harness.store.dead_letters import Filter
 
 #: Choices of the "since" filter, in seconds.
 SINCE = {"3600": "Last hour", "86400": "Last 24 hours", "604800": "Last 7 days"}
-#: Default window of a text search, in seconds.
-SEARCHED = 86_400
 #: Choices for the duration of a pause, mute or postponement, in seconds.
 UNTIL = (("3600", "In 1 hour"), ("28800", "In 8 hours"), ("86400", "In 24 hours"), ("604800", "In 7 days"))
 #: Maximum length of an error in a list.
@@ -56,7 +56,7 @@ def causes(view: View) -> Rendering:
         reason=reason,
         tenant=view.query.get("tenant") or None,
         words=view.query.get("q") or None,
-        newer=view.number("since"),
+        newer=_parse_since(view),
         muted=which == "muted",
         closed=which == "closed",
         limit=ROWS + 1,
@@ -74,6 +74,11 @@ def causes(view: View) -> Rendering:
         heading = f"{many(len(shown), 'muted cause')}{plus}"
     elif not shown:
         heading = "No dead letter matches" if filtered or view.scope_warning else "No dead letters"
+    # A cause stores only its latest error, so older dead letters can match even if no cause does.
+    matches = None
+    if view.query.get("q"):
+        matches = view.reader.dead_letters(matching(view), limit=1, look=False)
+        heading = heading if shown or not (matches.rows or matches.truncated) else "No cause matches"
     lead = "Failed jobs are kept with their messages until they are replayed or discarded."
     model = {
         "heading": heading,
@@ -84,15 +89,15 @@ def causes(view: View) -> Rendering:
             view.link(**{"from": offset + ROWS}) if more else "",
         ),
         "nothing": _nothing(view, "cause"),
+        "matches": matches,
+        "matches_url": address("/dead-letters", view.here.query, **{"from": None}),
     }
     return Rendering("causes.html", model | _around_list(view, which or "causes", filtered), "dead-letters")
 
 
 def matching(view: View, at: datetime | None = None) -> Filter:
     """Build a filter from the URL. `at` anchors relative times to when the list was rendered."""
-    if view.query.get("since", "") not in ("", "all") and not 0 < (view.number("since") or 0) < 10**10:
-        raise UsageError(f"since must be a number of seconds or 'all', got {view.query['since']!r}.")
-    since = view.number("since") or (SEARCHED if view.query.get("q") and not view.query.get("since") else None)
+    since = _parse_since(view)
     return Filter(
         task=view.query.get("job") or None,
         reason=_reason(view),
@@ -116,13 +121,10 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
     choose = not closed and (view.may("replay") or view.may("discard"))
     more = choose and view.may("bulk") and (page.truncated or page.total > len(page.rows))
     count = f"more than {number(MOST)} dead letters" if page.truncated else many(page.total, "dead letter")
-    first = "Newest first"
-    if view.query.get("q") and not view.query.get("since"):
-        first = "Last 24 hours, newest first"
     of = f" of {job}" if job else f" of the correlation {correlation}" if correlation else ""
     model = {
         "heading": (count[0].upper() + count[1:] + of) if page.rows else "No dead letter matches",
-        "lead": f"{first}. Select rows to replay or discard them." if page.rows else "",
+        "lead": "Newest first. Select rows to replay or discard them." if page.rows else "",
         "letters": [build_row(view, row, by_error=True) for row in page.rows],
         "asked": asked,
         "warning": REPLAY_WARNING if any(is_tracked(row.consumer) for row in page.rows) else "",
@@ -234,8 +236,8 @@ def _nothing(view: View, what: str) -> str:
     if view.query.get("which") == "muted":
         return "No cause is muted."
     if words := view.query.get("q"):
-        recent = " of the last 24 hours" if what == "dead letter" and not view.query.get("since") else ""
-        return f"No open {what}{recent} has “{cut(words, 80)}” in its error."
+        where = "latest error" if what == "cause" else "error"
+        return f"No {what} in this list has “{cut(words, 80)}” in its {where}."
     if any(view.query.get(name) for name in ("job", "reason", "tenant", "since", "correlation")):
         return f"No {what} matches the filter."
     return f"No open {what}s{'' if view.reader.sees_everything else ' are visible to you'}."
@@ -253,9 +255,6 @@ def _around_list(view: View, here: str, filtered: bool) -> dict[str, Any]:
     )
     jobs, tenants, _ = view.causes.names()
     since = [("", "Any time"), *SINCE.items()]
-    if here == "letters" and view.query.get("q"):
-        others = [(seconds, text) for seconds, text in SINCE.items() if seconds != f"{SEARCHED}"]
-        since = [("", "Last 24 hours"), *others, ("all", "Any time")]
     kept = {"which": view.query["which"]} if view.query.get("which") else {}
     return {
         "tabs": [{"text": text, "href": href, "here": name == here} for name, text, href in tabs],
@@ -520,5 +519,16 @@ def chosen(values: Iterable[str]) -> tuple[int, ...]:
 
 def given_until(form: Mapping[str, str]) -> float:
     """Return the duration selected in a form, in seconds."""
-    value = form.get("until", "")
-    return float(value) if value in [seconds for seconds, _ in UNTIL] else float(UNTIL[0][0])
+    return _parse_seconds("until", form.get("until") or UNTIL[0][0])
+
+
+def _parse_since(view: View) -> float | None:
+    text = view.query.get("since", "")
+    return None if text in ("", "all") else _parse_seconds("since", text)
+
+
+def _parse_seconds(name: str, text: str) -> float:
+    with suppress(ValueError):
+        if 0 < (seconds := float(coerce_duration(text) or 0)) < 10**10:
+            return seconds
+    raise UsageError(f"{name} must be a number of seconds or a duration such as 1h 30m, got {text!r}.")

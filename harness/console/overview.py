@@ -57,7 +57,7 @@ def overview(view: View) -> Rendering:
     now += _queue_problems(activity)
     kept = [cause for cause in causes if not _is_now(cause) and cause.state is not State.blocked]
     doubtful = [cause for cause in kept if cause.state is not State.quiet][:MOST]
-    later = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in doubtful]
+    later = _backlogs(view, activity) + [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in doubtful]
     later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars)
     verdict, lead = _headline(view, now, later)
     model: dict[str, Any] = {"verdict": verdict, "lead": lead, "now": now, "later": later, "heard": heard}
@@ -75,6 +75,22 @@ def _queue_problems(activity: dict[str, Any]) -> list[Item]:
         title, do = "The broker is not responding", "Check the broker, and the console’s connection to it."
         return [Item("broker", Status("Unavailable", "red"), title, "/system", do=do)]
     return []
+
+
+def _backlogs(view: View, activity: dict[str, Any]) -> list[Item]:
+    """Report pauses and unconsumed queues, in which jobs wait without ever failing."""
+    items = []
+    for index, queue in enumerate(activity["queues"] or []):
+        if queue["depth"] and not queue["workers"]:
+            title = f"No worker reports that it consumes the queue {queue['name']}"
+            do = "Start a worker for it, unless another service consumes it or harness_watch is off."
+            status = Status("No worker", "amber")
+            items.append(Item(f"queue-{index}", status, title, "/system", do=do, count=queue["depth"], urgent=False))
+    if pauses := view.reader.pauses():
+        names = cut(", ".join(f"{each.what} {each.name}" for each in pauses), 200)
+        title = many(len(pauses), "active pause")
+        items.append(Item("paused", Status("Paused", "amber"), title, "/inbox", names, urgent=False))
+    return items
 
 
 def _is_now(cause: Cause) -> bool:

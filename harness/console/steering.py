@@ -12,7 +12,7 @@ from pydantic import BaseModel, BeforeValidator, Field
 from harness.admin import steer
 from harness.admin.identity import Permission
 from harness.console.access import Read
-from harness.console.api import ERRORS, BadRequest, Body, DoOnce, Text, When
+from harness.console.api import ANY_CASE, ERRORS, BadRequest, Body, DoOnce, Text, When
 from harness.core.durations import coerce_duration
 from harness.store.pauses import RATE, Pause, What
 
@@ -42,7 +42,7 @@ class PauseThis(Body):
     `rate` throttles a job to that many per second instead.
     """
 
-    what: What
+    what: Annotated[What, ANY_CASE]
     name: Annotated[Text, Field(min_length=1, max_length=500)]
     note: Annotated[Text, Field(min_length=1)]
     until: When | None = None
@@ -52,7 +52,7 @@ class PauseThis(Body):
 class ResumeThis(Body):
     """`rate` is the number of held jobs released per second."""
 
-    what: What
+    what: Annotated[What, ANY_CASE]
     name: Annotated[Text, Field(min_length=1, max_length=500)]
     note: Text | None = None
     rate: Annotated[float, Field(gt=0, lt=1e6, allow_inf_nan=False)] = RATE

@@ -28,7 +28,7 @@ LATE = 120.0
 CHECKS_GRACE = 60.0
 DAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
 #: The description of each action. `{}` is its subject.
-ACTS = {
+ACTS: dict[str, str] = {
     Action.dead_lettered: "wrote {}",
     Action.replayed: "replayed {}",
     Action.resolved: "closed {}: its job has succeeded",
@@ -48,6 +48,8 @@ ACTS = {
     Action.run_now: "ran {} early",
     Action.cancelled: "cancelled {}",
     Action.erased: "deleted the message of {} from the log",
+    Action.token_created: "created {}",
+    Action.token_revoked: "revoked {}",
 }
 #: The default filter omits the high-volume actions.
 OPERATOR_ACTIONS = tuple(act for act in Action if act not in (Action.dead_lettered, Action.viewed, Action.resolved))
@@ -179,7 +181,9 @@ def _describe_subject(details: dict[str, Any]) -> str:
     for key, noun in (("dead_letter_ids", "dead letter"), ("job_ids", "job"), ("audit_ids", "retained message")):
         if key in details:
             return many(len(details[key]), noun)
-    return next((f"{what} {details[what]}" for what in What if what in details), "an item")
+    if "subject" in details:
+        return f"the alert {details['subject']}" if details["subject"] else "all alerts"
+    return next((f"{what} {details[what]}" for what in (*What, "token") if what in details), "an item")
 
 
 _CHOICES = (
@@ -187,6 +191,7 @@ _CHOICES = (
     (str(Action.discarded), "Discards"),
     (str(Action.dead_lettered), "Failures"),
     (str(Action.viewed), "Views"),
+    (str(Action.revealed), "Reveals"),
 )
 
 
@@ -198,7 +203,9 @@ class _Older:
 
 
 def _together(row: dict[str, Any]) -> tuple[Any, ...]:
-    """Group entries with the same actor, action, reason and minute."""
+    """Group entries with the same actor, action, reason and minute, if they are about dead letters."""
+    if not row["letter_id"]:
+        return (row["id"],)
     return row["actor"], row["action"], row["reason"], row["at"].replace(second=0, microsecond=0)
 
 
@@ -213,5 +220,6 @@ def _entry(rows: list[dict[str, Any]]) -> dict[str, Any]:
         href, about = f"/causes/{cause}", f"cause {cause}"
     if count > 1:
         what, about = many(count, "dead letter"), f"{about} and {many(count - 1, 'other')}"
-    told = ACTS.get(row["action"], row["action"].replace("_", " ") + " {}").replace("{}", what)
+    action = "unmuted" if row["action"] == Action.muted and details.get("seconds") == 0 else row["action"]
+    told = ACTS.get(action, action.replace("_", " ") + " {}").replace("{}", what)
     return {"at": row["at"], "actor": row["actor"], "what": told, "href": href, "about": about, "why": row["reason"]}

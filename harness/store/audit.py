@@ -53,6 +53,10 @@ class Action(StrEnum):
     """A waiting job runs now."""
     cancelled = "cancelled"
     """A waiting job was cancelled, and becomes a dead letter."""
+    token_created = "token_created"
+    """A console token was created."""
+    token_revoked = "token_revoked"
+    """A console token was revoked."""
     erased = "erased"
     """The message of another row was deleted from the log."""
 
