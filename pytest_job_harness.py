@@ -27,7 +27,7 @@ _LINES = 100
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addini("harness_app", "The Celery app of the project, as in `celery -A`: for the fixtures harness_*.")
+    parser.addini("harness_app", "The Celery app for the harness_* fixtures, as passed to `celery -A`.")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -48,7 +48,7 @@ def _has_django() -> bool:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Any:
-    """Show the log of the workers of a test that has failed."""
+    """Add the workers' logs to the report of a failed test."""
     report = yield
     if report.failed:
         for worker in item.stash.get(_WORKERS, ()):
@@ -63,7 +63,7 @@ def harness_app(pytestconfig: pytest.Config) -> str | Celery | Harness:
     name: str = pytestconfig.getini("harness_app")
     if not name:
         raise pytest.UsageError(
-            "Which app? Say so in the configuration of pytest, as you do to celery -A: harness_app = shop.celery:app. "
+            "harness_app is not set. Add it to pytest's configuration, as for celery -A: harness_app = shop.celery:app. "
             "Or override the fixture harness_app in your conftest.py."
         )
     return name
@@ -71,7 +71,7 @@ def harness_app(pytestconfig: pytest.Config) -> str | Celery | Harness:
 
 @pytest.fixture(scope="session")
 def harness_servers() -> Iterator[Servers]:
-    """Embedded servers, where they are needed; they end with the session."""
+    """Embedded servers that start on demand and stop at the end of the test session."""
     from harness.testing.servers import Servers
 
     with Servers() as servers:
@@ -117,7 +117,7 @@ def harness_connection(harness_app: str | Celery | Harness, harness_database_url
 
 @pytest.fixture
 def harness_session(harness_app: str | Celery | Harness, harness_connection: Connection) -> Iterator[Session]:
-    """A session in that transaction: its `commit()` ends a savepoint, so that the code under test may call it."""
+    """A session on `harness_connection`. Its `commit()` only releases a savepoint, so tested code may call it."""
     from harness.dev.environment import harness_of
     from harness.testing.application import create_session
 
@@ -127,7 +127,7 @@ def harness_session(harness_app: str | Celery | Harness, harness_connection: Con
 
 @pytest.fixture
 def harness_jobs(harness_app: str | Celery | Harness, harness_session: Session) -> Iterator[Jobs]:
-    """Runs jobs in the transaction of `harness_session`, and catches what is sent."""
+    """A `Jobs` helper that runs jobs in the test's transaction and captures sent messages."""
     from harness.dev.environment import harness_of
     from harness.testing.application import uses_django
     from harness.testing.jobs import Jobs
@@ -144,14 +144,14 @@ def harness_start_worker(
     harness_broker_url: str,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Callable[..., Worker]]:
-    """`harness_start_worker(**options)` starts one (see `harness.testing.Worker`); it is stopped after the test."""
+    """A function that takes `harness.testing.Worker` options and starts a worker, which stops after the test."""
     from harness.dev.environment import harness_of
     from harness.testing.worker import Worker
 
     if "harness_jobs" in request.fixturenames:
-        raise pytest.UsageError("harness_jobs keeps messages from the broker: a real worker needs a test of its own.")
+        raise pytest.UsageError("harness_jobs intercepts all messages, so a test cannot also use a real worker.")
     if not isinstance(harness_app, str):
-        raise pytest.UsageError("A worker is another process and needs the app's name: let harness_app be a text.")
+        raise pytest.UsageError("harness_app must be a string, so that the worker process can import the app.")
     settings = harness_of(harness_app).settings
     known = {"broker_url": harness_broker_url, "database_url": harness_database_url}
     known |= {"service": settings.service, "schema": settings.schema_name}
@@ -171,5 +171,5 @@ def harness_start_worker(
 
 @pytest.fixture
 def harness_worker(harness_start_worker: Callable[..., Worker]) -> Worker:
-    """A real worker with its relay, one process in the pool; the delays of retries are cut to 0.2 s."""
+    """A real worker with one pool process and a relay. Retry delays are capped at 0.2 s."""
     return harness_start_worker()

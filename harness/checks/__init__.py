@@ -1,1 +1,1 @@
-"""`harness check`: each setting that can break a promise has a check. docs/reference/checks.md lists them."""
+"""Detect configurations that break a guarantee. docs/reference/checks.md lists the checks."""

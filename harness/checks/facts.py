@@ -15,7 +15,7 @@ from harness.runtime import Runtime
 from harness.settings import Settings
 from harness.store.server import Server
 
-#: Celery's other names for a pool → the name of its module.
+#: Maps Celery's pool aliases to their module names.
 _POOLS = {"processes": "prefork", "threads": "thread", "celery.concurrency.prefork:TaskPool": "prefork"}
 
 
@@ -32,9 +32,9 @@ class Options:
 
 @dataclass(frozen=True, slots=True)
 class QueueFacts:
-    """A queue as it is configured, or as the server has it.
+    """A queue's properties, from the configuration or from the server.
 
-    `arguments`: as in a declaration (`x-message-ttl`), with those of its `policy`.
+    `arguments` uses declaration names such as `x-message-ttl`, and includes the values set by `policy`.
     """
 
     name: str
@@ -52,7 +52,7 @@ class QueueFacts:
 
     @property
     def dead_letter_exchange(self) -> str | None:
-        """Where the queue sends what it drops; None for nowhere. The default exchange is ''."""
+        """The exchange that receives dropped messages, or None. The default exchange is ''."""
         found = self.arguments.get("x-dead-letter-exchange")
         return None if found is None else str(found)
 
@@ -72,7 +72,7 @@ def configured(app: Celery) -> list[QueueFacts]:
 
 def _facts(queue: Any) -> QueueFacts:
     arguments = dict(queue.queue_arguments or {})
-    # kombu has keywords for these. It counts in seconds where AMQP counts in milliseconds.
+    # kombu accepts these as keywords, with times in seconds instead of AMQP's milliseconds.
     for name, value, scale in (
         ("x-message-ttl", queue.message_ttl, 1000),
         ("x-expires", queue.expires, 1000),
@@ -103,7 +103,13 @@ class Unread:
 
 @dataclass(frozen=True, slots=True)
 class RabbitMQ:
-    """`queues`: those that were read. `missing`: not declared yet. `api_problem`: why the others were not read."""
+    """The state of a RabbitMQ broker.
+
+    Attributes:
+        queues: The queues that were read from the management API.
+        missing: The names of queues that have not been declared yet.
+        api_problem: The error that prevented reading the remaining queues.
+    """
 
     version: tuple[int, ...]
     queues: Mapping[str, QueueFacts]
@@ -148,7 +154,7 @@ class StreamFacts:
     Attributes:
         abandoned: Entries pending for long-idle consumers.
         lost: Entries removed before the group read them.
-        keeps: Whether the server persists its data, or None if unknown.
+        is_persistent: Whether the server persists its data, or None if unknown.
         problem: The error that prevented reading.
     """
 
@@ -248,7 +254,7 @@ class Facts:
 
     @property
     def broker(self) -> Connection:
-        """The connection that workers consume from, not open."""
+        """An unopened connection to the broker that workers consume from."""
         return self.harness.app.connection_for_read()
 
     @cached_property

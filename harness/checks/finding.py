@@ -46,9 +46,9 @@ class Answer:
         return replace(self, do=self.do.replace(placeholder, shlex.quote(value)))
 
 
-#: Nothing is wrong, but it is worth knowing.
+#: An informational result.
 NOTE = Answer(Verdict.ok, "", "")
-#: A check yields an answer with details. A plain string selects its first answer.
+#: A check yields a diagnosis with details. A plain string selects its first diagnosis.
 Found = str | tuple[Answer, str]
 Part = Literal["configuration", "database", "redis", "rabbitmq", "streams", "pubsub", "source_queues"]
 Function = Callable[[Facts], Iterator[Found]]
@@ -91,8 +91,8 @@ def check(
 ) -> Callable[[Function], Check]:
     """Turn a function into a check, named after it with hyphens.
 
-    `--accept` covers all answers of a check. Give a broken guarantee that does not stop workers its own check, so that
-    accepting a warning cannot hide it.
+    `--accept` covers all results of a check. If a broken guarantee does not stop workers, give it a separate check, so
+    that accepting a warning cannot hide it.
     """
 
     def make(function: Function) -> Check:

@@ -115,7 +115,7 @@ def acks_late(facts: Facts) -> Iterator[Found]:
 
 
 def acknowledge_late(facts: Facts) -> None:
-    """Correct what `acks-late` finds."""
+    """Enable late acknowledgement on every job."""
     for task in facts.jobs():
         type(task).acks_late = type(task).reject_on_worker_lost = True
 

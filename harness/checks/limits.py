@@ -48,7 +48,7 @@ def time_limit(facts: Facts) -> Iterator[Found]:
 )
 def visibility_timeout(facts: Facts) -> Iterator[Found]:
     if facts.transport in VISIBILITY_TIMEOUTS and (jobs := _longer(facts, redelivered_after(facts))):
-        yield f"The broker delivers again after {redelivered_after(facts):g} s, but jobs may take longer: {jobs}."
+        yield f"The broker redelivers after {redelivered_after(facts):g} s, but jobs may take longer: {jobs}."
 
 
 @check(
@@ -69,8 +69,8 @@ def prefetch(facts: Facts) -> Iterator[Found]:
     longest = max(facts.hard_limits().values(), default=0.0)
     if facts.prefetch > 1 and longest * facts.prefetch >= patience > longest:
         yield (
-            f"worker_prefetch_multiplier is {facts.prefetch} and a job may take {longest:g} s. The last of the fetched "
-            f"jobs may wait longer than the {patience:g} s after which the broker delivers it again."
+            f"worker_prefetch_multiplier is {facts.prefetch} and a job may take {longest:g} s. Prefetched jobs may "
+            f"wait longer than the broker's redelivery timeout of {timeout:g} s."
         )
 
 
@@ -99,7 +99,7 @@ def consumer_timeout(facts: Facts) -> Iterator[Found]:
             "consumer_timeout. The server's actual value cannot be read."
         )
     else:
-        yield NOTE, f"Assumed: RabbitMQ's default consumer_timeout, {CONSUMER_TIMEOUT:g} s. It cannot be read."
+        yield NOTE, f"consumer_timeout cannot be read. Assuming RabbitMQ's default, {CONSUMER_TIMEOUT:g} s."
 
 
 def redelivered_after(facts: Facts) -> float:
@@ -116,7 +116,7 @@ def enough_for_all(facts: Facts) -> float | None:
 
 
 def _longer(facts: Facts, seconds: float) -> str:
-    """Name the jobs that may take that long or longer; '' for none."""
+    """List the jobs whose hard time limit is at least `seconds`, or return ''."""
     return _some([f"{name} ({limit:g} s)" for name, limit in facts.hard_limits().items() if limit >= seconds])
 
 

@@ -27,13 +27,13 @@ def _of(server: Server, name: str) -> str:
     Answer(
         Verdict.broken,
         means="Jobs cannot run. Workers hold their messages and then requeue them.",
-        do="Check that the server runs, and the host, port, user and database in the URL.",
+        do="Check that the server is running, and verify the host, port, user and database in the URL.",
     ),
     start=Start.logs,
 )
 def database(facts: Facts) -> Iterator[Found]:
     if facts.database_problem:
-        yield f"PostgreSQL cannot be used: {facts.database_problem}"
+        yield f"PostgreSQL is unavailable: {facts.database_problem}"
 
 
 @check(
@@ -63,12 +63,12 @@ def schema(facts: Facts) -> Iterator[Found]:
         case SchemaStatus.TOO_OLD:
             yield (
                 f"{where} has the tables of an older release ({revision}); "
-                f"this one works on {revisions.OLDEST} and newer."
+                f"this release requires {revisions.OLDEST} or newer."
             )
         case SchemaStatus.BEHIND:
             yield BEHIND, f"The tables are at {revision}, behind this release ({revisions.newest_revision()})."
         case SchemaStatus.AHEAD:
-            yield AHEAD, f"The tables are at {revision}, which this older release does not know."
+            yield AHEAD, f"The tables are at {revision}, ahead of this older release."
 
 
 @check(
@@ -134,9 +134,9 @@ def read_only(facts: Facts) -> Iterator[Found]:
 def privileges(facts: Facts) -> Iterator[Found]:
     server, role = facts.server, facts.server.role
     if server.missing_rights:
-        yield POOR.about("ROLE", role), f"The role {role!r} may not: {', '.join(server.missing_rights)}."
+        yield POOR.about("ROLE", role), f"The role {role!r} lacks these privileges: {', '.join(server.missing_rights)}."
     elif server.no_right_to_alert:
-        yield SILENT.about("ROLE", role), f"The role {role!r} lacks rights on: {', '.join(server.no_right_to_alert)}."
+        yield SILENT.about("ROLE", role), f"The role {role!r} lacks privileges on: {', '.join(server.no_right_to_alert)}."
 
 
 @check(
@@ -253,7 +253,7 @@ def connections(facts: Facts) -> Iterator[Found]:
     beside = 2 * (facts.settings.relay == "worker") + receivers + (facts.settings.watch == "worker")
     needed = processes * facts.settings.pool_size + beside
     if needed > available:
-        yield f"One worker may open {needed} connections, and PostgreSQL lets this role have {available}."
+        yield f"One worker may open {needed} connections, and PostgreSQL limits this role to {available}."
 
 
 @check(

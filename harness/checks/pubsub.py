@@ -23,7 +23,7 @@ _DAY = 86_400
 
 
 def read(harness: Runtime) -> tuple[PubSubFacts, ...]:
-    """Read the subscription of each source that has one."""
+    """Read the subscription of every Pub/Sub source."""
     found = ((source.name, source.origin_of(PubSub)) for source in harness.sources.values())
     return tuple(_read(name, origin) for name, origin in found if origin is not None)
 
@@ -31,7 +31,7 @@ def read(harness: Runtime) -> tuple[PubSubFacts, ...]:
 def _read(source: str, origin: PubSub) -> PubSubFacts:
     name = origin.subscription
     try:
-        from google.cloud import pubsub_v1  # what the extra brings
+        from google.cloud import pubsub_v1  # optional dependency
 
         with pubsub_v1.SubscriberClient() as client:
             found = client.get_subscription(subscription=name, retry=None, timeout=TIMEOUT)
@@ -50,7 +50,7 @@ def _read(source: str, origin: PubSub) -> PubSubFacts:
             no_rights=tuple(right for right, answer in granted.items() if answer is False),
             unverified_rights=tuple(right for right, answer in granted.items() if answer is None),
         )
-    except Exception as error:  # Google's libraries have many
+    except Exception as error:  # Google's libraries share no base exception
         return PubSubFacts(source, name, problem=(str(error).splitlines() or [type(error).__name__])[0][:200])
 
 
@@ -98,7 +98,7 @@ def _google_session() -> Any:
     Answer(
         Verdict.warning,
         means="Nacked messages are redelivered immediately, which is a hot loop during a PostgreSQL outage.",
-        do="Give the subscription a retry policy with exponential back-off.",
+        do="Give the subscription a retry policy with exponential backoff.",
     ),
     Answer(
         Verdict.unknown,
@@ -145,7 +145,7 @@ def pubsub_dead_letter_rights(facts: Facts) -> Iterator[Found]:
     Answer(
         Verdict.warning,
         means="Messages are redelivered while in progress, or expire during a long outage.",
-        do="Set an acknowledgement deadline of 10 to 600 s, and a retention of some days, 31 at most.",
+        do="Set an acknowledgement deadline of 10 to 600 s, and a retention of 1 to 31 days.",
     ),
     start=Start.no,
     part="pubsub",

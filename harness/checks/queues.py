@@ -13,7 +13,7 @@ _DAY = 86_400.0
     Answer(
         Verdict.broken,
         means="Jobs can be neither sent nor received.",
-        do="Check that the server runs, and the host, port, user and virtual host in the URL.",
+        do="Check that the server is running, and verify the host, port, user and virtual host in the URL.",
     ),
     start=Start.no,
 )
@@ -84,8 +84,8 @@ def queue_durable(facts: Facts) -> Iterator[Found]:
     Answer(
         Verdict.broken,
         means="The broker drops jobs silently.",
-        do="Remove the limit. If a queue must have one: x-overflow = reject-publish, with confirm_publish at the "
-        "senders.",
+        do="Remove the limit. If the queue needs one, set x-overflow = reject-publish and keep confirm_publish on in "
+        "the producers.",
     ),
 )
 def queue_drops(facts: Facts) -> Iterator[Found]:
@@ -123,8 +123,8 @@ def queue_dead_letter_exchange(facts: Facts) -> Iterator[Found]:
         means="The queue drops a message that is returned too often, as during a database outage. Workers reset the "
         "count by republishing the job, but cannot if the queue is full or the limit is below 2. At startup, a worker "
         "sees only limits in task_queues, not policies or RabbitMQ 4's default.",
-        do="Remove x-delivery-limit and set a policy with delivery-limit: -1 (RabbitMQ 4), or use a limit of some "
-        "thousands. harness_max_deliveries already bounds crash loops.",
+        do="Remove x-delivery-limit and set a policy with delivery-limit: -1 (RabbitMQ 4), or use a limit of several "
+        "thousand. harness_max_deliveries already bounds crash loops.",
     ),
 )
 def delivery_limit(facts: Facts) -> Iterator[Found]:
@@ -160,7 +160,7 @@ def default_queue(facts: Facts) -> Iterator[Found]:
 
 
 def _dropping(queue: QueueFacts) -> list[str]:
-    """Return the arguments by which a queue drops messages."""
+    """Return the arguments that make a queue drop messages."""
     names = ["x-message-ttl", "x-expires"]
     if queue.arguments.get("x-overflow", "drop-head") != "reject-publish":
         names += ["x-max-length", "x-max-length-bytes"]

@@ -1,4 +1,4 @@
-"""RabbitMQ: its version is read over AMQP, its queues and their policies over the management API."""
+"""Checks of a RabbitMQ broker. Queues and policies are read from its management API."""
 
 import base64
 import contextlib
@@ -22,10 +22,13 @@ TIMEOUT = 3.0
 
 
 def read(connection: Connection, queues: list[QueueFacts], api: str | None) -> RabbitMQ:
-    """Read the server behind a connected `connection`.
+    """Read the broker's version and queues.
 
-    `api`: the URL of the management API, with a user and a password if they are not the broker's. Default: port 15672
-    of the broker's host, and 15671 if the connection has TLS, so that the password is never sent in clear.
+    Args:
+        connection: An open connection.
+        queues: The queues to look up.
+        api: The management API's URL, with credentials if they differ from the broker's. Defaults to port 15672 on the
+            broker's host, or to HTTPS on 15671 if the connection uses TLS, so that the password stays encrypted.
     """
     amqp = connection.connection
     version = str(amqp.server_properties.get("version", ""))
@@ -44,7 +47,7 @@ def read(connection: Connection, queues: list[QueueFacts], api: str | None) -> R
         except urllib.error.HTTPError as error:
             error.close()
             if error.code != 404:
-                problem = f"{base} answers {error.code} {error.reason}"
+                problem = f"{base} returned {error.code} {error.reason}"
                 break
             missing.append(queue.name)
         except (OSError, ValueError, HTTPException) as error:
@@ -55,7 +58,7 @@ def read(connection: Connection, queues: list[QueueFacts], api: str | None) -> R
 
 
 def _unread(base: str, login: str, vhost: str) -> Iterator[Unread]:
-    """Find the queues that have messages and no consumer. Those in which Celery delays messages have none."""
+    """Yield the non-empty queues without a consumer, except Celery's delayed-delivery queues, which never have one."""
     with contextlib.suppress(OSError, ValueError, HTTPException):
         for queue in _get(base, login, f"{vhost}?columns=name,messages,consumers", list):
             if queue.get("messages") and not queue.get("consumers") and not queue["name"].startswith("celery_delayed_"):
@@ -85,7 +88,7 @@ def _get(base: str, login: str, path: str, kind: type) -> Any:
     with opener.open(request, timeout=TIMEOUT) as response:
         answer = json.loads(response.read())
     if not isinstance(answer, kind):
-        raise ValueError("not the answer of a management API")
+        raise ValueError("unexpected response")
     return answer
 
 
@@ -130,7 +133,7 @@ def publisher_confirms(facts: Facts) -> Iterator[Found]:
     Answer(
         Verdict.unknown,
         means="A policy may set limits on a queue that the configuration does not show.",
-        do="Name the management API: celery -A yourapp harness check --management http://host:15672",
+        do="Pass the management API's URL: celery -A yourapp harness check --management http://host:15672",
     ),
     start=Start.no,
     part="rabbitmq",
@@ -140,8 +143,8 @@ def queue_policies(facts: Facts) -> Iterator[Found]:
     assert server is not None
     if server.api_problem:
         yield (
-            f"RabbitMQ {server.version_text} answers, but the policies of its queues cannot be read: "
-            f"{server.api_problem}. The other checks assume the queues as they are configured."
+            f"RabbitMQ {server.version_text} is reachable, but the policies of its queues cannot be read: "
+            f"{server.api_problem}. The other checks use the configured queue settings."
         )
     elif server.missing:
         yield NOTE, f"Queues that a worker has yet to declare: {', '.join(server.missing)}."

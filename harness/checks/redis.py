@@ -22,7 +22,7 @@ SCAN_TIMEOUT, REPLY_TIMEOUT = 3.0, 1.0
 
 
 def read(connection: Connection, app: Celery) -> Redis:
-    """Read the server behind a connected `connection`: with INFO, and with CONFIG if that is allowed."""
+    """Read the broker's state over an open connection, using INFO and, if permitted, CONFIG."""
     client = connection.default_channel.client
     info, problem = _ask(client, "INFO")
     config: dict[str, Any] = {}
@@ -55,7 +55,7 @@ def _unread(connection: Connection, app: Celery) -> tuple[Unread, ...]:
     with contextlib.suppress(RedisError, OperationalError):
         for key, size, task in _lists(connection.default_channel):
             if getattr(app.tasks.get(task), "is_job", False):
-                queue = key.partition(connection.default_channel.sep)[0]  # behind it stands the priority
+                queue = key.partition(connection.default_channel.sep)[0]  # strip the priority suffix
                 found[queue] = Unread(queue, size + (found[queue].messages if queue in found else 0), task)
         if found:
             # Ask the workers, since -Q overrides the configuration. Fall back to that if none replies.
@@ -65,14 +65,14 @@ def _unread(connection: Connection, app: Celery) -> tuple[Unread, ...]:
 
 
 def _lists(channel: Any) -> Iterator[tuple[str, int, str]]:
-    """Read name, length and the oldest message's task of each list, for as long as `SCAN_TIMEOUT` seconds."""
+    """Yield each list's name, length and oldest task. Stop after `SCAN_TIMEOUT` seconds."""
     client, prefix, end = channel.client, channel.global_keyprefix, monotonic() + SCAN_TIMEOUT
     cursor = None
     while cursor != 0 and monotonic() < end:
         cursor, keys = client.scan(cursor or 0, count=1000, _type="list")
         for name in map(_text, keys):
             if name.startswith(prefix):
-                with contextlib.suppress(RedisError, ValueError, TypeError, KeyError, AttributeError):  # no message
+                with contextlib.suppress(RedisError, ValueError, TypeError, KeyError, AttributeError):  # not a queue
                     oldest = json.loads(client.lindex(name, -1))
                     yield name.removeprefix(prefix), client.llen(name.removeprefix(prefix)), oldest["headers"]["task"]
 
@@ -88,7 +88,7 @@ def _spans_slots(channel: Any, app: Celery) -> bool:
 
 
 def _error(client: Any, *command: Any) -> str:
-    """Run a command. Return the server's error, '' for none."""
+    """Run a command and return the server's error, or '' on success."""
     try:
         client.execute_command(*command)
         return ""
@@ -106,14 +106,14 @@ def _ask(client: Any, command: str, *words: str) -> tuple[Mapping[str, Any], str
         answer = client.info() if command == "INFO" else client.config_get(*words)
         return {_text(key): _text(value) for key, value in answer.items()}, ""
     except RedisError as error:
-        return {}, f"{command} is refused ({str(error)[:80]})"
+        return {}, f"{command} failed ({str(error)[:80]})"
 
 
 def _text(value: Any) -> Any:
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else value
 
 
-#: Each command is undone, and what undoes it is tried first. KEYS: a list, a hash, a sorted set, a set, a string.
+#: Tries each delete before the matching write, so nothing is left behind. KEYS: list, hash, sorted set, set, string.
 _TRY = """
 local tries = {
   {'RPOP', 1}, {'RPUSH', 1, 'x'}, {'RPOP', 1}, {'LPUSH', 1, 'x'}, {'RPOP', 1}, {'LLEN', 1},
@@ -125,8 +125,8 @@ local tries = {
 local now = redis.pcall('TIME')
 if now.err then return now end
 for _, one in ipairs(tries) do
-  local said = redis.pcall(one[1], KEYS[one[2]], unpack(one, 3))
-  if type(said) == 'table' and said.err then return said end
+  local reply = redis.pcall(one[1], KEYS[one[2]], unpack(one, 3))
+  if type(reply) == 'table' and reply.err then return reply end
 end
 return redis.status_reply('OK')
 """
@@ -148,7 +148,7 @@ def missing(connection: Connection, app: Celery) -> str:
 
 def _keys(channel: Any, app: Celery) -> Iterable[str]:
     yield from (channel.unacked_key, channel.unacked_index_key, channel.unacked_mutex_key)
-    control = "celery@host.celery.pidbox"  # where remote control reaches a worker
+    control = "celery@host.celery.pidbox"  # a worker's remote control queue
     for name in (control, *app.amqp.queues.consume_from):
         for step in channel.priority_steps:
             yield channel._q_for_pri(name, step)
@@ -162,12 +162,12 @@ def _refused(client: Any, *command: Any, names: Iterable[str] = (), only_command
     if not any(word in said.lower() for word in ("permission", "acl failure", "unknown command")):
         return ""
     if only_commands and " key" in said:
-        return ""  # these keys are the check's own
+        return ""  # workers do not need the scratch keys
     return f"{said[:200]}; it needs {', '.join(map(repr, names))}" if names else said[:200]
 
 
 def _server(facts: Facts) -> Redis:
-    assert facts.redis is not None  # the checks of this part are made only if it was read
+    assert facts.redis is not None  # these checks run only if Redis could be read
     return facts.redis
 
 
@@ -176,7 +176,7 @@ def _server(facts: Facts) -> Redis:
     Answer(
         Verdict.broken,
         means="When its memory is full, the broker silently evicts queues and their jobs.",
-        do="CONFIG SET maxmemory-policy noeviction, and in redis.conf.",
+        do="CONFIG SET maxmemory-policy noeviction, and set it in redis.conf too.",
     ),
     POLICY := Answer(
         Verdict.unknown,
@@ -189,7 +189,7 @@ def _server(facts: Facts) -> Redis:
 def redis_eviction(facts: Facts) -> Iterator[Found]:
     server = _server(facts)
     if server.policy is None:
-        yield POLICY, f"maxmemory-policy cannot be read: {server.problem or 'the server does not say'}."
+        yield POLICY, f"maxmemory-policy cannot be read: {server.problem or 'the server does not report it'}."
     elif server.policy.startswith("allkeys-"):
         if server.maxmemory:
             yield f"maxmemory-policy is {server.policy}; maxmemory is {server.maxmemory} bytes."
@@ -202,7 +202,7 @@ def redis_eviction(facts: Facts) -> Iterator[Found]:
     Answer(
         Verdict.broken,
         means="A broker restart loses every message.",
-        do="CONFIG SET appendonly yes, and in redis.conf.",
+        do="CONFIG SET appendonly yes, and set it in redis.conf too.",
     ),
     FILES := Answer(
         Verdict.unknown,
@@ -215,7 +215,7 @@ def redis_eviction(facts: Facts) -> Iterator[Found]:
 def redis_persistence(facts: Facts) -> Iterator[Found]:
     server = _server(facts)
     if server.append_only is None or (not server.append_only and server.saves is None):
-        yield FILES, f"appendonly and save cannot be read: {server.problem or 'the server does not say'}."
+        yield FILES, f"appendonly and save cannot be read: {server.problem or 'the server does not report them'}."
     elif not server.append_only and not server.saves:
         yield "appendonly is off, and no snapshots are taken (save)."
 
@@ -290,7 +290,7 @@ def redis_heartbeats(facts: Facts) -> Iterator[Found]:
 )
 def unread_lists(facts: Facts) -> Iterator[Found]:
     for one in _server(facts).unread:
-        yield f"No worker reads the queue {one.queue!r}. Messages in it: {one.messages}, the oldest of {one.task}."
+        yield f"No worker reads the queue {one.queue!r}. Messages in it: {one.messages}, the oldest for {one.task}."
 
 
 @check(

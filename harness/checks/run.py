@@ -80,7 +80,7 @@ def diagnose(harness: Runtime, management: str | None = None, accept: Collection
     try:
         facts = Facts(harness, harness.settings)
     except ConfigError as error:
-        return [_finding(CHECKS["settings"], str(error))]  # nothing else can be looked at
+        return [_finding(CHECKS["settings"], str(error))]  # the other checks need valid settings
     _read_database(facts, thorough=True)
     _read_broker(facts, management)
     facts.streams, facts.pubsub = streams.read(harness), pubsub.read(harness)
@@ -94,7 +94,7 @@ def findings_of(check: Check, facts: Facts) -> list[Finding]:
     if check.name in JOBS_ONLY and is_track_only(facts.harness):
         return []
     if check.part == "database" and facts.database is None:
-        return [Finding(check.name, Verdict.unknown, "Not checked: PostgreSQL cannot be used.", about=check.about)]
+        return [Finding(check.name, Verdict.unknown, "Not checked: PostgreSQL is unavailable.", about=check.about)]
     if check.part in ("streams", "pubsub", "source_queues") and not getattr(facts, check.part):
         return []
     if (check.part == "redis" and facts.redis is None) or (check.part == "rabbitmq" and facts.rabbitmq is None):
@@ -105,7 +105,7 @@ def findings_of(check: Check, facts: Facts) -> list[Finding]:
     try:
         for found in check.function(facts):
             findings.append(_finding(check, found))
-    except Exception as error:  # a fault of the doctor must not keep a worker from starting
+    except Exception as error:  # a bug in a check must not keep a worker from starting
         log.debug("the check %s failed", check.name, exc_info=True)
         findings.append(_crashed(check, error))
     return findings or [Finding(check.name, Verdict.ok, about=check.about)]
@@ -152,7 +152,7 @@ def _read_broker(facts: Facts, management: str | None) -> None:
     connection = None
     try:
         connection = facts.broker
-        kind = str(connection.transport.driver_type)  # not facts.transport: a URL without a transport raises here
+        kind = str(connection.transport.driver_type)  # facts.transport would hide an invalid URL
         if kind not in ("amqp", "redis"):
             return
         connection.ensure_connection(max_retries=1, interval_start=0, timeout=TIMEOUT)
@@ -160,7 +160,7 @@ def _read_broker(facts: Facts, management: str | None) -> None:
             facts.redis = redis.read(connection, facts.harness.app)
         elif "rabbit" in str(connection.connection.server_properties.get("product", "")).lower():
             facts.rabbitmq = rabbitmq.read(connection, configured(facts.harness.app), management)
-    except Exception as error:  # each transport has its own
+    except Exception as error:  # exception types vary by transport
         facts.broker_problem = _line(error)
     finally:
         if connection is not None:

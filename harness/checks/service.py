@@ -1,4 +1,4 @@
-"""Checks of a service's settings: its name, its fences, the tasks that beat sends, its result backend."""
+"""Checks of a service's name, fence retention, maintenance, result backend and alerts."""
 
 import difflib
 import math
@@ -66,7 +66,7 @@ def service(facts: Facts) -> Iterator[Found]:
     Answer(
         Verdict.broken,
         means="The fence of a job could be pruned before its last delivery. The job would run again.",
-        do="Raise harness_processed_ttl, or remember= where the job has it. Or limit the policy.",
+        do="Raise harness_processed_ttl, or remember= if the job sets it, or shorten the retry policy.",
     ),
 )
 def fence_ttl(facts: Facts) -> Iterator[Found]:
@@ -107,7 +107,7 @@ def beat_tasks(facts: Facts) -> Iterator[Found]:
         yield "harness_prune_every is None."
     gated = [task.name for task in facts.jobs() if task.can_replay is not None]
     if facts.settings.replay_every is None and gated:
-        yield REPLAY, f"harness_replay_every is None, but these jobs have a gate (can_replay): {', '.join(gated)}."
+        yield REPLAY, f"harness_replay_every is None, but these jobs define can_replay: {', '.join(gated)}."
 
 
 @check(
@@ -158,7 +158,7 @@ def chord_backend(facts: Facts) -> Iterator[Found]:
     backend = facts.harness.app.backend
     kind = type(backend).__name__
     if kind in ("RedisBackend", "SentinelBackend"):
-        yield "The result backend is Redis. It counts each job of a chord once, by its id."
+        yield "The result backend is Redis. It counts each job of a chord once, by its ID."
     elif getattr(backend, "implements_incr", False):
         yield f"The result backend {kind} counts a chord's job twice if it is delivered twice."
     elif kind == "DisabledBackend":
@@ -175,7 +175,7 @@ def chord_backend(facts: Facts) -> Iterator[Found]:
     ),
     MISSING := Answer(
         Verdict.warning,
-        means="Messages to this channel can't be sent from here.",
+        means="This process cannot send alerts to the channel.",
         do="Set the variable for workers, and wherever the `watch` command runs.",
     ),
     part="database",
@@ -187,4 +187,4 @@ def alerts(facts: Facts) -> Iterator[Found]:
         if missing := [name[1:] for name in named if name.startswith("$") and not os.environ.get(name[1:])]:
             yield MISSING, f"The channel {channel.label} needs {', '.join(missing)} in the environment."
     for label, messages, error in facts.server.undelivered_alerts:
-        yield UNTOLD.about("CHANNEL", label), f"{messages} messages to {label} have not arrived: {error}"
+        yield UNTOLD.about("CHANNEL", label), f"{messages} messages to {label} could not be delivered: {error}"

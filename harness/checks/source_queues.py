@@ -14,13 +14,13 @@ from harness.runtime import Runtime
 from harness.sources.dead_letter_queues import DeadLetterQueue
 from harness.sources.queues import OtherBroker, connect
 
-#: Seconds in which a broker has to answer.
+#: The connect timeout in seconds.
 TIMEOUT = 5
 _ABOUT = "`harness.source(…, url=…)`, `DeadLetterQueue(…)`"
 
 
 def read(harness: Runtime) -> tuple[SourceQueueFacts, ...]:
-    """Read the state of each such queue."""
+    """Read the state of every dead-letter queue, and of every source queue on another broker."""
     return tuple(_found(harness))
 
 
@@ -43,7 +43,7 @@ def _read(harness: Runtime, source: Any, queue: str, url: str | None, *, declare
                 # Redis does not distinguish an empty list from a missing one.
                 return SourceQueueFacts(name, place, keeps=keeps(channel.client) if url is not None else None)
             return SourceQueueFacts(name, place, is_there=declares or _is_there(channel, queue))
-    except Exception as error:  # each transport has its own
+    except Exception as error:  # exception types vary by transport
         text = " ".join(str(error).split()) or type(error).__name__
         return SourceQueueFacts(name, place, problem=masked(text)[:200])
 

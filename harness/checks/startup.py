@@ -26,7 +26,7 @@ class CheckStep(bootsteps.Step):  # type: ignore[misc]
                 chosen_sources(harness)
         except ConfigError as error:
             log.critical("%s", error)
-            raise SystemExit("harness: the worker does not start; the CRITICAL line of its log says why") from None
+            raise SystemExit("harness: the worker cannot start; see the CRITICAL line in its log") from None
 
 
 def _read_options(worker: Any) -> Options:

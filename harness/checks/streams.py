@@ -15,7 +15,7 @@ _ABOUT = "`harness.source(…, RedisStream(…))`"
 
 
 def read(harness: Runtime) -> tuple[StreamFacts, ...]:
-    """Read the stream and the group of each source that has one."""
+    """Read the stream and consumer group of every Redis stream source."""
     found = ((source.name, source.origin_of(RedisStream)) for source in harness.sources.values())
     return tuple(_read(name, origin) for name, origin in found if origin is not None)
 

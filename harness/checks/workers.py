@@ -105,7 +105,7 @@ def _consumed_jobs(facts: Facts) -> list[JobTask]:
     "`worker_cancel_long_running_tasks_on_connection_loss`",
     Answer(
         Verdict.warning,
-        means="When the connection to the broker breaks, running jobs are killed and begin again. Each time counts as "
+        means="When the connection to the broker breaks, running jobs are killed and restarted. Each time counts as "
         "a delivery. After harness_max_deliveries the job is dead (crashed).",
         do="Set it to False. Then the job commits, and its next delivery is a duplicate.",
     ),
@@ -166,7 +166,7 @@ def relay_seen(facts: Facts) -> Iterator[Found]:
     if facts.settings.relay == "off":
         yield f'{seen}, and harness_relay = "off"{waiting}.'
     elif server.overdue and server.overdue_by > 60:
-        yield f"{seen}{waiting}. Each worker would start one: no worker of this service runs."
+        yield f"{seen}{waiting}. Each worker starts one, so no worker of this service is running."
     else:
         yield NOTE, f"{seen}. Each worker starts one."
 

@@ -83,7 +83,7 @@ def plan(folder: Path, env: Mapping[str, str]) -> Flower:
 def _wanted_port(env: Mapping[str, str]) -> int:
     text = env.get("FLOWER_PORT") or str(_PORT)
     if not text.isdecimal() or not 0 < int(text) < 65_536:
-        raise ServiceError(f"FLOWER_PORT is {text!r}: give a number from 1 to 65535, or unset it")
+        raise ServiceError(f"FLOWER_PORT must be a number from 1 to 65535, got {text!r}")
     return int(text)
 
 

@@ -90,19 +90,19 @@ class ProcessTree(subprocess.Popen[bytes]):
         while not (value := condition()):
             if self.poll() is not None and not may_end():
                 status = self.returncode
-                raise ServiceError(f"the process has ended, with status {status}, before {what}{end_of(self.log)}")
+                raise ServiceError(f"the process exited with status {status} while waiting until {what}{end_of(self.log)}")
             if time.monotonic() > deadline:
-                raise ServiceError(f"not within {seconds:g} s: {what}{end_of(self.log)}")
+                raise ServiceError(f"timed out after {seconds:g} s waiting until {what}{end_of(self.log)}")
             time.sleep(0.03)
         return value
 
     def ask_to_end(
-        self, patience: float, by: signal.Signals = signal.SIGTERM, hurry: Callable[[], object] = bool
+        self, timeout: float, by: signal.Signals = signal.SIGTERM, hurry: Callable[[], object] = bool
     ) -> bool:
-        """Signal only the main process and return whether it exits within `patience` seconds, or before `hurry()`."""
+        """Signal only the main process and return whether it exits within `timeout` seconds, or before `hurry()`."""
         if self.poll() is None:
             self.send_signal(by)
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout
         while self.poll() is None and time.monotonic() < deadline and not hurry():
             time.sleep(0.03)
         return self.returncode is not None

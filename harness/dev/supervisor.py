@@ -298,7 +298,7 @@ class _Run:
         port = f"--port={_CONSOLE_PORT if port_is_free(_CONSOLE_PORT) else 0}"
         program = self._celery("console", "harness", "console", port, mark=r"sign in once with (\S+)$")
         late = self._await(program, program.ready.is_set)
-        _print_status("console", f"{program.captured}  (signs you in, once){late}")
+        _print_status("console", f"{program.captured}  (one-time sign-in link){late}")
 
     def _start_flower(self) -> None:
         # Flower inspects workers once, at startup, so it must start after the worker.

@@ -47,7 +47,7 @@ class DeadLetterQueue(Origin):
         group_field: The stream field that names the consumer group.
 
     Raises:
-        UsageError: The arguments do not fit together.
+        UsageError: The arguments are incompatible.
     """
 
     holder: str | PubSub | RedisStream
@@ -63,7 +63,7 @@ class DeadLetterQueue(Origin):
         if self.url is not None and not isinstance(self.holder, str):
             raise UsageError(f"DeadLetterQueue: {self.holder} has its own address; remove url=.")
         if isinstance(self.holder, RedisStream) and self.holder.dead_letter_stream is not None:
-            raise UsageError("DeadLetterQueue: its stream has dead letters already; leave out its dead_letter_stream=.")
+            raise UsageError("DeadLetterQueue: a dead-letter stream cannot have its own dead_letter_stream=.")
         if self.groups is not None and not isinstance(self.holder, RedisStream):
             raise UsageError("DeadLetterQueue: groups= applies only to a RedisStream.")
         if self.groups is not None and (isinstance(self.groups, str) or not self.groups):
@@ -112,7 +112,7 @@ class DeadLetterQueue(Origin):
 
 
 def _unread(message: Delivered) -> Incoming:
-    raise Unreadable("it is not read")
+    raise Unreadable("reading is deferred until the original source is known")
 
 
 @dataclass(frozen=True)
@@ -120,9 +120,9 @@ class Death:
     """A dead-lettered message in its original form.
 
     Attributes:
-        told: The broker's explanation.
+        explanation: The broker's explanation.
         read: Its original location, in the form of `Source.reads`, or None.
-        again: It may have crashed a receiver of the dead-letter queue, so it must not be read.
+        is_suspect: It may have crashed a receiver of the dead-letter queue, so it must not be parsed.
         has_own_id: Every copy has the same `message_id`.
     """
 
@@ -130,7 +130,7 @@ class Death:
     told: str
     read: object = None
     queue: str = ""
-    again: bool = False
+    is_suspect: bool = False
     has_own_id: bool = True
 
 
@@ -178,7 +178,7 @@ class DeadLetterSubscription(Subscription):
             )
         owner = next((one for one in sources if one.reads == death.read), self.source)
         received = _in_queue(received, owner.queue.name)
-        meant = None if death.again else read_message(owner, received, death.queue)
+        meant = None if death.is_suspect else read_message(owner, received, death.queue)
         meant = meant if isinstance(meant, Entry) else None
         letter_id = meant.arrival.job_id if meant is not None and not death.has_own_id else ""
         return replace(held, source=owner, received=received, content=failure, meant=meant, letter_id=letter_id)
@@ -207,15 +207,15 @@ def of_rabbitmq(held: HeldMessage, url: str | None) -> Death:
     """Parse a message from a dead-letter exchange. `url` is None for the app's broker."""
     queue, told = deaths(held.received.message.headers)
     received = _without(held.received, _BY_RABBITMQ)
-    return Death(received, told, ("queue", url, queue), queue, again=held.received.redelivered)
+    return Death(received, told, ("queue", url, queue), queue, is_suspect=held.received.redelivered)
 
 
 def deaths(headers: Mapping[str, Any]) -> tuple[str, str]:
     """Return the queue in which a message first died, or "", and a summary of `x-death`."""
     found = headers.get("x-death")
-    told = [one for one in found if isinstance(one, Mapping)] if isinstance(found, list) else []
-    first = headers.get("x-first-death-queue") or (told[-1].get("queue") if told else None)
-    each = [f"{one.get('queue')}: {one.get('reason')}, {one.get('count', 1)} times, {one.get('time')}" for one in told]
+    records = [one for one in found if isinstance(one, Mapping)] if isinstance(found, list) else []
+    first = headers.get("x-first-death-queue") or (records[-1].get("queue") if records else None)
+    each = [f"{one.get('queue')}: {one.get('reason')}, {one.get('count', 1)} times, {one.get('time')}" for one in records]
     return str(first or ""), f"dead-lettered by the broker ({'; '.join(each) or 'no reason given'})"
 
 
@@ -237,7 +237,7 @@ def of_stream(held: HeldMessage, holder: RedisStream, sources: Iterable[Source])
     """Rebuild the original entry from its copy in a dead-letter stream."""
     entry: StreamEntry = held.handle
     if entry.fields is None:
-        return Death(held.received, held.content.message if isinstance(held.content, Failure) else "", again=True)
+        return Death(held.received, held.content.message if isinstance(held.content, Failure) else "", is_suspect=True)
     fields = [(name.decode("utf-8", "replace"), name, value) for name, value in entry.fields]
     about = {text: value.decode("utf-8", "replace") for text, _, value in fields if text in ABOUT}
     own = tuple((name, value) for text, name, value in fields if text not in ABOUT)
@@ -250,4 +250,4 @@ def of_stream(held: HeldMessage, holder: RedisStream, sources: Iterable[Source])
     told = f"dead-lettered by a consumer ({said or 'no reason given'})"
     # An event that was added twice has two entry IDs, so it is read for its own ID unless it keeps crashing receivers.
     crashes = entry.deliveries >= holder.max_deliveries
-    return Death(replace(held.received, message=message), told, read, stream, again=crashes, has_own_id=False)
+    return Death(replace(held.received, message=message), told, read, stream, is_suspect=crashes, has_own_id=False)

@@ -19,6 +19,7 @@ from harness.core.errors import HarnessError, TablesUnusable, Unrecorded
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, JobEvent, MessageDuplicate, MessageReceived
+from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout, sqlstate
 from harness.delivery.conflicts import conflict_failure
 from harness.delivery.context import Call, Context
@@ -35,13 +36,13 @@ from harness.store.inbox import Arrival
 
 log = logging.getLogger("harness")
 
-#: Errors from writing one message. `_is_refused` identifies those that the message did not cause.
+#: Errors from writing one message. `_affects_all_messages` identifies those that the message did not cause.
 WRITE_ERRORS = (DBAPIError, ValueError, MemoryError, OverflowError)
 #: A message that breaks a working database connection this often becomes a dead letter.
 MOST_FAILURES = 5
 #: The largest body that a dead letter stores whole. It doubles in a statement, which PostgreSQL limits to 1 GiB.
 WHOLE = 256 * 1024 * 1024
-#: Bytes stored of a larger body.
+#: The number of bytes kept when a body is truncated.
 BEGINNING = 1_000_000
 
 
@@ -121,7 +122,7 @@ class Intake:
                 if is_logged(failures):
                     state = "unavailable" if isinstance(error, DatabaseUnavailable) else "not ready"
                     why = describe(error) if isinstance(error, DBAPIError) else str(error).splitlines()[0][:300]
-                    log.warning("receive: the database is %s, nothing is taken: %s", state, why)
+                    log.warning("receive: the database is %s, ingestion is paused: %s", state, why)
                 stop.wait(pause_after(failures))
         return False
 
@@ -179,7 +180,7 @@ class Intake:
                 self._write_dead_letter(held, held.content, held.delivery)
         except (DatabaseUnavailable, Unrecorded) as error:
             self._count_failure(held, error)
-            text = f"PostgreSQL failed over it {held.failures} times, and serves others: {error}"
+            text = f"Storing this message failed {held.failures} times while PostgreSQL was available: {error}"
             fingerprint = f"{held.source.name}:unstorable"
             self._write_dead_letter(held, Failure(Kind.undecodable, "Unstorable", text, fingerprint=fingerprint))
         except TablesUnusable as error:
@@ -263,10 +264,10 @@ class Intake:
             except WRITE_ERRORS as error:
                 if _is_refused(error):
                     raise _refusal(error) from error
-                log.warning("receive: a dead letter can't be written with all of it (%s)", type(error).__name__)
+                log.warning("receive: cannot store the complete message in a dead letter (%s)", type(error).__name__)
             except Unrecorded as error:
                 self._count_failure(held, error)
-        raise CannotStore("not even the beginning of a message can be written")
+        raise CannotStore("cannot store the message, even truncated")
 
     def _record(self, held: HeldMessage, delivery: Delivery, failure: Failure) -> None:
         context = Context(self.harness.database, self.harness.store, delivery, self.limits, held.source.spec)
@@ -318,9 +319,9 @@ def describe(error: DBAPIError) -> str:
     why = str(error.orig).strip().splitlines()[0][:300]
     match sqlstate(error):
         case "42501":
-            return f"{why}; `celery -A yourapp harness migrate --grants ROLE` writes the GRANTs that it needs"
+            return f"{why}; " + with_app("`celery -A yourapp harness migrate --grants ROLE` prints the required GRANTs")
         case "42P01" | "42703" | "3F000":
-            return f"{why}; run `celery -A yourapp harness migrate`"
+            return f"{why}; " + with_app("run `celery -A yourapp harness migrate`")
     return why
 
 
@@ -340,7 +341,7 @@ def _unwritable(error: Exception) -> Failure:
     """Build the failure from the error's first line. The other lines quote the message."""
     cause = getattr(error, "orig", None) or error
     kind, lines = type(cause).__name__, str(cause).strip().splitlines()
-    text = f"PostgreSQL can't keep it: {lines[0][:500] if lines else kind}"
+    text = f"PostgreSQL rejected the message: {lines[0][:500] if lines else kind}"
     return Failure(Kind.undecodable, kind, text, fingerprint=kind)
 
 

@@ -58,7 +58,7 @@ class PubSub(Origin):
         if not isinstance(self.subscription, str) or not re.fullmatch(
             r"projects/[^/]+/subscriptions/[^/]+", self.subscription
         ):
-            raise UsageError(f"PubSub({self.subscription!r}): write it whole: projects/PROJECT/subscriptions/NAME.")
+            raise UsageError(f"PubSub({self.subscription!r}): expected the full name, projects/PROJECT/subscriptions/NAME.")
 
     def __str__(self) -> str:
         return f"Pub/Sub {self.subscription}"
@@ -94,7 +94,7 @@ class PubSubSubscription(Subscription):
             from google.cloud import pubsub_v1  # optional dependency
         except ImportError as error:
             raise ConfigError(
-                "Pub/Sub needs Google's library. It comes with an extra: pip install 'celery-job-harness[pubsub]'"
+                "Pub/Sub requires Google's client library: pip install 'celery-job-harness[pubsub]'"
             ) from error
         self._waiting = queue.SimpleQueue()
         self.client = pubsub_v1.SubscriberClient()

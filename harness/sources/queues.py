@@ -36,7 +36,7 @@ log = logging.getLogger("harness")
 #: The error for a source on a RabbitMQ stream.
 NO_STREAMS = (
     "a RabbitMQ stream does not track its consumers' positions: messages would be "
-    "missed, or come again for ever. Bind a quorum or classic queue to the exchange that feeds the stream."
+    "missed, or redelivered indefinitely. Bind a quorum or classic queue to the exchange that feeds the stream."
 )
 
 #: Seconds to wait for another message after receiving one.
@@ -164,7 +164,7 @@ class QueueSubscription(Subscription):
     def _hold(self, source: Source, message: Any) -> HeldMessage:
         received = broker_message(message, source.queue.name, self.worker)
         if message.errors:
-            content: Any = unreadable(source, f"its body can't be unpacked: {message.errors[0][1]!r}")
+            content: Any = unreadable(source, f"the body cannot be decompressed: {message.errors[0][1]!r}")
         else:
             info = message.delivery_info if isinstance(message.delivery_info, dict) else {}
             content = read_message(source, received, str(info.get("routing_key") or ""))
@@ -201,11 +201,11 @@ class QueueConsumer:
 
     @property
     def is_open(self) -> bool:
-        """Whether it is consuming."""
+        """Whether the consumer has started."""
         return self.consumer is not None
 
     def begin(self, connection: Any) -> bool:
-        """Start consuming, and return whether this call did. Failures are logged."""
+        """Start consuming. Return False if already started, or after logging a failure."""
         if self.is_open:
             return False
         try:
@@ -236,7 +236,7 @@ class QueueConsumer:
             return
         messages, self._maybe_stream = self._maybe_stream, []
         if self._is_stream():
-            self._log_unusable(NO_STREAMS, "Name another queue")
+            self._log_unusable(NO_STREAMS, "Use another queue")
             self.end()
             return
         for message in messages:
@@ -259,13 +259,13 @@ class QueueConsumer:
                 return True
             except PreconditionFailed as error:
                 if _names_stream(error):
-                    self._log_unusable(NO_STREAMS, "Name another queue")
+                    self._log_unusable(NO_STREAMS, "Use another queue")
                     return False
                 log.warning(
-                    "receive: queue %s is there with other properties, and is used as it is: %s", queue.name, error
+                    "receive: queue %s exists with different properties, using it unchanged: %s", queue.name, error
                 )
             except AccessRefused as error:
-                log.warning("receive: queue %s may not be declared, and is used as it is: %s", queue.name, error)
+                log.warning("receive: no permission to declare queue %s, assuming it exists: %s", queue.name, error)
         if connection.transport.driver_type == "amqp":
             with connection.channel() as channel:
                 queue(channel).queue_declare(passive=True)
@@ -284,10 +284,10 @@ class QueueConsumer:
             return True  # unknown, so assume the worst
         return False
 
-    def _log_unusable(self, why: str, do: str = "Make the queue, or give the user of the broker its rights") -> None:
+    def _log_unusable(self, why: str, do: str = "Create the queue, or grant the broker user access to it") -> None:
         if why != self._logged:
             self._logged = why
-            text = "receive: source %s gets nothing from queue %s: %s. %s; retrying every %g s"
+            text = "receive: source %s cannot consume from queue %s: %s. %s; retrying every %g s"
             log.error(text, self.source.name, self.queue.name, why.rstrip("."), do, MISSING)
 
 

@@ -34,11 +34,17 @@ class Unfit(Unreadable):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Delivered:
-    """A message as a broker delivers it. `body`: its bytes, unpacked where they were compressed.
+    """A raw message, as passed to a source's `read` function.
 
-    `headers` are the application's, `properties` those of AMQP that are set (`message_id`, `correlation_id`,
-    `timestamp`, …). `routing_key` is the key it was published with. `protocol` is "http" for webhooks, "pubsub" for
-    Pub/Sub and otherwise empty.
+    Attributes:
+        body: The decompressed bytes.
+        headers: The application headers.
+        properties: The AMQP properties that are set, such as `message_id`, `correlation_id` and `timestamp`.
+        content_type: The body's content type, if given.
+        content_encoding: The body's character encoding, if given.
+        routing_key: The key that the message was published with.
+        queue: The source's queue on the app's broker.
+        protocol: "http" for webhooks, "pubsub" for Pub/Sub, otherwise empty.
     """
 
     body: bytes
@@ -161,15 +167,15 @@ class Fields:
             raise UsageError(f'without_id={self.without_id!r}: expected "hash" or "refuse".')
 
     def __call__(self, message: Delivered) -> Incoming:
-        """Read one message. Raises Unreadable, Unfit."""
+        """Extract the job from a message. Raises Unreadable or Unfit for an invalid one."""
         parts = _Parts(message)
         found = parts.find(self.id)
         if found is None or found in ("", b""):
             if self.without_id == "refuse":
-                raise Unfit(f"the message has no id at {self.id}")
+                raise Unfit(f"the message has no ID at {self.id}")
             found = None
         elif isinstance(found, bool) or not isinstance(found, str | int | bytes):
-            raise Unfit(f"its id must be a string or an integer, got {type(found).__name__}")
+            raise Unfit(f"the message ID must be a string or an integer, got {type(found).__name__}")
         return _incoming(self, parts, job_key(str(found) if isinstance(found, int) else found, message.body))
 
 
@@ -196,7 +202,7 @@ class CloudEvents:
         _check_paths(self, (*ROOTS, "attributes", "data"))
 
     def __call__(self, message: Delivered) -> Incoming:
-        """Read one event. Raises Unreadable, Unfit."""
+        """Extract the job from an event. Raises Unreadable or Unfit for an invalid one."""
         # Pub/Sub's binding shares HTTP's prefix but not its percent-encoding.
         headers = message.headers if message.protocol == "pubsub" else _decode_http_attributes(message.headers)
         if headers == message.headers:
@@ -209,7 +215,7 @@ class CloudEvents:
     def _read(self, message: Delivered) -> Incoming:
         kind = media_type(message.content_type)
         if kind.startswith("application/cloudevents-batch"):
-            raise Unfit("a batch of CloudEvents, which is several messages in one: have each event sent alone")
+            raise Unfit("CloudEvents batches are not supported: send each event separately")
         attributes = _binary_attributes(message)
         if kind.startswith("application/cloudevents") or not attributes:
             if kind.startswith("application/cloudevents") and not kind.endswith(("+json", "cloudevents")):
@@ -266,10 +272,10 @@ class _Parts:
         if isinstance(found, bytes):
             found = found.decode("utf-8", "backslashreplace")
         if isinstance(found, bool) or not isinstance(found, str | int):
-            raise Unfit(f"its {name} must be a string or an integer, got {type(found).__name__}")
+            raise Unfit(f"the {name} must be a string or an integer, got {type(found).__name__}")
         text = str(found)
         if len(text.encode("utf-8", "surrogatepass")) > 1000 or not text.isprintable():
-            raise Unfit(f"its {name} must be a printable string of at most 1000 bytes")
+            raise Unfit(f"the {name} must be a printable string of at most 1000 bytes")
         return text
 
     def arguments(self, wanted: Mapping[str, Where] | Where) -> dict[str, Any]:
@@ -281,7 +287,7 @@ class _Parts:
         if whole is None and wanted == "data":  # optional in a CloudEvent
             return {}
         if not isinstance(whole, Mapping):
-            raise Unfit(f"its arguments must be an object, got {type(whole).__name__}")
+            raise Unfit(f"the arguments must be an object, got {type(whole).__name__}")
         return {str(name): value for name, value in whole.items()}
 
 
@@ -344,7 +350,7 @@ def _check_path(where: object, name: str, roots: Sequence[str]) -> None:
     if root not in roots or (root in ("headers", "properties") and not rest):
         known = ", ".join(f"{r}.…" if r in ("headers", "properties") else r for r in roots)
         raise UsageError(
-            f"{name}={where!r}: write a path that begins with one of {known}; or a function of the message."
+            f"{name}={where!r}: expected a function, or a path that begins with one of {known}."
         )
 
 
@@ -390,16 +396,16 @@ def _structured(message: Delivered) -> tuple[dict[str, Any], Any]:
     """Return the attributes and data of a structured-mode event."""
     event = message.json()
     if not isinstance(event, dict) or "specversion" not in event:
-        raise Unfit("no CloudEvent: neither attributes in its headers, nor an object with specversion as its body")
+        raise Unfit("not a CloudEvent: expected attribute headers, or a JSON object with specversion")
     attributes = {name: value for name, value in event.items() if name not in ("data", "data_base64")}
     if "data_base64" not in event:
         return attributes, event.get("data")
     if "data" in event:
-        raise Unfit("it has data and data_base64, of which an event may have one")
+        raise Unfit("a CloudEvent cannot have both data and data_base64")
     try:
         raw = base64.b64decode(event["data_base64"], validate=True)
     except (ValueError, TypeError) as error:
-        raise Unfit(f"its data_base64 is not base64: {error}") from error
+        raise Unfit(f"the event's data_base64 is not base64: {error}") from error
     kind = attributes.get("datacontenttype")
     if not _is_json(kind):
         return attributes, raw
@@ -408,7 +414,7 @@ def _structured(message: Delivered) -> tuple[dict[str, Any], Any]:
     except (ValueError, RecursionError) as error:
         if kind is None:
             return attributes, raw
-        raise Unreadable(f"its data is not JSON: {error}") from error
+        raise Unreadable(f"the event's data is not JSON: {error}") from error
 
 
 def _is_json(kind: Any) -> bool:

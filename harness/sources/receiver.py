@@ -76,7 +76,7 @@ class Receiver:
                 failures = 0 if self.subscription.ready else failures + 1
                 if is_logged(failures):
                     text = masked(f"{type(error).__name__}: {error}")[:300]
-                    log.warning("receive: the broker can't be used now, trying again: %s", text)
+                    log.warning("receive: the broker is unavailable, retrying: %s", text)
                 stop.wait(pause_after(failures))
             finally:
                 self._close()

@@ -101,11 +101,15 @@ return removed
 
 @dataclass(frozen=True, slots=True)
 class StreamEntry:
-    """One entry of a stream, as a consumer group delivers it.
+    """A stream entry delivered to a consumer group.
 
-    `fields`: names and values in their order; None if the stream has the entry no more. `deliveries`: how often it was
-    delivered before, `consumer` to whom the last time, and `idle` seconds ago. `error`: the exception from its last
-    allowed delivery, set by `reclaim_stale`.
+    Attributes:
+        id: The entry ID.
+        fields: The (name, value) pairs in order, or None if the entry was trimmed from the stream.
+        deliveries: The number of earlier deliveries.
+        consumer: The consumer that last received it.
+        idle: Seconds since that delivery.
+        error: The exception from its last allowed delivery, set by `reclaim_stale`.
     """
 
     id: str
@@ -162,14 +166,14 @@ class RedisStream(Origin):
             )
         if not self.min_idle > self.sweep_every > LONGEST_WAIT:
             raise UsageError(
-                f"RedisStream: min_idle={self.min_idle:g} must be longer than sweep_every={self.sweep_every:g}, and "
-                f"that longer than a read waits ({LONGEST_WAIT:g} s). Otherwise entries in progress would be claimed."
+                f"RedisStream: min_idle={self.min_idle:g} must be longer than sweep_every={self.sweep_every:g}, which "
+                f"must exceed the read timeout ({LONGEST_WAIT:g} s). Otherwise entries in progress would be claimed."
             )
         if self.max_deliveries < 1:
             raise UsageError(f"RedisStream: max_deliveries={self.max_deliveries}. It must be at least 1.")
         if self.dead_letter_stream == self.stream:
             raise UsageError(
-                "RedisStream: dead_letter_stream= is the stream itself, which would read its dead letters."
+                "RedisStream: dead_letter_stream= must differ from stream=, or dead letters would be read again."
             )
 
     def __str__(self) -> str:
@@ -296,7 +300,7 @@ class StreamSubscription(Subscription):
         client = connect(self.origin.url)
         self.group = StreamGroup(client, self.origin.stream, self.origin.group, self.consumer)
         if self.group.create(self.origin.start):
-            log.info("receive: source %s: the group is new: %s", self.source.name, self.origin)
+            log.info("receive: source %s: created the consumer group: %s", self.source.name, self.origin)
         # To preserve order, start with this consumer's own pending entries from before a reconnect or container
         # restart.
         self._stale = self.group.stale(0.0, owner=self.consumer, counts=not self._was_open)
@@ -406,7 +410,7 @@ class StreamSubscription(Subscription):
         try:
             self.group.client.execute_command("XADD", stream, "*", *parts)
         except RedisError as error:
-            log.warning("receive: source %s: no copy in %s: %s", self.source.name, stream, error)
+            log.warning("receive: source %s: cannot copy the entry to %s: %s", self.source.name, stream, error)
 
     def _report(self) -> None:
         counts, self._counts = self._counts, dict.fromkeys(self._counts, 0)
@@ -495,7 +499,7 @@ def trim(client: Any, stream: str, kept: timedelta) -> int:
     now = client.time()
     oldest = now[0] * 1000 - int(kept.total_seconds() * 1000)
     removed = int(client.xtrim(stream, minid=str(max(oldest, 0)), approximate=True))
-    log.info("dead-letter stream %s: %d entries were older than %s, and are removed", stream, removed, kept)
+    log.info("dead-letter stream %s: removed %d entries older than %s", stream, removed, kept)
     return removed
 
 

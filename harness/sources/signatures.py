@@ -72,7 +72,7 @@ class Hmac:
     def __post_init__(self) -> None:
         given = [self.secrets] if isinstance(self.secrets, str | bytes) else list(self.secrets)
         if not given or not all(isinstance(one, str | bytes) and one for one in given):
-            raise UsageError("Hmac: secrets= has an empty secret, or none. Is a variable of the environment not set?")
+            raise UsageError("Hmac: secrets= needs one or more non-empty secrets. Check your environment variables.")
         if self.algorithm not in hashlib.algorithms_available:
             raise UsageError(f"Hmac: algorithm={self.algorithm!r} is not known to hashlib.")
         if "{timestamp}" in self.before and self.timestamp is None:
@@ -86,7 +86,11 @@ class Hmac:
 
     @classmethod
     def github(cls, *secrets: Secret) -> Hmac:
-        """Return the preset for GitHub. It answers `ping` without creating a job."""
+        """Return the preset for GitHub. It responds to `ping` without creating a job.
+
+        Args:
+            *secrets: The webhook's secret, or several during a rotation.
+        """
         return cls(
             secrets=secrets,
             header="X-Hub-Signature-256",
@@ -99,7 +103,11 @@ class Hmac:
 
     @classmethod
     def stripe(cls, *secrets: Secret) -> Hmac:
-        """Return the preset for Stripe."""
+        """Return the preset for Stripe.
+
+        Args:
+            *secrets: The endpoint's signing secret, or several during a rotation.
+        """
         return cls(
             secrets=secrets,
             header="Stripe-Signature",
@@ -114,7 +122,11 @@ class Hmac:
 
     @classmethod
     def slack(cls, *secrets: Secret) -> Hmac:
-        """Return the preset for Slack's Events API. It answers `url_verification` without creating a job."""
+        """Return the preset for Slack's Events API. It responds to `url_verification` without creating a job.
+
+        Args:
+            *secrets: The app's signing secret, or several during a rotation.
+        """
         return cls(
             secrets=secrets,
             header="X-Slack-Signature",
@@ -129,7 +141,11 @@ class Hmac:
 
     @classmethod
     def shopify(cls, *secrets: Secret) -> Hmac:
-        """Return the preset for Shopify."""
+        """Return the preset for Shopify.
+
+        Args:
+            *secrets: The app's client secret, or several during a rotation.
+        """
         return cls(
             secrets=secrets,
             header="X-Shopify-Hmac-SHA256",
@@ -140,7 +156,14 @@ class Hmac:
 
     @classmethod
     def standard(cls, *secrets: Secret) -> Hmac:
-        """Return the preset for Standard Webhooks and Svix. String secrets are base64, with or without `whsec_`."""
+        """Return the preset for Standard Webhooks and Svix.
+
+        Args:
+            *secrets: Raw bytes, or base64 strings with or without the `whsec_` prefix.
+
+        Raises:
+            UsageError: A string is not valid base64.
+        """
         return cls(
             secrets=[_standard_key(one) if isinstance(one, str) else one for one in secrets],
             header="webhook-signature",
@@ -184,8 +207,8 @@ class Hmac:
                 fits |= hmac.compare_digest(one.encode("latin-1", "replace"), text.encode())
         if not fits:
             raise BadSignature(
-                f"The signature in the header {self.header} does not fit. Use the same secret on both sides, and have "
-                "no proxy change the body."
+                f"The signature in the header {self.header} does not match. Check that both sides use the same secret "
+                "and that no proxy modifies the body."
             )
 
     def _part(self, name: str, headers: Mapping[str, str], parts: Sequence[str]) -> str:
@@ -202,8 +225,8 @@ class Hmac:
             raise BadSignature("The request has no valid timestamp.")
         if abs(time.time() - int(text)) > self.tolerance:
             raise BadSignature(
-                f"The request was signed more than {self.tolerance:g} s from now. Have it signed anew for each "
-                "attempt, and set the clocks."
+                f"The request's timestamp is more than {self.tolerance:g} s from the current time. Sign each attempt "
+                "separately, and synchronize the clocks."
             )
 
 
@@ -215,7 +238,7 @@ def _standard_key(secret: str) -> bytes:
     try:
         return base64.b64decode(secret.removeprefix("whsec_") + "==")
     except binascii.Error as error:
-        raise UsageError("Hmac.standard: a secret is not base64. Copy it whole; it begins with whsec_.") from error
+        raise UsageError("Hmac.standard: a secret is not base64. Copy the full value, from whsec_ on.") from error
 
 
 def _github_ping(headers: Mapping[str, str], body: bytes) -> bytes | None:

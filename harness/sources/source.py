@@ -102,10 +102,10 @@ class Receives(Runtime):
         task = _job_of(self, job)
         if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
             raise UsageError(
-                f"source {name!r}: a name has 1 to 100 letters, digits, '.', '_' and '-', such as 'github'."
+                f"source {name!r}: the name must be 1 to 100 letters, digits, '.', '_' or '-', such as 'github'."
             )
         if name in self.sources:
-            raise UsageError(f"There is a source {name!r} already. Give this one another name.")
+            raise UsageError(f"A source named {name!r} already exists. Choose another name.")
         if origin is None:
             queue = _make_queue(name, queue, exchange, exchange_type, routing_keys, queue_arguments)
             _check_queue(name, queue)
@@ -114,7 +114,7 @@ class Receives(Runtime):
         elif not isinstance(origin, Origin):
             raise UsageError(f"source {name!r}: {origin!r} is not an Origin. Did you mean queue={origin!r}?")
         elif queue is not None or exchange is not None or routing_keys or queue_arguments or url is not None:
-            raise UsageError(f"source {name!r}: it has an origin, {origin}; leave out what belongs to a queue.")
+            raise UsageError(f"source {name!r}: queue options cannot be combined with an origin ({origin}).")
         reader = Fields() if read is None else read
         _check_reader(name, task, reader)
         # With an origin, the only queue on the app's broker is the replay queue, which is always declared.
@@ -143,7 +143,7 @@ def chosen_sources(harness: Runtime, names: Sequence[str] = ()) -> list[Source]:
         if source.queue.name in read_by_workers:
             raise ConfigError(
                 f"The source {source.name!r} reads the queue {source.queue.name!r}, which the workers read as well: "
-                "each message would go to one of the two. Give the source a queue of its own."
+                "they would compete for its messages. Give the source a queue of its own."
             )
         other = source.origin_of(OtherBroker)
         queue, on_redis = (source.queue, is_redis(conf)) if other is None else (other.queue, is_redis_url(other.url))
@@ -184,7 +184,7 @@ def _make_queue(
     if not isinstance(queue, Queue):
         queue = _bound_queue(name, queue, exchange, kind, routing_keys)
     elif exchange is not None or routing_keys:
-        raise UsageError(f"source {name!r}: a Queue has its own exchange and routing keys; leave these out.")
+        raise UsageError(f"source {name!r}: a Queue has its own bindings; remove exchange= and routing_keys=.")
     if arguments:
         queue.queue_arguments = {**(queue.queue_arguments or {}), **arguments}
     return queue
@@ -197,18 +197,18 @@ def _bound_queue(name: str, queue: Any, exchange: Any, kind: str, routing_keys: 
         raise UsageError(f"source {name!r}: routing_keys={routing_keys!r}. Expected a list: [{routing_keys!r}].")
     if exchange is None or exchange == "":
         if routing_keys:
-            raise UsageError(f"source {name!r}: routing_keys= without exchange=. Name the exchange that has them.")
+            raise UsageError(f"source {name!r}: routing_keys= requires exchange=.")
         return Queue(queue, Exchange(""), routing_key=queue, durable=True)
     if isinstance(exchange, str):
         kinds = ("direct", "fanout", "topic", "headers")
         if kind not in kinds:
-            raise UsageError(f"source {name!r}: exchange_type={kind!r}. Known: {', '.join(kinds)}.")
+            raise UsageError(f"source {name!r}: exchange_type={kind!r}. Expected one of: {', '.join(kinds)}.")
         exchange = Exchange(exchange, type=kind, durable=True)
     if exchange.type in ("direct", "topic") and not routing_keys:
         example = "['#'] for all messages" if exchange.type == "topic" else f"[{queue!r}]"
         raise UsageError(
             f"source {name!r}: a {exchange.type} exchange needs routing_keys=, for example {example}; without one "
-            "nothing would come."
+            "no messages would arrive."
         )
     keys = [*routing_keys] or [""]
     if len(keys) == 1:
@@ -230,7 +230,7 @@ def _check_queue(name: str, queue: Queue) -> None:
     if (queue.queue_arguments or {}).get("x-queue-type") == "stream":
         raise UsageError(f"source {name!r}: {NO_STREAMS}")
     if not queue.name:
-        raise UsageError(f"source {name!r}: its queue has no name, so nothing would stay while no receiver runs.")
+        raise UsageError(f"source {name!r}: the queue needs a name, or messages are lost while no receiver runs.")
 
 
 def _check_reader(name: str, task: JobTask, reader: Any) -> None:
@@ -250,7 +250,7 @@ def _check_reader(name: str, task: JobTask, reader: Any) -> None:
     unknown = [n for n in arguments if n not in named]
     if unknown and not any_name:
         raise UsageError(
-            f"source {name!r}: {task.name} has no parameter {unknown[0]!r} that a message can carry. It has: "
+            f"source {name!r}: {task.name} has no parameter {unknown[0]!r} that a message can set. Available: "
             f"{', '.join(named) or 'none'}."
         )
     missing = [n for n, p in named.items() if p.default is kinds.empty and n not in arguments]

@@ -72,12 +72,12 @@ class Source:
         return f"queue {self.queue.name}" if self.origin is None else str(self.origin)
 
     def origin_of(self, kind: type[OriginKind]) -> OriginKind | None:
-        """Return the carrier if it is of this kind."""
+        """Return the underlying origin if it is an instance of `kind`, else None."""
         return self.carrier if isinstance(self.carrier, kind) else None
 
     @property
     def carrier(self) -> Origin | None:
-        """The origin that delivers its messages, looking through a `DeadLetterQueue`."""
+        """The origin that delivers the messages. For a `DeadLetterQueue`, this is the origin that it wraps."""
         found = getattr(self.origin, "holder", self.origin)
         return found if isinstance(found, Origin) else None
 
@@ -139,7 +139,7 @@ class Origin(ABC):
 
 @dataclass(frozen=True, slots=True)
 class NotReadYet:
-    """A message whose attachments could not be stored. `again` retries it."""
+    """A message whose attachments could not be stored. Call `retry` to read it again."""
 
     why: str
     again: Callable[[], Entry | Failure | NotReadYet]
@@ -250,8 +250,8 @@ def check_alone(made: Source, others: Iterable[Source]) -> None:
     for other in others:
         if other.reads == made.reads:
             raise UsageError(
-                f"source {made.name!r}: {made.place} is read by the source {other.name!r} already, and each message "
-                "would go to one of the two. Give it one of its own, or one `read` for both."
+                f"source {made.name!r}: {made.place} is already read by the source {other.name!r}, so they would "
+                "compete for its messages. Give each its own origin, or merge them into one source."
             )
 
 
@@ -270,7 +270,7 @@ def read_message(source: Source, received: BrokerMessage, routing_key: str = "")
         return unreadable(source, str(error))
     except Exception as error:
         kind = type(error).__name__
-        text = f"{kind} while it was read or written as a job: {error}"
+        text = f"{kind} while converting the message to a job: {error}"
         return Failure(Kind.undecodable, kind, text, fingerprint=f"{source.name}:{kind}")
 
 
@@ -293,7 +293,7 @@ def _read(source: Source, received: BrokerMessage, routing_key: str) -> Entry:
 def _read_incoming(source: Source, exact: Message, routing_key: str) -> Incoming:
     body = exact.body
     if len(body) > LARGEST:
-        raise Unreadable(f"its body has {len(body):,} bytes; up to {LARGEST:,} are read")
+        raise Unreadable(f"the body has {len(body):,} bytes; the limit is {LARGEST:,}")
     if compression := exact.headers.get("compression"):
         body = unpack(body, compression)
     incoming = source.read(
@@ -309,7 +309,7 @@ def _read_incoming(source: Source, exact: Message, routing_key: str) -> Incoming
         )
     )
     if not isinstance(incoming, Incoming) or not isinstance(incoming.id, str) or not incoming.id:
-        raise Unfit(f"the read= of source {source.name!r} returned no Incoming with an id")
+        raise Unfit(f"the read= of source {source.name!r} must return an Incoming with a non-empty id")
     if incoming.ordering_key is None and (key := exact.headers.get(ORDERING_KEY)):  # set for Pub/Sub messages
         incoming = replace(incoming, ordering_key=str(key))
     return incoming

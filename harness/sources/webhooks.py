@@ -82,7 +82,7 @@ class Http(Origin):
         if isinstance(self.content_types, str):
             raise UsageError(f"Http: content_types={self.content_types!r}. Expected a list: [{self.content_types!r}].")
         if not 0 < self.max_bytes <= MOST_BYTES:
-            raise UsageError(f"Http: max_bytes={self.max_bytes}. It must be at most {MOST_BYTES}.")
+            raise UsageError(f"Http: max_bytes={self.max_bytes}. It must be from 1 to {MOST_BYTES}.")
         if self.content_types is _JSON_ONLY and self.verify is not None and self.verify.form:
             object.__setattr__(self, "content_types", (*_JSON_ONLY, FORM))
 
@@ -200,8 +200,8 @@ class Webhooks:
             status, (body, headers) = 200, await self._respond(scope, receive)
         except Refused as refused:
             status, body, headers = refused.status, f"{refused.text}\n".encode(), refused.headers
-        told = {"content-type": "text/plain; charset=utf-8", "content-length": str(len(body)), **headers}
-        fields = [(name.replace("_", "-").encode(), value.encode("latin-1")) for name, value in told.items()]
+        headers = {"content-type": "text/plain; charset=utf-8", "content-length": str(len(body)), **headers}
+        fields = [(name.replace("_", "-").encode(), value.encode("latin-1")) for name, value in headers.items()]
         await send({"type": "http.response.start", "status": status, "headers": fields})
         await send({"type": "http.response.body", "body": body})
 
@@ -241,14 +241,14 @@ class Webhooks:
         sender = headers.get("webhook-request-origin", "")
         if scope["method"] == "OPTIONS" and isinstance(source.read, CloudEvents) and sender and sender.isprintable():
             return b"", {"allow": "POST", "webhook-allowed-origin": sender, "webhook-allowed-rate": "*"}
-        raise Refused(405, "Send it with POST.", allow="POST")
+        raise Refused(405, "Method not allowed. Use POST.", allow="POST")
 
     async def _ingest(self, source: Source, headers: Mapping[str, str], receive: Any) -> bytes:
         origin = source.origin
         assert isinstance(origin, Http)
         _check_type(origin, headers)
         if self.requests >= MOST_REQUESTS or self.bytes >= MOST_BYTES:
-            raise Refused(429, "Too many requests wait to be stored. Send it again.", retry_after="2")
+            raise _too_many_requests()
         self.requests += 1
         taken = 0
         body = bytearray()
@@ -260,19 +260,19 @@ class Webhooks:
                 while more:
                     event = await receive()
                     if event["type"] == "http.disconnect":
-                        raise Refused(400, "The connection ended before the body did.")
+                        raise Refused(400, "The connection closed before the body was complete.")
                     chunk = event.get("body", b"")
                     taken += len(chunk)
                     self.bytes += len(chunk)
                     if taken > origin.max_bytes:
                         raise _too_large(origin.max_bytes)
                     if self.bytes > MOST_BYTES + origin.max_bytes:
-                        raise Refused(429, "Too many requests wait to be stored. Send it again.", retry_after="2")
+                        raise _too_many_requests()
                     body += chunk
                     more = event.get("more_body", False)
             return await self._store(source, origin, headers, bytes(body))
         except TimeoutError:
-            raise Refused(408, f"The body did not arrive within {ARRIVES_WITHIN:g} s. Send it again.") from None
+            raise Refused(408, f"The body did not arrive within {ARRIVES_WITHIN:g} s. Retry the request.") from None
         finally:
             self.requests -= 1
             self.bytes -= taken
@@ -293,14 +293,14 @@ class Webhooks:
             except BadSignature as error:
                 self._refused += 1
                 if is_logged(self._refused):
-                    log.warning("receive: source %s: request number %d refused: %s", source.name, self._refused, error)
+                    log.warning("receive: source %s: rejected a request (%d so far): %s", source.name, self._refused, error)
                 raise Refused(401, str(error)) from error
             if origin.verify.greeting is not None and (answer := origin.verify.greeting(headers, body)) is not None:
                 return answer
         if "compression" not in headers:
             return await self._commit(source, origin, headers, body)
         if self.bytes >= MOST_BYTES:
-            raise Refused(429, "Too many requests wait to be stored. Send it again.", retry_after="2")
+            raise _too_many_requests()
         limit = min(origin.max_bytes, self.harness.settings.max_decoded_bytes)
         body = _decompress(body, headers["compression"], limit)
         self.bytes += len(body)
@@ -332,12 +332,16 @@ class Webhooks:
         raise _not_now()
 
 
+def _too_many_requests() -> Refused:
+    return Refused(429, "Too many requests are waiting to be stored. Retry later.", retry_after="2")
+
+
 def _not_now() -> Refused:
-    return Refused(503, "It could not be stored now. Send it again.", retry_after="10")
+    return Refused(503, "The request could not be stored. Retry later.", retry_after="10")
 
 
 def _too_large(limit: int) -> Refused:
-    return Refused(413, f"The body has more than {limit} bytes. Send less, or a link.", connection="close")
+    return Refused(413, f"The body exceeds the limit of {limit} bytes.", connection="close")
 
 
 def _decompress(body: bytes, compression: str, limit: int) -> bytes:
@@ -355,9 +359,9 @@ def _check_type(origin: Http, headers: Mapping[str, str]) -> None:
     is_json = kind.endswith("+json") and "application/json" in origin.content_types
     is_event_without_data = not kind and "ce-specversion" in headers
     if not (kind in origin.content_types or is_json or is_event_without_data):
-        raise Refused(415, f"Send it as {' or '.join(origin.content_types)}.")
+        raise Refused(415, f"Content-Type must be {' or '.join(origin.content_types)}.")
     if headers.get("content-encoding", "identity").lower() != "identity":
-        raise Refused(415, "Send it without a Content-Encoding.")
+        raise Refused(415, "Content-Encoding is not supported. Send the body uncompressed.")
 
 
 def _without_credentials(source: Source, origin: Http, message: Message) -> Message:

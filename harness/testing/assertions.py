@@ -36,7 +36,7 @@ class JobRows:
 
     @property
     def ended(self) -> bool:
-        """Done or dead, and nothing waits in the inbox."""
+        """Whether the job is done or dead and has no inbox row."""
         return self.state in (FenceState.DONE, FenceState.DEAD) and self.row is None
 
     @property
@@ -51,7 +51,7 @@ class JobRows:
 
     @property
     def error(self) -> str:
-        """The last failure, as `type: message`; "" without one."""
+        """The last failure as `type: message`, or an empty string."""
         failures = self.row.failures if self.row else self.letter.failures if self.letter else []
         return f"{failures[-1]['error_type']}: {failures[-1]['message']}" if failures else ""
 
@@ -61,18 +61,18 @@ class JobRows:
         return self.row.attempts if self.row else self.letter.attempts if self.letter else 0
 
     def __str__(self) -> str:
-        tries = f"{self.attempts} {'try' if self.attempts == 1 else 'tries'}"
-        last = f", last {self.error}" if self.error else ""
+        tries = f"{self.attempts} {'attempt' if self.attempts == 1 else 'attempts'}"
+        last = f", last error {self.error}" if self.error else ""
         if self.enqueued:
-            said = f"enqueued, due in {self.due_in:.1f} s, not tried yet"
+            said = f"enqueued, due in {self.due_in:.1f} s, not attempted yet"
         elif self.row is not None and self.state == FenceState.CLAIMED:
             said = f"claimed, for {self.due_in:.1f} s at most"
         elif self.row is not None:
-            said = f"deferred, due in {self.due_in:.1f} s, {tries} spent{last}"
+            said = f"deferred, due in {self.due_in:.1f} s, {tries} used{last}"
         elif self.letter is not None and self.letter.resolved_at is None:
-            said = f"dead ({self.letter.reason}) after {tries}{last}; letter {self.letter.id}"
+            said = f"dead ({self.letter.reason}) after {tries}{last}; dead letter {self.letter.id}"
         else:
-            said = self.state or "nothing"
+            said = self.state or "no fence"
         return f"{self.job_id!r} of {self.consumer}: {said}"
 
 
@@ -87,7 +87,7 @@ def job_rows(
     """Return a service's jobs. With `mine`, only those that this transaction has touched."""
     tables, store = tables_of(schema), Store.of(schema)
     fences, inbox, letters = tables.processed_jobs, tables.inbox, tables.dead_letters
-    # Rows of this transaction carry its time (to the microsecond), and the inbox also its number.
+    # Rows written by this transaction have its start time, and inbox rows also have its transaction ID.
     found: dict[Key, str | None] = {}
     for row in session.execute(
         select(fences.c.job_id, fences.c.consumer, fences.c.state)
@@ -127,7 +127,7 @@ def _rows(session: Session, store: Store, letters: Table, service: str, key: Key
     return JobRows(key.job_id, key.consumer, state, row, due_in, letter)
 
 
-#: An exception's very type, or a part of `type: message`.
+#: An exact exception type (subclasses do not match), or a substring of `type: message`.
 Error = type[BaseException] | str
 
 
@@ -154,9 +154,21 @@ class Assertions(ABC):
         queue: str | None = None,
         times: int | None = None,
     ) -> Sent:
-        """Assert that a task was sent or enqueued, and return the last match.
+        """Assert that a task was sent or enqueued.
 
-        `kwargs` may be a subset. `times` is the exact number of matches; by default, at least one.
+        Args:
+            job: A task or its name. None matches any.
+            args: The expected positional arguments.
+            kwargs: A subset of the expected keyword arguments.
+            job_id: The expected task ID.
+            queue: The expected queue.
+            times: The exact number of matches. By default, at least one.
+
+        Returns:
+            The last matching message.
+
+        Raises:
+            AssertionError: The number of matches is wrong. The error lists the sent messages.
         """
         __tracebackhide__ = True
         fitting = [
@@ -170,15 +182,22 @@ class Assertions(ABC):
         if (len(fitting) != times) if times is not None else not fitting:
             said = _with(args=args, kwargs=kwargs, job_id=job_id, queue=queue)
             wanted = "was not sent" if times is None else f"was sent {_often(len(fitting))}, not {_often(times)}"
-            raise AssertionError(f"{_name(job)}{said} {wanted}. {_listed('Sent was', self.sent)}")
+            raise AssertionError(f"{_name(job)}{said} {wanted}. {_listed('Sent messages', self.sent)}")
         return fitting[-1] if fitting else _NOTHING
 
     def assert_not_enqueued(self, job: Any = None, /) -> None:
-        """Assert that the task was not sent."""
+        """Assert that a task was neither sent nor enqueued.
+
+        Args:
+            job: A task or its name. None matches any.
+
+        Raises:
+            AssertionError: A message matches.
+        """
         __tracebackhide__ = True
         fitting = [one for one in self.sent if _named(job, one.task)]
         if fitting:
-            raise AssertionError(f"{_name(job)} was sent. {_listed('Sent was', fitting)}")
+            raise AssertionError(f"{_name(job)} was sent. {_listed('Sent messages', fitting)}")
 
     def assert_deferred(
         self,
@@ -190,12 +209,20 @@ class Assertions(ABC):
         attempts: int | None = None,
         error: Error | None = None,
     ) -> InboxRow:
-        """Assert that a job is waiting for a retry or its ETA, and return its inbox row.
+        """Assert that a job is waiting for a retry or its ETA.
 
         Args:
-            delay: Seconds until it is due, or a range of them.
+            job: A job or its name. None matches any.
+            job_id: The job's ID.
+            delay: Seconds until it is due, or a (minimum, maximum) pair.
             attempts: The number of attempts so far.
-            error: The last error's type, or part of its text.
+            error: The last error's exact type, or part of its text.
+
+        Returns:
+            The job's inbox row.
+
+        Raises:
+            AssertionError: No job matches. The error lists the stored jobs.
         """
         __tracebackhide__ = True
         low, high = (delay, delay) if not isinstance(delay, tuple) else delay
@@ -210,7 +237,7 @@ class Assertions(ABC):
                 return found.row
         raise AssertionError(
             f"{_name(job)}{_with(job_id=job_id, delay=delay, attempts=attempts, error=error)} is not deferred. "
-            + _listed("There is", self.rows())
+            + _listed("Stored jobs", self.rows())
         )
 
     def assert_dead(
@@ -223,7 +250,21 @@ class Assertions(ABC):
         attempts: int | None = None,
         error: Error | None = None,
     ) -> DeadLetter:
-        """Assert that a job has an open dead letter, and return it."""
+        """Assert that a job has an open dead letter.
+
+        Args:
+            job: A job or its name. None matches any.
+            job_id: The job's ID.
+            reason: The dead letter's reason.
+            attempts: The number of attempts made.
+            error: The last error's exact type, or part of its text.
+
+        Returns:
+            The dead letter.
+
+        Raises:
+            AssertionError: No job matches. The error lists the stored jobs.
+        """
         __tracebackhide__ = True
         for found in self._of(job, job_id):
             letter = found.letter
@@ -237,13 +278,21 @@ class Assertions(ABC):
             ):
                 return letter
         said = _with(job_id=job_id, reason=reason, attempts=attempts, error=error)
-        raise AssertionError(f"{_name(job)}{said} is not a dead letter. {_listed('There is', self.rows())}")
+        raise AssertionError(f"{_name(job)}{said} is not a dead letter. {_listed('Stored jobs', self.rows())}")
 
     def assert_done(self, job: Any = None, /, *, job_id: str | None = None) -> None:
-        """Assert that a job has completed."""
+        """Assert that a job has completed.
+
+        Args:
+            job: A job or its name. None matches any.
+            job_id: The job's ID.
+
+        Raises:
+            AssertionError: No job matches. The error lists the stored jobs.
+        """
         __tracebackhide__ = True
         if not any(found.state == "done" and found.row is None for found in self._of(job, job_id)):
-            raise AssertionError(f"{_name(job)}{_with(job_id=job_id)} is not done. {_listed('There is', self.rows())}")
+            raise AssertionError(f"{_name(job)}{_with(job_id=job_id)} is not done. {_listed('Stored jobs', self.rows())}")
 
     def _of(self, job: Any, job_id: str | None) -> list[JobRows]:
         return [found for found in self.rows() if job_id in (None, found.job_id) and _consumer_is(job, found.consumer)]
@@ -265,7 +314,7 @@ def _name(job: Any) -> str:
 
 
 def _with(**wanted: Any) -> str:
-    """The conditions that were set, in words."""
+    """Format the conditions that are not None, for an assertion message."""
     shown = ((name, value) for name, value in wanted.items() if value is not None)
     said = [f"{name}={getattr(value, '__name__', None) or repr(value)}" for name, value in shown]
     return f" with {', '.join(said)}" if said else ""
@@ -285,7 +334,7 @@ def _is_error(found: JobRows, error: Error | None) -> bool:
 
 
 def _listed(what: str, found: Sequence[object]) -> str:
-    return f"{what}:" + "".join(f"\n  {one}" for one in found) if found else f"{what} nothing."
+    return f"{what}:" + "".join(f"\n  {one}" for one in found) if found else f"{what}: none."
 
 
 _NOTHING: Any = None

@@ -29,7 +29,7 @@ def delays(policy: Any, error: BaseException | None = None, *, queue: str = "", 
     """
     spec = getattr(policy, "spec", None)
     found: Policy = policy if spec is None else spec.policy_for(queue)
-    failure = (spec.classify if spec else classify)(error or RuntimeError("it fails"))
+    failure = (spec.classify if spec else classify)(error or RuntimeError("simulated failure"))
     drawn: list[float] = []
     attempt = 1
     while len(drawn) < most:
@@ -65,7 +65,7 @@ def steady_jitter(at: float = 0.5) -> Iterator[None]:
 
 
 class _Steady:
-    """The module `random`, with the two functions replaced that waits draw from."""
+    """A stand-in for the `random` module, with deterministic `uniform` and `random`."""
 
     def __init__(self, at: float) -> None:
         self.at = at
@@ -88,7 +88,7 @@ class Clock:
         self.table = tables_of(schema).inbox
 
     def next(self, session: Session) -> tuple[Key, float] | None:
-        """The job that is due first and in how many seconds (0: now)."""
+        """Return the next job's key and the seconds until it is due, or None if no job is waiting."""
         t = self.table
         due: Any = func.coalesce(t.c.leased_until, t.c.available_at)
         row = session.execute(

@@ -31,77 +31,77 @@ from harness.db.drivers import is_lost, unwrap
 from harness.deprecated.names import FAIL_POINTS
 
 VARIABLE = "HARNESS_FAIL_POINTS"
-#: Every point and where it is, in the order of a job's life.
+#: Describes each fail point, in lifecycle order.
 POINTS = {
-    "before_pool": "in the worker's parent: the message is there, no child has it yet",
-    "after_pool": "in the worker's parent: a child has it",
-    "before_count": "the message was redelivered, and that is not counted yet",
-    "after_count": "it is counted, the work has not begun",
-    "wait_written": "the inbox has a job that waits for its eta, not committed",
-    "wait_committed": "that is committed, the message is not acknowledged",
-    "before_fence": "the work transaction has not begun",
-    "after_fence": "the fence is taken, the handler has not begun",
-    "before_handler": "the handler is called now",
-    "after_handler": "the handler has returned; what its session still holds is not flushed",
-    "before_commit": "all is flushed, nothing is committed",
-    "after_commit": "the job is done, the message is not acknowledged",
-    "lock_wait_written": "a job whose `lock=` is held has been written to the inbox, not committed",
-    "lock_wait_committed": "that is committed, the message is not acknowledged",
-    "checkpoint_written": "a checkpoint is written, not committed",
-    "checkpoint_committed": "that is committed, the fence has not been taken again",
-    "late_result_written": "the handler has returned after `job.commit()`; its result is written, not committed",
-    "before_claim": "a job with external effects is not claimed yet",
-    "claim_written": "it is claimed, and the inbox keeps its message; not committed",
-    "claim_committed": "that is committed, its handler has not been called",
-    "before_done": "its handler has returned, `done` is not written",
-    "done_written": "`done` is written, not committed",
-    "done_committed": "that is committed, the message is not acknowledged",
-    "before_give_up": "a claim is found that will never be completed; its dead letter is not written",
-    "before_stand_aside": "another delivery has held the fence for too long; that is not written down yet",
-    "after_stand_aside": "the inbox keeps the job, the message is not acknowledged",
-    "turn_taken": "a job with a key has its turn, and the key is locked; its handler has not been called",
-    "before_turn_back": "a job with a key is out of turn; that is not written down yet",
-    "after_turn_back": "the relay has its row again, the message is not acknowledged",
-    "before_pass_on": "a job with a key has ended, that is committed; the next one of its key is not due yet",
-    "after_pass_on": "the next one is due, the message is not acknowledged",
-    "before_verdict": "the attempt has failed; that is not written down yet",
-    "verdict_before_commit": "the deferral or the dead letter is written, not committed",
-    "verdict_after_commit": "it is committed, the message is not acknowledged",
-    "before_record": "in the worker's parent: a child has died, another one is to record it",
-    "after_record": "in the worker's parent: another one has it",
-    "before_alert": "a dead letter is committed, it has not been reported",
-    "after_alert": "log, Sentry and alerts have been told",
-    "before_ack": "in the worker's parent: the outcome is known",
-    "after_ack": "in the worker's parent: the message is acknowledged",
-    "before_send": "a next step of the job (a link, the next of its chain) is not sent yet",
-    "after_send": "it is sent",
-    "before_store": "the result backend has not been told of the outcome",
-    "after_store": "it has been told",
-    "before_row_removed": "all next steps are sent, the inbox still has the row that remembers them",
-    "after_row_removed": "the row is gone, the message is not acknowledged",
-    "relay_lease_written": "in the relay: a due row is leased, not committed",
-    "relay_leased": "in the relay: that is committed, the row is not published",
-    "relay_published": "in the relay: it is published",
-    "relay_before_release": "in the relay: publishing has failed, the lease is not taken back",
-    "relay_after_release": "in the relay: it is taken back",
+    "before_pool": "main process: the message is received but not yet passed to the pool",
+    "after_pool": "main process: the message has been passed to the pool",
+    "before_count": "a redelivery is about to be counted",
+    "after_count": "the redelivery is counted; the job has not started",
+    "wait_written": "a paused job, or one with a future ETA, is written to the inbox but not committed",
+    "wait_committed": "the waiting job is committed; the message is not acknowledged",
+    "before_fence": "the job's transaction is about to begin",
+    "after_fence": "the fence is taken; the handler has not started",
+    "before_handler": "the handler is about to be called",
+    "after_handler": "the handler has returned; its session is not flushed",
+    "before_commit": "the job's writes are flushed but not committed",
+    "after_commit": "the job is committed; the message is not acknowledged",
+    "lock_wait_written": "a job whose `lock=` is busy is written to the inbox but not committed",
+    "lock_wait_committed": "the job waiting for its lock is committed; the message is not acknowledged",
+    "checkpoint_written": "a checkpoint is written but not committed",
+    "checkpoint_committed": "the checkpoint is committed; the fence has not been retaken",
+    "late_result_written": "the result of a handler that called `job.commit()` is written but not committed",
+    "before_claim": "an external job is about to be claimed",
+    "claim_written": "the claim and the job's inbox row are written but not committed",
+    "claim_committed": "the claim is committed; the handler has not been called",
+    "before_done": "an external job's handler has returned; the job is not marked done",
+    "done_written": "the external job is marked done but not committed",
+    "done_committed": "the external job is committed as done; the message is not acknowledged",
+    "before_give_up": "an abandoned claim was found; its dead letter is not written",
+    "before_stand_aside": "waiting for another delivery's fence timed out; the job is not rescheduled yet",
+    "after_stand_aside": "the job with a busy fence is rescheduled; the message is not acknowledged",
+    "turn_taken": "an ordered job has locked its key; the handler has not been called",
+    "before_turn_back": "an ordered job arrived out of order and is about to be returned to the relay",
+    "after_turn_back": "the out-of-order job is returned to the relay; the message is not acknowledged",
+    "before_pass_on": "an ordered job's outcome is committed; the key's next job is not due yet",
+    "after_pass_on": "the key's next job is due; the message is not acknowledged",
+    "before_verdict": "the attempt has failed; the failure is not recorded",
+    "verdict_before_commit": "the retry or dead letter is written but not committed",
+    "verdict_after_commit": "the retry or dead letter is committed; the message is not acknowledged",
+    "before_record": "main process: a pool process has died, and another is about to be asked to record the crash",
+    "after_record": "main process: the crash has been passed to the pool for recording",
+    "before_alert": "a dead letter is committed but not reported",
+    "after_alert": "the dead letter has been reported to the log, Sentry and event subscribers",
+    "before_ack": "main process: the outcome is known; the message is not acknowledged",
+    "after_ack": "main process: the message is acknowledged",
+    "before_send": "a callback (a link, or the next task of a chain) is about to be sent",
+    "after_send": "the callback has been sent",
+    "before_store": "the outcome is about to be stored in the result backend",
+    "after_store": "the outcome is stored in the result backend",
+    "before_row_removed": "all callbacks are sent; the inbox row that tracks them still exists",
+    "after_row_removed": "the callbacks' inbox row is deleted; the message is not acknowledged",
+    "relay_lease_written": "relay: a due row is leased but the lease is not committed",
+    "relay_leased": "relay: the lease is committed; the row is not published",
+    "relay_published": "relay: the row is published",
+    "relay_before_release": "relay: publishing has failed; the lease is not released",
+    "relay_after_release": "relay: the lease is released",
     "replay_held": "a replay has locked the fence and the dead letter",
-    "replay_written": "the job is in the inbox again, not committed",
-    "replay_committed": "that is committed, it has not been reported",
-    "discard_written": "a dead letter is closed, not committed",
-    "discard_committed": "that is committed, it has not been reported",
-    "prune_fences_written": "old fences are deleted, not committed",
-    "prune_dead_letters_written": "old dead letters are deleted, not committed",
-    "prune_committed": "a batch of either is gone, the others are not looked at yet",
-    "before_take": "in the receiver: it has a message, nothing is stored",
-    "take_written": "in the receiver: the message's job is in the inbox, not committed",
-    "take_committed": "in the receiver: that is committed, the message is not acknowledged",
-    "take_acknowledged": "in the receiver: it is acknowledged",
-    "before_take_dead_letter": "in the receiver: a message can't be read, its dead letter is not written",
-    "after_take_dead_letter": "in the receiver: the dead letter is committed, the message is not acknowledged",
-    "before_enqueue": "a producer is about to write to the inbox",
-    "after_enqueue": "it has written, its transaction is not committed",
+    "replay_written": "the replayed job is written to the inbox but not committed",
+    "replay_committed": "the replay is committed but not reported",
+    "discard_written": "a discard is written but not committed",
+    "discard_committed": "the discard is committed but not reported",
+    "prune_fences_written": "a batch of expired fences is deleted but not committed",
+    "prune_dead_letters_written": "a batch of expired dead letters is deleted but not committed",
+    "prune_committed": "one pruning batch is committed; the next has not started",
+    "before_take": "receiver: a message is fetched but not stored",
+    "take_written": "receiver: the message's job is written to the inbox but not committed",
+    "take_committed": "receiver: the job is committed; the message is not acknowledged",
+    "take_acknowledged": "receiver: the message is acknowledged",
+    "before_take_dead_letter": "receiver: a message is unreadable; its dead letter is not written",
+    "after_take_dead_letter": "receiver: the dead letter is committed; the message is not acknowledged",
+    "before_enqueue": "producer: a job is about to be written to the inbox",
+    "after_enqueue": "producer: the job is written but not committed",
 }
-#: The points of each transaction: before it begins, when all is written, and when that is committed.
+#: The points of each named transaction: before BEGIN, before COMMIT and after COMMIT.
 TRANSACTIONS = {
     "redelivery": ("before_count", None, "after_count"),
     "eta": (None, "wait_written", "wait_committed"),
@@ -127,13 +127,13 @@ _POINT_AT = {
     for place, point in zip((f"before {name}", f"{name} written", f"{name} committed"), points, strict=True)
     if point is not None
 }
-#: Here an exception is the handler's own.
+#: Points at which an exception counts as raised by the handler.
 IN_HANDLER = ("before_handler", "after_handler")
-#: Here the product expects an exception: of the handler, or of the broker.
+#: Points that support `Fault.raise_error`.
 RAISING = (*IN_HANDLER, "relay_leased")
-#: Here the process has no connection to PostgreSQL.
+#: Points in the worker's main process, which has no PostgreSQL connection.
 IN_PARENT = ("before_pool", "after_pool", "before_record", "after_record", "before_ack", "after_ack")
-#: Here the job's id is not known: these are armed for any job.
+#: Points at which the job ID is unknown, so they cannot be armed for a specific job.
 WITHOUT_JOB_ID = (
     "replay_committed",
     *(point for point in POINTS if point.startswith(("discard_", "prune_")) or point.endswith("_enqueue")),
@@ -144,15 +144,15 @@ class Fault(StrEnum):
     """A fault to inject."""
 
     kill_process = "kill_process"
-    """SIGKILL to the process that comes there: the pool's child, the parent or the relay."""
+    """Send SIGKILL to the process that reaches the point."""
     kill_worker = "kill_worker"
-    """SIGKILL to the whole worker: parent, children, relay."""
+    """Send SIGKILL to all of the worker's processes, including its relay."""
     lose_database = "lose_database"
-    """The process's connections to PostgreSQL break, as by a network that fails."""
+    """Break the process's PostgreSQL connections, as a network failure would."""
     lose_broker = "lose_broker"
-    """The connections to the broker break: the process's own, and those of the worker's parent."""
+    """Break the broker connections of this process and of the worker's main process."""
     raise_error = "raise_error"
-    """FailPointError: the handler's (`before_handler`, `after_handler`), or the broker's (`relay_leased`)."""
+    """Raise FailPointError as the handler (`before_handler`, `after_handler`) or the broker (`relay_leased`)."""
 
 
 class FailPointError(Exception):
@@ -161,7 +161,7 @@ class FailPointError(Exception):
 
 @dataclass(frozen=True)
 class FailPoint:
-    """An armed point. `times` is how often it fires."""
+    """An armed fail point, which fires up to `times` times."""
 
     point: str
     fault: Fault
@@ -171,37 +171,46 @@ class FailPoint:
 
     @property
     def fired(self) -> int:
-        """How often it has fired."""
+        """The number of times that the point has fired."""
         return sum(file.with_suffix(".fired").exists() for file in self.files)
 
     @property
     def broken(self) -> int:
-        """How many connections were open and have been broken."""
+        """The number of open connections that the fault has broken."""
         files = (file.with_suffix(".broken") for file in self.files)
         return sum(int(file.read_text() or 0) for file in files if file.exists())
 
     def disarm(self) -> None:
-        """Keep it from firing again."""
+        """Prevent the point from firing again."""
         for file in self.files:
             file.unlink(missing_ok=True)
 
 
 def arm(folder: Path, point: str, fault: Fault | str, job_id: str | None = None, times: int = 1) -> FailPoint:
-    """Arm a point for one job, or without `job_id` for whichever comes first.
+    """Arm a fail point in another process.
 
-    `folder` is the one in HARNESS_FAIL_POINTS of the process that is to fail; a `Worker` has it as `points`. Raises
-    ValueError for a point that does not exist, and for a fault that can't happen there.
+    Args:
+        folder: That process's HARNESS_FAIL_POINTS directory, available as `Worker.points`.
+        point: A key of `POINTS`.
+        fault: The fault to inject.
+        job_id: The job that triggers the fault. By default, any job does.
+        times: The number of times to inject it.
+
+    Returns:
+        The armed point.
+
+    Raises:
+        ValueError: The point does not exist, or does not support this fault or a job ID.
     """
     point, fault = FAIL_POINTS.get(point, point), Fault(fault)
     if point not in POINTS:
-        raise ValueError(f"there is no fail point {point!r}; there are {', '.join(POINTS)}")
+        raise ValueError(f"Unknown fail point {point!r}. Expected one of: {', '.join(POINTS)}.")
     if fault is Fault.raise_error and point not in RAISING:
-        text = f"raise_error is for {' and '.join(IN_HANDLER)}, and for relay_leased (the broker refuses the message)"
-        raise ValueError(f"{text}: at {point!r} there is nobody who could raise it")
+        raise ValueError(f"raise_error is supported only at {', '.join(RAISING)}, got {point!r}.")
     if fault is Fault.lose_database and point in IN_PARENT:
-        raise ValueError(f"at {point!r} the process has no connection to PostgreSQL")
+        raise ValueError(f"lose_database is not supported at {point!r}: the process has no connection to PostgreSQL.")
     if point in WITHOUT_JOB_ID and job_id is not None:
-        raise ValueError(f"at {point!r} nobody knows the job: arm it without job_id")
+        raise ValueError(f"The job ID is unknown at {point!r}. Arm it without job_id.")
     number = time.monotonic_ns()
     files = tuple(folder / f"{point}.{_mark(job_id)}.{number}-{index}.armed" for index in range(times))
     for file in files:
@@ -212,12 +221,12 @@ def arm(folder: Path, point: str, fault: Fault | str, job_id: str | None = None,
 
 
 def _mark(job_id: str | None) -> str:
-    """An id as a part of a file's name."""
+    """Encode a job ID for use in a file name."""
     return "any" if job_id is None else hashlib.sha256(job_id.encode()).hexdigest()[:32]
 
 
 def install() -> None:
-    """Listen for jobs that pass a point. Called before the pool forks; does nothing without HARNESS_FAIL_POINTS."""
+    """Enable fail points if HARNESS_FAIL_POINTS is set. Call this before the pool forks."""
     if os.environ.get(VARIABLE):
         _install()
 
@@ -234,19 +243,19 @@ def _passed(place: str, job_id: str) -> None:
 
 
 def point_at(place: str) -> str | None:
-    """Return the fail point for an announced place, if it has one."""
+    """Return the fail point for a name passed to `failpoint()`, or None."""
     point = _POINT_AT.get(place, place)
     return point if point in POINTS else None
 
 
 def hit(point: str, job_id: str) -> None:
-    """Fail here, if this point is armed for this job."""
+    """Inject a fault if the point is armed for this job."""
     folder = Path(os.environ[VARIABLE])
     armed = sorted([*folder.glob(f"{point}.{_mark(job_id)}.*.armed"), *folder.glob(f"{point}.any.*.armed")])
     for file in armed:
         try:
             fault = Fault(json.loads(file.read_text())["fault"])
-            file.rename(file.with_suffix(".fired"))  # refused to all but one process
+            file.rename(file.with_suffix(".fired"))  # succeeds in only one process
         except FileNotFoundError:
             continue
         broken = _fail(fault, point, job_id)
@@ -272,18 +281,18 @@ def _fail(fault: Fault, point: str, job_id: str) -> int:
     raise AssertionError("unreachable: SIGKILL ends every process")
 
 
-# -- connections that break, as by a network that fails ----------------------------------------------------------------
+# -- simulated network failures ----------------------------------------------------------------------------------------
 
-#: By this signal a child asks its worker's parent to break its connections: no process can break another one's.
+#: A child sends this signal to make the main process break its own connections, which the child cannot reach.
 ASK = signal.SIGIO
-#: Each connection, and the id of the process that opened it. A child inherits the sockets of its parent.
+#: Maps each connection to the PID that opened it, because children inherit their parent's sockets.
 _opened: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
 _drivers: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
 _parent = 0
 
 
 def _remember_connections(folder: Path) -> None:
-    """Remember every connection that is opened from now on. Called in the worker's parent, which a child may ask."""
+    """Track all connections opened from now on. Call this in the worker's main process."""
     global _parent
     _parent = os.getpid()
     for kind in (AmqpConnection, RedisConnection):
@@ -308,12 +317,12 @@ def _note_opened(kind: Any) -> None:
 
 
 def _opened_here(kind: type) -> Iterator[Any]:
-    """The connections of a driver that this process has opened itself."""
+    """Yield the connections of this class that the current process opened."""
     return (opened for opened, pid in list(_opened.items()) if isinstance(opened, kind) and pid == os.getpid())
 
 
 def _lose_broker(folder: Path) -> int:
-    """Break the connections to the broker of this process and of the parent of its worker; returns how many."""
+    """Break the broker connections of this process and the main process, and return their number."""
     broken = _break_broker()
     if os.getppid() != _parent:
         return broken
@@ -329,7 +338,7 @@ def _lose_broker(folder: Path) -> int:
 
 
 def _answer(folder: Path) -> None:
-    """In the parent: break its connections to the broker, as its children have asked."""
+    """Break the main process's broker connections, and report the count to the children that requested it."""
     asked = [*folder.glob("*.ask")]
     broken = _break_broker() if asked else 0
     for ask in asked:
@@ -343,7 +352,7 @@ def _break_broker() -> int:
     url = str(current_app.conf.broker_write_url or current_app.conf.broker_url or "")
     if url.startswith(("redis", "valkey")):
         parts = parse_url(url)
-        # A result backend may live on the same server; it is another database, and stays.
+        # Leave a result backend in another database of the same server connected.
         where = (parts["port"] or 6379, str(parts["virtual_host"] or 0))
         ours = [c for c in _opened_here(RedisConnection) if (getattr(c, "port", None), str(c.db)) == where]
         return sum(_break(c._sock.fileno()) for c in ours if c._sock is not None)
@@ -352,7 +361,7 @@ def _break_broker() -> int:
 
 
 def _break(descriptor: int) -> int:
-    """Shut down the socket under a driver, which notices at its next use. Returns 1 where it was still open, else 0."""
+    """Shut down a socket, so that its driver fails on next use. Return 1 if it was open, else 0."""
     if descriptor < 0:
         return 0
     try:

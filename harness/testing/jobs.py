@@ -35,8 +35,8 @@ from harness.testing.transaction import SavepointDatabase
 from harness.worker.child import CurrentDelivery
 
 _ENDED = (
-    "The test's transaction has ended: a commit() or rollback() of the code under test was a real one, or the "
-    "connection is gone. Bind the session to a connection with join_transaction_mode='create_savepoint', as the "
+    "The test's transaction has ended: the code under test committed or rolled it back, or the "
+    "connection was lost. Bind the session to a connection with join_transaction_mode='create_savepoint', as the "
     "fixture harness_session does."
 )
 #: Stops a test whose jobs keep sending or deferring themselves.
@@ -45,7 +45,7 @@ MAX_RUNS = 1000
 
 @dataclass(frozen=True)
 class Ran:
-    """One run of a job: `task` is Celery's name."""
+    """One run of a job, with its ID, task name and outcome."""
 
     job_id: str
     task: str
@@ -88,7 +88,7 @@ class Jobs(Assertions):
         # A connection that breaks cannot be replaced, so fail immediately.
         self.settings = self.harness.settings.model_copy(update={"outage_hold": 0.1})
         self.clock = Clock(self.settings.schema_name, self.settings.service)
-        self.app.loader.import_default_modules()  # as a worker does: what is sent by name may be a job of theirs
+        self.app.loader.import_default_modules()  # register jobs that are sent by name, as a worker does
         with ExitStack() as stack:
             stack.enter_context(attribute(self.harness, "settings", self.settings))
             stack.enter_context(attribute(self.harness, "database", self.database))
@@ -135,7 +135,17 @@ class Jobs(Assertions):
         return self.advance(math.inf)
 
     def advance(self, seconds: float) -> list[Ran]:
-        """Run the jobs that were sent or become due within `seconds`, and return the runs in order."""
+        """Advance the inbox's clock, running the jobs that were sent or become due.
+
+        Args:
+            seconds: The time to simulate.
+
+        Returns:
+            One entry per attempt, in order.
+
+        Raises:
+            AssertionError: Jobs were still left after 1,000 runs.
+        """
         ran: list[Ran] = []
         left = seconds
         while (step := self._next(left)) is not None:
@@ -143,11 +153,11 @@ class Jobs(Assertions):
             left -= waited
             ran.append(self._deliver(received))
             if len(ran) >= MAX_RUNS:
-                raise AssertionError(f"no end after {MAX_RUNS} runs; the last were {ran[-3:]}")
+                raise AssertionError(f"Jobs are still pending after {MAX_RUNS} runs. Latest runs: {ran[-3:]}")
         return ran
 
     def _next(self, left: float) -> tuple[BrokerMessage, float] | None:
-        """The next message to run, and the seconds until its time came; None when nothing is due within `left`."""
+        """Return the next message and the seconds skipped to reach it, or None if none is due within `left` seconds."""
         self._not_run += self._take_outbox()
         while self._not_run:
             sent = self._not_run.pop(0)
@@ -172,7 +182,7 @@ class Jobs(Assertions):
         name, job_id = str(received.header("task")), str(received.header("id"))
         task = self.app.tasks.get(name)
         if task is None or not getattr(task, "is_job", False):
-            raise UsageError(f"{name!r} is not a job of this app. Jobs are made by @harness.job, or with base=JobTask.")
+            raise UsageError(f"{name!r} is not a job of this app. Define it with @harness.job or base=JobTask.")
         reject_async_engine(self.harness, task)
         args, kwargs = arguments_of(self.app, received.message)
         delivery = delivery_of(received, self.settings.service, task.spec.consumer)
@@ -187,17 +197,40 @@ class Jobs(Assertions):
     # Replay
 
     def can_replay(self, job: Any = None, *, job_id: str | None = None) -> bool:
-        """Call the job's `can_replay` function for its open dead letter. Raises UsageError if it has none."""
+        """Call the job's `can_replay` function for its open dead letter.
+
+        Args:
+            job: A job or its name. None matches any.
+            job_id: The job's ID.
+
+        Returns:
+            Whether the function allows a replay.
+
+        Raises:
+            AssertionError: There is no such dead letter.
+            UsageError: The job has no `can_replay` function.
+        """
         letter = self.assert_dead(job, job_id=job_id)
         spec = self.harness.jobs()[letter.task]
         if spec.can_replay is None:
-            raise UsageError(f"{letter.task} has no gate: @harness.job(can_replay=…) makes one.")
+            raise UsageError(f"{letter.task} has no can_replay function. Add one with @harness.job(can_replay=…).")
         arguments = gate_arguments(spec, letter.message, lambda message: arguments_of(self.app, message))
         with gate_session(self.database) as session:
             return ask_gate(spec, session, arguments)
 
     def replay(self, job: Any = None, *, job_id: str | None = None) -> list[Ran]:
-        """Replay the job's open dead letter, run everything that is due, and return the runs."""
+        """Replay the job's open dead letter and run every job that is due.
+
+        Args:
+            job: A job or its name. None matches any.
+            job_id: The job's ID.
+
+        Returns:
+            One entry per attempt, in order.
+
+        Raises:
+            AssertionError: There is no such dead letter.
+        """
         letter: DeadLetter = self.assert_dead(job, job_id=job_id)
         harness = self.harness
         replay(self.database, harness.store, self.settings.service, letter.id, "test", harness.events)
@@ -236,7 +269,7 @@ class Jobs(Assertions):
             return job_rows(session, self.settings.schema_name, self.settings.service, mine=True)
 
     def _note(self, row: InboxRow) -> None:
-        """Record an enqueued row before running it deletes it."""
+        """Remember an enqueued row for `sent`, because running the job deletes the row."""
         if row.id not in self._enqueued and is_enqueued(row):
             self._enqueued[row.id] = sent_of(self.app, dispatched(self.app, row), "inbox")
 

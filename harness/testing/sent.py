@@ -16,7 +16,7 @@ from harness.brokers.publisher import OneByOne, Publisher, Sender
 from harness.core.validation import Signature
 from harness.store.inbox import InboxRow
 
-#: What stands for the worker's name in failures and audit rows.
+#: The worker name recorded in failures and audit rows.
 WORKER = "harness.testing"
 _MISSING = object()
 
@@ -58,7 +58,7 @@ class Sent:
 
 
 def sent_of(app: Celery, received: BrokerMessage, via: Literal["celery", "inbox"]) -> Sent:
-    """Read a message."""
+    """Decode a broker message into a `Sent`."""
     args, kwargs = arguments_of(app, received.message)
     headers = received.message.headers
     return Sent(
@@ -76,14 +76,14 @@ def sent_of(app: Celery, received: BrokerMessage, via: Literal["celery", "inbox"
 
 @contextmanager
 def captured(app: Celery, take: Callable[[Sent], None]) -> Iterator[None]:
-    """Call `take` with whatever `app` sends inside the block; nothing goes to the broker, no connection is opened."""
+    """Pass each message that `app` sends inside the block to `take`, without connecting to the broker."""
 
     def keep(received: BrokerMessage) -> None:
         if received.message.queue != "task.sent":  # Celery's monitoring event
             take(sent_of(app, received, "celery"))
 
     recorder = _Recorder(app, keep)
-    # The project's own would connect: to wait for an answer that never comes, to count the parts of a chord.
+    # The app's own backend would open a connection to subscribe to results or count a chord.
     backend = CacheBackend(app, url="memory://")
     with (
         attribute(app, "producer_or_acquire", lambda producer=None: nullcontext(recorder)),
@@ -140,7 +140,7 @@ class _Recorder(Producer):  # type: ignore[misc]
 
 
 class _Relayed(Publisher):
-    """The relay's publisher with the recorder in the place of its connection."""
+    """A relay publisher that records messages instead of sending them."""
 
     def __init__(self, app: Celery, keep: Callable[[BrokerMessage], None]) -> None:
         super().__init__(app)

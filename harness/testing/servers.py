@@ -20,7 +20,7 @@ from harness.store.revisions import SchemaStatus, status_of
 
 
 class Servers(ExitStack):
-    """Embedded servers, started when first asked for. As a context manager it ends them."""
+    """Start embedded servers on demand, and stop them when the context exits."""
 
     def database_url(self, app: str | Celery | Harness) -> str:
         """Return the URL of Django's test database, the configured database, or else an embedded one.
@@ -43,18 +43,18 @@ class Servers(ExitStack):
             current = revision_of(harness.database, settings.schema_name)
         except DBAPIError as error:
             raise ConfigError(
-                f"The test database does not answer: {str(error.orig).strip().splitlines()[0]}. Start it; or name "
-                "none, neither in HARNESS_DATABASE_URL nor in the configuration, and the tests bring one along."
+                f"The test database is unavailable: {str(error.orig).strip().splitlines()[0]}. Start it, or remove "
+                "HARNESS_DATABASE_URL and the configured URL to use an embedded server."
             ) from None
         if status_of(current) in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD, SchemaStatus.BEHIND):
             raise ConfigError(
-                f"The test database has no schema {settings.schema_name!r}, or one of an older release. Create it: "
+                f"The test database has no schema {settings.schema_name!r}, or an outdated one. Migrate it: "
                 "`celery -A yourapp harness migrate`, or harness.migrate() in your conftest.py."
             )
         return harness.database_url
 
     def broker_url(self, app: str | Celery | Harness) -> str:
-        """The configured broker's URL, else that of an embedded one (Redis protocol)."""
+        """Return the configured broker's URL, or start an embedded Valkey and return its URL."""
         conf = harness_of(app).app.conf
         if conf.broker_url:
             return one_url(conf.broker_url)

@@ -30,13 +30,13 @@ from harness.testing.sent import Sent
 
 Until = Literal["ended", "done", "dead", "deferred"]
 _numbers = itertools.count(1)
-#: The variable with what `main` is to prepare, as JSON.
+#: The environment variable that passes the test's configuration to `main`, as JSON.
 _WANTED = "HARNESS_TEST_WORKER"
 _LAUNCH = "from harness.testing.worker import main; main()"
 
 
 class WorkerFailed(AssertionError):
-    """The worker did not start, or has ended by itself; the message has the end of its log."""
+    """The worker failed to start, exited unexpectedly or missed a deadline. The message includes the end of its log."""
 
 
 class Worker:
@@ -49,6 +49,11 @@ class Worker:
     Args:
         app: The value for `celery -A`.
         folder: A new directory for the log and fail points.
+        broker_url: The broker to consume from.
+        database_url: The database with the harness's tables.
+        service: The app's `harness_service`.
+        schema: The app's `harness_schema`.
+        concurrency: The number of pool processes.
         longest_wait: The maximum retry delay in seconds. None keeps the policy's delays.
         settings: Celery settings, as JSON values. The watch process is off unless `harness_watch` is set.
         options: Extra command-line arguments.
@@ -93,7 +98,17 @@ class Worker:
         }
 
     def start(self, seconds: float = 60.0) -> Self:
-        """Start or restart the worker and wait until it consumes. Raises WorkerFailed."""
+        """Start or restart the worker and wait until it consumes.
+
+        Args:
+            seconds: The timeout.
+
+        Returns:
+            This worker.
+
+        Raises:
+            WorkerFailed: The worker exited or was not ready in time.
+        """
         self.points.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.ready.unlink(missing_ok=True)
         name = f"test{os.getpid()}-{next(_numbers)}@localhost"
@@ -108,7 +123,7 @@ class Worker:
 
     @property
     def pid(self) -> int:
-        """The parent's process id, which is also that of its process group."""
+        """The PID of the main process, which is also the process group ID."""
         if self.process is None:
             raise WorkerFailed("the worker was never started")
         return self.process.pid
@@ -124,7 +139,7 @@ class Worker:
             self.process.end(seconds)
 
     def kill(self) -> None:
-        """SIGKILL to the parent, its children and the relay at once, as by a power cut."""
+        """Send SIGKILL to all of the worker's processes, simulating a machine failure."""
         if self.process is not None:
             self.process.kill_all()
 
@@ -139,17 +154,35 @@ class Worker:
         return self.log.read_text(errors="replace") if self.log.exists() else ""
 
     def fail(self, point: str, fault: Fault | str, *, job_id: str | None = None, times: int = 1) -> FailPoint:
-        """Inject `fault` the next `times` times that `job_id`, or any job, reaches `point`.
+        """Inject a fault when a job next reaches a fail point.
+
+        Args:
+            point: A key of `POINTS`.
+            fault: The fault to inject.
+            job_id: The job that triggers the fault. By default, any job does.
+            times: The number of times to inject it.
+
+        Returns:
+            The armed point.
 
         Raises:
-            ValueError: The point is not in `POINTS`, or the fault cannot occur there.
+            ValueError: The point does not exist, or does not support this fault or a job ID.
         """
         return failpoints.arm(self.points, point, fault, job_id, times)
 
     def until(self, condition: Callable[[], Any], seconds: float = 30.0, what: str = "the condition holds") -> Any:
-        """Wait until `condition()` is true and return its value.
+        """Poll a condition until it is true.
 
-        Raises WorkerFailed on timeout or an unexpected exit.
+        Args:
+            condition: The function to poll.
+            seconds: The timeout.
+            what: Describes the condition in error messages.
+
+        Returns:
+            The condition's value.
+
+        Raises:
+            WorkerFailed: The timeout elapsed, or the worker exited although no fail point had fired.
         """
         __tracebackhide__ = True
         if self.process is None:
@@ -164,10 +197,18 @@ class Worker:
         return create_engine(with_driver(self.database_url), poolclass=NullPool)
 
     def wait(self, job_id: str, until: Until = "ended", seconds: float = 30.0) -> JobRows:
-        """Wait until every job with this ID reaches the state `until`, and return its stored state.
+        """Wait until a job reaches a state.
+
+        Args:
+            job_id: The job's ID. If several jobs share it, all must end, or one must be deferred.
+            until: "done", "dead", "ended" (either of them) or "deferred".
+            seconds: The timeout.
+
+        Returns:
+            The job's stored state.
 
         Raises:
-            WorkerFailed: `seconds` have passed, or the job ended in another state.
+            WorkerFailed: The timeout elapsed, or the job ended in another state.
         """
         __tracebackhide__ = True
         seen: list[JobRows] = []
@@ -189,13 +230,36 @@ class Worker:
         return next((one for one in seen if one.deferred), seen[0]) if until == "deferred" else seen[0]
 
     def wait_dead(self, job_id: str, *, reason: Reason | str | None = None, error: Error | None = None) -> DeadLetter:
-        """Wait for the job's dead letter, check it as `Jobs.assert_dead` does, and return it."""
+        """Wait up to 30 seconds for a job to become a dead letter.
+
+        Args:
+            job_id: The job's ID.
+            reason: The expected reason.
+            error: The last error's exact type, or part of its text.
+
+        Returns:
+            The dead letter.
+
+        Raises:
+            AssertionError: No matching dead letter appeared in time.
+        """
         __tracebackhide__ = True
         self.wait(job_id, "dead")
         return _Committed(self._rows(job_id)).assert_dead(job_id=job_id, reason=reason, error=error)
 
     def wait_deferred(self, job_id: str, *, error: Error | None = None) -> InboxRow:
-        """Wait until the job is deferred, check it as `Jobs.assert_deferred` does, and return its inbox row."""
+        """Wait up to 30 seconds for a job to be deferred.
+
+        Args:
+            job_id: The job's ID.
+            error: The last error's exact type, or part of its text.
+
+        Returns:
+            The job's inbox row.
+
+        Raises:
+            AssertionError: The job was not deferred in time, or its error does not match.
+        """
         __tracebackhide__ = True
         found = self.wait(job_id, "deferred")
         return _Committed([found]).assert_deferred(job_id=job_id, error=error)
@@ -218,7 +282,7 @@ class _Committed(Assertions):
 
 
 def _said(rows: list[JobRows]) -> str:
-    return "\n".join(str(one) for one in rows) or "There is no row of it in the tables."
+    return "\n".join(str(one) for one in rows) or "The job has no stored rows."
 
 
 def _django_database_names() -> dict[str, str]:
@@ -239,7 +303,7 @@ def main() -> Any:
     """Apply the test's configuration and run Celery. This is the subprocess's entry point."""
     wanted = json.loads(os.environ.pop(_WANTED))
     sys.path[:] = list(dict.fromkeys([*wanted["path"], *sys.path]))
-    from celery.bin.celery import main as celery  # looks for commands of other packages, ours among them: on that path
+    from celery.bin.celery import main as celery  # discovers plugin commands, so sys.path must be set first
 
     failpoints.install()
     if wanted["longest_wait"] is not None:
@@ -255,7 +319,7 @@ def main() -> Any:
         for alias, name in wanted["django_databases"].items():
             settings.DATABASES[alias]["NAME"] = name
 
-    # On Celery's own object, so that what the app's module sets is overruled as well.
+    # Update the loaded app, so that these settings override those in its module.
     find_app(sys.argv[sys.argv.index("-A") + 1]).conf.update(wanted["settings"])
     sys.argv[0] = "celery"
     return celery()

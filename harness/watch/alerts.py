@@ -125,7 +125,10 @@ _next_look: "WeakKeyDictionary[Runtime, float]" = WeakKeyDictionary()
 
 
 def look(harness: Runtime, *, thorough: bool = True) -> bool:
-    """Open, update and close alerts; without `thorough`, only for dead letters. False if already in progress."""
+    """Open, update and close alerts. Return False if another process is already doing so.
+
+    Without `thorough`, only the alerts about dead letters are evaluated.
+    """
     settings, store = harness.settings, harness.store
     with harness.database.begin("alerts") as session:
         if not store.causes.take_turn(session, settings.service):
@@ -148,7 +151,7 @@ def check_audit(harness: Runtime) -> None:
     if findings.differences:
         title = f"The audit log was changed: {_many(findings.differences, 'difference')}"
         said = (
-            "Rows or seals were changed, deleted or put in by hand. Keep a copy of the database before anything else."
+            "Rows or seals were modified, deleted or inserted outside the harness. Back up the database first."
         )
         where = _where(settings, "/audit", "celery -A yourapp harness audit verify")
         found = [
@@ -160,7 +163,10 @@ def check_audit(harness: Runtime) -> None:
 
 
 def settle(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Collection[str]) -> None:
-    """Make `found` the open alerts of these kinds and queue notifications. A kind is a subject's prefix."""
+    """Reconcile the open alerts with `found` and queue notifications.
+
+    An alert is closed only if the prefix of its subject is in `kinds`.
+    """
     settings, alerts = harness.settings, harness.store.alerts
     service = settings.service
     open_ = alerts.open(session, service)
@@ -189,7 +195,7 @@ def settle(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Co
 
 
 def _queue_notifications(session: Session, harness: Runtime, current: dict[int, Alert], over: list[Any]) -> None:
-    """Queue a message for each channel that is out of date."""
+    """Queue a notification for each channel that has not received an alert's current state."""
     settings, alerts = harness.settings, harness.store.alerts
     told = alerts.told(session, [*current, *(row["id"] for row in over)])
     muted = alerts.muted(session, settings.service)
@@ -292,7 +298,7 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             "blocked",
             "urgent",
             f"{settings.service}: {_many(keys, 'ordering key')} blocked by a dead letter",
-            "The jobs behind it wait, because they run one after another.\n"
+            "Later jobs with the same key cannot run.\n"
             "What to do: replay or discard the dead letter.\n"
             f"See {_where(settings, '/inbox?for=turn', 'celery -A yourapp harness inbox --blocked')}",
             keys,

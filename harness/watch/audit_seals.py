@@ -34,13 +34,13 @@ log.setLevel(logging.INFO)
 
 #: Rows that one transaction seals, or one query reads.
 BATCH = 5000
-#: Rows that one run seals.
+#: Maximum number of rows sealed in one run.
 MOST = 50_000
 #: Seconds to wait for transactions that have written to the audit log and are still open.
 PATIENCE = 2.0
 #: Maximum number of differences described. All are counted.
 MOST_NAMED = 20
-#: No id is smaller.
+#: A lower bound for all row IDs.
 BEGIN = -(2**63)
 
 
@@ -60,13 +60,13 @@ class Entry:
 
 
 def digest(row: dict[str, Any]) -> bytes:
-    """The sha256 of the row's canonical bytes (RFC 8785; the values are strings and whole numbers)."""
+    """Return the SHA-256 of the row's canonical JSON (RFC 8785; values are only strings and integers)."""
     canonical = json.dumps(row, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
     return sha256(canonical.encode()).digest()
 
 
 def link(previous: bytes | None, row: dict[str, Any]) -> bytes:
-    """The hash of the seal of `row` that follows the seal `previous`."""
+    """Compute a row's seal from the previous seal."""
     return sha256((previous or b"") + digest(row)).digest()
 
 
@@ -172,8 +172,8 @@ def _seal_batch(session: Session, tables: Tables) -> list[dict[str, Any]]:
     return made
 
 
-# Every writer holds this lock from before it takes its id until its commit can be seen. A prepared transaction has no
-# pid, and may have another name than before.
+# A writer holds this lock from before it draws an ID until its commit is visible. Prepared transactions have no PID
+# and their virtual transaction ID can change, so they always match.
 _WRITERS = text("""
     SELECT virtualtransaction FROM pg_locks
     WHERE locktype = 'relation' AND relation = CAST(:table AS regclass) AND mode = 'RowExclusiveLock' AND granted
@@ -207,7 +207,7 @@ class Sealer:
         self._owes = True
 
     def __call__(self, harness: Runtime) -> int:
-        """Seal; returns how many rows. Raises DatabaseUnavailable."""
+        """Seal new rows and return their number. Raises DatabaseUnavailable."""
         count, place = seal(harness.database, harness.store), harness.settings.audit_head
         self._owes = self._owes or count > 0
         if place is None or not self._owes:
@@ -218,7 +218,7 @@ class Sealer:
             try:
                 _publish_head(place, json.dumps(head | {"head": newest[1]}))
             except (OSError, HTTPException) as error:
-                log.error("audit log: the head was not taken by %s, it is sent again: %s", masked(place), error)
+                log.error("audit log: cannot publish the chain head to %s, will retry: %s", masked(place), error)
                 return count
         self._owes = False
         return count
@@ -315,7 +315,7 @@ def verify(
                 missing.pop(head.hex(), None)
     found.head = None if head is None else head.hex()
     for each in missing:
-        found.differs(f"head {each}: it is not in the chain any more. Rows up to it were cut off, or sealed anew")
+        found.differs(f"head {each}: not found in the chain. The log was truncated or resealed")
     return found
 
 
@@ -324,13 +324,13 @@ def _trouble(entry: Entry, head: bytes | None) -> str | None:
     if entry.hash is None and entry.row is None:
         return "there is a message, but no row"
     if entry.hash is None:
-        return "it was put in later. The rows behind it were sealed without it"
+        return "it was inserted after later rows had been sealed"
     if entry.row is None:
         return "it was deleted"
     if link(entry.previous, entry.row) != entry.hash:
-        return "it was changed, or its seal"
+        return "the row or its seal was changed"
     if entry.previous != head:
-        return "its seal does not follow the one before. Rows in front of it were deleted, or seals were changed"
+        return "its seal does not follow the previous one. Earlier rows were deleted, or seals were changed"
     return None
 
 
@@ -341,4 +341,4 @@ def _trouble_of_message(entry: Entry) -> str | None:
         return None
     if entry.message is None:
         return "its message was deleted"
-    return "its message was changed" if sealed else "a message was put in later"
+    return "its message was changed" if sealed else "a message was added later"

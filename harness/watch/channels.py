@@ -82,7 +82,7 @@ def _read(value: str, secrets: list[str]) -> str:
         return value
     found = os.environ.get(value[1:], "").strip()
     if not found:
-        raise NotSent(f"the environment of this process has no {value[1:]}")
+        raise NotSent(f"the environment variable {value[1:]} is not set")
     secrets.append(found)
     return found
 
@@ -118,7 +118,7 @@ def _signature(secret: str, signed: bytes) -> str:
     try:
         key = base64.b64decode(secret.removeprefix("whsec_") + "==", validate=False)
     except ValueError:
-        raise NotSent("the webhook's secret is not base64: one looks like whsec_MfKQ9r8GKYqr…") from None
+        raise NotSent("the webhook's secret is not base64: expected a value like whsec_MfKQ9r8GKYqr…") from None
     return base64.b64encode(hmac.new(key, signed, hashlib.sha256).digest()).decode()
 
 
@@ -163,7 +163,7 @@ def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Deliver
     try:
         return str(answer["data"]["id"])
     except (KeyError, TypeError):
-        raise NotSent("Better Stack's answer has no id of an incident") from None
+        raise NotSent("Better Stack's response has no incident ID") from None
 
 
 def _find_incident(incidents: str, headers: dict[str, str], team: dict[str, str], key: str) -> str | None:
@@ -186,7 +186,7 @@ def _find_incident(incidents: str, headers: dict[str, str], team: dict[str, str]
         if following == query:
             raise NotSent("Better Stack's link to the next page does not select another page")
         query = following
-    raise NotSent("Better Stack has too many open incidents to find ours among them")
+    raise NotSent("timed out searching Better Stack's open incidents")
 
 
 # -- Apprise -----------------------------------------------------------------------------------------------------------
@@ -198,7 +198,7 @@ def _apprise(url: str, delivery: Delivery) -> None:
 
     to = apprise.Apprise()
     if not to.add(url):
-        raise NotSent("Apprise can't read this URL: see https://appriseit.com/services/")
+        raise NotSent("Apprise cannot parse this URL: see https://appriseit.com/services/")
     plugins = [*to]
     to.clear()
     for plugin in plugins:
@@ -270,7 +270,7 @@ def _bounded(pieces: Iterator[bytes], end: float) -> Iterator[bytes]:
     for piece in pieces:
         size += len(piece)
         if size > LARGEST or time.monotonic() > end:
-            raise NotSent("the answer is too long, or takes too long")
+            raise NotSent("the response is too large or too slow")
         yield piece
 
 

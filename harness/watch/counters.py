@@ -16,7 +16,7 @@ from typing import Any
 from harness.core import outcome
 from harness.core.outcome import Event
 
-#: Upper bounds of the histograms, in seconds. A last one, infinity, follows.
+#: Upper bounds of the histogram buckets in seconds, without the final +Inf.
 BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0)
 #: Maximum size of an atomic pipe write.
 LONGEST_LINE = 4096
@@ -35,7 +35,7 @@ RECLAIMED = "harness_reclaimed_entries_total"
 GATES, ALERTS = "harness_replay_gates_total", "harness_alert_messages_total"
 #: The histograms of a job: its delay, then its `Times`.
 OF_JOB = (DELAY, FENCE, HANDLER, COMMIT)
-#: Outcomes of a replay gate.
+#: Outcomes of calling `can_replay`.
 ANSWERS = ("replayed", "not_yet", "surfaced", "failed")
 
 #: Outcomes for stream entries. See `Reclaimed`.
@@ -69,7 +69,7 @@ class Histogram:
 
 
 class Counts:
-    """Numbers and histograms by key. The keys that have changed since they were last sent are in `unsent`."""
+    """Metric values and histograms by key. `unsent` holds the keys that changed since they were last sent."""
 
     def __init__(self) -> None:
         self.numbers: dict[Key, float] = {}
@@ -243,7 +243,7 @@ class EventCounter:
 
     def __init__(self, pipe: Pipe) -> None:
         self.pipe, self.counts = pipe, Counts()
-        # The watch process has a thread for each channel of alerts.
+        # The watch process emits events from one thread per alert channel.
         self._lock = threading.Lock()
 
     def __call__(self, event: Event) -> None:

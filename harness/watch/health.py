@@ -34,7 +34,7 @@ def look(harness: Runtime) -> list[Part]:
     try:
         with database.begin("health") as session:
             session.execute(text(f"SET LOCAL statement_timeout = '{PATIENCE}s'"))
-            parts = [Part("database", True, "it answers"), *_tables(harness, session)]
+            parts = [Part("database", True, "reachable"), *_tables(harness, session)]
     except (DatabaseUnavailable, DBAPIError) as error:
         parts = [Part("database", False, _first_line(error))]
     finally:
@@ -49,7 +49,7 @@ def _tables(harness: Runtime, session: Session) -> list[Part]:
     revision = session.scalar(text(f"SELECT version_num FROM {table}")) if exists else None
     status = status_of(revision)
     fits = status not in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD)
-    parts = [Part("tables", fits, f"revision {revision}, {status.replace('_', ' ')}" if revision else "there are none")]
+    parts = [Part("tables", fits, f"revision {revision}, {status.replace('_', ' ')}" if revision else "missing")]
     if fits and harness.store.heartbeats.exists(session):
         seen = harness.store.heartbeats.seen(session, settings.service)
         parts.append(_heartbeat("relay", [one for one in seen if one.role == RELAY]))
@@ -74,7 +74,7 @@ def _alerting(harness: Runtime, session: Session) -> list[Part]:
 
 def _heartbeat(name: str, seen: list[Heartbeat]) -> Part:
     if not seen:
-        return Part(name, False, "none was ever seen")
+        return Part(name, False, "never seen")
     age = min(one.age for one in seen)
     return Part(name, age <= FRESH, f"seen {age:.0f} s ago")
 
@@ -83,9 +83,9 @@ def _broker(harness: Runtime) -> Part:
     try:
         with harness.app.connection_for_read(connect_timeout=PATIENCE) as connection:
             connection.ensure_connection(max_retries=1, interval_start=0, timeout=PATIENCE)
-    except Exception as error:  # each transport has its own
+    except Exception as error:  # exception types vary by transport
         return Part("broker", False, _first_line(error))
-    return Part("broker", True, "it answers")
+    return Part("broker", True, "reachable")
 
 
 def _first_line(error: BaseException) -> str:

@@ -39,7 +39,7 @@ KEPT = 3.0
 PATIENCE = 8.0
 #: Connection and statement timeouts in seconds.
 CONNECT_TIMEOUT, READ_TIMEOUT = 2, 5
-#: The statuses of an open dead letter. One that is replayed is open until its job has succeeded.
+#: The statuses of an open dead letter. A replayed one stays open until its job succeeds.
 OPEN_STATUSES = ("pending_review", "replayed")
 #: Maximum age of a live worker's heartbeat, in seconds.
 ALIVE = 60.0
@@ -68,7 +68,7 @@ DEAD_LETTERS = Figure(
     "harness_dead_letters",
     "dead_letters",
     ("service", "consumer", "reason", "status"),
-    "Open dead letters. pending_review: they wait for a decision; replayed: their jobs are being tried again.",
+    "Open dead letters by status. pending_review: awaiting a decision; replayed: the job is being retried.",
 )
 SURFACED = Figure(
     "harness_dead_letters_surfaced",
@@ -80,104 +80,104 @@ OLDEST_DEAD_LETTER = Figure(
     "harness_dead_letters_oldest_age_seconds",
     "dead_letters",
     ("service",),
-    "Age of the oldest dead letter that waits for a decision. 0: none does.",
+    "Age of the oldest dead letter awaiting a decision, or 0 if there is none.",
 )
 INBOX = Figure(
     "harness_inbox_jobs",
     "inbox",
     ("service", "consumer", "state"),
-    "Jobs in the inbox. waiting: for their next attempt, their eta or their turn; due: the relay sends them now; "
+    "Jobs in the inbox by state. waiting: for a retry, an ETA or an ordering key; due: ready to be published; "
     f"overdue: due for more than {counts.OVERDUE} seconds; leased: queued or running.",
 )
 OLDEST_JOB = Figure(
     "harness_inbox_oldest_age_seconds",
     "inbox",
     ("service",),
-    "Age of the oldest job in the inbox, from its eta on if it has not failed yet. 0: none is there.",
+    "Age of the oldest job in the inbox, or 0 if it is empty. Measured from the ETA for a job that has not failed.",
 )
 BLOCKED_KEYS = Figure(
-    "harness_blocked_keys", "order_places", ("service",), "Ordering keys whose jobs wait for a dead letter."
+    "harness_blocked_keys", "order_places", ("service",), "Ordering keys blocked by a dead letter."
 )
 HEARTBEAT = Figure(
     "harness_heartbeat_age_seconds",
     "presence",
     ("service", "role", "name", "host"),
-    "Time since a relay, receiver or beat was last seen. name: a receiver's source, or the task that beat has sent. "
-    "+Inf: none was ever seen.",
+    "Time since a relay, receiver or beat was last seen, or +Inf if it never was. "
+    "name: the receiver's source, or the task that beat sends.",
 )
 WORKERS = Figure(
     "harness_workers",
     "presence",
     ("service",),
-    'Workers whose watch process was seen in the last minute; without those that have `harness_watch = "off"`.',
+    'Workers whose watch process was seen in the last minute. Excludes those with `harness_watch = "off"`.',
 )
 FENCES = Figure(
-    "harness_fences", "processed_jobs", ("schema",), "Fences of all services in the schema, as PostgreSQL estimates."
+    "harness_fences", "processed_jobs", ("schema",), "Estimated number of fences, across all services."
 )
 UNSEALED = Figure(
     "harness_audit_unsealed_rows",
     "audit_log",
     ("schema",),
-    f"Rows of the audit log that no seal covers, of all services in the schema, counted up to {MOST_COUNTED}.",
+    f"Unsealed audit log rows across all services, capped at {MOST_COUNTED}.",
 )
 UNSEALED_AGE = Figure(
     "harness_audit_unsealed_age_seconds",
     "audit_log",
     ("schema",),
-    "Age of the oldest of these rows. 0: there is none.",
+    "Age of the oldest unsealed audit log row, or 0 if there is none.",
 )
 KEPT_FENCES = Figure(
     "harness_fences_kept_seconds",
     "processed_jobs",
     ("service",),
-    "How long the id of a done job is remembered (`harness_processed_ttl`). No job may wait for as long as that.",
+    "Retention of completed job IDs (`harness_processed_ttl`). Jobs must not wait this long.",
 )
 ALERTS = Figure(
     "harness_alerts_open",
     "alert_deliveries",
     ("service", "kind"),
-    "Open alerts. kind: what they are about, such as a cause of dead letters or the audit log's chain.",
+    "Open alerts by kind, such as cause (dead letters) or audit (a broken hash chain).",
 )
 UNDELIVERED = Figure(
     "harness_alerts_undelivered",
     "alert_deliveries",
     ("service", "channel"),
-    "Messages about alerts that a channel has not taken yet, after one attempt at least.",
+    "Alert notifications that are still undelivered after at least one attempt.",
 )
 QUEUE = Figure(
     "harness_queue_messages",
     "queues",
     ("service", "queue"),
-    "Messages in a queue of the service's jobs that no worker has taken yet.",
+    "Messages waiting in a job queue, excluding those that a worker has fetched.",
 )
 SOURCE = Figure(
     "harness_source_messages",
     "queues",
     ("service", "source", "queue"),
-    "Messages of a source that no receiver has taken yet, or not acknowledged; not of webhooks and Pub/Sub.",
+    "Source messages that are unread or, for streams, unacknowledged. Not available for webhooks or Pub/Sub.",
 )
 SOURCE_AGE = Figure(
     "harness_source_oldest_age_seconds",
     "queues",
     ("service", "source"),
-    "Time since the oldest of them came, of streams. Of a broker's dead letters: since a scrape first found some, and "
-    "none has found their queue empty. 0: there is none.",
+    "Age of a stream's oldest waiting entry, or how long scrapes have found a broker's dead-letter queue non-empty. "
+    "0 if nothing is waiting.",
 )
 SUCCESS = Figure(
     "harness_scrape_success",
     "",
     ("service", "part"),
-    "1: this part was read. 0: it could not be, and its metrics are left out.",
+    "1 if this part was read, or 0 if reading failed and its metrics are omitted.",
 )
 FAILURES = Figure(
-    "harness_scrape_failures_total", "", ("service", "part"), "How often a part could not be read since the start."
+    "harness_scrape_failures_total", "", ("service", "part"), "Failed reads of each part since startup."
 )
 FIGURES = (
     DEAD_LETTERS, SURFACED, OLDEST_DEAD_LETTER, INBOX, OLDEST_JOB, BLOCKED_KEYS, HEARTBEAT, WORKERS, FENCES,
     KEPT_FENCES, UNSEALED, UNSEALED_AGE, ALERTS, UNDELIVERED, QUEUE, SOURCE, SOURCE_AGE, SUCCESS, FAILURES,
 )  # fmt: skip
 PARTS = tuple(dict.fromkeys(figure.part for figure in FIGURES if figure.part))
-#: The first words of alerts' subjects.
+#: The prefixes of alert subjects.
 KINDS = ("cause", "causes", "surfaced", "blocked", "inbox", "silent", "audit", "alerting")
 Sample = tuple[Figure, tuple[str, ...], float]
 
@@ -226,20 +226,20 @@ class ServiceMetrics(Collector):
         try:
             self.harness.app.loader.import_default_modules()
         except Exception as error:
-            log.warning("metrics: jobs are missing, because a module can't be imported: %r", error)
+            log.warning("metrics: jobs are missing, because a module cannot be imported: %r", error)
 
     def _scrape(self) -> list[Metric]:
-        service = self.harness.settings.service  # read here, so that a wrong setting is an error and not a gap
+        service = self.harness.settings.service  # outside the threads, so that invalid settings raise
         answers, end = Answers(), time.monotonic() + PATIENCE
         for server in self._servers:
             server.begin(answers)
         for server in self._servers:
             server.wait(end)
-        # In this order: a part that is still being read may add to `answers` at any time.
+        # Copy `read` before `samples`: a query that timed out may still add to both.
         read = set(answers.read)
         samples = [*answers.samples, *self._outcome(service, read)]
         self._log(
-            {part: answers.errors.get(part, f"no answer in {PATIENCE:g} s") for part in PARTS if part not in read}
+            {part: answers.errors.get(part, f"timed out after {PATIENCE:g} s") for part in PARTS if part not in read}
         )
         families = {figure: figure.family() for figure in FIGURES}
         for figure, labels, value in samples:
@@ -256,7 +256,7 @@ class ServiceMetrics(Collector):
         """Log a failure when it begins, not at each scrape."""
         if begun := errors.keys() - self.failing:
             why = "; ".join(sorted({errors[part] for part in begun}))
-            log.warning("metrics: left out, because they can't be read: %s (%s)", ", ".join(sorted(begun)), masked(why))
+            log.warning("metrics: omitting unreadable parts: %s (%s)", ", ".join(sorted(begun)), masked(why))
         self.failing = set(errors)
 
 
@@ -429,9 +429,9 @@ class Queues:
             for source in sources:
                 try:
                     answers.samples += self._elsewhere(service, source)
-                except Exception as error:  # each library has its own
+                except Exception as error:  # exception types vary by client library
                     refused.append(f"{source.name}: {_first_line(error)}")
-        except Exception as error:  # each transport has its own
+        except Exception as error:  # exception types vary by transport
             answers.errors["queues"] = _first_line(error)
             return
         if refused:
@@ -453,7 +453,7 @@ class Queues:
             yield SOURCE_AGE, (service, source.name), age
 
     def _of_jobs(self) -> list[str]:
-        """The queues that the workers read, and those that jobs are sent to."""
+        """Return the queues that workers consume or that jobs are routed to."""
         routed = get_routed_queues(self.harness, self.harness.tasks())
         return sorted(routed | set(self.harness.app.amqp.queues.consume_from))
 

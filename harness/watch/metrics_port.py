@@ -38,25 +38,25 @@ OUTCOMES = ("completed", "duplicate", "stale", "deferred", "dead")
 RETRIED = (Kind.transient, Kind.retry_later, Kind.not_ready, Kind.crashed, Kind.timed_out)
 _JOB = ("service", "consumer")
 FIGURES = (
-    Figure(counters.JOBS, "", (*_JOB, "outcome"), "Deliveries of jobs that have ended, by outcome."),
-    Figure(counters.RETRIES, "", (*_JOB, "reason"), "Deliveries after which the job waits, by the kind of failure."),
-    Figure(counters.DEATHS, "", (*_JOB, "reason"), "Deliveries after which the job was dead, by reason."),
-    Figure(counters.REDELIVERED, "", _JOB, "Deliveries that the broker had made before."),
+    Figure(counters.JOBS, "", (*_JOB, "outcome"), "Finished deliveries, by outcome."),
+    Figure(counters.RETRIES, "", (*_JOB, "reason"), "Deliveries that ended in a retry, by kind of failure."),
+    Figure(counters.DEATHS, "", (*_JOB, "reason"), "Deliveries that ended in a dead letter, by reason."),
+    Figure(counters.REDELIVERED, "", _JOB, "Messages that the broker redelivered."),
     Figure(counters.HELD, "", _JOB, "Deliveries that were held because PostgreSQL was unavailable."),
-    Figure(counters.DELAY, "", _JOB, "From the sending of a job to its start, on its first delivery."),
-    Figure(counters.FENCE, "", _JOB, "Time that a completed job has waited for its fence."),
-    Figure(counters.HANDLER, "", _JOB, "Time that the handler of a completed job has worked."),
-    Figure(counters.COMMIT, "", _JOB, "Time that the commit of a completed job took."),
-    Figure(counters.POOL, "", ("service", "state"), "Processes of the worker's pool. busy: with a job; idle: without."),
-    Figure(counters.RELAYED, "", ("service",), "Jobs that the worker's relay has sent."),
-    Figure(counters.RELAY_DELAY, "", ("service",), "From the time at which a job was due to its sending by the relay."),
-    Figure(counters.RECEIVED, "", ("service", "source", "kind"), "Messages of sources. kind: new or duplicate."),
+    Figure(counters.DELAY, "", _JOB, "Time from sending a job to starting it, on its first delivery."),
+    Figure(counters.FENCE, "", _JOB, "Time to take the fence, for completed jobs."),
+    Figure(counters.HANDLER, "", _JOB, "Time spent in the handler, for completed jobs."),
+    Figure(counters.COMMIT, "", _JOB, "Time to commit, for completed jobs."),
+    Figure(counters.POOL, "", ("service", "state"), "Pool processes by state: busy or idle."),
+    Figure(counters.RELAYED, "", ("service",), "Jobs published by this worker's relay."),
+    Figure(counters.RELAY_DELAY, "", ("service",), "Time from a job becoming due until the relay publishes it."),
+    Figure(counters.RECEIVED, "", ("service", "source", "kind"), "Source messages by kind: new or duplicate."),
     Figure(
         counters.RECLAIMED,
         "",
         ("service", "source", "state"),
-        "Entries of streams. reclaimed: taken over from a receiver that had left them; reprocessed_ok: of these, taken "
-        "in; reprocessed_fail: of these, dead letters; dead_lettered: all that became dead letters.",
+        "Stream entries by state. reclaimed: claimed from an idle receiver; reprocessed_ok: reclaimed and ingested; "
+        "reprocessed_fail: reclaimed and dead-lettered; dead_lettered: all entries that became dead letters.",
     ),
     Figure(
         counters.SOURCE_DELAY,
@@ -65,10 +65,10 @@ FIGURES = (
         "Time from sending a source's message to its ingestion, if it has a timestamp.",
     ),
     Figure(
-        counters.REPLAYED, "", ("service",), "Dead letters that this worker has replayed, after their gate said yes."
+        counters.REPLAYED, "", ("service",), "Dead letters that this worker has replayed."
     ),
-    Figure(counters.GATES, "", ("service", "answer"), "Dead letters whose gates this worker has asked, by answer."),
-    Figure(counters.ALERTS, "", ("service", "channel", "state"), "Messages about alerts. state: sent or failed."),
+    Figure(counters.GATES, "", ("service", "answer"), "Dead letters considered for automatic replay, by result."),
+    Figure(counters.ALERTS, "", ("service", "channel", "state"), "Alert notifications by state: sent or failed."),
     Figure(counters.DISCARDED, "", ("service",), "Dead letters that this worker has discarded."),
     Figure(counters.PRUNED, "", ("service", "table"), "Old rows that this worker has deleted."),
 )
@@ -183,7 +183,7 @@ class Port:
         server.serve_forever()
 
     def answer(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Any:
-        """The WSGI app."""
+        """Handle a WSGI request."""
         match environ.get("PATH_INFO"):
             case "/live":
                 well, text = self.is_live()
@@ -202,7 +202,7 @@ class Port:
         if turned == MAY_STAND:
             return True, "not checked while the worker connects to the broker or runs a job in this process"
         seconds = time.monotonic() - turned
-        return seconds < STUCK, f"it turned {seconds:.0f} s ago"
+        return seconds < STUCK, f"last ran {seconds:.0f} s ago"
 
 
 class _Server(ThreadingMixIn, WSGIServer):

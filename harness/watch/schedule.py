@@ -32,7 +32,7 @@ log = logging.getLogger("harness")
 
 PRUNE, REPLAY, DISCARD, ALERT = "harness.prune", "harness.replay", "harness.discard", "harness.alert"
 SEAL = "harness.seal"
-#: The tasks of the schedule, with the setting of the interval and its default in seconds.
+#: Each periodic task, its interval setting and the default in seconds.
 _EVERY = (
     (PRUNE, "prune_every", 3600.0),
     (REPLAY, "replay_every", 60.0),
@@ -111,7 +111,7 @@ def run_prune(
     try:
         harness.attachments.sweep(harness.database, harness.store, settings.service, settings.attach_ttl, unpacked_body)
     except OSError as error:  # fsspec drivers raise subclasses
-        log.error("prune: old attached contents can't be removed: %s", error)
+        log.error("prune: cannot remove expired attachments: %s", error)
         counts["failed"] += 1
     return with_old_keys(counts, PRUNE_COUNTS)
 

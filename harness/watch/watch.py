@@ -61,7 +61,7 @@ def run_watch(harness: Runtime, worker: str = "") -> None:
 
 
 def start_maintenance(harness: Runtime, stop: threading.Event) -> None:
-    """Cover for beat in a separate thread, so that a long prune or a slow `can_replay` does not delay alerts."""
+    """Run overdue maintenance in its own thread, so that a long prune or slow `can_replay` does not delay alerts."""
     chores = tuple(
         Chore(task, min(interval / 4, 60.0), partial(maintenance.run_if_overdue, task=task))
         for task, interval in maintenance.get_intervals(harness).items()
@@ -98,6 +98,6 @@ def _log(chore: Chore, error: Exception, failures: int) -> None:
     if failures not in (1, 10) and failures % 100:
         return
     if isinstance(error, DatabaseUnavailable):
-        log.warning("watch: %s waits, PostgreSQL is unavailable: %s", chore.name, error)
+        log.warning("watch: %s is postponed, PostgreSQL is unavailable: %s", chore.name, error)
     else:
-        log.error("watch: %s failed; it is tried again every %g s", chore.name, chore.every, exc_info=error)
+        log.error("watch: %s failed; retrying every %g s", chore.name, chore.every, exc_info=error)
