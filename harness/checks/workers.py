@@ -120,7 +120,12 @@ def cancel_on_connection_loss(facts: Facts) -> Iterator[Found]:
     Answer(
         Verdict.warning,
         means="Without beat or a watch process, nothing is pruned and `can_replay` is never called. Retries continue.",
-        do="Run beat alongside the workers: celery -A yourapp beat",
+        do='Set harness_watch = "worker" and migrate the tables, or run beat: celery -A yourapp beat',
+    ),
+    BEAT_STOPPED := Answer(
+        Verdict.warning,
+        means="Scheduled tasks are not sent. Watch processes still run the harness's maintenance.",
+        do="Restart beat. If you removed it on purpose, pass --accept beat-seen until its heartbeat expires in 7 days.",
     ),
     start=Start.no,
     part="database",
@@ -134,12 +139,15 @@ def beat_seen(facts: Facts) -> Iterator[Found]:
         return
     ages = [sign.age for sign in facts.server.heartbeats if sign.role == BEAT]
     is_watched = any(sign.role == WATCH and sign.age <= FRESH for sign in facts.server.heartbeats)
-    if not ages and is_watched and (facts.server.revision or "") >= MAINTENANCE_REVISION:
+    has_table = (facts.server.revision or "") >= MAINTENANCE_REVISION
+    is_optional = has_table and (is_watched or facts.settings.watch == "worker")
+    if not ages and is_optional:
         yield NOTE, "No beat was seen. Watch processes run the maintenance tasks."
     elif not ages:
         yield "No beat was ever seen."
     elif min(ages) > 3 * min(every) + 60:
-        yield f"No beat was seen for {min(ages):.0f} s. Its tasks should run every {min(every):g} s."
+        what = f"No beat was seen for {min(ages):.0f} s. Its tasks should run every {min(every):g} s."
+        yield (BEAT_STOPPED, what) if is_optional else what
 
 
 @check(
