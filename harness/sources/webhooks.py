@@ -222,6 +222,7 @@ class Webhooks:
         self._subscription = WebhookSubscription(sources, self.harness.settings.receive_batch)
         receiver = Receiver(self.harness, self._subscription)
         receiver.intake.limits = replace(receiver.intake.limits, fence_wait=1.0)
+        self._stop = threading.Event()  # the previous one stays set after `close`
         self._receiver = threading.Thread(target=receiver.run, args=(self._stop,), name="webhooks", daemon=True)
         self._receiver.start()
 
@@ -293,7 +294,9 @@ class Webhooks:
             except BadSignature as error:
                 self._refused += 1
                 if is_logged(self._refused):
-                    log.warning("receive: source %s: rejected a request (%d so far): %s", source.name, self._refused, error)
+                    log.warning(
+                        "receive: source %s: rejected a request (%d so far): %s", source.name, self._refused, error
+                    )
                 raise Refused(401, str(error)) from error
             if origin.verify.greeting is not None and (answer := origin.verify.greeting(headers, body)) is not None:
                 return answer
