@@ -1,4 +1,4 @@
-# The example's image: worker, beat, relay, Flower and migrations, each a command of its own in compose.yaml.
+# The example's image. compose.yaml uses it for the worker, beat, relay, Flower and migrations.
 #   docker build -f Containerfile -t github-ledger .
 FROM docker.io/library/python:3.11.13-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
@@ -11,7 +11,7 @@ RUN python -m venv /opt/venv && /opt/venv/bin/pip install '.[metrics]' flower==2
 FROM docker.io/library/python:3.11.13-slim-bookworm
 ENV PATH=/opt/venv/bin:$PATH PYTHONUNBUFFERED=1
 COPY --from=build /opt/venv /opt/venv
-# Beat's volume is mounted there, and takes its owner from here.
+# Beat's volume inherits its owner from this mount point.
 RUN useradd --system --uid 10001 --no-create-home --shell /usr/sbin/nologin app \
     && install --directory --owner=app --group=app /var/lib/beat
 WORKDIR /app
@@ -19,9 +19,9 @@ COPY celeryconfig.py ./
 COPY examples/__init__.py examples/
 COPY examples/github_ledger examples/github_ledger
 USER 10001:10001
-# To process 1, which is Celery itself (exec form): it lets the jobs in hand end, then goes.
+# Celery is PID 1 (exec form), so it receives the signal and finishes its running jobs before it exits.
 STOPSIGNAL SIGTERM
-# One image, several programs: compose.yaml says for each how its health is known.
+# Health checks differ by command, so compose.yaml defines them.
 HEALTHCHECK NONE
 ENTRYPOINT ["celery", "-A", "examples.github_ledger.app"]
 CMD ["worker", "--loglevel=INFO"]

@@ -41,7 +41,7 @@ accept_content = ["json"]
 worker_send_task_events = True
 task_send_sent_event = True
 
-# Each worker starts a relay; "off" where `celery -A yourapp harness relay` runs as a service of its own.
+# Each worker starts a relay. Use "off" if you run `celery -A yourapp harness relay` as a separate service.
 harness_relay = os.environ.get("HARNESS_RELAY", "worker")
 
 # The port for each worker's metrics and health probes. Needs the `metrics` extra. None disables it.
@@ -53,9 +53,9 @@ harness_metrics_host = os.environ.get("HARNESS_METRICS_HOST", "127.0.0.1")
 # harness_service = "billing"            # default: the name of the Celery app
 # harness_schema = "core"                # the PostgreSQL schema of its tables
 # harness_processed_ttl = 7 * 86_400     # seconds to remember a job ID; must exceed every retry window
-# harness_prune_every = 3_600            # beat runs harness.prune; None switches it off
-# harness_replay_every = 60              # beat runs harness.replay for jobs with can_replay; None switches it off
-# harness_alert_every = 60               # beat reports dead letters that their own process could not; None: off
+# harness_prune_every = 3_600            # seconds between pruning runs; None disables them
+# harness_replay_every = 60              # seconds between automatic replays (can_replay); None disables them
+# harness_alert_every = 60               # seconds between checks for unreported dead letters; None disables them
 #
 # A queue's policy overrides those of its jobs.
 # harness_policies = {

@@ -1,18 +1,18 @@
-# The example, examples/github_ledger, with all that it needs:
+# Runs examples/github_ledger with PostgreSQL and RabbitMQ:
 #   deploy/make-env && docker compose up --build --detach --wait
-# docs/howto/deploy.md says what each setting is for. No password stands here: deploy/make-env writes them to files.
+# docs/howto/deploy.md explains the settings. Passwords are in the files that deploy/make-env generates.
 name: github-ledger
 
 x-app: &app
-  image: github-ledger:0.1.0
+  image: github-ledger:0.2.0
   build:
     context: .
     dockerfile: Containerfile
   env_file: [deploy/secrets/app.env]
   environment:
-    # The relay is a service of its own here, instead of a child of each worker.
+    # Run the relay as a separate service instead of in each worker.
     HARNESS_RELAY: "off"
-    # Each worker tells there what it has counted, and how it is.
+    # The port for each worker's metrics and health probes.
     HARNESS_METRICS_PORT: "9809"
   read_only: true
   tmpfs: [/tmp]
@@ -35,7 +35,7 @@ services:
     depends_on:
       postgres: {condition: service_healthy}
 
-  # The project's own tables, and the accounts that are open from the start.
+  # Creates the application's tables and initial accounts.
   ledger:
     <<: *app
     entrypoint: [python, -m, examples.github_ledger.open]
@@ -47,7 +47,7 @@ services:
   worker:
     <<: [*app, *long-running]
     command: [worker, --loglevel=INFO, --concurrency=2, --hostname=worker@%h]
-    # Longer than task_time_limit (300 s): SIGTERM lets the jobs in hand end, and only SIGKILL would break them off.
+    # Longer than task_time_limit (300 s), so that running jobs can finish before SIGKILL.
     stop_grace_period: 330s
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9809/ready', timeout=5)"]
@@ -60,7 +60,7 @@ services:
     <<: [*app, *long-running]
     command: [harness, relay]
 
-  # One is enough, and two do no harm.
+  # Optional: beat is needed only for the app's own schedule. Workers run the maintenance tasks without it.
   beat:
     <<: [*app, *long-running]
     command: [beat, --loglevel=INFO, --schedule=/var/lib/beat/schedule, --pidfile=]
@@ -70,7 +70,7 @@ services:
     <<: [*app, *long-running]
     env_file: [deploy/secrets/app.env, deploy/secrets/flower.env]
     command: [flower, --address=0.0.0.0, --port=5555]
-    # For this machine only. Others reach it through a proxy that speaks TLS: it shows the arguments of jobs.
+    # Loopback only, because Flower shows job arguments. Use a TLS proxy for remote access.
     ports: ["127.0.0.1:5555:5555"]
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:5555/healthcheck', timeout=5)"]
@@ -89,7 +89,7 @@ services:
       - postgres
       - -c
       - max_connections=50
-      # A session that forgets its transaction is ended; a job may take task_time_limit (300 s).
+      # End abandoned transactions. Keep this above task_time_limit (300 s).
       - -c
       - idle_in_transaction_session_timeout=360s
       - -c
@@ -99,7 +99,7 @@ services:
     shm_size: 256mb
     volumes: ["postgres:/var/lib/postgresql"]
     healthcheck:
-      # By TCP: while it makes a new database, the server listens on its socket only.
+      # Check over TCP, because the temporary server that initializes the database listens only on a Unix socket.
       test: [CMD, pg_isready, --quiet, --host=127.0.0.1, --username=ledger, --dbname=ledger]
       interval: 5s
       timeout: 5s
@@ -108,7 +108,7 @@ services:
 
   rabbitmq:
     image: docker.io/library/rabbitmq:3.13
-    # Its data are kept under its host's name.
+    # RabbitMQ stores its data under the host name, so it must not change.
     hostname: rabbitmq
     env_file: [deploy/secrets/rabbitmq.env]
     environment:
@@ -129,8 +129,8 @@ services:
 configs:
   rabbitmq:
     content: |
-      # Milliseconds that a message may stay unacknowledged before its channel is closed and it is delivered again:
-      # more than task_time_limit (300 s) and harness_outage_hold (900 s) together.
+      # Milliseconds before an unacknowledged message closes its channel and is redelivered. Keep this above
+      # task_time_limit (300 s) plus harness_outage_hold (900 s).
       consumer_timeout = 1800000
 
 volumes:

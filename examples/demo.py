@@ -41,7 +41,7 @@ class Demo:
         self.sent = 0
 
     def run(self) -> list[str]:
-        """Run the demo and return any differences from the plan. Raises Late."""
+        """Run the demo and return any differences from the plan. Raises DemoError."""
         self.prepare()
         with Worker(self.at, "examples.github_ledger.trouble") as worker:
             self.worker = worker
@@ -95,7 +95,7 @@ class Demo:
         self.settle()
 
     def send(self, what: str, sendings: Iterable[Sending]) -> None:
-        """Publish, as a producer that never waits."""
+        """Publish the messages without waiting for their results."""
         before = self.sent
         for sending in sendings:
             if sending.body is None:
@@ -147,7 +147,7 @@ class Demo:
         self.harness.close()
         with contextlib.suppress(Exception), self.app.connection_for_write() as connection:
             queue = self.app.amqp.queues[self.at.service](connection.default_channel)
-            queue.declare()  # a Redis-protocol broker forgets the bindings only of a queue that this connection knows
+            queue.declare()  # on Redis, delete() removes bindings only for queues that this connection declared
             queue.delete()
 
     def explain(self) -> None:
@@ -169,7 +169,7 @@ class Demo:
 
 
 def main() -> int:
-    """Run it; returns the exit code. SIGTERM ends it like Ctrl-C."""
+    """Run the demo and return the exit code. SIGTERM is handled like Ctrl-C."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     started, view, last, code = time.monotonic(), View(), "demo: FAILED", 1
     try:

@@ -79,7 +79,7 @@ class Demo:
         self.answers: dict[int, int] = {}
 
     def run(self) -> list[str]:
-        """Run the demo and return any differences from the input. Raises Late."""
+        """Run the demo and return any differences from the input. Raises DemoError."""
         self.harness.migrate()
         self.project.Base.metadata.create_all(self.harness.database.engine)
         for name in expected(self.deliveries).keys() - {LATE}:
@@ -121,7 +121,7 @@ class Demo:
         harness = self.harness
         replay(harness.database, harness.store, self.at.service, dead.id, "demo", harness.events, "it is followed")
         self.wait(lambda: self.count_noted() == len(self.deliveries), "all deliveries")
-        say(f"{LATE} is followed now, and the dead letter replayed: the {late - 1} have followed, in their order")
+        say(f"{LATE} is now followed and its dead letter was replayed: the other {late - 1} ran in order")
 
     def follow(self, name: str) -> None:
         with self.harness.database.begin() as session:
@@ -136,7 +136,7 @@ class Demo:
             return self.harness.store.dead_letters.find(session, self.at.service, Filter(unresolved=True))
 
     def noted(self) -> dict[str, list[str]]:
-        """The ids of the deliveries of each repository, in the order in which they were noted."""
+        """Return each repository's delivery IDs in the order in which they were recorded."""
         found: dict[str, list[str]] = {}
         event = self.project.Event
         with self.harness.database.begin() as session:
@@ -157,7 +157,7 @@ class Demo:
             if trouble := next(filter(None, (program.trouble() for program in self.programs)), None):
                 raise Late(trouble)
             if time.monotonic() > self.deadline:
-                raise Late(f"{what} are not noted: {self.count_noted()} of {len(self.deliveries)} are")
+                raise Late(f"timed out waiting for {what}: {self.count_noted()} of {len(self.deliveries)} recorded")
             time.sleep(0.05)
 
     def summary(self) -> str:
@@ -174,12 +174,12 @@ class Demo:
         with contextlib.suppress(Exception), app.connection_for_write() as connection:
             for queue in (app.amqp.queues[self.at.service], source.queue):
                 declared = queue(connection.default_channel)
-                declared.declare()  # a Redis-protocol broker forgets the bindings only of a queue that it knows
+                declared.declare()  # on Redis, delete() removes bindings only for declared queues
                 declared.delete()
 
 
 def expected(deliveries: Sequence[Mapping[str, Any]]) -> dict[str, list[str]]:
-    """The ids of the deliveries of each repository, in the order in which GitHub sends them."""
+    """Return each repository's delivery IDs in the order in which they are sent."""
     found: dict[str, list[str]] = {}
     for delivery in deliveries:
         found.setdefault(delivery["payload"]["repository"]["full_name"], []).append(delivery["id"])
@@ -201,7 +201,7 @@ def say(text: str) -> None:
 
 
 def main() -> int:
-    """Run it; returns the exit code. SIGTERM ends it like Ctrl-C."""
+    """Run the demo and return the exit code. SIGTERM is handled like Ctrl-C."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     last, code = "webhooks: FAILED", 1
     try:

@@ -1,7 +1,7 @@
 # The example, examples/github_ledger, on Kubernetes: migrations, workers and beat. PostgreSQL and the broker run
 # elsewhere; the secret `ledger` has HARNESS_DATABASE_URL and CELERY_BROKER_URL.
 #   kubectl apply -f deploy/kubernetes/ledger.yaml
-# docs/howto/deploy.md says what each setting is for.
+# docs/howto/deploy.md explains the settings.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -13,7 +13,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: migrate
-          image: github-ledger:0.1.0
+          image: github-ledger:0.2.0
           args: [harness, migrate]
           envFrom: [{secretRef: {name: ledger}}]
 ---
@@ -29,11 +29,11 @@ spec:
       labels: {app: ledger-worker}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9809"}
     spec:
-      # Longer than task_time_limit (300 s): SIGTERM lets the jobs in hand end, and only SIGKILL would break them off.
+      # Longer than task_time_limit (300 s), so that running jobs can finish before SIGKILL.
       terminationGracePeriodSeconds: 330
       containers:
         - name: worker
-          image: github-ledger:0.1.0
+          image: github-ledger:0.2.0
           args: [worker, --loglevel=INFO, --concurrency=2]
           envFrom: [{secretRef: {name: ledger}}]
           env:
@@ -41,12 +41,12 @@ spec:
             # The probes come from outside of the pod.
             - {name: HARNESS_METRICS_HOST, value: 0.0.0.0}
           ports: [{name: metrics, containerPort: 9809}]
-          # The other probes begin when the port is open, at the latest after 2 minutes.
+          # Allow up to 2 minutes for the port to open before the other probes start.
           startupProbe:
             httpGet: {path: /live, port: metrics}
             periodSeconds: 5
             failureThreshold: 24
-          # Not /ready: an outage of PostgreSQL or the broker is no reason to start workers again.
+          # Use /live, not /ready: restarting workers does not help during a PostgreSQL or broker outage.
           livenessProbe:
             httpGet: {path: /live, port: metrics}
             periodSeconds: 20
@@ -60,7 +60,7 @@ kind: Deployment
 metadata:
   name: ledger-beat
 spec:
-  # One is enough, and two do no harm.
+  # Optional: beat is needed only for the app's own schedule. Workers run the maintenance tasks without it.
   replicas: 1
   selector: {matchLabels: {app: ledger-beat}}
   template:
@@ -69,6 +69,6 @@ spec:
     spec:
       containers:
         - name: beat
-          image: github-ledger:0.1.0
+          image: github-ledger:0.2.0
           args: [beat, --loglevel=INFO, --schedule=/tmp/schedule]
           envFrom: [{secretRef: {name: ledger}}]

@@ -53,7 +53,7 @@ class Plan:
 
 
 def make() -> Plan:
-    """The plan of a run; the same each time."""
+    """Build the plan, which is the same for every run."""
     plan = Plan()
     deliveries = [json.loads(line) for line in FILE.read_text(encoding="utf-8").splitlines()]
     for number, delivery in enumerate(deliveries):

@@ -29,7 +29,7 @@ _READY = re.compile(r" ready\.$", re.M)
 
 
 class Late(Exception):
-    """A wait timed out."""
+    """A wait timed out or a process exited."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ class Program:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Warm shutdown; by force after 10 s."""
+        """Request a warm shutdown, and kill the program after 10 s."""
         self._process.end(10)
 
 
@@ -133,9 +133,9 @@ class Worker(Program):
         super().__init__(at, "worker", "-A", app, "worker", *options, "--without-gossip", "--without-mingle")
 
     def wait_until_ready(self, deadline: float) -> None:
-        """Raises ServiceError, with the end of the log."""
+        """Wait until the worker consumes. Raises ServiceError with the end of its log."""
         self.wait_for(_READY, deadline)
 
     def outcomes(self) -> list[tuple[str, str]]:
-        """`(outcome, job_id)` of each delivery so far."""
+        """Return `(outcome, job_id)` for each delivery so far."""
         return [(found[1], found[2]) for found in _LINE.finditer(self.text())]

@@ -12,7 +12,7 @@ from examples.demo_kit.running import Place
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """A dead letter, as far as the demo shows and checks it. `open`: its job has not succeeded since."""
+    """The dead letter columns that the demo uses. It stays `open` until its job succeeds."""
 
     id: int
     job_id: str
@@ -45,11 +45,11 @@ class State:
         return +Counter({row[0]: row[1] for row in self._rows("SELECT repository, activities FROM accounts")})
 
     def fences(self) -> dict[str, str]:
-        """The state of each job."""
+        """Map job IDs to their fence states."""
         return {row[0]: row[1] for row in self._rows("SELECT job_id, state FROM processed_jobs")}
 
     def waiting(self) -> int:
-        """Jobs in the inbox."""
+        """Count the jobs in the inbox."""
         return int(self._rows("SELECT count(*) FROM inbox")[0][0])
 
     def dead_letters(self) -> list[DeadLetter]:

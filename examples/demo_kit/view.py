@@ -47,7 +47,7 @@ class View:
             self._last, self._at = line, time.monotonic()
 
     def dead_letters(self, dead_letters: list[DeadLetter]) -> None:
-        """The dead letters, as an operator finds them."""
+        """Print a table of dead letters."""
         table = Table(title="dead letters", title_justify="left", expand=True)
         for name, width in (("id", 2), ("task", 17), ("reason", 15), ("attempts", 8)):
             table.add_column(name, no_wrap=True, min_width=width)

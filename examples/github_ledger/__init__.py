@@ -1,1 +1,1 @@
-"""Books what happens in GitHub repositories, once for each webhook delivery."""
+"""Record GitHub repository activity exactly once per webhook delivery."""

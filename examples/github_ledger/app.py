@@ -1,9 +1,8 @@
-"""A project's Celery app: books each webhook delivery of GitHub in a ledger.
+"""A Celery app that records each GitHub webhook delivery in a ledger.
 
     celery -A examples.github_ledger.app worker
 
-GitHub delivers at least once, and so does the broker. The id of a delivery is the id of its job, so that a delivery
-is booked once however often it comes.
+GitHub and the broker can both deliver a message twice. Using the delivery ID as the job ID deduplicates both.
 """
 
 from typing import Any
@@ -48,7 +47,7 @@ def book_activity(session: Session, job: Job, event: str, payload: Delivery) -> 
 
 
 def book(session: Session, delivery_id: str, event: str, payload: Delivery) -> None:
-    """Write the entry and count it. Raises Permanent for a repository that no account has been opened for."""
+    """Add a ledger entry and update the account's total. Raises Permanent if the repository has no account."""
     repository = payload.repository.full_name
     counted = session.scalar(
         update(Account)

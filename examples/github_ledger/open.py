@@ -1,4 +1,4 @@
-"""Make the ledger's tables where they are missing, and open accounts: what a project does at each deploy.
+"""Create the ledger's tables and open accounts. Safe to run on every deploy.
 
 python -m examples.github_ledger.open octocat/hello-world
 """
@@ -15,7 +15,7 @@ def main(repositories: list[str]) -> None:
     with harness.database.begin() as session:
         for repository in repositories:
             open_account(session, repository)
-    print(f"the ledger is open for {', '.join(repositories) or 'nobody yet'}")
+    print(f"the ledger is open for {', '.join(repositories) or 'no repositories yet'}")
 
 
 if __name__ == "__main__":

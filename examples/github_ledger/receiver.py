@@ -1,8 +1,8 @@
-"""The ledger where deliveries come by way of a queue: a gateway takes GitHub's requests and publishes them as they are.
+"""The ledger, fed by a queue to which a gateway publishes GitHub's requests unchanged.
 
     celery -A examples.github_ledger.receiver worker
 
-The receiver beside the worker takes each of them in once, by GitHub's own id of the delivery.
+The worker's receiver ingests them, deduplicating by GitHub's delivery ID.
 """
 
 from examples.github_ledger.app import app, book_activity, harness

@@ -1,7 +1,6 @@
-"""The ledger's app as the demo runs it: with jobs that fail in known ways, and retries after seconds.
+"""The ledger app with the demo's deliberately failing jobs and short retry delays.
 
-A run has a service, a queue and a database schema of its own, which the environment names, so that it can share a
-database and a broker with others.
+Each run reads its own service, queue and schema from the environment, so it can share servers with other apps.
 """
 
 import os
@@ -27,7 +26,7 @@ app.conf.update(
         SERVICE: Policy(
             stop=tenacity.stop_after_attempt(5),
             wait=backoff(base=0.2, cap=2),
-            reason="the demo shows in seconds what takes minutes otherwise",
+            reason="keeps the demo short",
         )
     },
 )
@@ -38,14 +37,14 @@ def fails_twice(session: Session, job: Job, event: str, payload: Delivery) -> No
     """Simulate a provider that fails twice. Each failed attempt's writes are rolled back."""
     book(session, job.id, event, payload)
     if job.attempt <= 2:
-        raise ConnectionError(f"the provider does not answer (try {job.attempt})")
+        raise ConnectionError(f"the provider is unavailable (attempt {job.attempt})")
 
 
 @harness.job(name="github_ledger.fails_always")
 def fails_always(session: Session, job: Job, event: str, payload: Delivery) -> None:
-    """A provider that never comes back: a dead letter after the last attempt."""
+    """Simulate a provider that always fails, so that the job exhausts its attempts."""
     book(session, job.id, event, payload)
-    raise ConnectionError(f"the provider does not answer (try {job.attempt})")
+    raise ConnectionError(f"the provider is unavailable (attempt {job.attempt})")
 
 
 @harness.job(name="github_ledger.kills_its_process")

@@ -17,7 +17,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from harness import Fields, Harness, Hmac, Http, Job, Permanent
 
 app = Celery("github_webhooks")
-# The demo has a queue and a schema of its own, so that it may run on servers that others use.
+# The demo sets its own queue and schema, so that it can share servers with other apps.
 SERVICE = os.environ.get("DEMO_SERVICE", "github_webhooks")
 app.conf.update(
     task_default_queue=SERVICE,
@@ -73,7 +73,7 @@ def note(session: Session, job: Job, event: str, payload: Delivery) -> None:
     count = update(Repository).where(Repository.name == name).values(events=Repository.events + 1)
     number = session.scalar(count.returning(Repository.events))
     if number is None:
-        raise Permanent(f"nobody follows {name}: follow it, then replay")
+        raise Permanent(f"{name} is not followed: follow it, then replay")
     what = f"{event} {payload.action or ''}".strip()
     session.add(Event(delivery_id=job.id, repository=name, number=number, what=what))
 

@@ -136,7 +136,10 @@ def privileges(facts: Facts) -> Iterator[Found]:
     if server.missing_rights:
         yield POOR.about("ROLE", role), f"The role {role!r} lacks these privileges: {', '.join(server.missing_rights)}."
     elif server.no_right_to_alert:
-        yield SILENT.about("ROLE", role), f"The role {role!r} lacks privileges on: {', '.join(server.no_right_to_alert)}."
+        yield (
+            SILENT.about("ROLE", role),
+            f"The role {role!r} lacks privileges on: {', '.join(server.no_right_to_alert)}.",
+        )
 
 
 @check(

@@ -90,7 +90,9 @@ class ProcessTree(subprocess.Popen[bytes]):
         while not (value := condition()):
             if self.poll() is not None and not may_end():
                 status = self.returncode
-                raise ServiceError(f"the process exited with status {status} while waiting until {what}{end_of(self.log)}")
+                raise ServiceError(
+                    f"the process exited with status {status} while waiting until {what}{end_of(self.log)}"
+                )
             if time.monotonic() > deadline:
                 raise ServiceError(f"timed out after {seconds:g} s waiting until {what}{end_of(self.log)}")
             time.sleep(0.03)

@@ -215,7 +215,9 @@ def deaths(headers: Mapping[str, Any]) -> tuple[str, str]:
     found = headers.get("x-death")
     records = [one for one in found if isinstance(one, Mapping)] if isinstance(found, list) else []
     first = headers.get("x-first-death-queue") or (records[-1].get("queue") if records else None)
-    each = [f"{one.get('queue')}: {one.get('reason')}, {one.get('count', 1)} times, {one.get('time')}" for one in records]
+    each = [
+        f"{one.get('queue')}: {one.get('reason')}, {one.get('count', 1)} times, {one.get('time')}" for one in records
+    ]
     return str(first or ""), f"dead-lettered by the broker ({'; '.join(each) or 'no reason given'})"
 
 

@@ -58,7 +58,9 @@ class PubSub(Origin):
         if not isinstance(self.subscription, str) or not re.fullmatch(
             r"projects/[^/]+/subscriptions/[^/]+", self.subscription
         ):
-            raise UsageError(f"PubSub({self.subscription!r}): expected the full name, projects/PROJECT/subscriptions/NAME.")
+            raise UsageError(
+                f"PubSub({self.subscription!r}): expected the full name, projects/PROJECT/subscriptions/NAME."
+            )
 
     def __str__(self) -> str:
         return f"Pub/Sub {self.subscription}"

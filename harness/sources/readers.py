@@ -349,9 +349,7 @@ def _check_path(where: object, name: str, roots: Sequence[str]) -> None:
     root, _, rest = where.partition(".") if isinstance(where, str) else ("", "", "")
     if root not in roots or (root in ("headers", "properties") and not rest):
         known = ", ".join(f"{r}.…" if r in ("headers", "properties") else r for r in roots)
-        raise UsageError(
-            f"{name}={where!r}: expected a function, or a path that begins with one of {known}."
-        )
+        raise UsageError(f"{name}={where!r}: expected a function, or a path that begins with one of {known}.")
 
 
 # -- CloudEvents -------------------------------------------------------------------------------------------------------

@@ -292,7 +292,9 @@ class Assertions(ABC):
         """
         __tracebackhide__ = True
         if not any(found.state == "done" and found.row is None for found in self._of(job, job_id)):
-            raise AssertionError(f"{_name(job)}{_with(job_id=job_id)} is not done. {_listed('Stored jobs', self.rows())}")
+            raise AssertionError(
+                f"{_name(job)}{_with(job_id=job_id)} is not done. {_listed('Stored jobs', self.rows())}"
+            )
 
     def _of(self, job: Any, job_id: str | None) -> list[JobRows]:
         return [found for found in self.rows() if job_id in (None, found.job_id) and _consumer_is(job, found.consumer)]

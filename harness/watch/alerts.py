@@ -150,9 +150,7 @@ def check_audit(harness: Runtime) -> None:
     found = []
     if findings.differences:
         title = f"The audit log was changed: {_many(findings.differences, 'difference')}"
-        said = (
-            "Rows or seals were modified, deleted or inserted outside the harness. Back up the database first."
-        )
+        said = "Rows or seals were modified, deleted or inserted outside the harness. Back up the database first."
         where = _where(settings, "/audit", "celery -A yourapp harness audit verify")
         found = [
             Alert("audit", "urgent", title, f"{said}\nSee {where}", findings.differences, _url(settings, "/audit"))

@@ -95,9 +95,7 @@ OLDEST_JOB = Figure(
     ("service",),
     "Age of the oldest job in the inbox, or 0 if it is empty. Measured from the ETA for a job that has not failed.",
 )
-BLOCKED_KEYS = Figure(
-    "harness_blocked_keys", "order_places", ("service",), "Ordering keys blocked by a dead letter."
-)
+BLOCKED_KEYS = Figure("harness_blocked_keys", "order_places", ("service",), "Ordering keys blocked by a dead letter.")
 HEARTBEAT = Figure(
     "harness_heartbeat_age_seconds",
     "presence",
@@ -111,9 +109,7 @@ WORKERS = Figure(
     ("service",),
     'Workers whose watch process was seen in the last minute. Excludes those with `harness_watch = "off"`.',
 )
-FENCES = Figure(
-    "harness_fences", "processed_jobs", ("schema",), "Estimated number of fences, across all services."
-)
+FENCES = Figure("harness_fences", "processed_jobs", ("schema",), "Estimated number of fences, across all services.")
 UNSEALED = Figure(
     "harness_audit_unsealed_rows",
     "audit_log",
@@ -169,9 +165,7 @@ SUCCESS = Figure(
     ("service", "part"),
     "1 if this part was read, or 0 if reading failed and its metrics are omitted.",
 )
-FAILURES = Figure(
-    "harness_scrape_failures_total", "", ("service", "part"), "Failed reads of each part since startup."
-)
+FAILURES = Figure("harness_scrape_failures_total", "", ("service", "part"), "Failed reads of each part since startup.")
 FIGURES = (
     DEAD_LETTERS, SURFACED, OLDEST_DEAD_LETTER, INBOX, OLDEST_JOB, BLOCKED_KEYS, HEARTBEAT, WORKERS, FENCES,
     KEPT_FENCES, UNSEALED, UNSEALED_AGE, ALERTS, UNDELIVERED, QUEUE, SOURCE, SOURCE_AGE, SUCCESS, FAILURES,

@@ -64,9 +64,7 @@ FIGURES = (
         ("service", "source"),
         "Time from sending a source's message to its ingestion, if it has a timestamp.",
     ),
-    Figure(
-        counters.REPLAYED, "", ("service",), "Dead letters that this worker has replayed."
-    ),
+    Figure(counters.REPLAYED, "", ("service",), "Dead letters that this worker has replayed."),
     Figure(counters.GATES, "", ("service", "answer"), "Dead letters considered for automatic replay, by result."),
     Figure(counters.ALERTS, "", ("service", "channel", "state"), "Alert notifications by state: sent or failed."),
     Figure(counters.DISCARDED, "", ("service",), "Dead letters that this worker has discarded."),

@@ -1,4 +1,4 @@
-"""Which app is tested, and the ledger's own tables in the test database."""
+"""Select the app under test and create the ledger's tables."""
 
 import pytest
 from sqlalchemy import create_engine
@@ -10,11 +10,11 @@ from harness.db.database import with_driver
 
 @pytest.fixture(scope="session")
 def harness_app() -> str:
-    """As for `celery -A`. A project with one app says it in pytest's configuration instead."""
+    """The app's name, as for `celery -A`. A project with one app can set this in pytest's configuration instead."""
     return "examples.github_ledger.app:app"
 
 
 @pytest.fixture(scope="session", autouse=True)
 def tables(harness_database_url: str) -> None:
-    """Once a session, committed: what the tests write to them is rolled back."""
+    """Create and commit the tables once per session."""
     create_tables(create_engine(with_driver(harness_database_url), poolclass=NullPool))

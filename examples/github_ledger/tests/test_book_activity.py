@@ -52,7 +52,7 @@ def test_the_same_delivery_again_is_a_duplicate(harness_jobs: Jobs, harness_sess
         ({"repository": REPOSITORY, "sender": {"login": "octocat"}}, "repository"),
     ],
 )
-def test_a_payload_that_does_not_fit_is_poison(harness_jobs: Jobs, payload: dict[str, Any], names: str) -> None:
+def test_invalid_payload_becomes_a_dead_letter(harness_jobs: Jobs, payload: dict[str, Any], names: str) -> None:
     outcome = harness_jobs.run(book_activity, job_id="delivery-1", event="issues", payload=payload)
     assert isinstance(outcome, Dead)
     dead_letter = harness_jobs.assert_dead(book_activity, reason="invalid_payload", attempts=1)
@@ -60,7 +60,7 @@ def test_a_payload_that_does_not_fit_is_poison(harness_jobs: Jobs, payload: dict
     assert dead_letter.payload["kwargs"]["payload"] == payload
 
 
-def test_without_an_account_it_waits_for_a_person(harness_jobs: Jobs, harness_session: Session) -> None:
+def test_replay_succeeds_once_the_account_exists(harness_jobs: Jobs, harness_session: Session) -> None:
     outcome = harness_jobs.run(book_activity, job_id="delivery-1", event="issues", payload=PAYLOAD)
     assert isinstance(outcome, Dead)
     harness_jobs.assert_dead(book_activity, job_id="delivery-1", reason=Reason.permanent, error="no account for")
@@ -72,7 +72,7 @@ def test_without_an_account_it_waits_for_a_person(harness_jobs: Jobs, harness_se
     assert entries(harness_session) == 1
 
 
-def test_a_provider_that_is_away_for_a_while(
+def test_temporary_outage_is_retried(
     harness_jobs: Jobs, harness_session: Session, account: Account, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     book = ledger.book
@@ -90,7 +90,7 @@ def test_a_provider_that_is_away_for_a_while(
         outcome = harness_jobs.run(book_activity, job_id="delivery-1", event="issues", payload=PAYLOAD)
         assert isinstance(outcome, Deferred)
         harness_jobs.assert_deferred(book_activity, delay=30, attempts=1, error=ConnectionError)
-        assert entries(harness_session) == 0, "the work of a failed try is rolled back"
+        assert entries(harness_session) == 0, "a failed attempt is rolled back"
 
         assert harness_jobs.advance(29) == []
         [second] = harness_jobs.advance(1)
@@ -102,13 +102,13 @@ def test_a_provider_that_is_away_for_a_while(
     assert account.activities == 1
 
 
-def test_a_provider_that_never_comes_back(
+def test_lasting_outage_exhausts_the_retries(
     harness_jobs: Jobs, harness_session: Session, account: Account, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def away(*args: Any) -> None:
+    def fail(*args: Any) -> None:
         raise ConnectionError("the provider does not answer")
 
-    monkeypatch.setattr(ledger, "book", away)
+    monkeypatch.setattr(ledger, "book", fail)
     receive("delivery-1", "issues", PAYLOAD)
     *tries, last = [ran.outcome for ran in harness_jobs.drain()]
     assert [type(one) for one in tries] == [Deferred] * 4
@@ -125,9 +125,9 @@ def test_the_endpoint_sends_a_job(harness_jobs: Jobs) -> None:
     assert sent.kwargs["payload"] == PAYLOAD
 
 
-def test_how_long_a_failing_delivery_waits() -> None:
+def test_retry_delays_double() -> None:
     with steady_jitter(0):
         assert delays(book_activity) == [30, 60, 120, 240]
     with steady_jitter(1):
         assert delays(book_activity) == [60, 120, 240, 480]
-    assert delays(book_activity, OperationalError("SELECT 1", {}, Exception("away"))) != []
+    assert delays(book_activity, OperationalError("SELECT 1", {}, Exception("unavailable"))) != []

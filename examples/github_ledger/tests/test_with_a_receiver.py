@@ -1,4 +1,4 @@
-"""Deliveries as a gateway publishes them: each is booked once, and what is none is a dead letter."""
+"""Deliveries from a gateway's queue are booked once, and invalid messages become dead letters."""
 
 import json
 from pathlib import Path

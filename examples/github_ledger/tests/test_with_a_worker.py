@@ -1,4 +1,4 @@
-"""What only a real worker shows: processes that die. It commits, so each test has an account and an id of its own."""
+"""Crash tests on a real worker. Its writes are committed, so each test uses its own account and IDs."""
 
 from collections.abc import Iterator
 from uuid import uuid4
@@ -21,7 +21,7 @@ def committed(harness_database_url: str) -> Iterator[Session]:
         yield session
 
 
-def test_deliveries_and_a_killed_process(harness_worker: Worker, committed: Session) -> None:
+def test_delivery_is_booked_once_after_a_crash(harness_worker: Worker, committed: Session) -> None:
     repository, booked, unknown = (f"{name}-{uuid4()}" for name in ("octo/repo", "delivery", "delivery"))
     open_account(committed, repository)
     committed.commit()
