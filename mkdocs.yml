@@ -51,7 +51,7 @@ nav:
       - SQLAlchemy, Flask and FastAPI: howto/sqlalchemy.md
       - Tracked tasks: howto/tracking.md
   - Guides:
-      - Retries: howto/retries.md
+      - Retries and automatic replay: howto/retries.md
       - Locks, commits and checkpoints: howto/transactions.md
       - Transactional enqueue: howto/enqueue.md
       - Arguments and typing: howto/typing.md
@@ -68,12 +68,10 @@ nav:
       - Failover and brokers: howto/failover.md
       - Upgrading: howto/upgrades.md
       - Runbook: howto/runbook.md
-      - Automatic replay: howto/replay.md
       - Pause and cancel: howto/pause.md
       - Monitoring: howto/metrics.md
       - Alerts: howto/alerts.md
       - Console: howto/console.md
-      - Console access: howto/console-access.md
       - Audit log: howto/audit.md
   - Concepts:
       - Guarantees: explanation/guarantees.md
@@ -91,5 +89,4 @@ nav:
       - Checks: reference/checks.md
       - Schema: reference/tables.md
       - HTTP API: reference/http-api.md
-      - Metrics: reference/metrics.md
-      - Events and log lines: reference/events.md
+      - Metrics and events: reference/metrics.md

@@ -107,7 +107,7 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
     yield _markdown(inspect.getdoc(kind)) + "\n"
     for member in members:
         owner = next(base for base in kind.__mro__ if member in vars(base))
-        # The last of several: those before are its overloads.
+        # Take the last definition: the earlier ones are overloads.
         found = [node for node in _definition(owner).body if getattr(node, "name", "") == member][-1]
         assert isinstance(found, ast.FunctionDef)
         is_method = not any("property" in ast.unparse(decorator) for decorator in found.decorator_list)

@@ -22,7 +22,7 @@ PICTURE = re.compile(r"^!\[[^\]]*\]\((?:\.\./)*pictures/(\w+\.svg)\)$", re.M)
 
 
 def prepare() -> None:
-    """Lay out what the site is built from."""
+    """Copy the pages to build/docs and inline their pictures."""
     shutil.rmtree(LAID, ignore_errors=True)
     shutil.copytree(DOCS, LAID, ignore=shutil.ignore_patterns("make", "decisions", "__pycache__"))
     drawn = pictures.files()

@@ -17,7 +17,7 @@ def life() -> Drawing:
         "A producer sends a message to the broker, which gives it to a worker. In one transaction the worker takes the "
         "fence, runs the handler and commits. If that fails, the job waits in the inbox, from which the relay sends it "
         "to the broker again, or it becomes a dead letter, which an operator replays into the inbox or discards. The "
-        "message is acknowledged after the commit of whichever it is.",
+        "message is acknowledged after the commit of that outcome.",
     )
     d.box(10, 30, 110, 44, "producer", ".delay()")
     d.box(190, 30, 110, 44, "broker")
@@ -62,7 +62,7 @@ def race() -> Drawing:
         330,
         "Two deliveries of a job at the same moment",
         "Delivery A inserts the fence and runs the handler. Delivery B tries to insert the same fence and waits in "
-        "PostgreSQL. A commits: its work and the fence are there. B then finds the fence done, changes nothing and is "
+        "PostgreSQL. A commits both its writes and the fence. B then finds the fence done, changes nothing and is "
         "a duplicate. Both messages are acknowledged.",
     )
     for x, name in ((110, "delivery A"), (360, "PostgreSQL"), (610, "delivery B")):
@@ -90,9 +90,8 @@ def crash() -> Drawing:
         760,
         250,
         "Where a process can die",
-        "Before COMMIT, whatever is killed leaves nothing: the transaction is rolled back, the message was not "
-        "acknowledged, and the job runs again. After COMMIT the effect and the fence are both there: the message that "
-        "comes again is a duplicate.",
+        "A crash before COMMIT rolls the transaction back and leaves the message unacknowledged, so the job runs "
+        "again. After COMMIT, both the writes and the fence exist, so the redelivered message is a duplicate.",
     )
     steps = ("message", "BEGIN", "fence", "handler", "COMMIT", "reply", "ack")
     for number, name in enumerate(steps):
@@ -120,8 +119,8 @@ def states() -> Drawing:
         270,
         "The states of a job's fence",
         "A job begins without a fence. Its first delivery makes it done, waiting or dead. From waiting it becomes "
-        "done, waiting once more, or dead. A replay takes it from dead to waiting. Done is never left, until the fence "
-        "is pruned after its time.",
+        "done, waiting once more, or dead. A replay takes it from dead to waiting. Done is final until the fence is "
+        "pruned.",
     )
     d.box(10, 110, 110, 44, "no fence", "never seen")
     d.box(290, 20, 130, 48, "done", kind="good")

@@ -4,7 +4,6 @@
 """
 
 import ast
-import inspect
 from collections.abc import Iterator
 from dataclasses import fields
 from pathlib import Path
@@ -63,8 +62,7 @@ def pages() -> dict[str, str]:
         "settings.md": settings(),
         "cli.md": cli(),
         "tables.md": tables(),
-        "events.md": log_lines(),
-        "metrics.md": metrics(),
+        "metrics.md": f"{metrics()}\n{log_lines()}",
         "api.md": api(),
         "http-api.md": http_api(),
     }
@@ -91,7 +89,7 @@ def http_api() -> str:
     return f"""# HTTP API
 
 The [console](../howto/console.md) serves this API under `{router.prefix}`. Authenticate with a
-[bearer token](../howto/console-access.md). The OpenAPI 3.1 document is
+[bearer token](../howto/console.md#access). The OpenAPI 3.1 document is
 `{router.prefix}/openapi.json`.
 
 ```sh
@@ -262,18 +260,20 @@ def _names(constraint: Any) -> str:
 
 
 def log_lines() -> str:
-    parts = []
+    parts, common = [], [f"`{field.name}`" for field in fields(events.JobEvent)]
     for event, (name, level) in log._NAMES.items():
         names = [field.name for field in fields(event)]
+        if issubclass(event, events.JobEvent):
+            names = names[len(common) :]
         logged = ", ".join(f"`{name}`" for name in names if name not in log._LEFT_OUT)
+        if issubclass(event, events.JobEvent):
+            logged = f"Job fields, {logged}".removesuffix(", ")
         left_out = ", ".join(f"`{name}`" for name in names if name in log._LEFT_OUT)
         more = f" Not logged: {left_out}." if left_out else ""
         level_name = {20: "INFO", 30: "WARNING", 40: "ERROR"}[level]
         text = " ".join((event.__doc__ or "").split())
-        parts.append(f"## {name}\n\n{level_name}, `{event.__name__}`. {text}\n\nFields: {logged}.{more}\n")
-    return f"""# Events and log lines
-
-{inspect.getdoc(events)}
+        parts.append(f"| `{name}` | {level_name} | `{event.__name__}` | {text} | {logged}.{more} |")
+    return f"""## Events
 
 The logger `harness.events` writes one line per event: its name, then `key=value` pairs, never the payload. For JSON
 formatters, the record's `harness` attribute holds the same fields. Other messages go to the logger `harness`.
@@ -282,8 +282,11 @@ formatters, the record's `harness` attribute holds the same fields. Other messag
 completed job_id=order-1 task=shop.credit attempt=1 correlation_id=order-1 service=shop consumer=… seconds=0.004
 ```
 
-To receive events in your code, call `harness.events.subscribe(function)`.
+To receive events in your code, call `harness.events.subscribe(function)`. The classes are in `harness.core.outcome`.
+The *job fields* are {", ".join(common)}.
 
+| Event | Level | Class | Meaning | Fields |
+|---|---|---|---|---|
 {_lines(parts)}"""
 
 
@@ -294,9 +297,11 @@ def metrics() -> str:
     rows = [f"| `{one.name}` | {labels(one)} | {one.part and f'`{one.part}`'} | {one.text} |" for one in FIGURES]
     kinds = dict.fromkeys(metrics_port.HISTOGRAMS, "histogram")
     counted = [
-        f"| `{one.name}` | {kinds.get(one.name, '')} | {labels(one)} | {one.text} |" for one in metrics_port.FIGURES
+        f"| `{one.name}` | {kinds.get(one.name, one.family().type)} | {labels(one)} | {one.text} |" for one in metrics_port.FIGURES
     ]
-    return f"""# Metrics
+    return f"""# Metrics and events
+
+## Service metrics
 
 `celery -A yourapp harness metrics` exports these metrics: see [Monitoring](../howto/metrics.md).
 

@@ -31,7 +31,7 @@ svg.drawing .tip { fill: var(--ink); stroke: none; }
 
 @dataclass
 class Drawing:
-    """`title` and `text` are what a screen reader says in place of the drawing."""
+    """An SVG drawing. `title` and `text` describe it for screen readers."""
 
     name: str
     width: int
@@ -70,7 +70,7 @@ class Drawing:
         self._parts.append(f'<path class="life" d="M{x:g} {top:g} L{x:g} {bottom:g}"/>')
 
     def svg(self) -> str:
-        """The whole file."""
+        """Return the SVG document."""
         ids = f"{self.name}-title", f"{self.name}-text"
         head = (
             f'<svg class="drawing" xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {self.width} {self.height}" '
