@@ -63,7 +63,7 @@ def harness_app(pytestconfig: pytest.Config) -> str | Celery | Harness:
     name: str = pytestconfig.getini("harness_app")
     if not name:
         raise pytest.UsageError(
-            "harness_app is not set. Add it to pytest's configuration, as for celery -A: harness_app = shop.celery:app. "
+            "harness_app is not set. Add it to pytest's configuration: harness_app = shop.celery:app. "
             "Or override the fixture harness_app in your conftest.py."
         )
     return name
@@ -101,11 +101,11 @@ def harness_connection(harness_app: str | Celery | Harness, harness_database_url
     from sqlalchemy.pool import NullPool
 
     from harness.db.database import with_driver
-    from harness.dev.environment import harness_of
+    from harness.dev.environment import get_harness
     from harness.testing.application import django_connection, uses_django
     from harness.testing.transaction import SavepointDatabase
 
-    if uses_django(harness := harness_of(harness_app)):
+    if uses_django(harness := get_harness(harness_app)):
         engine = SavepointDatabase(django_connection(harness)).engine
     else:
         engine = create_engine(with_driver(harness_database_url), poolclass=NullPool)
@@ -118,21 +118,21 @@ def harness_connection(harness_app: str | Celery | Harness, harness_database_url
 @pytest.fixture
 def harness_session(harness_app: str | Celery | Harness, harness_connection: Connection) -> Iterator[Session]:
     """A session on `harness_connection`. Its `commit()` only releases a savepoint, so tested code may call it."""
-    from harness.dev.environment import harness_of
+    from harness.dev.environment import get_harness
     from harness.testing.application import create_session
 
-    with create_session(harness_of(harness_app), harness_connection) as session:
+    with create_session(get_harness(harness_app), harness_connection) as session:
         yield session
 
 
 @pytest.fixture
 def harness_jobs(harness_app: str | Celery | Harness, harness_session: Session) -> Iterator[Jobs]:
     """A `Jobs` helper that runs jobs in the test's transaction and captures sent messages."""
-    from harness.dev.environment import harness_of
+    from harness.dev.environment import get_harness
     from harness.testing.application import uses_django
     from harness.testing.jobs import Jobs
 
-    with Jobs(harness_app, None if uses_django(harness_of(harness_app)) else harness_session) as jobs:
+    with Jobs(harness_app, None if uses_django(get_harness(harness_app)) else harness_session) as jobs:
         yield jobs
 
 
@@ -145,14 +145,14 @@ def harness_start_worker(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Callable[..., Worker]]:
     """A function that takes `harness.testing.Worker` options and starts a worker, which stops after the test."""
-    from harness.dev.environment import harness_of
+    from harness.dev.environment import get_harness
     from harness.testing.worker import Worker
 
     if "harness_jobs" in request.fixturenames:
         raise pytest.UsageError("harness_jobs intercepts all messages, so a test cannot also use a real worker.")
     if not isinstance(harness_app, str):
         raise pytest.UsageError("harness_app must be a string, so that the worker process can import the app.")
-    settings = harness_of(harness_app).settings
+    settings = get_harness(harness_app).settings
     known = {"broker_url": harness_broker_url, "database_url": harness_database_url}
     known |= {"service": settings.service, "schema": settings.schema_name}
     workers: list[Worker] = []

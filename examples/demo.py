@@ -17,33 +17,33 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from examples.demo_kit.check import differences
-from examples.demo_kit.plan import LATE, Sending, make
-from examples.demo_kit.running import Late, Place, Worker, environment, place
+from examples.demo_kit.plan import LATE, Message, make
+from examples.demo_kit.running import DemoError, Servers, Worker, environment, open_servers
 from examples.demo_kit.state import State
 from examples.demo_kit.view import View
 from harness.dev.process import ServiceError
 
 #: Seconds allowed for the run once the servers are up.
-PATIENCE = 55.0
+TIMEOUT = 55.0
 
 
 class Demo:
     """One run, with its own schema and queue."""
 
-    def __init__(self, at: Place, view: View) -> None:
+    def __init__(self, servers: Servers, view: View) -> None:
         # The app reads its configuration from the environment on import.
-        os.environ.update(environment(at))
+        os.environ.update(environment(servers))
         from examples.github_ledger import trouble
 
         self.app, self.harness = trouble.app, trouble.harness
-        self.at, self.view, self.plan, self.state = at, view, make(), State(at)
-        self.deadline = time.monotonic() + PATIENCE
+        self.servers, self.view, self.plan, self.state = servers, view, make(), State(servers)
+        self.deadline = time.monotonic() + TIMEOUT
         self.sent = 0
 
     def run(self) -> list[str]:
         """Run the demo and return any differences from the plan. Raises DemoError."""
         self.prepare()
-        with Worker(self.at, "examples.github_ledger.trouble") as worker:
+        with Worker(self.servers, "examples.github_ledger.trouble") as worker:
             self.worker = worker
             worker.wait_until_ready(self.deadline)
             self.send_all()
@@ -62,17 +62,17 @@ class Demo:
         with self.harness.database.begin() as session:
             for repository in sorted(self.plan.repositories - {LATE}):
                 open_account(session, repository)
-        self.view.say("migrated; starting a worker with two processes and a relay")
+        self.view.echo("migrated; starting a worker with two processes and a relay")
 
     def send_all(self) -> None:
         """Send every job, some of them twice."""
         plan = self.plan
-        broken = sum(sending.job_id in plan.dead_letters for sending in plan.first)
-        self.view.say(
+        broken = sum(message.job_id in plan.dead_letters for message in plan.first)
+        self.view.echo(
             f"{len(plan.first)} jobs, {broken} of them invalid or always failing; {len(plan.replayed)} for {LATE},"
         )
-        self.view.say("which has no account yet; one kills its process, three fail twice")
-        again = {sending.job_id: 2 for sending in plan.duplicates}
+        self.view.echo("which has no account yet; one kills its process, three fail twice")
+        again = {message.job_id: 2 for message in plan.duplicates}
         self.send("deliveries", (copy for s in plan.first for copy in [s] * (1 + again.get(s.job_id, 0))))
         self.settle()
         self.view.dead_letters([dead for dead in self.state.dead_letters() if dead.open])
@@ -86,46 +86,50 @@ class Demo:
             open_account(session, LATE)
         harness = self.harness
         dead_letters = [dead for dead in self.state.dead_letters() if dead.reason == "permanent"]
-        self.view.say(
+        self.view.echo(
             f"an account for {LATE} is open now: replaying the {len(dead_letters)} dead letters that wait for it"
         )
         for dead in dead_letters:
-            replay(harness.database, harness.store, self.at.service, dead.id, "demo", harness.events, "account opened")
+            replay(
+                harness.database, harness.store, self.servers.service, dead.id, "demo", harness.events, "account opened"
+            )
             self.sent += 1
         self.settle()
 
-    def send(self, what: str, sendings: Iterable[Sending]) -> None:
+    def send(self, what: str, messages: Iterable[Message]) -> None:
         """Publish the messages without waiting for their results."""
         before = self.sent
-        for sending in sendings:
-            if sending.body is None:
-                self.app.tasks[sending.task].apply_async(kwargs=sending.kwargs, task_id=sending.job_id)
+        for message in messages:
+            if message.body is None:
+                self.app.tasks[message.task].apply_async(kwargs=message.kwargs, task_id=message.job_id)
             else:
-                self.send_raw(sending)
+                self.send_raw(message)
             self.sent += 1
             self.progress()
-        self.view.say(f"sent: {self.sent - before} {what}")
+        self.view.echo(f"sent: {self.sent - before} {what}")
 
-    def send_raw(self, sending: Sending) -> None:
+    def send_raw(self, message: Message) -> None:
         """Publish an undecodable message."""
         with self.app.producer_pool.acquire(block=True) as producer:
             producer.publish(
-                sending.body,
-                routing_key=self.at.service,
+                message.body,
+                routing_key=self.servers.service,
                 content_type="application/json",
                 content_encoding="utf-8",
-                headers={"lang": "py", "task": sending.task, "id": sending.job_id},
-                correlation_id=sending.job_id,
+                headers={"lang": "py", "task": message.task, "id": message.job_id},
+                correlation_id=message.job_id,
             )
 
     def settle(self) -> None:
         """Wait until every delivery has an outcome and the inbox is empty."""
         while self.ended() < self.sent or self.state.waiting():
             self.progress()
-            if trouble := self.worker.trouble():
-                raise Late(trouble)
+            if error := self.worker.get_error():
+                raise DemoError(error)
             if time.monotonic() > self.deadline:
-                raise Late(f"{self.ended()} of {self.sent} deliveries have ended, {self.state.waiting()} jobs wait")
+                raise DemoError(
+                    f"{self.ended()} of {self.sent} deliveries have ended, {self.state.waiting()} jobs wait"
+                )
             time.sleep(0.1)
         self.progress()
 
@@ -146,17 +150,17 @@ class Demo:
         self.state.close()
         self.harness.close()
         with contextlib.suppress(Exception), self.app.connection_for_write() as connection:
-            queue = self.app.amqp.queues[self.at.service](connection.default_channel)
+            queue = self.app.amqp.queues[self.servers.service](connection.default_channel)
             queue.declare()  # on Redis, delete() removes bindings only for queues that this connection declared
             queue.delete()
 
     def explain(self) -> None:
         """Explain the numbers in the summary line."""
         jobs, done = len(self.plan.first), self.state.ledger().total()
-        self.view.say(
+        self.view.echo(
             f"{jobs} jobs came in {self.plan.deliveries} deliveries. {done} took effect, once each: a row in the"
         )
-        self.view.say(f"table ledger. The other {jobs - done} are dead letters.")
+        self.view.echo(f"table ledger. The other {jobs - done} are dead letters.")
 
     def summary(self) -> str:
         plan, ledger = self.plan, self.state.ledger().total()
@@ -173,19 +177,19 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     started, view, last, code = time.monotonic(), View(), "demo: FAILED", 1
     try:
-        with place(view.say) as at:
-            demo = Demo(at, view)
+        with open_servers(view.echo) as servers:
+            demo = Demo(servers, view)
             try:
                 found = demo.run()
                 for difference in found:
-                    view.say(f"differs: {difference}")
+                    view.echo(f"differs: {difference}")
                 last = f"demo: {'FAILED' if found else 'ok'} {demo.summary()}"
                 code = 1 if found else 0
                 if not found:
                     demo.explain()
             finally:
                 demo.close()
-    except (Late, ServiceError) as error:
+    except (DemoError, ServiceError) as error:
         last = f"demo: FAILED {error}"
     except Exception as error:
         traceback.print_exc()
@@ -194,8 +198,8 @@ def main() -> int:
         last, code = "demo: FAILED interrupted; everything is stopped", 130
     finally:
         view.close()
-    view.say(f"took {time.monotonic() - started:.0f} s")
-    view.say(last)
+    view.echo(f"took {time.monotonic() - started:.0f} s")
+    view.echo(last)
     return code
 
 

@@ -22,7 +22,7 @@ from sqlalchemy import func, select
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from examples.demo_kit.running import Late, Place, Program, Worker, environment, place
+from examples.demo_kit.running import DemoError, Program, Servers, Worker, environment, open_servers
 from harness.dev.process import ServiceError
 from harness.store.dead_letters import DeadLetter, Filter
 
@@ -32,7 +32,7 @@ SECRET = "known to GitHub and to us"
 #: This repository is not followed at first, so its first delivery becomes a dead letter that blocks the rest.
 LATE = "Octocoders/Hello-World"
 #: Seconds allowed for the run once the servers are up.
-PATIENCE = 55.0
+TIMEOUT = 55.0
 _ANSWERS = re.compile(r"answering at http://127\.0\.0\.1:(\d+)")
 
 
@@ -65,13 +65,13 @@ class GitHub:
 class Demo:
     """One run, with its own schema and queue."""
 
-    def __init__(self, at: Place) -> None:
+    def __init__(self, servers: Servers) -> None:
         # The app reads its configuration from the environment on import.
-        os.environ.update(environment(at) | {"GITHUB_SECRET": SECRET})
+        os.environ.update(environment(servers) | {"GITHUB_SECRET": SECRET})
         from examples.github_webhooks import app
 
-        self.project, self.harness, self.at = app, app.harness, at
-        self.deadline = time.monotonic() + PATIENCE
+        self.project, self.harness, self.servers = app, app.harness, servers
+        self.deadline = time.monotonic() + TIMEOUT
         given = [json.loads(line) for line in FILE.read_text(encoding="utf-8").splitlines()]
         self.ping = next(one for one in given if one["event"] == "ping")
         self.deliveries = [one for one in given if one is not self.ping]
@@ -85,15 +85,15 @@ class Demo:
         for name in expected(self.deliveries).keys() - {LATE}:
             self.follow(name)
         serve = ("-A", APP, "harness", "receive", "--http", "--port", "0")
-        with Worker(self.at, APP) as worker, Program(self.at, "server", *serve) as server:
+        with Worker(self.servers, APP) as worker, Program(self.servers, "server", *serve) as server:
             self.programs = [worker, server]
             github = GitHub(int(server.wait_for(_ANSWERS, self.deadline)[1]))
             self.answers = github.answers
             worker.wait_until_ready(self.deadline)
             try:
                 self.send(github)
-                self.mend()
-                say(f"GitHub resends all {len(self.deliveries)}: each is a duplicate")
+                self.unblock()
+                echo(f"GitHub resends all {len(self.deliveries)}: each is a duplicate")
                 for delivery in self.deliveries:
                     github.send(delivery)
             finally:
@@ -102,26 +102,26 @@ class Demo:
 
     def send(self, github: GitHub) -> None:
         """Send a ping, a wrongly signed request and all deliveries, every third one twice."""
-        say(f"GitHub sends a ping: {github.send(self.ping)}")
-        say(f"A request has the wrong signature: {github.send(self.deliveries[0], 'a guess')}")
+        echo(f"GitHub sends a ping: {github.send(self.ping)}")
+        echo(f"A request has the wrong signature: {github.send(self.deliveries[0], 'a guess')}")
         for number, delivery in enumerate(self.deliveries):
             for _ in range(1 + (number % 3 == 0)):
                 github.send(delivery)
-        say(f"GitHub sends {len(self.deliveries)} deliveries, every third one twice: each is stored, then answered")
+        echo(f"GitHub sends {len(self.deliveries)} deliveries, every third one twice: each is stored, then answered")
 
-    def mend(self) -> None:
+    def unblock(self) -> None:
         """Follow the missing repository and replay the dead letter that blocks it."""
         from harness.admin.replay import replay
 
         late = len(expected(self.deliveries)[LATE])
         self.wait(lambda: self.count_noted() == len(self.deliveries) - late and self.dead_letters(), "the others")
         [dead] = self.dead_letters()
-        say(f"dead letter {dead.id}: {dead.reason}, {dead.error_message}. {late - 1} deliveries wait behind it")
+        echo(f"dead letter {dead.id}: {dead.reason}, {dead.error_message}. {late - 1} deliveries wait behind it")
         self.follow(LATE)
         harness = self.harness
-        replay(harness.database, harness.store, self.at.service, dead.id, "demo", harness.events, "it is followed")
+        replay(harness.database, harness.store, self.servers.service, dead.id, "demo", harness.events, "it is followed")
         self.wait(lambda: self.count_noted() == len(self.deliveries), "all deliveries")
-        say(f"{LATE} is now followed and its dead letter was replayed: the other {late - 1} ran in order")
+        echo(f"{LATE} is now followed and its dead letter was replayed: the other {late - 1} ran in order")
 
     def follow(self, name: str) -> None:
         with self.harness.database.begin() as session:
@@ -133,7 +133,7 @@ class Demo:
 
     def dead_letters(self) -> list[DeadLetter]:
         with self.harness.database.begin() as session:
-            return self.harness.store.dead_letters.find(session, self.at.service, Filter(unresolved=True))
+            return self.harness.store.dead_letters.find(session, self.servers.service, Filter(unresolved=True))
 
     def noted(self) -> dict[str, list[str]]:
         """Return each repository's delivery IDs in the order in which they were recorded."""
@@ -154,10 +154,12 @@ class Demo:
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         while not condition():
-            if trouble := next(filter(None, (program.trouble() for program in self.programs)), None):
-                raise Late(trouble)
+            if error := next(filter(None, (program.get_error() for program in self.programs)), None):
+                raise DemoError(error)
             if time.monotonic() > self.deadline:
-                raise Late(f"timed out waiting for {what}: {self.count_noted()} of {len(self.deliveries)} recorded")
+                raise DemoError(
+                    f"timed out waiting for {what}: {self.count_noted()} of {len(self.deliveries)} recorded"
+                )
             time.sleep(0.05)
 
     def summary(self) -> str:
@@ -172,7 +174,7 @@ class Demo:
         self.harness.close()
         app, source = self.project.app, self.harness.sources["github"]
         with contextlib.suppress(Exception), app.connection_for_write() as connection:
-            for queue in (app.amqp.queues[self.at.service], source.queue):
+            for queue in (app.amqp.queues[self.servers.service], source.queue):
                 declared = queue(connection.default_channel)
                 declared.declare()  # on Redis, delete() removes bindings only for declared queues
                 declared.delete()
@@ -196,7 +198,7 @@ def differences(deliveries: Sequence[Mapping[str, Any]], noted: Mapping[str, Seq
     ]
 
 
-def say(text: str) -> None:
+def echo(text: str) -> None:
     print(text, flush=True)
 
 
@@ -205,24 +207,24 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     last, code = "webhooks: FAILED", 1
     try:
-        with place(say) as at:
-            demo = Demo(at)
+        with open_servers(echo) as servers:
+            demo = Demo(servers)
             try:
                 found = demo.run()
                 for difference in found:
-                    say(f"differs: {difference}")
+                    echo(f"differs: {difference}")
                 last = f"webhooks: {'FAILED' if found else 'ok'} {demo.summary()}"
                 code = 1 if found else 0
             finally:
                 demo.close()
-    except (Late, ServiceError) as error:
+    except (DemoError, ServiceError) as error:
         last = f"webhooks: FAILED {error}"
     except Exception as error:
         traceback.print_exc()
         last = f"webhooks: FAILED {type(error).__name__}: {error}"
     except KeyboardInterrupt:
         last, code = "webhooks: FAILED interrupted; everything is stopped", 130
-    say(last)
+    echo(last)
     return code
 
 

@@ -297,7 +297,8 @@ def metrics() -> str:
     rows = [f"| `{one.name}` | {labels(one)} | {one.part and f'`{one.part}`'} | {one.text} |" for one in FIGURES]
     kinds = dict.fromkeys(metrics_port.HISTOGRAMS, "histogram")
     counted = [
-        f"| `{one.name}` | {kinds.get(one.name, one.family().type)} | {labels(one)} | {one.text} |" for one in metrics_port.FIGURES
+        f"| `{one.name}` | {kinds.get(one.name, one.family().type)} | {labels(one)} | {one.text} |"
+        for one in metrics_port.FIGURES
     ]
     return f"""# Metrics and events
 

@@ -43,7 +43,7 @@ def _dead_letters(plan: Plan, state: State) -> Iterator[str]:
         attempts = 5 if dead.reason == "exhausted" else 1
         yield from _equal(f"attempts of dead letter {dead.id}", attempts, dead.attempts)
         yield from _equal(f"failures kept in dead letter {dead.id}", attempts, dead.failures)
-    bodies = {sending.job_id: sending.body for sending in plan.first if sending.body is not None}
+    bodies = {message.job_id: message.body for message in plan.first if message.body is not None}
     for dead in dead_letters:
         if dead.job_id in bodies and dead.body != bodies[dead.job_id]:
             yield f"dead letter {dead.id} does not hold the bytes that were sent"

@@ -17,7 +17,7 @@ Line = tuple[str, str, str, str | None, str]
 
 
 @dataclass(frozen=True, slots=True)
-class Sending:
+class Message:
     """One message. If `body` is set, those raw bytes are sent as JSON instead of a task."""
 
     job_id: str
@@ -34,9 +34,9 @@ class Plan:
     job that stays dead. `replayed` jobs succeed once their account exists.
     """
 
-    first: list[Sending] = field(default_factory=list)
-    duplicates: list[Sending] = field(default_factory=list)
-    late_duplicates: list[Sending] = field(default_factory=list)
+    first: list[Message] = field(default_factory=list)
+    duplicates: list[Message] = field(default_factory=list)
+    late_duplicates: list[Message] = field(default_factory=list)
     ledger: Counter[Line] = field(default_factory=Counter)
     dead_letters: dict[str, str] = field(default_factory=dict)
     replayed: set[str] = field(default_factory=set)
@@ -57,29 +57,29 @@ def make() -> Plan:
     plan = Plan()
     deliveries = [json.loads(line) for line in FILE.read_text(encoding="utf-8").splitlines()]
     for number, delivery in enumerate(deliveries):
-        sending = Sending(delivery["id"], BOOK, {"event": delivery["event"], "payload": delivery["payload"]})
-        _expect_booked(plan, sending)
+        message = Message(delivery["id"], BOOK, {"event": delivery["event"], "payload": delivery["payload"]})
+        _expect_booked(plan, message)
         if delivery["payload"]["repository"]["full_name"] == LATE:
-            plan.replayed.add(sending.job_id)
-        plan.first.append(sending)
+            plan.replayed.add(message.job_id)
+        plan.first.append(message)
         if number % 4 == 0:
-            plan.duplicates += [sending, sending]
+            plan.duplicates += [message, message]
         if number % 5 == 0:
-            plan.late_duplicates.append(sending)
+            plan.late_duplicates.append(message)
     usual = [d for d in deliveries if d["payload"]["repository"]["full_name"] != LATE]
     for task, count in (("fails_twice", 3), ("kills_its_process", 1), ("fails_always", 2)):
         for number, delivery in enumerate(usual[:count]):
-            sending = Sending(
+            message = Message(
                 _id(f"{task} {number}"),
                 f"github_ledger.{task}",
                 {"event": delivery["event"], "payload": delivery["payload"]},
             )
-            plan.first.append(sending)
+            plan.first.append(message)
             if task == "fails_always":
-                plan.dead_letters[sending.job_id] = "exhausted"
-                plan.late_duplicates.append(sending)
+                plan.dead_letters[message.job_id] = "exhausted"
+                plan.late_duplicates.append(message)
             else:
-                _expect_booked(plan, sending)
+                _expect_booked(plan, message)
     _add_broken(plan, usual[0])
     return plan
 
@@ -95,19 +95,19 @@ def _add_broken(plan: Plan, good: dict[str, Any]) -> None:
         "an argument too many": {"event": event, "payload": payload, "signature": "sha256=0"},
     }
     for name, kwargs in broken.items():
-        sending = Sending(_id(name), BOOK, kwargs)
-        plan.first.append(sending)
-        plan.dead_letters[sending.job_id] = "invalid_payload"
+        message = Message(_id(name), BOOK, kwargs)
+        plan.first.append(message)
+        plan.dead_letters[message.job_id] = "invalid_payload"
     cut = json.dumps([[], good, {}]).encode()[:-100]
-    sending = Sending(_id("cut off"), BOOK, body=cut)
-    plan.first.append(sending)
-    plan.dead_letters[sending.job_id] = "undecodable"
+    message = Message(_id("cut off"), BOOK, body=cut)
+    plan.first.append(message)
+    plan.dead_letters[message.job_id] = "undecodable"
 
 
-def _expect_booked(plan: Plan, sending: Sending) -> None:
-    payload = sending.kwargs["payload"]
+def _expect_booked(plan: Plan, message: Message) -> None:
+    payload = message.kwargs["payload"]
     repository = payload["repository"]["full_name"]
-    line = (sending.job_id, repository, sending.kwargs["event"], payload.get("action"), payload["sender"]["login"])
+    line = (message.job_id, repository, message.kwargs["event"], payload.get("action"), payload["sender"]["login"])
     plan.ledger[line] += 1
     plan.repositories.add(repository)
 

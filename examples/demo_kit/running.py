@@ -28,12 +28,12 @@ _LINE = re.compile(rf"\] ({'|'.join(OUTCOMES)}) job_id=(\S+) ")
 _READY = re.compile(r" ready\.$", re.M)
 
 
-class Late(Exception):
+class DemoError(Exception):
     """A wait timed out or a process exited."""
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Servers:
     """The servers of a run. `service` also names its queue and schema."""
 
     database: str
@@ -43,7 +43,7 @@ class Place:
 
 
 @contextmanager
-def place(say: Callable[[str], None]) -> Iterator[Place]:
+def open_servers(echo: Callable[[str], None]) -> Iterator[Servers]:
     """Provide a unique schema and queue, on the configured servers or on embedded ones."""
     with ExitStack() as stack:
         folder = Path(tempfile.mkdtemp(prefix="harness-demo-"))
@@ -51,13 +51,13 @@ def place(say: Callable[[str], None]) -> Iterator[Place]:
         database, broker = os.environ.get("HARNESS_DATABASE_URL"), os.environ.get("CELERY_BROKER_URL")
         if database is None:
             database = stack.enter_context(Postgres(folder / "postgres", fsync=False)).url
-            say("PostgreSQL: an embedded one")
+            echo("PostgreSQL: an embedded one")
         if broker is None:
             broker = stack.enter_context(Valkey(folder / "valkey", fsync=False)).url
-            say("broker: an embedded Valkey")
+            echo("broker: an embedded Valkey")
         service = f"ledger_demo_{secrets.token_hex(4)}"
         stack.enter_context(_schema(database, service))
-        yield Place(_in_schema(database, service), broker, service, folder)
+        yield Servers(_in_schema(database, service), broker, service, folder)
 
 
 def _in_schema(database: str, name: str) -> str:
@@ -82,23 +82,23 @@ def _schema(database: str, name: str) -> Iterator[None]:
         engine.dispose()
 
 
-def environment(at: Place) -> dict[str, str]:
-    """Return the environment variables that point the app at `at`."""
+def environment(servers: Servers) -> dict[str, str]:
+    """Return the environment variables that point the app at `servers`."""
     return {
-        "HARNESS_DATABASE_URL": at.database,
-        "CELERY_BROKER_URL": at.broker,
-        "DEMO_SERVICE": at.service,
-        "DEMO_SCHEMA": at.service,
+        "HARNESS_DATABASE_URL": servers.database,
+        "CELERY_BROKER_URL": servers.broker,
+        "DEMO_SERVICE": servers.service,
+        "DEMO_SCHEMA": servers.service,
     }
 
 
 class Program:
     """A `celery` command that runs for the duration of a `with` block."""
 
-    def __init__(self, at: Place, name: str, *arguments: str) -> None:
-        self.name, self.log = name, at.folder / f"{name}.log"
+    def __init__(self, servers: Servers, name: str, *arguments: str) -> None:
+        self.name, self.log = name, servers.folder / f"{name}.log"
         command = [sys.executable, "-m", "celery", *arguments]
-        env = os.environ | environment(at) | {"PYTHONUNBUFFERED": "1", "PYTHONPATH": str(ROOT)}
+        env = os.environ | environment(servers) | {"PYTHONUNBUFFERED": "1", "PYTHONPATH": str(ROOT)}
         self._process = ProcessTree(command, folder=ROOT, log=self.log, death_signal=signal.SIGKILL, env=env)
 
     def wait_for(self, line: re.Pattern[str], deadline: float) -> re.Match[str]:
@@ -108,7 +108,7 @@ class Program:
         assert found is not None
         return found
 
-    def trouble(self) -> str | None:
+    def get_error(self) -> str | None:
         """Return an error message if the program has failed."""
         status = self._process.poll()
         return None if status is None else f"the {self.name} ended with status {status}:\n{self.text()[-2000:]}"
@@ -128,9 +128,9 @@ class Program:
 class Worker(Program):
     """A worker with two processes and a relay, whose log records each outcome."""
 
-    def __init__(self, at: Place, app: str) -> None:
-        options = ["--concurrency=2", "--loglevel=INFO", f"--hostname={at.service}@%h"]
-        super().__init__(at, "worker", "-A", app, "worker", *options, "--without-gossip", "--without-mingle")
+    def __init__(self, servers: Servers, app: str) -> None:
+        options = ["--concurrency=2", "--loglevel=INFO", f"--hostname={servers.service}@%h"]
+        super().__init__(servers, "worker", "-A", app, "worker", *options, "--without-gossip", "--without-mingle")
 
     def wait_until_ready(self, deadline: float) -> None:
         """Wait until the worker consumes. Raises ServiceError with the end of its log."""

@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import create_engine, text
 
 from examples.demo_kit.plan import Line
-from examples.demo_kit.running import Place
+from examples.demo_kit.running import Servers
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +29,8 @@ class DeadLetter:
 class State:
     """The tables of a run."""
 
-    def __init__(self, at: Place) -> None:
-        self._engine = create_engine(at.database, isolation_level="AUTOCOMMIT")
+    def __init__(self, servers: Servers) -> None:
+        self._engine = create_engine(servers.database, isolation_level="AUTOCOMMIT")
 
     def close(self) -> None:
         self._engine.dispose()

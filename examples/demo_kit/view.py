@@ -31,7 +31,7 @@ class View:
             self._live = Live(console=self.console, refresh_per_second=8, transient=False)
             self._live.start()
 
-    def say(self, text: str) -> None:
+    def echo(self, text: str) -> None:
         """Print a permanent line."""
         self.console.print(text, markup=False, soft_wrap=True)
 
@@ -43,7 +43,7 @@ class View:
         line = "  ".join(f"{name} {outcomes[name]}" for name in OUTCOMES)
         line += f" | ledger {ledger}  inbox {waiting}  open dead letters {dead_letters}"
         if line != self._last and time.monotonic() - self._at >= 1:
-            self.say("  " + line)
+            self.echo("  " + line)
             self._last, self._at = line, time.monotonic()
 
     def dead_letters(self, dead_letters: list[DeadLetter]) -> None:

@@ -93,7 +93,7 @@ def _facts(queue: Any) -> QueueFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class Unread:
+class UnconsumedQueue:
     """A non-empty queue without a consumer. `task` is the oldest message's task, or '' if unknown."""
 
     queue: str
@@ -115,7 +115,7 @@ class RabbitMQ:
     queues: Mapping[str, QueueFacts]
     missing: tuple[str, ...] = ()
     api_problem: str = ""
-    unread: tuple[Unread, ...] = ()
+    unread: tuple[UnconsumedQueue, ...] = ()
 
     @property
     def version_text(self) -> str:
@@ -130,8 +130,8 @@ class Redis:
         maxmemory: Bytes, or 0 for no limit.
         saves: Whether snapshots are enabled.
         no_rights: The first permission error that a worker would get, if any.
-        no_tracking: Why client tracking is unavailable, if it is.
-        no_heartbeats: Why heartbeats are unavailable, if they are.
+        tracking_error: Why client tracking is unavailable, if it is.
+        heartbeat_error: Why heartbeats are unavailable, if they are.
     """
 
     policy: str | None = None
@@ -141,10 +141,10 @@ class Redis:
     saves: bool | None = None
     problem: str = ""
     no_rights: str = ""
-    no_tracking: str = ""
-    no_heartbeats: str = ""
+    tracking_error: str = ""
+    heartbeat_error: str = ""
     cross_slot: bool = False
-    unread: tuple[Unread, ...] = ()
+    unread: tuple[UnconsumedQueue, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +160,7 @@ class StreamFacts:
 
     source: str
     place: str
-    keeps: bool | None = None
+    is_persistent: bool | None = None
     has_group: bool = False
     abandoned: int = 0
     lost: int = 0
@@ -173,8 +173,8 @@ class SourceQueueFacts:
 
     source: str
     place: str
-    is_there: bool | None = None
-    keeps: bool | None = None
+    exists: bool | None = None
+    is_persistent: bool | None = None
     problem: str = ""
 
 

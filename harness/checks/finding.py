@@ -9,7 +9,7 @@ from typing import Literal
 from harness.checks.facts import Facts
 
 
-class Verdict(StrEnum):
+class Severity(StrEnum):
     """The severity of a finding, worst first. `broken` means that a guarantee does not hold."""
 
     broken = "broken"
@@ -20,38 +20,38 @@ class Verdict(StrEnum):
     ok = "ok"
 
 
-class Start(StrEnum):
+class AtStartup(StrEnum):
     """A check's role in worker startup."""
 
     #: A broken guarantee stops the worker. Warnings are logged.
-    refuses = "exits"
+    exits = "exits"
     #: Findings are logged.
     logs = "logs"
     #: Findings are logged and the setting is overridden.
     corrects = "corrects"
     #: The check is skipped.
-    no = "–"
+    skipped = "–"
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Diagnosis:
     """A possible result of a check, with its consequence (`means`) and fix (`do`)."""
 
-    verdict: Verdict
+    verdict: Severity
     means: str
     do: str
 
-    def about(self, placeholder: str, value: str) -> "Answer":
+    def substitute(self, placeholder: str, value: str) -> "Diagnosis":
         """Return a copy with a placeholder such as ROLE filled in, so that its command can be pasted."""
         return replace(self, do=self.do.replace(placeholder, shlex.quote(value)))
 
 
 #: An informational result.
-NOTE = Answer(Verdict.ok, "", "")
+NOTE = Diagnosis(Severity.ok, "", "")
 #: A check yields a diagnosis with details. A plain string selects its first diagnosis.
-Found = str | tuple[Answer, str]
+Observation = str | tuple[Diagnosis, str]
 Part = Literal["configuration", "database", "redis", "rabbitmq", "streams", "pubsub", "source_queues"]
-Function = Callable[[Facts], Iterator[Found]]
+Function = Callable[[Facts], Iterator[Observation]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +63,8 @@ class Check:
 
     name: str
     about: str
-    answers: tuple[Answer, ...]
-    start: Start
+    diagnoses: tuple[Diagnosis, ...]
+    start: AtStartup
     part: Part
     function: Function
 
@@ -74,7 +74,7 @@ class Finding:
     """A check's result: the observation (`what`), its consequence (`means`) and the fix (`do`)."""
 
     name: str
-    verdict: Verdict
+    verdict: Severity
     what: str = ""
     means: str = ""
     do: str = ""
@@ -87,7 +87,7 @@ class Finding:
 
 
 def check(
-    about: str, *answers: Answer, start: Start = Start.refuses, part: Part = "configuration"
+    about: str, *diagnoses: Diagnosis, start: AtStartup = AtStartup.exits, part: Part = "configuration"
 ) -> Callable[[Function], Check]:
     """Turn a function into a check, named after it with hyphens.
 
@@ -96,6 +96,6 @@ def check(
     """
 
     def make(function: Function) -> Check:
-        return Check(function.__name__.replace("_", "-"), about, answers, start, part, function)
+        return Check(function.__name__.replace("_", "-"), about, diagnoses, start, part, function)
 
     return make

@@ -8,20 +8,20 @@ from celery.app.defaults import DEFAULTS
 from kombu.utils.imports import symbol_by_name
 
 from harness.checks.facts import Facts
-from harness.checks.finding import Answer, Found, Start, Verdict, check
+from harness.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
 from harness.worker.consumer import job_strategy
 from harness.worker.request import ExternalRequest, JobRequest
 
 
 @check(
     "options, time limits and signature of a job",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="This job cannot be sent, and workers will not start.",
         do="Correct its definition.",
     ),
 )
-def job_options(facts: Facts) -> Iterator[Found]:
+def job_options(facts: Facts) -> Iterator[Observation]:
     for _, task in sorted(facts.harness.app.tasks.items()):
         if getattr(task, "refusal", None) is not None:
             yield str(task.refusal)
@@ -29,13 +29,13 @@ def job_options(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`consumer=` of a job, task names",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="They share fences, so an ID used for one job counts as a duplicate for the other.",
         do="Give each job its own consumer=. Reuse a name only for a renamed job.",
     ),
 )
-def same_consumer(facts: Facts) -> Iterator[Found]:
+def same_consumer(facts: Facts) -> Iterator[Observation]:
     by_consumer = defaultdict(list)
     for task in facts.jobs():
         by_consumer[task.spec.consumer].append(task.name)
@@ -46,20 +46,20 @@ def same_consumer(facts: Facts) -> Iterator[Found]:
 
 @check(
     "a job's `Request` and `Strategy`, and tasks that wrap a job",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Messages are acknowledged without proof that their outcome is committed.",
         do="Remove the override, or the decorator above @harness.job. A request class of your own must be derived from "
         "harness.worker.request.JobRequest.",
     ),
-    EXTERNAL := Answer(
-        Verdict.warning,
+    EXTERNAL := Diagnosis(
+        Severity.warning,
         means="If an external job's process dies, its outcome_unknown dead letter is delayed until the claim "
         "expires. The call is not repeated.",
         do="Derive the request class from harness.worker.request.ExternalRequest.",
     ),
 )
-def job_classes(facts: Facts) -> Iterator[Found]:
+def job_classes(facts: Facts) -> Iterator[Observation]:
     for name, task in sorted(facts.harness.app.tasks.items()):
         if isinstance(inner := inspect.getattr_static(type(task), "__wrapped__", None), staticmethod):
             inner = inner.__func__
@@ -77,16 +77,16 @@ def job_classes(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`session: Session` of a job, `effects=`",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Writes through a job's own session or connection are not rolled back on failure, and repeat on the "
         "next attempt.",
         do="Pass sessions= or database= to Harness(), or write through a `session: Session` parameter. Otherwise "
         'declare effects="external" if the job calls another system, or effects="none" if it is safe to repeat.',
     ),
-    start=Start.logs,
+    start=AtStartup.logs,
 )
-def unprotected_writes(facts: Facts) -> Iterator[Found]:
+def unprotected_writes(facts: Facts) -> Iterator[Observation]:
     if facts.settings.database is not None or facts.settings.sessions is not None:
         return  # the application's own ORM writes in the job's transaction
     without = [
@@ -100,14 +100,14 @@ def unprotected_writes(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`acks_late`, `reject_on_worker_lost` of a job",
-    Answer(
-        Verdict.corrected,
+    Diagnosis(
+        Severity.corrected,
         means="Both options are always on for jobs, because an early acknowledgement could lose the message.",
         do="Remove the option.",
     ),
-    start=Start.corrects,
+    start=AtStartup.corrects,
 )
-def acks_late(facts: Facts) -> Iterator[Found]:
+def acks_late(facts: Facts) -> Iterator[Observation]:
     for task in facts.jobs():
         off = [name for name in ("acks_late", "reject_on_worker_lost") if not getattr(task, name)]
         if off:
@@ -122,15 +122,15 @@ def acknowledge_late(facts: Facts) -> None:
 
 @check(
     "`task_acks_on_failure_or_timeout`, `task_acks_on_failure`, `task_acks_on_timeout`",
-    Answer(
-        Verdict.corrected,
+    Diagnosis(
+        Severity.corrected,
         means="These settings have no effect on jobs. The message of a job is acknowledged when its outcome is "
         "committed.",
         do="No change is needed. They still apply to plain tasks.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
 )
-def acks_on_failure(facts: Facts) -> Iterator[Found]:
+def acks_on_failure(facts: Facts) -> Iterator[Observation]:
     names = ("acks_on_failure_or_timeout", "acks_on_failure", "acks_on_timeout")
     changed = [f"task_{name}" for name in names if facts.conf.get(f"task_{name}") != DEFAULTS.get(f"task_{name}")]
     for name in changed:
@@ -143,12 +143,12 @@ def acks_on_failure(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`task_always_eager`",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Jobs run in the sending process, without retries or dead letters.",
         do="Set it in tests only.",
     ),
 )
-def always_eager(facts: Facts) -> Iterator[Found]:
+def always_eager(facts: Facts) -> Iterator[Observation]:
     if facts.conf.task_always_eager:
         yield "task_always_eager is on."

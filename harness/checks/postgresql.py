@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from harness.checks.facts import Facts
-from harness.checks.finding import NOTE, Answer, Found, Start, Verdict, check
+from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.store import revisions
 from harness.store.revisions import SchemaStatus
 from harness.store.server import Server
@@ -13,7 +13,7 @@ OLDEST_VERSION = 140_000
 HELD_TOO_LONG = 10.0
 
 
-def _of(server: Server, name: str) -> str:
+def _describe_scope(server: Server, name: str) -> str:
     """Return a suffix that names the role or database on which a setting is made."""
     role, database = f" for the role {server.role!r}", f" for the database {server.name!r}"
     source = server.settings[name].source
@@ -24,38 +24,38 @@ def _of(server: Server, name: str) -> str:
 
 @check(
     "`harness_database_url`, `HARNESS_DATABASE_URL`",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Jobs cannot run. Workers hold their messages and then requeue them.",
         do="Check that the server is running, and verify the host, port, user and database in the URL.",
     ),
-    start=Start.logs,
+    start=AtStartup.logs,
 )
-def database(facts: Facts) -> Iterator[Found]:
+def database(facts: Facts) -> Iterator[Observation]:
     if facts.database_problem:
         yield f"PostgreSQL is unavailable: {facts.database_problem}"
 
 
 @check(
     "the revision of the tables",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Jobs cannot run without compatible tables.",
         do="Create or upgrade them: celery -A yourapp harness migrate",
     ),
-    BEHIND := Answer(
-        Verdict.warning,
+    BEHIND := Diagnosis(
+        Severity.warning,
         means="Jobs run, but features that need the newer tables are unavailable.",
         do="Upgrade them: celery -A yourapp harness migrate",
     ),
-    AHEAD := Answer(
-        Verdict.warning,
+    AHEAD := Diagnosis(
+        Severity.warning,
         means="Tables one release ahead are supported. Larger gaps are untested.",
         do="Install the release that matches the tables.",
     ),
     part="database",
 )
-def schema(facts: Facts) -> Iterator[Found]:
+def schema(facts: Facts) -> Iterator[Observation]:
     where, revision = f"The schema {facts.settings.schema_name!r} of the database", facts.server.revision
     match revisions.status_of(revision):
         case SchemaStatus.MISSING if not facts.server.missing_rights:
@@ -73,14 +73,14 @@ def schema(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`remember=` of a job, the revision of the tables",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="These tables cannot store a retention period, so the jobs would fail.",
         do="Upgrade them: celery -A yourapp harness migrate",
     ),
     part="database",
 )
-def remember(facts: Facts) -> Iterator[Found]:
+def remember(facts: Facts) -> Iterator[Observation]:
     jobs = [task.name for task in facts.jobs() if task.spec.remember]
     if jobs and not facts.server.has_remember:
         yield f"The tables are at {facts.server.revision}, and these jobs have remember=: {', '.join(jobs)}."
@@ -88,92 +88,95 @@ def remember(facts: Facts) -> Iterator[Found]:
 
 @check(
     "the version of PostgreSQL",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Every job would fail, because it needs a setting introduced in version 14.",
         do="Upgrade PostgreSQL.",
     ),
     part="database",
 )
-def postgresql_version(facts: Facts) -> Iterator[Found]:
+def postgresql_version(facts: Facts) -> Iterator[Observation]:
     if facts.server.version < OLDEST_VERSION:
         yield f"PostgreSQL is {facts.server.version_text}."
 
 
 @check(
     "`default_transaction_read_only`, a standby's URL",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Nothing can be committed. Workers hold their messages and then requeue them.",
         do="Use the URL of the primary (target_session_attrs=read-write), and a role that may write.",
     ),
     part="database",
 )
-def read_only(facts: Facts) -> Iterator[Found]:
+def read_only(facts: Facts) -> Iterator[Observation]:
     server = facts.server
     if server.standby:
         yield "The server is a standby."
     elif server.setting("default_transaction_read_only") == "on":
-        yield f"default_transaction_read_only is on{_of(server, 'default_transaction_read_only')}."
+        yield f"default_transaction_read_only is on{_describe_scope(server, 'default_transaction_read_only')}."
 
 
 @check(
     "the role's table privileges",
-    POOR := Answer(
-        Verdict.broken,
+    NO_PRIVILEGES := Diagnosis(
+        Severity.broken,
         means="Outcomes or dead letters cannot be written. Workers hold the messages.",
         do="Have the tables' owner run the GRANTs from: celery -A yourapp harness migrate --grants ROLE",
     ),
-    SILENT := Answer(
-        Verdict.warning,
+    NO_ALERT_PRIVILEGES := Diagnosis(
+        Severity.warning,
         means="Dead letters are written, but causes are not counted and alerts are not sent.",
         do="Have the tables' owner run this release's GRANTs: celery -A yourapp harness migrate --grants ROLE",
     ),
     part="database",
 )
-def privileges(facts: Facts) -> Iterator[Found]:
+def privileges(facts: Facts) -> Iterator[Observation]:
     server, role = facts.server, facts.server.role
     if server.missing_rights:
-        yield POOR.about("ROLE", role), f"The role {role!r} lacks these privileges: {', '.join(server.missing_rights)}."
+        yield (
+            NO_PRIVILEGES.substitute("ROLE", role),
+            f"The role {role!r} lacks these privileges: {', '.join(server.missing_rights)}.",
+        )
     elif server.no_right_to_alert:
         yield (
-            SILENT.about("ROLE", role),
+            NO_ALERT_PRIVILEGES.substitute("ROLE", role),
             f"The role {role!r} lacks privileges on: {', '.join(server.no_right_to_alert)}.",
         )
 
 
 @check(
     "the encoding of the database",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Dead letters with characters outside this encoding cannot be written.",
         do="Create the database with ENCODING 'UTF8'.",
     ),
     part="database",
 )
-def encoding(facts: Facts) -> Iterator[Found]:
+def encoding(facts: Facts) -> Iterator[Observation]:
     if (code := facts.server.setting("server_encoding")) != "UTF8":
         yield f"The encoding of the database is {code}."
 
 
 @check(
     "`synchronous_commit` of the server, the database or the role",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="A PostgreSQL crash can undo a commit after its message was acknowledged, which loses the job silently.",
         do="ALTER ROLE … SET synchronous_commit = on. Other code can still turn it off per transaction.",
     ),
-    FAILOVER := Answer(
-        Verdict.warning,
+    FAILOVER := Diagnosis(
+        Severity.warning,
         means="With local or remote_write a synchronous standby may lack acknowledged jobs after a failover.",
         do="ALTER ROLE … SET synchronous_commit = on",
     ),
     part="database",
 )
-def synchronous_commit(facts: Facts) -> Iterator[Found]:
+def synchronous_commit(facts: Facts) -> Iterator[Observation]:
     server = facts.server
     level = server.setting("synchronous_commit")
-    what = f"synchronous_commit is {level}{_of(server, 'synchronous_commit')}."
+    what = f"synchronous_commit is {level}{_describe_scope(server, 'synchronous_commit')}."
     if level == "off":
         yield what
     elif server.setting("synchronous_standby_names") and level in ("local", "remote_write"):
@@ -182,63 +185,63 @@ def synchronous_commit(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`fsync`, `full_page_writes` of the server",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="A machine crash can corrupt the database, losing fences, dead letters and jobs' writes. Use this on "
         "test servers only.",
         do="Set both to on in postgresql.conf.",
     ),
-    start=Start.logs,
+    start=AtStartup.logs,
     part="database",
 )
-def fsync(facts: Facts) -> Iterator[Found]:
+def fsync(facts: Facts) -> Iterator[Observation]:
     if off := [name for name in ("fsync", "full_page_writes") if facts.server.setting(name) == "off"]:
         yield f"{' and '.join(off)} {'is' if len(off) == 1 else 'are'} off."
 
 
 @check(
     "`UNLOGGED` tables",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="PostgreSQL truncates unlogged tables after a crash, so jobs can repeat and dead letters are lost.",
         do="ALTER TABLE … SET LOGGED",
     ),
     part="database",
 )
-def unlogged(facts: Facts) -> Iterator[Found]:
+def unlogged(facts: Facts) -> Iterator[Observation]:
     if tables := [name for name in facts.server.unlogged if name != "presence"]:
         yield f"Unlogged: {', '.join(tables)}."
 
 
 @check(
     "`statement_timeout`, `transaction_timeout` of the role",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="PostgreSQL interrupts jobs that may take longer. A cancelled statement is a failed attempt. A closed "
         "connection counts as a delivery, and after harness_max_deliveries the job is dead.",
         do="Set it above the longest hard time limit, for the role of the workers: ALTER ROLE … SET …",
     ),
     part="database",
 )
-def session_timeouts(facts: Facts) -> Iterator[Found]:
+def session_timeouts(facts: Facts) -> Iterator[Observation]:
     # Assume an hour if no job has a limit.
     longest = max(facts.hard_limits().values(), default=3600.0)
     for name in ("statement_timeout", "transaction_timeout"):
         seconds = float(facts.server.setting(name) or 0) / 1000
         if 0 < seconds < longest:
-            yield f"{name} is {seconds:g} s{_of(facts.server, name)}. Jobs may take {longest:g} s."
+            yield f"{name} is {seconds:g} s{_describe_scope(facts.server, name)}. Jobs may take {longest:g} s."
 
 
 @check(
     "`max_connections`, limits of role and database; `worker_concurrency`, `harness_pool_size`",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Processes that cannot connect hold their jobs and then requeue them. Work stalls, but nothing is lost.",
         do="Raise the limit, lower the concurrency, or use a pooler such as PgBouncer.",
     ),
     part="database",
 )
-def connections(facts: Facts) -> Iterator[Found]:
+def connections(facts: Facts) -> Iterator[Observation]:
     server = facts.server
     if server.pooled:
         yield (
@@ -253,28 +256,28 @@ def connections(facts: Facts) -> Iterator[Found]:
     processes = facts.concurrency if facts.pool == "prefork" else 1
     # The relay needs two connections. The watch process and the receiver need one each.
     receivers = bool(facts.harness.sources) and facts.settings.receive == "worker"
-    beside = 2 * (facts.settings.relay == "worker") + receivers + (facts.settings.watch == "worker")
-    needed = processes * facts.settings.pool_size + beside
+    sidecars = 2 * (facts.settings.relay == "worker") + receivers + (facts.settings.watch == "worker")
+    needed = processes * facts.settings.pool_size + sidecars
     if needed > available:
         yield f"One worker may open {needed} connections, and PostgreSQL limits this role to {available}."
 
 
 @check(
     "the clocks of this machine and of PostgreSQL, `harness_window_margin`",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Messages are dated by the sender's clock. With this skew, an old message can run again after its "
         "fence was pruned, or a new one can be rejected as too old.",
         do="Synchronize the clocks with NTP.",
     ),
-    DRIFT := Answer(
-        Verdict.warning,
+    DRIFT := Diagnosis(
+        Severity.warning,
         means="Countdowns and expiries set on this machine are off by that amount.",
         do="Synchronize the clocks with NTP.",
     ),
     part="database",
 )
-def clock(facts: Facts) -> Iterator[Found]:
+def clock(facts: Facts) -> Iterator[Observation]:
     skew = facts.server.skew
     off = abs(skew) - facts.server.skew_error
     what = f"This machine's clock is {abs(skew):.1f} s {'ahead of' if skew > 0 else 'behind'} the database's."
@@ -286,36 +289,36 @@ def clock(facts: Facts) -> Iterator[Found]:
 
 @check(
     "open or prepared transactions that have enqueued a job with an ordering key",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="The transaction has enqueued an earlier job with the same key, so later jobs wait until it ends. "
         "Other keys are unaffected.",
         do="End that transaction: COMMIT or ROLLBACK PREPARED, SELECT pg_terminate_backend(pid). Enqueue late in long "
         "transactions.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="database",
 )
-def order_held(facts: Facts) -> Iterator[Found]:
+def order_held(facts: Facts) -> Iterator[Observation]:
     if held := [key for key in facts.server.held_keys if key.waits > HELD_TOO_LONG]:
         keys = f"The ordering key {held[0].ordering_key!r} waits"
         keys = keys if len(held) == 1 else f"{len(held)} ordering keys wait"
-        who = sorted({str(transaction) for key in held for transaction in key.transactions})
-        more = f"; and {len(who) - 3} more" if len(who) > 3 else ""
-        yield f"{keys}, up to {held[0].waits:.0f} s, for an open transaction: {'; '.join(who[:3])}{more}."
+        holders = sorted({str(transaction) for key in held for transaction in key.transactions})
+        more = f"; and {len(holders) - 3} more" if len(holders) > 3 else ""
+        yield f"{keys}, up to {held[0].waits:.0f} s, for an open transaction: {'; '.join(holders[:3])}{more}."
 
 
 @check(
     "jobs with an ordering key that came from another PostgreSQL server",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="New jobs would overtake them. This happens after logical replication, which does not copy sequences.",
         do="Stop workers and producers, then: celery -A yourapp harness reorder --yes",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="database",
 )
-def order_restored(facts: Facts) -> Iterator[Found]:
+def order_restored(facts: Facts) -> Iterator[Observation]:
     if ahead := facts.server.positions_ahead:
         jobs = "1 job has a position" if ahead == 1 else f"{ahead} jobs have positions"
         yield f"{jobs} ahead of this server's sequence."
@@ -323,39 +326,39 @@ def order_restored(facts: Facts) -> Iterator[Found]:
 
 @check(
     "the ID sequences of the tables",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Enqueueing and dead letters fail with duplicate keys. Logical replication does not copy sequences.",
         do="Stop workers and producers, then as the tables' owner: celery -A yourapp harness reorder --yes",
     ),
-    UNREADABLE := Answer(
-        Verdict.unknown,
+    UNREADABLE := Diagnosis(
+        Severity.unknown,
         means="They may be behind if the tables were moved by logical replication.",
         do="Have the tables' owner run the GRANTs from: celery -A yourapp harness migrate --grants ROLE",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="database",
 )
-def sequences(facts: Facts) -> Iterator[Found]:
+def sequences(facts: Facts) -> Iterator[Observation]:
     server = facts.server
     if behind := [sequence.table for sequence in server.sequences if sequence.behind]:
         yield f"These tables have IDs beyond their sequence: {', '.join(behind)}."
     elif any(sequence.behind is None for sequence in server.sequences):
-        yield UNREADABLE.about("ROLE", server.role), f"The role {server.role!r} cannot read the ID sequences."
+        yield UNREADABLE.substitute("ROLE", server.role), f"The role {server.role!r} cannot read the ID sequences."
 
 
 @check(
     "`synchronous_standby_names`, if the server has standbys",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="A failover to an asynchronous standby loses the latest commits: acknowledged jobs disappear, and "
         "external calls can repeat.",
         do="ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'; SELECT pg_reload_conf(); Commits then wait for a "
         "standby. If yours are never promoted: --accept asynchronous-standby.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="database",
 )
-def asynchronous_standby(facts: Facts) -> Iterator[Found]:
+def asynchronous_standby(facts: Facts) -> Iterator[Observation]:
     if facts.server.has_standby and not facts.server.setting("synchronous_standby_names"):
         yield "All standbys of this server are asynchronous."

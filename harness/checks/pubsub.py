@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any
 
 from harness.checks.facts import Facts, PubSubFacts
-from harness.checks.finding import Answer, Found, Start, Verdict, check
+from harness.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
 from harness.runtime import Runtime
 from harness.sources.pubsub import PubSub
 
@@ -24,7 +24,7 @@ _DAY = 86_400
 
 def read(harness: Runtime) -> tuple[PubSubFacts, ...]:
     """Read the subscription of every Pub/Sub source."""
-    found = ((source.name, source.origin_of(PubSub)) for source in harness.sources.values())
+    found = ((source.name, source.get_origin(PubSub)) for source in harness.sources.values())
     return tuple(_read(name, origin) for name, origin in found if origin is not None)
 
 
@@ -95,62 +95,62 @@ def _google_session() -> Any:
 
 @check(
     _ABOUT,
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Nacked messages are redelivered immediately, which is a hot loop during a PostgreSQL outage.",
         do="Give the subscription a retry policy with exponential backoff.",
     ),
-    Answer(
-        Verdict.unknown,
+    Diagnosis(
+        Severity.unknown,
         means="The subscription's settings could not be checked.",
         do="Check its name, the credentials and their permissions.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="pubsub",
 )
-def pubsub_retry_policy(facts: Facts) -> Iterator[Found]:
+def pubsub_retry_policy(facts: Facts) -> Iterator[Observation]:
     for one in facts.pubsub:
         if one.problem:
-            yield pubsub_retry_policy.answers[1], f"{one.subscription} cannot be read: {one.problem}."
+            yield pubsub_retry_policy.diagnoses[1], f"{one.subscription} cannot be read: {one.problem}."
         elif not one.has_retry_policy:
             yield f"{one.subscription} has no retry policy."
 
 
 @check(
     _ABOUT,
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Google cannot dead-letter messages, so it redelivers them until they expire.",
         do=f"Give the account service-PROJECT_NUMBER{AGENT} these roles.",
     ),
-    Answer(
-        Verdict.unknown,
+    Diagnosis(
+        Severity.unknown,
         means="The roles may come from a custom role, or from a policy that these credentials cannot read.",
         do="Check the project's IAM policy, or run the check with resourcemanager.projects.getIamPolicy.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="pubsub",
 )
-def pubsub_dead_letter_rights(facts: Facts) -> Iterator[Found]:
+def pubsub_dead_letter_rights(facts: Facts) -> Iterator[Observation]:
     for one in facts.pubsub:
         if one.no_rights:
             lacks = " and ".join(one.no_rights)
             yield f"{one.subscription} has a dead-letter topic, but Google's account lacks {lacks}."
         elif one.unverified_rights:
-            yield pubsub_dead_letter_rights.answers[1], f"Could not verify {' and '.join(one.unverified_rights)}."
+            yield pubsub_dead_letter_rights.diagnoses[1], f"Could not verify {' and '.join(one.unverified_rights)}."
 
 
 @check(
     _ABOUT,
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Messages are redelivered while in progress, or expire during a long outage.",
         do="Set an acknowledgement deadline of 10 to 600 s, and a retention of 1 to 31 days.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="pubsub",
 )
-def pubsub_times(facts: Facts) -> Iterator[Found]:
+def pubsub_times(facts: Facts) -> Iterator[Observation]:
     for one in facts.pubsub:
         if one.problem:
             continue

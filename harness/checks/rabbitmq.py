@@ -13,8 +13,8 @@ from urllib.parse import quote, unquote, urlsplit
 
 from kombu import Connection
 
-from harness.checks.facts import Facts, QueueFacts, RabbitMQ, Unread
-from harness.checks.finding import NOTE, Answer, Found, Start, Verdict, check
+from harness.checks.facts import Facts, QueueFacts, RabbitMQ, UnconsumedQueue
+from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 
 #: Ports of the management API, without and with TLS.
 API_PORT, API_TLS_PORT = 15672, 15671
@@ -43,7 +43,9 @@ def read(connection: Connection, queues: list[QueueFacts], api: str | None) -> R
         return RabbitMQ(numbers, {}, (), f"the URL of the management API is not valid ({error})")
     for queue in queues:
         try:
-            found[queue.name] = _of_server(queue, _get(base, login, f"{vhost}/{quote(queue.name, safe='')}", dict))
+            found[queue.name] = _merge_server_state(
+                queue, _get(base, login, f"{vhost}/{quote(queue.name, safe='')}", dict)
+            )
         except urllib.error.HTTPError as error:
             error.close()
             if error.code != 404:
@@ -57,12 +59,12 @@ def read(connection: Connection, queues: list[QueueFacts], api: str | None) -> R
     return RabbitMQ(numbers, found, tuple(missing), problem, unread)
 
 
-def _unread(base: str, login: str, vhost: str) -> Iterator[Unread]:
+def _unread(base: str, login: str, vhost: str) -> Iterator[UnconsumedQueue]:
     """Yield the non-empty queues without a consumer, except Celery's delayed-delivery queues, which never have one."""
     with contextlib.suppress(OSError, ValueError, HTTPException):
         for queue in _get(base, login, f"{vhost}?columns=name,messages,consumers", list):
             if queue.get("messages") and not queue.get("consumers") and not queue["name"].startswith("celery_delayed_"):
-                yield Unread(queue["name"], queue["messages"])
+                yield UnconsumedQueue(queue["name"], queue["messages"])
 
 
 def _api(connection: Connection, url: str | None) -> tuple[str, str]:
@@ -92,7 +94,7 @@ def _get(base: str, login: str, path: str, kind: type) -> Any:
     return answer
 
 
-def _of_server(queue: QueueFacts, seen: Mapping[str, Any]) -> QueueFacts:
+def _merge_server_state(queue: QueueFacts, seen: Mapping[str, Any]) -> QueueFacts:
     arguments: dict[str, Any] = dict(seen.get("arguments") or {})
     if seen.get("type"):
         arguments["x-queue-type"] = seen["type"]
@@ -116,29 +118,29 @@ def _of_server(queue: QueueFacts, seen: Mapping[str, Any]) -> QueueFacts:
 
 @check(
     "`broker_transport_options['confirm_publish']` (RabbitMQ)",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="delay() returns before the broker has accepted the job, so a rejected job is lost silently. The relay "
         "is unaffected.",
         do="Remove the option. The harness enables publisher confirms by default.",
     ),
 )
-def publisher_confirms(facts: Facts) -> Iterator[Found]:
+def publisher_confirms(facts: Facts) -> Iterator[Observation]:
     if facts.transport == "amqp" and not facts.transport_options.get("confirm_publish", True):
         yield "confirm_publish is off."
 
 
 @check(
     "policies of RabbitMQ, read over its management API (`--management`)",
-    Answer(
-        Verdict.unknown,
+    Diagnosis(
+        Severity.unknown,
         means="A policy may set limits on a queue that the configuration does not show.",
         do="Pass the management API's URL: celery -A yourapp harness check --management http://host:15672",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="rabbitmq",
 )
-def queue_policies(facts: Facts) -> Iterator[Found]:
+def queue_policies(facts: Facts) -> Iterator[Observation]:
     server = facts.rabbitmq
     assert server is not None
     if server.api_problem:
@@ -152,16 +154,16 @@ def queue_policies(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`queue=` and `task_routes` where jobs are sent; `task_queues`, `-Q` of the workers (RabbitMQ)",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Any jobs in it will never run. Celery creates a queue for any name, including a misspelt one.",
         do="Correct the sender's queue name, and drain the queue with a worker's -Q. If it is not for jobs: --accept "
         "unread-queues.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="rabbitmq",
 )
-def unread_queues(facts: Facts) -> Iterator[Found]:
+def unread_queues(facts: Facts) -> Iterator[Observation]:
     assert facts.rabbitmq is not None
     for one in facts.rabbitmq.unread:
         yield f"No consumer reads the queue {one.queue!r}. Messages in it: {one.messages}."

@@ -13,9 +13,9 @@ from redis.exceptions import RedisError, ResponseError
 
 from harness.brokers.redis import is_cluster_error
 from harness.brokers.redis_heartbeats import refusal, timeout_of
-from harness.checks.facts import Facts, Redis, Unread
-from harness.checks.finding import NOTE, Answer, Found, Start, Verdict, check
-from harness.checks.limits import enough_for_all, redelivered_after
+from harness.checks.facts import Facts, Redis, UnconsumedQueue
+from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
+from harness.checks.limits import get_redelivery_timeout, suggest_visibility_timeout
 
 #: Seconds allowed for scanning keys, and for workers to reply.
 SCAN_TIMEOUT, REPLY_TIMEOUT = 3.0, 1.0
@@ -24,12 +24,12 @@ SCAN_TIMEOUT, REPLY_TIMEOUT = 3.0, 1.0
 def read(connection: Connection, app: Celery) -> Redis:
     """Read the broker's state over an open connection, using INFO and, if permitted, CONFIG."""
     client = connection.default_channel.client
-    info, problem = _ask(client, "INFO")
+    info, problem = _query(client, "INFO")
     config: dict[str, Any] = {}
     for name in ("maxmemory", "maxmemory-policy", "appendonly", "appendfsync", "save"):
-        answer, refused = _ask(client, "CONFIG", name)
-        problem = problem or refused
-        config |= answer
+        reply, failure = _query(client, "CONFIG", name)
+        problem = problem or failure
+        config |= reply
     maxmemory = info.get("maxmemory", config.get("maxmemory"))
     aof = info.get("aof_enabled")
     append_only = bool(int(aof)) if aof is not None else _is_on(config.get("appendonly"))
@@ -41,26 +41,26 @@ def read(connection: Connection, app: Celery) -> Redis:
         saves=bool(config["save"]) if "save" in config else None,
         problem=problem,
         cross_slot=_spans_slots(connection.default_channel, app),
-        no_rights=missing(connection, app),
-        no_tracking=_error(client, "CLIENT", "TRACKING", "OFF")[:120],
-        no_heartbeats=refusal(connection.default_channel)[:200],
+        no_rights=_probe_permissions(connection, app),
+        tracking_error=_error(client, "CLIENT", "TRACKING", "OFF")[:120],
+        heartbeat_error=refusal(connection.default_channel)[:200],
         unread=_unread(connection, app),
     )
 
 
-def _unread(connection: Connection, app: Celery) -> tuple[Unread, ...]:
+def _unread(connection: Connection, app: Celery) -> tuple[UnconsumedQueue, ...]:
     """Find queues with this app's jobs and no worker. Empty if scanning is not permitted."""
-    found: dict[str, Unread] = {}
+    found: dict[str, UnconsumedQueue] = {}
     read = set(app.amqp.queues.consume_from)
     with contextlib.suppress(RedisError, OperationalError):
         for key, size, task in _lists(connection.default_channel):
             if getattr(app.tasks.get(task), "is_job", False):
                 queue = key.partition(connection.default_channel.sep)[0]  # strip the priority suffix
-                found[queue] = Unread(queue, size + (found[queue].messages if queue in found else 0), task)
+                found[queue] = UnconsumedQueue(queue, size + (found[queue].messages if queue in found else 0), task)
         if found:
             # Ask the workers, since -Q overrides the configuration. Fall back to that if none replies.
-            answers = app.control.inspect(timeout=REPLY_TIMEOUT).active_queues() or {}
-            read = {queue["name"] for queues in answers.values() for queue in queues} or read
+            replies = app.control.inspect(timeout=REPLY_TIMEOUT).active_queues() or {}
+            read = {queue["name"] for queues in replies.values() for queue in queues} or read
     return tuple(found[queue] for queue in sorted(found.keys() - read))
 
 
@@ -100,11 +100,11 @@ def _is_on(value: str | None) -> bool | None:
     return None if value is None else value == "yes"
 
 
-def _ask(client: Any, command: str, *words: str) -> tuple[Mapping[str, Any], str]:
+def _query(client: Any, command: str, *words: str) -> tuple[Mapping[str, Any], str]:
     """Return a command's result, or an empty result and the error."""
     try:
-        answer = client.info() if command == "INFO" else client.config_get(*words)
-        return {_text(key): _text(value) for key, value in answer.items()}, ""
+        reply = client.info() if command == "INFO" else client.config_get(*words)
+        return {_text(key): _text(value) for key, value in reply.items()}, ""
     except RedisError as error:
         return {}, f"{command} failed ({str(error)[:80]})"
 
@@ -114,7 +114,7 @@ def _text(value: Any) -> Any:
 
 
 #: Tries each delete before the matching write, so nothing is left behind. KEYS: list, hash, sorted set, set, string.
-_TRY = """
+_PROBE = """
 local tries = {
   {'RPOP', 1}, {'RPUSH', 1, 'x'}, {'RPOP', 1}, {'LPUSH', 1, 'x'}, {'RPOP', 1}, {'LLEN', 1},
   {'HDEL', 2, 'x'}, {'HSET', 2, 'x', 'x'}, {'HGET', 2, 'x'}, {'HEXISTS', 2, 'x'}, {'HDEL', 2, 'x'}, {'EXISTS', 2},
@@ -132,17 +132,17 @@ return redis.status_reply('OK')
 """
 
 
-def missing(connection: Connection, app: Celery) -> str:
+def _probe_permissions(connection: Connection, app: Celery) -> str:
     """Try each command that workers use, on scratch keys. Return the first error, or ''."""
     channel = connection.default_channel
     client, prefix = channel.client, channel.global_keyprefix
     scratch = [f"{prefix}{channel.unacked_key}_try:{number}" for number in range(5)]
     own = [f"{prefix}{key}" for key in _keys(channel, app)]
     return (
-        _refused(client, "EVAL", "return 1", 0)
-        or _refused(client, "EVAL", "return 1", len(own), *own, names=own)
-        or _refused(client, "EVAL", _TRY, 5, *scratch, only_commands=True)
-        or _refused(client, "PUBLISH", f"{channel.keyprefix_fanout.format(db=0)}harness-try", "")
+        _get_permission_error(client, "EVAL", "return 1", 0)
+        or _get_permission_error(client, "EVAL", "return 1", len(own), *own, names=own)
+        or _get_permission_error(client, "EVAL", _PROBE, 5, *scratch, only_commands=True)
+        or _get_permission_error(client, "PUBLISH", f"{channel.keyprefix_fanout.format(db=0)}harness-try", "")
     )
 
 
@@ -157,13 +157,13 @@ def _keys(channel: Any, app: Celery) -> Iterable[str]:
             yield channel.keyprefix_queue % queue.exchange.name
 
 
-def _refused(client: Any, *command: Any, names: Iterable[str] = (), only_commands: bool = False) -> str:
-    said = _error(client, *command)
-    if not any(word in said.lower() for word in ("permission", "acl failure", "unknown command")):
+def _get_permission_error(client: Any, *command: Any, names: Iterable[str] = (), only_commands: bool = False) -> str:
+    message = _error(client, *command)
+    if not any(word in message.lower() for word in ("permission", "acl failure", "unknown command")):
         return ""
-    if only_commands and " key" in said:
+    if only_commands and " key" in message:
         return ""  # workers do not need the scratch keys
-    return f"{said[:200]}; it needs {', '.join(map(repr, names))}" if names else said[:200]
+    return f"{message[:200]}; it needs {', '.join(map(repr, names))}" if names else message[:200]
 
 
 def _server(facts: Facts) -> Redis:
@@ -173,20 +173,20 @@ def _server(facts: Facts) -> Redis:
 
 @check(
     "Redis' `maxmemory-policy`, `maxmemory`",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="When its memory is full, the broker silently evicts queues and their jobs.",
         do="CONFIG SET maxmemory-policy noeviction, and set it in redis.conf too.",
     ),
-    POLICY := Answer(
-        Verdict.unknown,
+    POLICY := Diagnosis(
+        Severity.unknown,
         means="Any policy other than noeviction can delete jobs when memory is full.",
         do="Ask the provider whether it is noeviction.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="redis",
 )
-def redis_eviction(facts: Facts) -> Iterator[Found]:
+def redis_eviction(facts: Facts) -> Iterator[Observation]:
     server = _server(facts)
     if server.policy is None:
         yield POLICY, f"maxmemory-policy cannot be read: {server.problem or 'the server does not report it'}."
@@ -199,20 +199,20 @@ def redis_eviction(facts: Facts) -> Iterator[Found]:
 
 @check(
     "Redis' `appendonly`, `save`",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="A broker restart loses every message.",
         do="CONFIG SET appendonly yes, and set it in redis.conf too.",
     ),
-    FILES := Answer(
-        Verdict.unknown,
+    FILES := Diagnosis(
+        Severity.unknown,
         means="If both are off, a restart of the broker loses every message.",
         do="Ask the provider whether one of them is on.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="redis",
 )
-def redis_persistence(facts: Facts) -> Iterator[Found]:
+def redis_persistence(facts: Facts) -> Iterator[Observation]:
     server = _server(facts)
     if server.append_only is None or (not server.append_only and server.saves is None):
         yield FILES, f"appendonly and save cannot be read: {server.problem or 'the server does not report them'}."
@@ -222,15 +222,15 @@ def redis_persistence(facts: Facts) -> Iterator[Found]:
 
 @check(
     "Redis' `appendonly`, `appendfsync`",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="A server crash loses the messages received since the last snapshot or disk sync.",
         do="CONFIG SET appendonly yes, with appendfsync everysec (a second may be lost) or always.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="redis",
 )
-def redis_append_only(facts: Facts) -> Iterator[Found]:
+def redis_append_only(facts: Facts) -> Iterator[Observation]:
     server = _server(facts)
     if server.append_only is False and server.saves:
         yield "appendonly is off: only snapshots are taken."
@@ -240,69 +240,69 @@ def redis_append_only(facts: Facts) -> Iterator[Found]:
 
 @check(
     "the ACL of the Redis user in `broker_url`; `CLIENT TRACKING`",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Workers cannot consume, and reconnect indefinitely.",
         do="ACL SETUSER <the workers' user> ~* &* +@all -@admin -@dangerous +info. See the deployment guide for a "
         "narrower rule.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="redis",
 )
-def redis_rights(facts: Facts) -> Iterator[Found]:
+def redis_rights(facts: Facts) -> Iterator[Observation]:
     server = _server(facts)
     if server.no_rights:
         yield f"{server.no_rights}."
-    if server.no_tracking:
-        yield NOTE, f"Client tracking is unavailable ({server.no_tracking}), so workers poll ten times a second."
+    if server.tracking_error:
+        yield NOTE, f"Client tracking is unavailable ({server.tracking_error}), so workers poll ten times a second."
 
 
 @check(
     "`broker_transport_options['heartbeat_timeout']`, the ACL for the key `unacked_heartbeats`",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="A killed worker's jobs are not redelivered until the visibility timeout expires.",
         do="Remove the option, or grant access to the key. Otherwise set "
         "broker_transport_options['visibility_timeout'] just above the longest hard time limit.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="redis",
 )
-def redis_heartbeats(facts: Facts) -> Iterator[Found]:
-    why = _server(facts).no_heartbeats
+def redis_heartbeats(facts: Facts) -> Iterator[Observation]:
+    why = _server(facts).heartbeat_error
     if not timeout_of(facts.transport_options):
         why = "heartbeat_timeout is 0"
     if why:
-        now, enough = redelivered_after(facts), enough_for_all(facts)
+        now, enough = get_redelivery_timeout(facts), suggest_visibility_timeout(facts)
         better = f"; {enough:g} s are enough for these jobs" if enough and enough < now else ""
         yield f"{why}. The visibility timeout is {now:g} s{better}."
 
 
 @check(
     "`queue=` and `task_routes` where jobs are sent; `task_queues`, `-Q` of the workers (Redis)",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="These jobs will never run. Celery creates a queue for any name, including a misspelt one.",
         do="Correct the sender's queue name, and drain the queue with a worker's -Q.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="redis",
 )
-def unread_lists(facts: Facts) -> Iterator[Found]:
+def unread_lists(facts: Facts) -> Iterator[Observation]:
     for one in _server(facts).unread:
         yield f"No worker reads the queue {one.queue!r}. Messages in it: {one.messages}, the oldest for {one.task}."
 
 
 @check(
     "Redis' cluster mode",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="kombu does not support Redis Cluster. Workers exit when they try to fetch a message.",
         do="Use a server with cluster mode disabled, with Sentinel for failover.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="redis",
 )
-def redis_cluster(facts: Facts) -> Iterator[Found]:
+def redis_cluster(facts: Facts) -> Iterator[Observation]:
     if _server(facts).cross_slot:
         yield "The broker is a Redis Cluster."

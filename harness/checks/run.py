@@ -24,7 +24,7 @@ from harness.checks import (
     workers,
 )
 from harness.checks.facts import Facts, Options, configured
-from harness.checks.finding import Check, Finding, Found, Start, Verdict
+from harness.checks.finding import AtStartup, Check, Finding, Observation, Severity
 from harness.core.errors import ConfigError
 from harness.core.text import masked, with_app
 from harness.deprecated.names import is_accepted_by_old_name
@@ -34,9 +34,9 @@ from harness.tracking.selection import is_track_only
 
 log = logging.getLogger("harness")
 
-CHAPTERS = (service, jobs, workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues)
+MODULES = (service, jobs, workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues)
 #: All checks by name, in running order.
-CHECKS = {check.name: check for chapter in CHAPTERS for check in vars(chapter).values() if isinstance(check, Check)}
+CHECKS = {check.name: check for module in MODULES for check in vars(module).values() if isinstance(check, Check)}
 #: Seconds that a broker may take to accept a connection.
 TIMEOUT = 5.0
 #: Checks that matter only in production, and that the `dev` command skips.
@@ -53,20 +53,20 @@ def at_start(harness: Runtime, options: Options | None = None) -> None:
     """
     facts = Facts(harness, harness.settings, options or Options())
     _read_database(facts)
-    refused = []
+    fatal = []
     track_only = is_track_only(harness)  # such a worker starts wherever plain Celery does
     is_dev = "HARNESS_DEV_FOLDER" in os.environ
     for check in CHECKS.values():
-        if check.start is Start.no or (is_dev and check.name in PRODUCTION_ONLY):
+        if check.start is AtStartup.skipped or (is_dev and check.name in PRODUCTION_ONLY):
             continue
-        for finding in findings_of(check, facts):
-            if finding.verdict is Verdict.broken and check.start is Start.refuses and not track_only:
-                refused.append(finding)
-            elif finding.verdict not in (Verdict.ok, Verdict.unknown) or finding.crashed:
+        for finding in run_check(check, facts):
+            if finding.verdict is Severity.broken and check.start is AtStartup.exits and not track_only:
+                fatal.append(finding)
+            elif finding.verdict not in (Severity.ok, Severity.unknown) or finding.crashed:
                 log.warning("%s", finding)
     jobs.acknowledge_late(facts)
-    if refused:
-        raise ConfigError("\n".join(map(str, refused)))
+    if fatal:
+        raise ConfigError("\n".join(map(str, fatal)))
 
 
 def diagnose(harness: Runtime, management: str | None = None, accept: Collection[str] = ()) -> list[Finding]:
@@ -85,22 +85,22 @@ def diagnose(harness: Runtime, management: str | None = None, accept: Collection
     _read_broker(facts, management)
     facts.streams, facts.pubsub = streams.read(harness), pubsub.read(harness)
     facts.source_queues = source_queues.read(harness)
-    found = [_accepted(finding, accept) for check in CHECKS.values() for finding in findings_of(check, facts)]
-    return sorted(found, key=lambda finding: list(Verdict).index(finding.verdict))
+    found = [_accepted(finding, accept) for check in CHECKS.values() for finding in run_check(check, facts)]
+    return sorted(found, key=lambda finding: list(Severity).index(finding.verdict))
 
 
-def findings_of(check: Check, facts: Facts) -> list[Finding]:
+def run_check(check: Check, facts: Facts) -> list[Finding]:
     """Run one check. The result is one `ok` finding if it passes, and empty if it does not apply."""
     if check.name in JOBS_ONLY and is_track_only(facts.harness):
         return []
     if check.part == "database" and facts.database is None:
-        return [Finding(check.name, Verdict.unknown, "Not checked: PostgreSQL is unavailable.", about=check.about)]
+        return [Finding(check.name, Severity.unknown, "Not checked: PostgreSQL is unavailable.", about=check.about)]
     if check.part in ("streams", "pubsub", "source_queues") and not getattr(facts, check.part):
         return []
     if (check.part == "redis" and facts.redis is None) or (check.part == "rabbitmq" and facts.rabbitmq is None):
         if not facts.broker_problem or facts.transport != {"redis": "redis", "rabbitmq": "amqp"}[check.part]:
             return []
-        return [Finding(check.name, Verdict.unknown, "Not checked: the broker cannot be reached.", about=check.about)]
+        return [Finding(check.name, Severity.unknown, "Not checked: the broker cannot be reached.", about=check.about)]
     findings = []
     try:
         for found in check.function(facts):
@@ -108,18 +108,18 @@ def findings_of(check: Check, facts: Facts) -> list[Finding]:
     except Exception as error:  # a bug in a check must not keep a worker from starting
         log.debug("the check %s failed", check.name, exc_info=True)
         findings.append(_crashed(check, error))
-    return findings or [Finding(check.name, Verdict.ok, about=check.about)]
+    return findings or [Finding(check.name, Severity.ok, about=check.about)]
 
 
-def _finding(check: Check, found: Found) -> Finding:
-    answer, what = (check.answers[0], found) if isinstance(found, str) else found
-    return Finding(check.name, answer.verdict, what, answer.means, with_app(answer.do), check.about)
+def _finding(check: Check, found: Observation) -> Finding:
+    diagnosis, what = (check.diagnoses[0], found) if isinstance(found, str) else found
+    return Finding(check.name, diagnosis.verdict, what, diagnosis.means, with_app(diagnosis.do), check.about)
 
 
 def _accepted(finding: Finding, accept: Collection[str]) -> Finding:
     is_named = finding.name in accept or is_accepted_by_old_name(accept, finding.name, finding.verdict, finding.what)
-    if is_named and finding.verdict in (Verdict.broken, Verdict.warning, Verdict.unknown):
-        return replace(finding, verdict=Verdict.accepted, crashed=False)
+    if is_named and finding.verdict in (Severity.broken, Severity.warning, Severity.unknown):
+        return replace(finding, verdict=Severity.accepted, crashed=False)
     return finding
 
 
@@ -127,11 +127,11 @@ def _crashed(check: Check, error: Exception) -> Finding:
     """Build the finding for a check that raised."""
     frames = traceback.extract_tb(error.__traceback__)
     place = f" ({Path(frames[-1].filename).name}:{frames[-1].lineno} in {frames[-1].name})" if frames else ""
-    said = " ".join("".join(traceback.format_exception_only(error)).split())
+    message = " ".join("".join(traceback.format_exception_only(error)).split())
     return Finding(
         check.name,
-        Verdict.unknown,
-        f"The check itself failed: {said}{place}",
+        Severity.unknown,
+        f"The check itself failed: {message}{place}",
         "A broken guarantee may have gone undetected.",
         f"Inspect the check's inputs ({check.about}) for a value of the wrong type. If they are valid, report this "
         f"line as a bug, or accept the check (--accept {check.name}).",

@@ -13,7 +13,7 @@ from pathlib import Path
 from celery.app.defaults import SETTING_KEYS
 
 from harness.checks.facts import Facts
-from harness.checks.finding import NOTE, Answer, Found, Start, Verdict, check
+from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.core.failure import is_users
 from harness.settings import project_keys
 
@@ -22,22 +22,22 @@ _FAMILIES = ("task_", "worker_", "broker_", "result_", "beat_", "accept_", "even
 
 @check(
     "unknown or invalid `harness_…` settings",
-    Answer(Verdict.broken, means="Workers and commands cannot start.", do="Correct them. No other check was run."),
+    Diagnosis(Severity.broken, means="Workers and commands cannot start.", do="Correct them. No other check was run."),
 )
-def settings(facts: Facts) -> Iterator[Found]:
+def settings(facts: Facts) -> Iterator[Observation]:
     """Do nothing: invalid settings are reported before any facts are read."""
     yield from ()
 
 
 @check(
     "misspelt Celery settings",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Celery ignores unknown settings.",
         do="Correct the name, or remove the line.",
     ),
 )
-def celery_settings(facts: Facts) -> Iterator[Found]:
+def celery_settings(facts: Facts) -> Iterator[Observation]:
     for name, written in sorted(project_keys(facts.conf).items()):
         if not name.startswith(_FAMILIES) or name in SETTING_KEYS or callable(facts.conf.get(written)):
             continue
@@ -48,13 +48,13 @@ def celery_settings(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`harness_service`, the app's name",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Rows are kept apart by service. Two apps without a name would send, replay and prune each other's jobs.",
         do='Name the app, Celery("billing"), or set harness_service.',
     ),
 )
-def service(facts: Facts) -> Iterator[Found]:
+def service(facts: Facts) -> Iterator[Observation]:
     if "service" in facts.harness.overrides or "harness_service" in project_keys(facts.conf):
         return
     if facts.settings.service in ("default", "celery", "tasks", "__main__"):
@@ -63,66 +63,66 @@ def service(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`harness_processed_ttl`, `remember=`, `harness_policies`, `policy=`",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="The fence of a job could be pruned before its last delivery. The job would run again.",
         do="Raise harness_processed_ttl, or remember= if the job sets it, or shorten the retry policy.",
     ),
 )
-def fence_ttl(facts: Facts) -> Iterator[Found]:
+def fence_ttl(facts: Facts) -> Iterator[Observation]:
     settings = facts.settings
-    usual, jobs = settings.processed_ttl, list(facts.jobs())
+    default_ttl, jobs = settings.processed_ttl, list(facts.jobs())
     policies = [(f"job {task.name}", task.spec.policy, task.spec.remember) for task in jobs]
     # Any job may use the queue, so the shortest retention applies.
     shortest = min((task.spec.remember for task in jobs), default=0.0)
-    policies += [(f"queue {name}", policy, max(shortest, usual)) for name, policy in settings.policies.items()]
-    for who, policy, remember in policies:
+    policies += [(f"queue {name}", policy, max(shortest, default_ttl)) for name, policy in settings.policies.items()]
+    for owner, policy, remember in policies:
         window = policy.longest_window()
-        kept = remember or usual
+        kept = remember or default_ttl
         if kept == math.inf or (window is not None and kept > window + settings.window_margin):
             continue
         span = "are unbounded" if window is None else f"can last {timedelta(seconds=round(window))}"
-        name = f"harness_processed_ttl = {kept:g} s" if kept == usual else f"remember={kept:g}"
+        name = f"harness_processed_ttl = {kept:g} s" if kept == default_ttl else f"remember={kept:g}"
         yield (
-            f"The retries of {who} {span}. The fence is kept for {timedelta(seconds=kept)} ({name}), and must outlast "
-            f"them by {timedelta(seconds=settings.window_margin)}."
+            f"The retries of {owner} {span}. The fence is kept for {timedelta(seconds=kept)} ({name}), and must "
+            f"outlast them by {timedelta(seconds=settings.window_margin)}."
         )
 
 
 @check(
     "`harness_prune_every`, `harness_replay_every`, `can_replay=`",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Fences are never pruned, so their table grows by one row per job.",
         do="Remove the setting, or run `celery -A yourapp harness prune` from a timer of your own.",
     ),
-    REPLAY := Answer(
-        Verdict.warning,
+    REPLAY := Diagnosis(
+        Severity.warning,
         means="Dead letters are not replayed automatically.",
         do="Remove the setting, or run `celery -A yourapp harness replay-sweep` from a timer of your own.",
     ),
 )
-def beat_tasks(facts: Facts) -> Iterator[Found]:
+def beat_tasks(facts: Facts) -> Iterator[Observation]:
     if facts.settings.prune_every is None:
         yield "harness_prune_every is None."
-    gated = [task.name for task in facts.jobs() if task.can_replay is not None]
-    if facts.settings.replay_every is None and gated:
-        yield REPLAY, f"harness_replay_every is None, but these jobs define can_replay: {', '.join(gated)}."
+    replayable = [task.name for task in facts.jobs() if task.can_replay is not None]
+    if facts.settings.replay_every is None and replayable:
+        yield REPLAY, f"harness_replay_every is None, but these jobs define can_replay: {', '.join(replayable)}."
 
 
 @check(
     "active pauses",
-    PAUSED := Answer(
-        Verdict.warning,
+    PAUSED := Diagnosis(
+        Severity.warning,
         means="Paused jobs wait in the inbox, or in the broker for a paused queue. They use no attempts.",
         do="To end the pause: celery -A yourapp harness resume WHAT",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="database",
 )
-def paused(facts: Facts) -> Iterator[Found]:
+def paused(facts: Facts) -> Iterator[Observation]:
     for pause in facts.server.pauses:
-        yield PAUSED.about("WHAT", f"{pause.what}:{pause.name}"), f"{pause}."
+        yield PAUSED.substitute("WHAT", f"{pause.what}:{pause.name}"), f"{pause}."
 
 
 #: Matches `group` too, because a group followed by another step is a chord.
@@ -144,15 +144,15 @@ def _has_chords() -> bool:
 
 @check(
     "`result_backend`",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Chords are counted only in the result backend. If it loses the count, the body never runs and there "
         "is no dead letter. A dead header job fails its chord, and replaying it does not start the body.",
         do="Keep the backend's data as safe as the broker's, and watch the dead letters of header jobs.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
 )
-def chord_backend(facts: Facts) -> Iterator[Found]:
+def chord_backend(facts: Facts) -> Iterator[Observation]:
     if not _has_chords():
         return
     backend = facts.harness.app.backend
@@ -167,24 +167,27 @@ def chord_backend(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`harness_alerts`, undelivered notifications",
-    UNTOLD := Answer(
-        Verdict.warning,
+    UNDELIVERED := Diagnosis(
+        Severity.warning,
         means="Alerts are not reaching this channel. They are kept and retried every few minutes.",
         do="Fix the channel and test it: `celery -A yourapp harness alerts test CHANNEL`. Then send the backlog: "
         "celery -A yourapp harness alerts retry",
     ),
-    MISSING := Answer(
-        Verdict.warning,
+    MISSING := Diagnosis(
+        Severity.warning,
         means="This process cannot send alerts to the channel.",
         do="Set the variable for workers, and wherever the `watch` command runs.",
     ),
     part="database",
-    start=Start.no,
+    start=AtStartup.skipped,
 )
-def alerts(facts: Facts) -> Iterator[Found]:
+def alerts(facts: Facts) -> Iterator[Observation]:
     for channel in facts.settings.alerts:
         named = (*channel.secrets, channel.token, channel.url)
         if missing := [name[1:] for name in named if name.startswith("$") and not os.environ.get(name[1:])]:
             yield MISSING, f"The channel {channel.label} needs {', '.join(missing)} in the environment."
     for label, messages, error in facts.server.undelivered_alerts:
-        yield UNTOLD.about("CHANNEL", label), f"{messages} messages to {label} could not be delivered: {error}"
+        yield (
+            UNDELIVERED.substitute("CHANNEL", label),
+            f"{messages} messages to {label} could not be delivered: {error}",
+        )

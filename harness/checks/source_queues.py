@@ -7,8 +7,8 @@ from kombu.exceptions import ChannelError
 
 from harness.brokers.messages import is_redis_url
 from harness.checks.facts import Facts, SourceQueueFacts
-from harness.checks.finding import Answer, Found, Start, Verdict, check
-from harness.checks.streams import keeps
+from harness.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
+from harness.checks.streams import is_persistent
 from harness.core.text import masked
 from harness.runtime import Runtime
 from harness.sources.dead_letter_queues import DeadLetterQueue
@@ -41,14 +41,16 @@ def _read(harness: Runtime, source: Any, queue: str, url: str | None, *, declare
             channel = connection.default_channel
             if is_redis_url(url or connection.as_uri()):
                 # Redis does not distinguish an empty list from a missing one.
-                return SourceQueueFacts(name, place, keeps=keeps(channel.client) if url is not None else None)
-            return SourceQueueFacts(name, place, is_there=declares or _is_there(channel, queue))
+                return SourceQueueFacts(
+                    name, place, is_persistent=is_persistent(channel.client) if url is not None else None
+                )
+            return SourceQueueFacts(name, place, exists=declares or _queue_exists(channel, queue))
     except Exception as error:  # exception types vary by transport
         text = " ".join(str(error).split()) or type(error).__name__
         return SourceQueueFacts(name, place, problem=masked(text)[:200])
 
 
-def _is_there(channel: Any, queue: str) -> bool:
+def _queue_exists(channel: Any, queue: str) -> bool:
     try:
         channel.queue_declare(queue, passive=True)
     except ChannelError as error:
@@ -60,38 +62,38 @@ def _is_there(channel: Any, queue: str) -> bool:
 
 @check(
     _ABOUT,
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="The source receives nothing, and its messages may be lost.",
         do="Declare the queue as durable and bind it to its exchange. The receiver reconnects automatically.",
     ),
-    Answer(
-        Verdict.unknown,
+    Diagnosis(
+        Severity.unknown,
         means="Its messages may not be ingested.",
         do="Check the URL and the server.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="source_queues",
 )
-def source_queue(facts: Facts) -> Iterator[Found]:
+def source_queue(facts: Facts) -> Iterator[Observation]:
     for one in facts.source_queues:
         if one.problem:
-            yield source_queue.answers[1], f"The source {one.source!r} ({one.place}) cannot be read: {one.problem}."
-        elif one.is_there is False:
+            yield source_queue.diagnoses[1], f"The source {one.source!r} ({one.place}) cannot be read: {one.problem}."
+        elif one.exists is False:
             yield f"The source {one.source!r}: there is no such queue ({one.place})."
 
 
 @check(
     _ABOUT,
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="A server restart silently loses the messages not yet ingested.",
         do="Set `appendonly yes` on the server.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="source_queues",
 )
-def source_queue_persistence(facts: Facts) -> Iterator[Found]:
+def source_queue_persistence(facts: Facts) -> Iterator[Observation]:
     for one in facts.source_queues:
-        if one.keeps is False:
+        if one.is_persistent is False:
             yield f"The server of the source {one.source!r} ({one.place}) has persistence disabled."

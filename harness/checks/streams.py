@@ -7,7 +7,7 @@ from typing import Any
 from redis.exceptions import RedisError
 
 from harness.checks.facts import Facts, StreamFacts
-from harness.checks.finding import Answer, Found, Start, Verdict, check
+from harness.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
 from harness.runtime import Runtime
 from harness.sources.redis_streams import GONE_AFTER, RedisStream, connect
 
@@ -16,27 +16,27 @@ _ABOUT = "`harness.source(…, RedisStream(…))`"
 
 def read(harness: Runtime) -> tuple[StreamFacts, ...]:
     """Read the stream and consumer group of every Redis stream source."""
-    found = ((source.name, source.origin_of(RedisStream)) for source in harness.sources.values())
+    found = ((source.name, source.get_origin(RedisStream)) for source in harness.sources.values())
     return tuple(_read(name, origin) for name, origin in found if origin is not None)
 
 
 def _read(source: str, origin: RedisStream) -> StreamFacts:
     try:
         with closing(connect(origin.url)) as client:
-            found = keeps(client)
+            found = is_persistent(client)
             if not client.exists(origin.stream):
-                return StreamFacts(source, str(origin), keeps=found)
+                return StreamFacts(source, str(origin), is_persistent=found)
             groups: Any = client.xinfo_groups(origin.stream)
             group = next((one for one in groups if one["name"] == origin.group.encode()), None)
             if group is None:
-                return StreamFacts(source, str(origin), keeps=found)
+                return StreamFacts(source, str(origin), is_persistent=found)
             stream: Any = client.xinfo_stream(origin.stream)
             consumers: Any = client.xinfo_consumers(origin.stream, origin.group)
             gone = [one for one in consumers if one["idle"] > GONE_AFTER.total_seconds() * 1000]
             return StreamFacts(
                 source,
                 str(origin),
-                keeps=found,
+                is_persistent=found,
                 has_group=True,
                 abandoned=sum(one["pending"] for one in gone),
                 lost=_lost(stream, group),
@@ -45,7 +45,7 @@ def _read(source: str, origin: RedisStream) -> StreamFacts:
         return StreamFacts(source, str(origin), problem=str(error)[:200])
 
 
-def keeps(client: Any) -> bool | None:
+def is_persistent(client: Any) -> bool | None:
     """Return whether the server persists its data, or None if unknown."""
     try:
         if int(client.info("persistence").get("aof_enabled", 0)):
@@ -65,16 +65,16 @@ def _lost(stream: dict[Any, Any], group: dict[Any, Any]) -> int:
 
 @check(
     _ABOUT,
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Entries are lost: the stream was trimmed, or they were deleted, before this service had read them.",
         do="Trim by age (`XTRIM … MINID`), allowing for the slowest group, instead of by length (`MAXLEN`). Ask the "
         "sender to resend them.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="streams",
 )
-def stream_trimmed(facts: Facts) -> Iterator[Found]:
+def stream_trimmed(facts: Facts) -> Iterator[Observation]:
     for one in facts.streams:
         if one.lost:
             yield f"The source {one.source!r} ({one.place}) has missed {one.lost} entries."
@@ -82,20 +82,20 @@ def stream_trimmed(facts: Facts) -> Iterator[Found]:
 
 @check(
     _ABOUT,
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="This service is not reading the stream.",
         do="Start a receiver, which creates the group. Entries trimmed before then are lost.",
     ),
-    Answer(Verdict.unknown, means="Lost entries cannot be detected.", do="Check the URL and the server."),
-    start=Start.no,
+    Diagnosis(Severity.unknown, means="Lost entries cannot be detected.", do="Check the URL and the server."),
+    start=AtStartup.skipped,
     part="streams",
 )
-def stream_group(facts: Facts) -> Iterator[Found]:
+def stream_group(facts: Facts) -> Iterator[Observation]:
     for one in facts.streams:
         if one.problem:
             yield (
-                stream_group.answers[1],
+                stream_group.diagnoses[1],
                 f"The source {one.source!r} ({one.place}) cannot be read: {one.problem}.",
             )
         elif not one.has_group:
@@ -104,15 +104,15 @@ def stream_group(facts: Facts) -> Iterator[Found]:
 
 @check(
     _ABOUT,
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="These entries were delivered to dead consumers and have not been reclaimed.",
         do="Start a receiver, which reclaims them. If one is running, check its log.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="streams",
 )
-def stream_pending(facts: Facts) -> Iterator[Found]:
+def stream_pending(facts: Facts) -> Iterator[Observation]:
     for one in facts.streams:
         if one.abandoned:
             yield f"The source {one.source!r} ({one.place}) has {one.abandoned} pending entries of inactive consumers."
@@ -120,15 +120,15 @@ def stream_pending(facts: Facts) -> Iterator[Found]:
 
 @check(
     _ABOUT,
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="A server restart silently loses the entries not yet ingested.",
         do="Set `appendonly yes` on the server.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="streams",
 )
-def stream_persistence(facts: Facts) -> Iterator[Found]:
+def stream_persistence(facts: Facts) -> Iterator[Observation]:
     for one in facts.streams:
-        if one.keeps is False:
+        if one.is_persistent is False:
             yield f"The server of the source {one.source!r} ({one.place}) has persistence disabled."

@@ -6,31 +6,31 @@ from celery.worker.consumer import Consumer as CeleryConsumer
 from kombu.utils.imports import symbol_by_name
 
 from harness.checks.facts import Facts
-from harness.checks.finding import NOTE, Answer, Found, Start, Verdict, check
+from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.jobs.task import JobTask
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, receiver_of
 from harness.worker.consumer import Consumer
 
 _PICKLE = "application/x-python-serialize"
 #: Seconds for which a heartbeat counts as recent. One is written every 15 seconds.
-FRESH = 60.0
+MAX_HEARTBEAT_AGE = 60.0
 #: The revision from which watch processes can cover for beat.
 MAINTENANCE_REVISION = "0024"
-NO_TABLE: Found = (
-    Answer(Verdict.unknown, "", ""),
+NO_TABLE: Observation = (
+    Diagnosis(Severity.unknown, "", ""),
     "The presence table is missing, or the role cannot read it.",
 )
 
 
 @check(
     "`worker_consumer`",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Undecodable messages and unknown tasks are logged and dropped.",
         do="Do not set worker_consumer, or derive the class from harness.worker.consumer.Consumer.",
     ),
 )
-def consumer_class(facts: Facts) -> Iterator[Found]:
+def consumer_class(facts: Facts) -> Iterator[Observation]:
     name = facts.conf.get("worker_consumer")
     used = symbol_by_name(name) if name else CeleryConsumer
     if not (isinstance(used, type) and issubclass(used, Consumer)):
@@ -39,14 +39,14 @@ def consumer_class(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`accept_content`",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="With pickle, anyone who can write to the broker can run code in the workers. YAML converts some "
         "strings to numbers, dates and booleans.",
         do='Set accept_content = ["json"] when no other messages are left in the queues.',
     ),
 )
-def accept_content(facts: Facts) -> Iterator[Found]:
+def accept_content(facts: Facts) -> Iterator[Observation]:
     for kind in ("pickle", "yaml"):
         if any(kind in str(name) or (kind, str(name)) == ("pickle", _PICKLE) for name in facts.conf.accept_content):
             yield f"Workers accept {kind}."
@@ -54,27 +54,27 @@ def accept_content(facts: Facts) -> Iterator[Found]:
 
 @check(
     '`worker_pool`, `effects="external"` of a job',
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Jobs are not supported on gevent, eventlet or custom pools. The database driver blocks green threads, "
         "which stops the worker's heartbeats.",
         do="Route jobs to a queue that this worker does not consume (-Q), or use prefork: "
         "celery -A yourapp worker -P prefork",
     ),
-    EXTERNAL := Answer(
-        Verdict.broken,
+    EXTERNAL := Diagnosis(
+        Severity.broken,
         means="Only prefork enforces hard time limits. In another pool a handler could outlive its claim, so a "
         "replay would repeat the call.",
         do="Run these jobs on a worker with the prefork pool: celery -A yourapp worker -P prefork",
     ),
-    NO_LIMITS := Answer(
-        Verdict.warning,
+    NO_LIMITS := Diagnosis(
+        Severity.warning,
         means="The solo and threads pools enforce no hard time limits. A crashing job ends the whole worker, which "
         "counts as a delivery for all its jobs.",
         do="Use the prefork pool.",
     ),
 )
-def pool(facts: Facts) -> Iterator[Found]:
+def pool(facts: Facts) -> Iterator[Observation]:
     if facts.pool == "prefork" or not (jobs := _consumed_jobs(facts)):
         return
     if facts.pool in ("solo", "thread"):
@@ -103,42 +103,44 @@ def _consumed_jobs(facts: Facts) -> list[JobTask]:
 
 @check(
     "`worker_cancel_long_running_tasks_on_connection_loss`",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="When the connection to the broker breaks, running jobs are killed and restarted. Each time counts as "
         "a delivery. After harness_max_deliveries the job is dead (crashed).",
         do="Set it to False. Then the job commits, and its next delivery is a duplicate.",
     ),
 )
-def cancel_on_connection_loss(facts: Facts) -> Iterator[Found]:
+def cancel_on_connection_loss(facts: Facts) -> Iterator[Observation]:
     if facts.conf.worker_cancel_long_running_tasks_on_connection_loss:
         yield "worker_cancel_long_running_tasks_on_connection_loss is on."
 
 
 @check(
     "beat, `harness_prune_every`, `harness_replay_every`",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="Without beat or a watch process, nothing is pruned and `can_replay` is never called. Retries continue.",
         do='Set harness_watch = "worker" and migrate the tables, or run beat: celery -A yourapp beat',
     ),
-    BEAT_STOPPED := Answer(
-        Verdict.warning,
+    BEAT_STOPPED := Diagnosis(
+        Severity.warning,
         means="Scheduled tasks are not sent. Watch processes still run the harness's maintenance.",
         do="Restart beat. If you removed it on purpose, pass --accept beat-seen until its heartbeat expires in 7 days.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="database",
 )
-def beat_seen(facts: Facts) -> Iterator[Found]:
+def beat_seen(facts: Facts) -> Iterator[Observation]:
     every = [s for s in (facts.settings.prune_every, facts.settings.replay_every) if s is not None]
     if not every:
         return
     if facts.server.heartbeats is None:
         yield NO_TABLE
         return
-    ages = [sign.age for sign in facts.server.heartbeats if sign.role == BEAT]
-    is_watched = any(sign.role == WATCH and sign.age <= FRESH for sign in facts.server.heartbeats)
+    ages = [heartbeat.age for heartbeat in facts.server.heartbeats if heartbeat.role == BEAT]
+    is_watched = any(
+        heartbeat.role == WATCH and heartbeat.age <= MAX_HEARTBEAT_AGE for heartbeat in facts.server.heartbeats
+    )
     has_table = (facts.server.revision or "") >= MAINTENANCE_REVISION
     is_optional = has_table and (is_watched or facts.settings.watch == "worker")
     if not ages and is_optional:
@@ -152,21 +154,21 @@ def beat_seen(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`harness_relay`, relay heartbeats",
-    Answer(
-        Verdict.broken,
+    Diagnosis(
+        Severity.broken,
         means="Retries, replays and enqueued jobs stay in the inbox.",
         do='Run `celery -A yourapp harness relay`, or set harness_relay = "worker".',
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="database",
 )
-def relay_seen(facts: Facts) -> Iterator[Found]:
+def relay_seen(facts: Facts) -> Iterator[Observation]:
     server = facts.server
     if server.heartbeats is None:
         yield NO_TABLE
         return
-    ages = [sign.age for sign in server.heartbeats if sign.role == RELAY]
-    if ages and min(ages) <= FRESH:
+    ages = [heartbeat.age for heartbeat in server.heartbeats if heartbeat.role == RELAY]
+    if ages and min(ages) <= MAX_HEARTBEAT_AGE:
         return
     seen = f"No relay was seen for {min(ages):.0f} s" if ages else "No relay was ever seen"
     due = "1 job is due" if server.overdue == 1 else f"{server.overdue} jobs are due"
@@ -181,28 +183,30 @@ def relay_seen(facts: Facts) -> Iterator[Found]:
 
 @check(
     "`harness.source(…)`, `harness_receive`, receiver heartbeats",
-    Answer(
-        Verdict.warning,
+    Diagnosis(
+        Severity.warning,
         means="The source's messages are not ingested, so their jobs do not run.",
         do='Run `celery -A yourapp harness receive`, or a worker with harness_receive = "worker". If one is '
         "running, check its log.",
     ),
-    start=Start.no,
+    start=AtStartup.skipped,
     part="database",
 )
-def receiver_seen(facts: Facts) -> Iterator[Found]:
-    sources, signs = facts.harness.sources, facts.server.heartbeats
+def receiver_seen(facts: Facts) -> Iterator[Observation]:
+    sources, heartbeats = facts.harness.sources, facts.server.heartbeats
     if not sources:
         return
-    if signs is None:
+    if heartbeats is None:
         yield NO_TABLE
         return
-    receivers = [(*receiver_of(sign.name), sign.age) for sign in signs if sign.role == RECEIVER]
+    receivers = [
+        (*receiver_of(heartbeat.name), heartbeat.age) for heartbeat in heartbeats if heartbeat.role == RECEIVER
+    ]
     alive = []
     for name in sources:
         seen = [(age, host) for source, host, age in receivers if source == name]
         age, host = min(seen, default=(0.0, ""))
-        if seen and age <= FRESH:
+        if seen and age <= MAX_HEARTBEAT_AGE:
             alive.append(f"{name} on {host}")
             continue
         when = f"was seen for {age:.0f} s (the last on {host})" if seen else "was ever seen"

@@ -27,14 +27,14 @@ BROKER_OVERRIDES = {"broker_read_url": "CELERY_BROKER_READ_URL", "broker_write_u
 NAMES = (DATABASE, BROKER, *BROKER_OVERRIDES.values(), RESULTS)
 
 
-def harness_of(app: str | Celery | Harness) -> Harness:
+def get_harness(app: str | Celery | Harness) -> Harness:
     """Return the harness for a Celery app, or for an app name as passed to `celery -A`."""
     if isinstance(app, Harness):
         return app
     return Harness.of(find_app(app) if isinstance(app, str) else app)
 
 
-def names_a_database(harness: Harness) -> bool:
+def has_database(harness: Harness) -> bool:
     """Return whether the environment or the app's configuration specifies a database."""
     return bool(
         os.environ.get(DATABASE)
@@ -64,7 +64,7 @@ class Configured:
 def configured(app_name: str) -> Configured:
     """Load the app named as for `celery -A` and return its server URLs."""
     sys.path.insert(0, os.getcwd())  # as the celery command does
-    harness = harness_of(app_name)
+    harness = get_harness(app_name)
     conf = harness.app.conf
     try:
         database: str | None = os.environ.get(DATABASE) or harness.database_url
@@ -77,11 +77,11 @@ def configured(app_name: str) -> Configured:
     broker_overrides = {variable: url for variable, url in broker_overrides.items() if url}
     broker = conf.broker_url or next(iter(broker_overrides.values()), None)
     return Configured(
-        database, broker and one_url(broker), conf.result_backend, tuple(broker_overrides), uses_app_connection
+        database, broker and join_urls(broker), conf.result_backend, tuple(broker_overrides), uses_app_connection
     )
 
 
-def one_url(url: str | Iterable[str]) -> str:
+def join_urls(url: str | Iterable[str]) -> str:
     """Join a list of failover broker URLs into the form that CELERY_BROKER_URL takes."""
     return url if isinstance(url, str) else ";".join(url)
 

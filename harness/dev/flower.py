@@ -30,7 +30,7 @@ class Flower:
     url: str
     remark: str
 
-    def answers(self) -> bool:
+    def is_ready(self) -> bool:
         """Return whether Flower is serving. The login distinguishes it from another instance on the same port."""
         request = urllib.request.Request(f"http://{_ADDRESS}:{self.port}/{self.path}workers?json=1")
         if login := self.env.get("FLOWER_BASIC_AUTH"):

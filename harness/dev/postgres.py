@@ -20,7 +20,7 @@ from typing import ClassVar
 
 import psycopg2
 
-from harness.dev.process import ProcessTree, ServiceError, end_of
+from harness.dev.process import ProcessTree, ServiceError, format_log_tail
 from harness.dev.server import Service
 
 # The data folder as opened by launcher.py, for a server user that cannot traverse its parents. A relative path would
@@ -122,24 +122,24 @@ class Postgres(Service):
             command += [] if self.fsync else ["--no-sync"]
             process = ProcessTree(command, folder=draft, log=self.log, user=user, stdin=password.fileno())
             if process.wait() != 0:
-                raise ServiceError(f"initdb exited with status {process.returncode}{end_of(self.log)}")
+                raise ServiceError(f"initdb exited with status {process.returncode}{format_log_tail(self.log)}")
         draft.rename(self.data)
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             psycopg2.connect(self.url, connect_timeout=2).close()
         except psycopg2.OperationalError:
             return False
         return True
 
-    def _settle(self) -> None:
+    def _clean_up_previous_run(self) -> None:
         """Stop processes left by a killed run and neutralize its PID file.
 
         This process holds the folder's lock, so any server still using the folder is an orphan.
         """
         main = self._recorded_pid()
-        patience = 20.0 if main in set(self._leftovers()) else 1.0  # orphaned backends exit immediately
-        for number, seconds in ((0, patience), (signal.SIGQUIT, 2.0), (signal.SIGKILL, 5.0)):
+        grace = 20.0 if main in set(self._leftovers()) else 1.0  # orphaned backends exit immediately
+        for number, seconds in ((0, grace), (signal.SIGQUIT, 2.0), (signal.SIGKILL, 5.0)):
             deadline = time.monotonic() + seconds
             for pid in self._leftovers():
                 _signal(pid, number)

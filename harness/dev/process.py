@@ -91,14 +91,14 @@ class ProcessTree(subprocess.Popen[bytes]):
             if self.poll() is not None and not may_end():
                 status = self.returncode
                 raise ServiceError(
-                    f"the process exited with status {status} while waiting until {what}{end_of(self.log)}"
+                    f"the process exited with status {status} while waiting until {what}{format_log_tail(self.log)}"
                 )
             if time.monotonic() > deadline:
-                raise ServiceError(f"timed out after {seconds:g} s waiting until {what}{end_of(self.log)}")
+                raise ServiceError(f"timed out after {seconds:g} s waiting until {what}{format_log_tail(self.log)}")
             time.sleep(0.03)
         return value
 
-    def ask_to_end(
+    def signal_and_wait(
         self, timeout: float, by: signal.Signals = signal.SIGTERM, hurry: Callable[[], object] = bool
     ) -> bool:
         """Signal only the main process and return whether it exits within `timeout` seconds, or before `hurry()`."""
@@ -111,7 +111,7 @@ class ProcessTree(subprocess.Popen[bytes]):
 
     def end(self, patience: float = 15.0) -> None:
         """Send SIGTERM, wait up to `patience` seconds, then kill whatever remains."""
-        self.ask_to_end(patience)
+        self.signal_and_wait(patience)
         self.kill_all()
 
     def kill_all(self) -> None:
@@ -123,7 +123,7 @@ class ProcessTree(subprocess.Popen[bytes]):
             self._killed = True  # the group ID may now be reused
 
 
-def end_of(log: Path | None, lines: int = 30) -> str:
+def format_log_tail(log: Path | None, lines: int = 30) -> str:
     """Format the last lines of a log for an error message. Return an empty string if there is no log."""
     if log is None or not log.exists():
         return ""

@@ -43,7 +43,7 @@ class Service(ABC):
         """Prepare the data and start the server."""
 
     @abstractmethod
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         """Return whether the server accepts clients."""
 
     # Lifecycle.
@@ -74,7 +74,7 @@ class Service(ABC):
         try:
             self._load_state()
             self._process = self._launch()
-            self._process.wait_until(self._answers, self.start_timeout, f"{self.name} accepts connections")
+            self._process.wait_until(self._is_ready, self.start_timeout, f"{self.name} accepts connections")
         except BaseException:
             self.stop()
             raise
@@ -83,8 +83,8 @@ class Service(ABC):
     def stop(self, timeout: float = 30.0) -> None:
         """Stop the server gracefully, or forcibly after `timeout` seconds, and unlock its folder."""
         if self._process is not None:
-            self._process.ask_to_end(timeout, self.stop_signal)
-            self._process.ask_to_end(5.0, signal.SIGQUIT)
+            self._process.signal_and_wait(timeout, self.stop_signal)
+            self._process.signal_and_wait(5.0, signal.SIGQUIT)
             self._process.kill_all()
             self._process = None
         if self._lock is not None:
@@ -113,14 +113,14 @@ class Service(ABC):
         state = json.loads(path.read_text()) if path.exists() else {}
         self.password = state.get("password") or secrets.token_urlsafe(24)
         self.port = state.get("port") or free_port()
-        self._settle()
+        self._clean_up_previous_run()
         if not port_is_free(self.port):
             self.port = free_port()
         wanted = {"port": self.port, "password": self.password}
         if state != wanted:
             write_secret(path, json.dumps(wanted))
 
-    def _settle(self) -> None:
+    def _clean_up_previous_run(self) -> None:
         """Wait for a server from a just-killed run to release the port."""
         deadline = time.monotonic() + 5
         while not port_is_free(self.port) and time.monotonic() < deadline:

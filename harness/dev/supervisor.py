@@ -81,7 +81,7 @@ class Program(ProcessTree):
     def stop(self, hurry: Callable[[], bool]) -> None:
         """Send SIGTERM, then SIGKILL after 30 seconds or once `hurry()` returns true."""
         self.show()
-        if not self.ask_to_end(30.0, hurry=hurry):
+        if not self.signal_and_wait(30.0, hurry=hurry):
             why = "received a second signal" if hurry() else "still running after 30 s"
             echo("dev", f"killing {self.name}: {why}")
         self.kill_all()
@@ -304,7 +304,7 @@ class _Run:
         # Flower inspects workers once, at startup, so it must start after the worker.
         planned = flower.plan(self._data / "flower", self._env)
         program = self._celery("flower", "flower", *planned.arguments, env=planned.env)
-        late = self._await(program, planned.answers)
+        late = self._await(program, planned.is_ready)
         _print_status("flower", planned.url + planned.remark + late)
 
     def _watch(self) -> int:

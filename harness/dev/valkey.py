@@ -79,7 +79,7 @@ class Valkey(Service):
         write_secret(self.folder / "valkey.conf", config)  # not arguments: the process list would show the password
         return ProcessTree([find_binary(), "valkey.conf"], folder=self.folder, log=self.log)
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         with self.client() as client:
             try:
                 return bool(client.ping())

@@ -21,7 +21,7 @@ from harness.sources.incoming import Incoming
 from harness.sources.pubsub import PubSub
 from harness.sources.queues import OneQueue, messages_in
 from harness.sources.readers import Delivered, Unreadable
-from harness.sources.redis_streams import ABOUT, RedisStream, StreamEntry
+from harness.sources.redis_streams import METADATA_FIELDS, RedisStream, StreamEntry
 from harness.sources.subscription import Backlog, HeldMessage, Origin, Source, Subscription, read_message
 from harness.store.enqueue import Entry
 from harness.store.inbox import consumer_of
@@ -100,14 +100,14 @@ class DeadLetterQueue(Origin):
         """Parse the broker's dead-letter metadata."""
         match self.holder:
             case PubSub():
-                return of_pubsub(held)
+                return parse_pubsub(held)
             case RedisStream():
-                return of_stream(held, self.holder, sources)
-        return of_rabbitmq(held, self.url)
+                return parse_stream(held, self.holder, sources)
+        return parse_rabbitmq(held, self.url)
 
     def backlog(self, harness: Runtime) -> Backlog | None:
         if isinstance(self.holder, str):
-            return Backlog(messages_in(harness, self.holder, self.url), is_trouble=True)
+            return Backlog(messages_in(harness, self.holder, self.url), should_be_empty=True)
         return self.holder.backlog(harness)
 
 
@@ -127,7 +127,7 @@ class Death:
     """
 
     received: BrokerMessage
-    told: str
+    explanation: str
     read: object = None
     queue: str = ""
     is_suspect: bool = False
@@ -156,8 +156,8 @@ class DeadLetterSubscription(Subscription):
     def acknowledge(self, messages: Sequence[HeldMessage]) -> None:
         self.inner.acknowledge(messages)
 
-    def hand_back(self, messages: Sequence[HeldMessage]) -> None:
-        self.inner.hand_back(messages)
+    def requeue(self, messages: Sequence[HeldMessage]) -> None:
+        self.inner.requeue(messages)
 
     def end(self) -> None:
         self.inner.end()
@@ -169,7 +169,9 @@ class DeadLetterSubscription(Subscription):
         """Assign the message to the job or source it was meant for."""
         sources = self.harness.sources.values()
         death = self.origin.death(held, sources)
-        failure = Failure(Kind.broker, "BrokerDeadLetter", death.told, fingerprint=f"{self.source.name}:{death.queue}")
+        failure = Failure(
+            Kind.broker, "BrokerDeadLetter", death.explanation, fingerprint=f"{self.source.name}:{death.queue}"
+        )
         received = death.received
         if isinstance(self.origin.holder, str) and isinstance(received.header("task"), str):  # only queues carry jobs
             received = _in_queue(received, death.queue or self.source.queue.name)
@@ -178,10 +180,12 @@ class DeadLetterSubscription(Subscription):
             )
         owner = next((one for one in sources if one.reads == death.read), self.source)
         received = _in_queue(received, owner.queue.name)
-        meant = None if death.is_suspect else read_message(owner, received, death.queue)
-        meant = meant if isinstance(meant, Entry) else None
-        letter_id = meant.arrival.job_id if meant is not None and not death.has_own_id else ""
-        return replace(held, source=owner, received=received, content=failure, meant=meant, letter_id=letter_id)
+        intended_entry = None if death.is_suspect else read_message(owner, received, death.queue)
+        intended_entry = intended_entry if isinstance(intended_entry, Entry) else None
+        event_id = intended_entry.arrival.job_id if intended_entry is not None and not death.has_own_id else ""
+        return replace(
+            held, source=owner, received=received, content=failure, intended_entry=intended_entry, event_id=event_id
+        )
 
     def _delivery(self, received: BrokerMessage) -> Delivery:
         """Build the job's delivery, so that its fence can decide whether it has already run."""
@@ -203,14 +207,14 @@ def _without(received: BrokerMessage, added: str | tuple[str, ...]) -> BrokerMes
     return replace(received, message=replace(received.message, headers=headers), redelivered=False)
 
 
-def of_rabbitmq(held: HeldMessage, url: str | None) -> Death:
+def parse_rabbitmq(held: HeldMessage, url: str | None) -> Death:
     """Parse a message from a dead-letter exchange. `url` is None for the app's broker."""
-    queue, told = deaths(held.received.message.headers)
+    queue, explanation = summarize_x_death(held.received.message.headers)
     received = _without(held.received, _BY_RABBITMQ)
-    return Death(received, told, ("queue", url, queue), queue, is_suspect=held.received.redelivered)
+    return Death(received, explanation, ("queue", url, queue), queue, is_suspect=held.received.redelivered)
 
 
-def deaths(headers: Mapping[str, Any]) -> tuple[str, str]:
+def summarize_x_death(headers: Mapping[str, Any]) -> tuple[str, str]:
     """Return the queue in which a message first died, or "", and a summary of `x-death`."""
     found = headers.get("x-death")
     records = [one for one in found if isinstance(one, Mapping)] if isinstance(found, list) else []
@@ -221,35 +225,37 @@ def deaths(headers: Mapping[str, Any]) -> tuple[str, str]:
     return str(first or ""), f"dead-lettered by the broker ({'; '.join(each) or 'no reason given'})"
 
 
-def of_pubsub(held: HeldMessage) -> Death:
+def parse_pubsub(held: HeldMessage) -> Death:
     """Parse a message from a dead-letter topic, where it has a new ID."""
     headers = held.received.message.headers
     name = str(headers.get(f"{_BY_PUBSUB}Subscription") or "")
     if name and "/" not in name:
         name = f"projects/{headers.get(f'{_BY_PUBSUB}SubscriptionProject')}/subscriptions/{name}"
     count, time = (headers.get(f"{_BY_PUBSUB}{what}") for what in ("DeliveryCount", "TopicPublishTime"))
-    said = f"{name}: delivered {count} times, published {time}" if name else "no reason given"
+    details = f"{name}: delivered {count} times, published {time}" if name else "no reason given"
     if error := headers.get(f"{_BY_PUBSUB}DeliveryErrorMessage"):
-        said += f", {error}"
+        details += f", {error}"
     received = _without(held.received, _BY_PUBSUB)
-    return Death(received, f"dead-lettered by Pub/Sub ({said})", ("pubsub", name), name, has_own_id=False)
+    return Death(received, f"dead-lettered by Pub/Sub ({details})", ("pubsub", name), name, has_own_id=False)
 
 
-def of_stream(held: HeldMessage, holder: RedisStream, sources: Iterable[Source]) -> Death:
+def parse_stream(held: HeldMessage, holder: RedisStream, sources: Iterable[Source]) -> Death:
     """Rebuild the original entry from its copy in a dead-letter stream."""
     entry: StreamEntry = held.handle
     if entry.fields is None:
         return Death(held.received, held.content.message if isinstance(held.content, Failure) else "", is_suspect=True)
     fields = [(name.decode("utf-8", "replace"), name, value) for name, value in entry.fields]
-    about = {text: value.decode("utf-8", "replace") for text, _, value in fields if text in ABOUT}
-    own = tuple((name, value) for text, name, value in fields if text not in ABOUT)
+    about = {text: value.decode("utf-8", "replace") for text, _, value in fields if text in METADATA_FIELDS}
+    own = tuple((name, value) for text, name, value in fields if text not in METADATA_FIELDS)
     stream = about.get("harness_stream", "")
     read = "stream", holder.url, stream, about.get("harness_group", "")
     owner = next((one.origin for one in sources if one.reads == read), None)
     origin = owner if isinstance(owner, RedisStream) else replace(holder, stream=stream or holder.stream)
     message = origin.message(StreamEntry(about.get("harness_id") or entry.id, own or None), "")
-    said = "; ".join(f"{name.removeprefix('harness_')}: {value}" for name, value in about.items())
-    told = f"dead-lettered by a consumer ({said or 'no reason given'})"
+    details = "; ".join(f"{name.removeprefix('harness_')}: {value}" for name, value in about.items())
+    explanation = f"dead-lettered by a consumer ({details or 'no reason given'})"
     # An event that was added twice has two entry IDs, so it is read for its own ID unless it keeps crashing receivers.
     crashes = entry.deliveries >= holder.max_deliveries
-    return Death(replace(held.received, message=message), told, read, stream, is_suspect=crashes, has_own_id=False)
+    return Death(
+        replace(held.received, message=message), explanation, read, stream, is_suspect=crashes, has_own_id=False
+    )

@@ -156,19 +156,19 @@ def receive_steps(
     for entry in entries:
         firsts.setdefault(entry.key, entry)
     found = yield from _insert(harness, firsts)
-    answers: list[Received] = []
+    results: list[Received] = []
     for entry in entries:
         # A job that appeared and vanished on every attempt is running. Its fence deduplicates.
         state, known = found.get(entry.key, (ReceiveState.waiting, None))
         if not _is_alike(harness, entry, known):
-            answers.append((yield from _write_conflict(harness, entry, known or b"")))
+            results.append((yield from _write_conflict(harness, entry, known or b"")))
             continue
         if state is ReceiveState.received and entry is not firsts[entry.key]:
             state = ReceiveState.waiting  # a duplicate within this batch
-        answers.append(Received(entry.key.job_id, state))
+        results.append(Received(entry.key.job_id, state))
     if harness.settings.keep_received is not None:
-        yield from _keep(harness, entries, messages, answers)
-    return answers
+        yield from _keep(harness, entries, messages, results)
+    return results
 
 
 def _prefer_former(harness: Runtime, entries: Sequence[Entry]) -> Generator[Statement, Sequence[Row[Any]], list[Entry]]:
@@ -206,17 +206,17 @@ def _is_alike(harness: Runtime, entry: Entry, known: bytes | None) -> bool:
 
 
 def _keep(
-    harness: Runtime, entries: Sequence[Entry], messages: Sequence[Message], answers: Sequence[Received]
+    harness: Runtime, entries: Sequence[Entry], messages: Sequence[Message], results: Sequence[Received]
 ) -> Generator[Statement, Sequence[Row[Any]], None]:
     """Record the new messages, if the schema has the table."""
     sql, settings = harness.store.received, harness.settings
     rows: list[ReceivedRow] = []
-    for number, (entry, answer) in enumerate(zip(entries, answers, strict=True)):
-        if answer.is_new or answer.dead_letter_id is not None:
+    for number, (entry, result) in enumerate(zip(entries, results, strict=True)):
+        if result.is_new or result.dead_letter_id is not None:
             arrival = entry.arrival
             message = (messages[number] if messages else arrival.message) if settings.keep_received_messages else None
             source = str(arrival.message.headers.get(SOURCE) or "")
-            rows.append((source, Key(answer.job_id, arrival.consumer), arrival.task, arrival.digest, message))
+            rows.append((source, Key(result.job_id, arrival.consumer), arrival.task, arrival.digest, message))
     if rows and (yield sql.asks_for_table())[0].found:
         yield sql.insert(settings.service, rows)
 

@@ -39,11 +39,11 @@ log = logging.getLogger("harness")
 #: Errors from writing one message. `_affects_all_messages` identifies those that the message did not cause.
 WRITE_ERRORS = (DBAPIError, ValueError, MemoryError, OverflowError)
 #: A message that breaks a working database connection this often becomes a dead letter.
-MOST_FAILURES = 5
+MAX_FAILURES = 5
 #: The largest body that a dead letter stores whole. It doubles in a statement, which PostgreSQL limits to 1 GiB.
-WHOLE = 256 * 1024 * 1024
+MAX_STORED_BYTES = 256 * 1024 * 1024
 #: The number of bytes kept when a body is truncated.
-BEGINNING = 1_000_000
+TRUNCATED_BYTES = 1_000_000
 
 
 class CannotStore(HarnessError):
@@ -78,12 +78,12 @@ class Intake:
                 self._failures = 0
             except CannotStore as error:
                 self._failures += 1
-                if is_logged(self._failures):
+                if should_log(self._failures):
                     log.warning("receive: %s, holding %d messages: %s", error.state, len(self.held), str(error)[:300])
-                self._next_try = time.monotonic() + pause_after(self._failures)
+                self._next_try = time.monotonic() + compute_backoff(self._failures)
             self._acknowledge()
         if self.held and not self.subscription.holds:
-            self.give_up()
+            self.requeue_all()
         return not self._failures
 
     def _acknowledge(self) -> None:
@@ -96,11 +96,11 @@ class Intake:
         for held, _ in stored:
             failpoint("take_acknowledged", held.job_id)
 
-    def give_up(self) -> None:
+    def requeue_all(self) -> None:
         """Return all held messages to the broker."""
         held, self.held = self.held, []
         if held:
-            self.subscription.hand_back(held)
+            self.subscription.requeue(held)
 
     def finish(self, seconds: float) -> None:
         """Keep trying to store the held messages for up to `seconds`."""
@@ -119,11 +119,11 @@ class Intake:
                 return True
             except Exception as error:
                 failures += 1
-                if is_logged(failures):
+                if should_log(failures):
                     state = "unavailable" if isinstance(error, DatabaseUnavailable) else "not ready"
                     why = describe(error) if isinstance(error, DBAPIError) else str(error).splitlines()[0][:300]
                     log.warning("receive: the database is %s, ingestion is paused: %s", state, why)
-                stop.wait(pause_after(failures))
+                stop.wait(compute_backoff(failures))
         return False
 
     def _ping(self) -> None:
@@ -158,12 +158,12 @@ class Intake:
         """Retry a message whose attachments could not be stored. Return False if it must keep waiting."""
         if not isinstance(held.content, NotReadYet):
             return True
-        held.content = held.content.again()
+        held.content = held.content.retry()
         if not isinstance(held.content, NotReadYet):
             self._unread = 0
             return True
         self._unread += 1
-        if is_logged(self._unread):
+        if should_log(self._unread):
             log.warning("receive: source %s: messages are held: %s", held.source.name, held.content.why)
         held.not_before = time.monotonic() + STORE_PAUSE
         return False
@@ -185,14 +185,14 @@ class Intake:
             self._write_dead_letter(held, Failure(Kind.undecodable, "Unstorable", text, fingerprint=fingerprint))
         except TablesUnusable as error:
             cause = error.__cause__
-            raise _refusal(cause if isinstance(cause, DBAPIError) else error) from error
+            raise _build_store_error(cause if isinstance(cause, DBAPIError) else error) from error
         except WRITE_ERRORS as error:
             if is_lock_timeout(error):
                 # An open transaction has inserted the same job. Continue with the other messages.
                 held.not_before = time.monotonic() + self.limits.busy_delay
                 return
-            if _is_refused(error):
-                raise _refusal(error) from error
+            if _affects_all_messages(error):
+                raise _build_store_error(error) from error
             self._write_dead_letter(held, _unwritable(error))
 
     def _write_jobs(self, batch: Sequence[HeldMessage]) -> None:
@@ -200,33 +200,33 @@ class Intake:
         with self.harness.database.begin("receive", batch[0].job_id) as session:
             self.harness.store.fence.bound_waits(session, self.limits.fence_wait_ms)
             messages = [held.received.message for held in batch]
-            answers = run_steps(self.harness, session, receive_steps(self.harness, entries, messages))
-        for held, entry, answer in zip(batch, entries, answers, strict=True):
-            held.event = _event_of_received(held.source, entry.arrival, answer)
+            results = run_steps(self.harness, session, receive_steps(self.harness, entries, messages))
+        for held, entry, result in zip(batch, entries, results, strict=True):
+            held.event = _build_event(held.source, entry.arrival, result)
 
     def _is_known(self, held: HeldMessage) -> bool:
         """Return whether a message from a dead-letter queue was already ingested."""
-        if held.meant is None:
+        if held.intended_entry is None:
             return False
-        with self.harness.database.begin("receive_known", held.meant.arrival.job_id) as session:
-            state = known_state(self.harness, session, held.meant)
-            if state is None and self._has_dead_letter(session, held, held.meant):
+        with self.harness.database.begin("receive_known", held.intended_entry.arrival.job_id) as session:
+            state = known_state(self.harness, session, held.intended_entry)
+            if state is None and self._has_dead_letter(session, held, held.intended_entry):
                 state = ReceiveState.dead
         if state is None:
             return False
-        answer = Received(held.meant.arrival.job_id, state)
-        held.event = _event_of_received(held.source, held.meant.arrival, answer)
+        result = Received(held.intended_entry.arrival.job_id, state)
+        held.event = _build_event(held.source, held.intended_entry.arrival, result)
         return True
 
     def _has_dead_letter(self, session: Session, held: HeldMessage, entry: Entry) -> bool:
         """Return whether the source has a dead letter for this event, under its event ID or the broker's ID."""
-        store, by_broker_id = self.harness.store, replace(held, letter_id="").source_arrival()
+        store, by_broker_id = self.harness.store, replace(held, event_id="").source_arrival()
         fence = store.fence.look(session, Key(by_broker_id.job_id, by_broker_id.consumer))
         if fence is not None and fence.digest == by_broker_id.digest:
             return True
-        letter = store.dead_letters.open_of(session, Key(held.letter_id, by_broker_id.consumer))
+        dead_letter = store.dead_letters.open_of(session, Key(held.event_id, by_broker_id.consumer))
         # Compare arguments, not bytes: each copy may carry its own failure time or error.
-        first = letter and read_message(held.source, BrokerMessage(letter.message, redelivered=False))
+        first = dead_letter and read_message(held.source, BrokerMessage(dead_letter.message, redelivered=False))
         return isinstance(first, Entry) and first.arrival.digest == entry.arrival.digest
 
     def _replay(self, held: HeldMessage) -> None:
@@ -238,32 +238,32 @@ class Intake:
             return
         assert isinstance(held.content, Entry)
         entry = held.content
-        answers: list[Received] = []
+        results: list[Received] = []
 
         def call(args: Any, kwargs: Any, session: Any, job: Any) -> None:
-            answers[:] = run_steps(self.harness, session, receive_steps(self.harness, [entry], [held.received.message]))
+            results[:] = run_steps(self.harness, session, receive_steps(self.harness, [entry], [held.received.message]))
 
         database, store = self.harness.database, self.harness.store
         outcome = Executor(Context(database, store, delivery, self.limits, held.source.spec), Call((), {}, call)).run()
-        if isinstance(outcome, Completed) and answers:
-            held.event = _event_of_received(held.source, entry.arrival, answers[0])
+        if isinstance(outcome, Completed) and results:
+            held.event = _build_event(held.source, entry.arrival, results[0])
         else:
             held.event = event_of(delivery.arrival, outcome)
 
     def _write_dead_letter(self, held: HeldMessage, failure: Failure, delivery: Delivery | None = None) -> None:
         """Write the dead letter, shortening the message step by step if PostgreSQL rejects it."""
         delivery = delivery or Delivery(held.source_arrival(), worker=self.worker)
-        shortened: tuple[Callable[[BrokerMessage], BrokerMessage], ...] = (_cut,)
-        if len(held.received.message.body) <= WHOLE:
-            shortened = (lambda received: received, BrokerMessage.with_plain_headers, _cut)
+        shortened: tuple[Callable[[BrokerMessage], BrokerMessage], ...] = (_truncate,)
+        if len(held.received.message.body) <= MAX_STORED_BYTES:
+            shortened = (lambda received: received, BrokerMessage.with_plain_headers, _truncate)
         for shorten in shortened:
             try:
                 arrival = replace(delivery.arrival, message=shorten(held.received).message)
                 self._record(held, replace(delivery, arrival=arrival), failure)
                 return
             except WRITE_ERRORS as error:
-                if _is_refused(error):
-                    raise _refusal(error) from error
+                if _affects_all_messages(error):
+                    raise _build_store_error(error) from error
                 log.warning("receive: cannot store the complete message in a dead letter (%s)", type(error).__name__)
             except Unrecorded as error:
                 self._count_failure(held, error)
@@ -281,7 +281,7 @@ class Intake:
         if not _may_be_caused_by_message(error):
             raise CannotStore(str(error)) from error
         held.failures += 1
-        if held.failures < MOST_FAILURES:
+        if held.failures < MAX_FAILURES:
             raise CannotStore(str(error)) from error
         self._require_database()
 
@@ -304,12 +304,12 @@ def _may_be_caused_by_message(error: BaseException | None) -> bool:
     return not sqlstate(error) or sqlstate(error).startswith(("08", "53200", "57P01"))
 
 
-def is_logged(failures: int) -> bool:
+def should_log(failures: int) -> bool:
     """Return whether to log after this many consecutive failures."""
     return failures in (1, 10) or failures % 100 == 0
 
 
-def pause_after(failures: int) -> float:
+def compute_backoff(failures: int) -> float:
     """Return a jittered exponential backoff of at most 5 seconds."""
     return random.uniform(0, min(0.2 * 2 ** min(max(failures - 1, 0), 10), 5.0))
 
@@ -325,7 +325,7 @@ def describe(error: DBAPIError) -> str:
     return why
 
 
-def _is_refused(error: Exception) -> bool:
+def _affects_all_messages(error: Exception) -> bool:
     """Return whether PostgreSQL would reject any message.
 
     Only data (22), constraint (23) and size (54) errors are caused by the message.
@@ -333,7 +333,7 @@ def _is_refused(error: Exception) -> bool:
     return isinstance(error, DBAPIError) and not sqlstate(error).startswith(("22", "23", "54"))
 
 
-def _refusal(error: Exception) -> CannotStore:
+def _build_store_error(error: Exception) -> CannotStore:
     return CannotStore(describe(error) if isinstance(error, DBAPIError) else str(error), "the database rejects writes")
 
 
@@ -345,29 +345,29 @@ def _unwritable(error: Exception) -> Failure:
     return Failure(Kind.undecodable, kind, text, fingerprint=kind)
 
 
-def _cut(received: BrokerMessage) -> BrokerMessage:
+def _truncate(received: BrokerMessage) -> BrokerMessage:
     """Truncate the body, recording its full length and digest in a header."""
     plain, body = received.with_plain_headers(), received.message.body
     headers = {
         **plain.message.headers,
         "harness_cut": {"bytes": len(body), "sha256": hashlib.sha256(body).hexdigest()},
     }
-    return replace(plain, message=replace(plain.message, headers=headers, body=body[:BEGINNING]))
+    return replace(plain, message=replace(plain.message, headers=headers, body=body[:TRUNCATED_BYTES]))
 
 
-def _event_of_received(source: Source, arrival: Arrival, answer: Received) -> JobEvent:
-    if answer.dead_letter_id is not None:
+def _build_event(source: Source, arrival: Arrival, result: Received) -> JobEvent:
+    if result.dead_letter_id is not None:
         failure = conflict_failure(arrival.job_id, b"", arrival.digest or b"")
-        return event_of(arrival, Dead(Reason.conflict, 0, failure, answer.dead_letter_id, answer.job_id))
+        return event_of(arrival, Dead(Reason.conflict, 0, failure, result.dead_letter_id, result.job_id))
     who: dict[str, Any] = {
         "service": arrival.service,
         "consumer": arrival.consumer,
-        "job_id": answer.job_id,
+        "job_id": result.job_id,
         "task": arrival.task,
         "correlation_id": arrival.correlation_id,
         "source": source.name,
     }
-    if answer.is_new:
+    if result.is_new:
         sent_at = moment(arrival.message.headers.get(SENT_AT))
         return MessageReceived(**who, age=None if sent_at is None else (datetime.now(UTC) - sent_at).total_seconds())
-    return MessageDuplicate(**who, state="dead" if answer.state is ReceiveState.conflict else str(answer.state))
+    return MessageDuplicate(**who, state="dead" if result.state is ReceiveState.conflict else str(result.state))

@@ -19,7 +19,7 @@ from harness.core.errors import ConfigError, HarnessError, UsageError
 from harness.core.message import Message
 from harness.runtime import Runtime
 from harness.sources.subscription import (
-    HEAVY,
+    MAX_HELD_BYTES,
     HeldMessage,
     Origin,
     Source,
@@ -30,7 +30,7 @@ from harness.sources.subscription import (
 )
 
 #: The maximum seconds to hold a message, and to extend its lease.
-HELD_FOR, LEASED_FOR = 60.0, 600
+MAX_HOLD, MAX_LEASE = 60.0, 600
 #: Seconds allowed for flushing acknowledgements on close.
 CLOSE_TIMEOUT = 10.0
 
@@ -102,8 +102,8 @@ class PubSubSubscription(Subscription):
         self.client = pubsub_v1.SubscriberClient()
         limits = pubsub_v1.types.FlowControl(
             max_messages=self.batch,
-            max_bytes=HEAVY // 2,  # the client keeps its own copy
-            max_lease_duration=LEASED_FOR,
+            max_bytes=MAX_HELD_BYTES // 2,  # the client keeps its own copy
+            max_lease_duration=MAX_LEASE,
             max_duration_per_lease_extension=60,
         )
         self._pull = self.client.subscribe(self.origin.subscription, self._waiting.put, flow_control=limits)
@@ -112,8 +112,8 @@ class PubSubSubscription(Subscription):
         if self._pull.done():
             self._pull.result()  # raises the cause
             raise HeldTooLong("the streaming pull has ended")
-        if held and time.monotonic() - min(one.handle[1] for one in held) > HELD_FOR:
-            raise HeldTooLong(f"{len(held)} messages could not be stored for {HELD_FOR:g} s and are returned")
+        if held and time.monotonic() - min(one.handle[1] for one in held) > MAX_HOLD:
+            raise HeldTooLong(f"{len(held)} messages could not be stored for {MAX_HOLD:g} s and are returned")
         found: list[HeldMessage] = []
         if remaining_bytes(held) <= 0 or len(held) >= self.batch:
             time.sleep(wait)
@@ -128,7 +128,7 @@ class PubSubSubscription(Subscription):
         for held in messages:
             held.handle[0].ack()
 
-    def hand_back(self, messages: Sequence[HeldMessage]) -> None:
+    def requeue(self, messages: Sequence[HeldMessage]) -> None:
         for held in messages:
             held.handle[0].nack()
 

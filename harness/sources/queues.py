@@ -40,11 +40,11 @@ NO_STREAMS = (
 )
 
 #: Seconds to wait for another message after receiving one.
-MORE = 0.005
+BATCH_WAIT = 0.005
 #: Seconds between checks for a missing queue.
-MISSING = 15.0
+RECHECK_EVERY = 15.0
 #: The connect timeout for backlog queries, in seconds.
-CONNECTED_WITHIN = 2
+CONNECT_TIMEOUT = 2
 
 
 @dataclass(frozen=True)
@@ -71,8 +71,8 @@ class OtherBroker(Origin):
 
 def messages_in(harness: Runtime, queue: str, url: str | None) -> int:
     """Return a queue's length. `url` is None for the app's broker."""
-    with connect(harness, url, connect_timeout=CONNECTED_WITHIN) as connection:
-        connection.ensure_connection(max_retries=1, interval_start=0, timeout=CONNECTED_WITHIN)
+    with connect(harness, url, connect_timeout=CONNECT_TIMEOUT) as connection:
+        connection.ensure_connection(max_retries=1, interval_start=0, timeout=CONNECT_TIMEOUT)
         return waiting_in(connection.default_channel, queue)
 
 
@@ -110,7 +110,7 @@ class QueueSubscription(Subscription):
     def read(self, held: Sequence[HeldMessage], wait: float) -> Sequence[HeldMessage]:
         self._held, self._taken = held, []
         if time.monotonic() >= self._next_begin:
-            self._next_begin = time.monotonic() + MISSING
+            self._next_begin = time.monotonic() + RECHECK_EVERY
             for consumer in self.consumers:
                 consumer.begin(self.connection)
         self._drain(wait)
@@ -150,7 +150,7 @@ class QueueSubscription(Subscription):
                 self.connection.drain_events(timeout=wait)
             except TimeoutError:
                 return
-            wait = MORE if len(self._taken) > count else wait
+            wait = BATCH_WAIT if len(self._taken) > count else wait
 
     def _take(self, source: Source, message: Any) -> None:
         # After its visibility timeout, Redis may redeliver a message that this receiver still holds.
@@ -288,7 +288,7 @@ class QueueConsumer:
         if why != self._logged:
             self._logged = why
             text = "receive: source %s cannot consume from queue %s: %s. %s; retrying every %g s"
-            log.error(text, self.source.name, self.queue.name, why.rstrip("."), do, MISSING)
+            log.error(text, self.source.name, self.queue.name, why.rstrip("."), do, RECHECK_EVERY)
 
 
 def _names_stream(error: PreconditionFailed) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 
 from harness.core.text import masked
 from harness.runtime import Runtime
-from harness.sources.intake import Intake, is_logged, pause_after
+from harness.sources.intake import Intake, compute_backoff, should_log
 from harness.sources.queues import QueueSubscription
 from harness.sources.source import chosen_sources
 from harness.sources.subscription import Source, Subscription, worker_name
@@ -18,7 +18,7 @@ from harness.store.heartbeats import RECEIVER, HeartbeatSender, receiver_name
 log = logging.getLogger("harness")
 
 #: Seconds to wait for a message when idle, and when others are ready to be stored.
-IDLE, MORE = 0.5, 0.005
+IDLE_WAIT, BATCH_WAIT = 0.5, 0.005
 #: Seconds allowed for storing held messages at shutdown.
 GRACE = 5.0
 
@@ -74,10 +74,10 @@ class Receiver:
                 self._serve(stop)
             except Exception as error:
                 failures = 0 if self.subscription.ready else failures + 1
-                if is_logged(failures):
+                if should_log(failures):
                     text = masked(f"{type(error).__name__}: {error}")[:300]
                     log.warning("receive: the broker is unavailable, retrying: %s", text)
-                stop.wait(pause_after(failures))
+                stop.wait(compute_backoff(failures))
             finally:
                 self._close()
 
@@ -85,7 +85,7 @@ class Receiver:
         subscription, intake = self.subscription, self.intake
         known: Sequence[Source] = ()
         while not stop.is_set():
-            intake.held += subscription.read(intake.held, MORE if intake.due() else IDLE)
+            intake.held += subscription.read(intake.held, BATCH_WAIT if intake.due() else IDLE_WAIT)
             if (ready := subscription.ready) and ready != known:
                 names = ", ".join(f"{source.name} ({source.place})" for source in ready)
                 log.info("receive: ready, receiver pid=%d reads from %s", os.getpid(), names)
@@ -98,7 +98,7 @@ class Receiver:
     def _close(self) -> None:
         """Return the held messages for redelivery and disconnect."""
         try:
-            self.intake.give_up()
+            self.intake.requeue_all()
         except Exception as error:
             log.debug("receive: could not return the held messages: %r", error)
         self.subscription.close()

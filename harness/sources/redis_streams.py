@@ -38,13 +38,20 @@ from harness.sources.subscription import (
 log = logging.getLogger("harness")
 
 #: The maximum seconds that a read blocks, and so delays shutdown.
-LONGEST_WAIT = 0.5
+MAX_BLOCK = 0.5
 #: A consumer that is idle this long with nothing pending is removed.
 GONE_AFTER = timedelta(hours=1)
 #: Entries that one step of a sweep claims.
-_CLAIMED_AT_ONCE = 20
+_CLAIM_BATCH = 20
 #: The metadata fields added to an entry in the dead-letter stream.
-ABOUT = ("harness_stream", "harness_group", "harness_id", "harness_consumer", "harness_deliveries", "harness_error")
+METADATA_FIELDS = (
+    "harness_stream",
+    "harness_group",
+    "harness_id",
+    "harness_consumer",
+    "harness_deliveries",
+    "harness_error",
+)
 
 #: Read new entries without blocking. ARGV: group, consumer, maximum entries, maximum bytes.
 _READ_MORE = """
@@ -164,10 +171,10 @@ class RedisStream(Origin):
             raise UsageError(
                 f'RedisStream: start={self.start!r}. Expected "0" (the whole stream) or "$" (new entries).'
             )
-        if not self.min_idle > self.sweep_every > LONGEST_WAIT:
+        if not self.min_idle > self.sweep_every > MAX_BLOCK:
             raise UsageError(
                 f"RedisStream: min_idle={self.min_idle:g} must be longer than sweep_every={self.sweep_every:g}, which "
-                f"must exceed the read timeout ({LONGEST_WAIT:g} s). Otherwise entries in progress would be claimed."
+                f"must exceed the read timeout ({MAX_BLOCK:g} s). Otherwise entries in progress would be claimed."
             )
         if self.max_deliveries < 1:
             raise UsageError(f"RedisStream: max_deliveries={self.max_deliveries}. It must be at least 1.")
@@ -202,7 +209,7 @@ class RedisStream(Origin):
 
     def backlog(self, harness: Runtime) -> Backlog | None:
         with closing(connect(self.url)) as client:
-            return backlog_of(client, self.stream, self.group, self.start)
+            return read_backlog(client, self.stream, self.group, self.start)
 
     def subscribe(self, harness: Runtime, source: Source) -> Subscription:
         return StreamSubscription(harness, source, self)
@@ -228,17 +235,17 @@ class StreamGroup:
             return False
         return True
 
-    def read(self, most: int, room: int, wait: float) -> list[StreamEntry]:
-        """Return up to `most` new entries, stopping at `room` bytes. Wait `wait` seconds for the first."""
+    def read(self, limit: int, max_bytes: int, wait: float) -> list[StreamEntry]:
+        """Return up to `limit` new entries, stopping at `max_bytes` bytes. Wait `wait` seconds for the first."""
         asked = ("GROUP", self.group, self.consumer, "COUNT", 1, "BLOCK", max(1, int(wait * 1000)))
-        answer: Any = self.client.execute_command("XREADGROUP", *asked, "STREAMS", self.stream, ">")
-        if not answer:
+        result: Any = self.client.execute_command("XREADGROUP", *asked, "STREAMS", self.stream, ">")
+        if not result:
             return []
-        [[first]] = answer.values() if isinstance(answer, dict) else [rows for _, rows in answer]
+        [[first]] = result.values() if isinstance(result, dict) else [rows for _, rows in result]
         found = [first]
-        room -= sum(map(len, first[1]))
-        if most > 1 and room > 0:
-            found += self._read_more(keys=[self.stream], args=[self.group, self.consumer, most - 1, room])
+        max_bytes -= sum(map(len, first[1]))
+        if limit > 1 and max_bytes > 0:
+            found += self._read_more(keys=[self.stream], args=[self.group, self.consumer, limit - 1, max_bytes])
         return [StreamEntry(_text(name), _pairs(parts)) for name, parts in found]
 
     def stale(self, min_idle: float, *, owner: str = "", counts: bool = True) -> Iterator[StreamEntry]:
@@ -249,12 +256,12 @@ class StreamGroup:
         """
         begin, idle = "-", int(min_idle * 1000)
         while True:
-            args = [self.group, self.consumer, idle, begin, _CLAIMED_AT_ONCE, owner, int(counts)]
+            args = [self.group, self.consumer, idle, begin, _CLAIM_BATCH, owner, int(counts)]
             rows: Any = self._claim(keys=[self.stream], args=args)
             for name, consumer, idle_ms, deliveries, parts in rows:
                 fields = _pairs(parts) if parts else None
                 yield StreamEntry(_text(name), fields, deliveries, _text(consumer), idle_ms / 1000)
-            if len(rows) < _CLAIMED_AT_ONCE:
+            if len(rows) < _CLAIM_BATCH:
                 return
             begin = f"({_text(rows[-1][0])}"
 
@@ -266,7 +273,7 @@ class StreamGroup:
         """Reset the entries' idle time, so that no other consumer claims them."""
         self._set_idle(keys=[self.stream], args=[self.group, self.consumer, 0, 0, *ids])
 
-    def hand_back(self, ids: Sequence[str], min_idle: float) -> None:
+    def requeue(self, ids: Sequence[str], min_idle: float) -> None:
         """Make entries claimable by the next sweep, without counting this delivery."""
         self._set_idle(keys=[self.stream], args=[self.group, self.consumer, int(min_idle * 1000), 1, *ids])
 
@@ -315,14 +322,14 @@ class StreamSubscription(Subscription):
         if now >= self._next_sweep:
             self._next_sweep = now + self.origin.sweep_every
             self._begin_sweep()
-        room, most = remaining_bytes(held), self.harness.settings.receive_batch - len(held)
-        if room <= 0 or most <= 0:
+        max_bytes, limit = remaining_bytes(held), self.harness.settings.receive_batch - len(held)
+        if max_bytes <= 0 or limit <= 0:
             time.sleep(wait)
             return []
         known = {one.handle.id for one in held}
-        entries = [entry for entry in self._swept(min(most, _CLAIMED_AT_ONCE)) if entry.id not in known]
+        entries = [entry for entry in self._swept(min(limit, _CLAIM_BATCH)) if entry.id not in known]
         if not entries and self._stale is None:
-            entries = self.group.read(most, room, min(wait, LONGEST_WAIT))
+            entries = self.group.read(limit, max_bytes, min(wait, MAX_BLOCK))
         return [self._hold(entry) for entry in entries]
 
     def acknowledge(self, messages: Sequence[HeldMessage]) -> None:
@@ -334,9 +341,9 @@ class StreamSubscription(Subscription):
                 self._reclaimed.discard(held.handle.id)
                 self._counts["reprocessed_fail" if isinstance(held.event, JobDead) else "reprocessed_ok"] += 1
 
-    def hand_back(self, messages: Sequence[HeldMessage]) -> None:
+    def requeue(self, messages: Sequence[HeldMessage]) -> None:
         if self.client is not None:
-            self.group.hand_back([held.handle.id for held in messages], self.origin.min_idle)
+            self.group.requeue([held.handle.id for held in messages], self.origin.min_idle)
 
     def close(self) -> None:
         client, self.client, self._stale = self.client, None, None
@@ -358,11 +365,11 @@ class StreamSubscription(Subscription):
         except ResponseError as error:
             log.warning("receive: source %s: the server rejected part of the sweep: %s", self.source.name, error)
 
-    def _swept(self, most: int) -> list[StreamEntry]:
+    def _swept(self, limit: int) -> list[StreamEntry]:
         """Return the sweep's next entries. An error ends the sweep, and the next one sees them again."""
         found: list[StreamEntry] = []
         try:
-            while self._stale is not None and len(found) < most:
+            while self._stale is not None and len(found) < limit:
                 entry = next(self._stale, None)
                 if entry is None:
                     self._stale = None
@@ -406,7 +413,7 @@ class StreamSubscription(Subscription):
     def _copy(self, entry: StreamEntry, failure: Failure, stream: str) -> None:
         """Copy an entry to the dead-letter stream, best effort."""
         about = (self.origin.stream, self.origin.group, entry.id, entry.consumer, entry.deliveries, failure.message)
-        parts = [part for pair in (*zip(ABOUT, about, strict=True), *(entry.fields or ())) for part in pair]
+        parts = [part for pair in (*zip(METADATA_FIELDS, about, strict=True), *(entry.fields or ())) for part in pair]
         try:
             self.group.client.execute_command("XADD", stream, "*", *parts)
         except RedisError as error:
@@ -503,7 +510,7 @@ def trim(client: Any, stream: str, kept: timedelta) -> int:
     return removed
 
 
-def backlog_of(client: Any, stream: str, group: str, start: str) -> Backlog | None:
+def read_backlog(client: Any, stream: str, group: str, start: str) -> Backlog | None:
     """Return the number of unacknowledged entries and the oldest one's age, or None if the stream is missing.
 
     `start` applies if the group does not exist yet.
@@ -536,7 +543,7 @@ def connect(url: str) -> Redis:
     url = url.replace("valkey", "redis", 1) if url.startswith("valkey") else url
     client = Redis.from_url(url, protocol=2, decode_responses=False, socket_timeout=10, socket_connect_timeout=5)
     # redis-py would turn each entry into a dict, losing repeated fields.
-    client.set_response_callback("XREADGROUP", lambda answer, **options: answer)
+    client.set_response_callback("XREADGROUP", lambda result, **options: result)
     return client
 
 

@@ -11,12 +11,12 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from harness.runtime import Runtime
-from harness.sources.webhooks import ARRIVES_WITHIN, MOST_REQUESTS, Webhooks
+from harness.sources.webhooks import BODY_TIMEOUT, MAX_REQUESTS, Webhooks
 
 log = logging.getLogger("harness")
 
 #: The limits for a request's headers, in seconds and bytes.
-HEADERS_WITHIN, HEADERS_BYTES = 10.0, 32 * 1024
+HEADER_TIMEOUT, MAX_HEADER_BYTES = 10.0, 32 * 1024
 
 
 class Protocol(H11Protocol):
@@ -43,7 +43,7 @@ class Protocol(H11Protocol):
         if is_answering:
             self._forget()
         elif self._deadline is None:
-            self._deadline = self.loop.call_later(HEADERS_WITHIN, self.transport.close)
+            self._deadline = self.loop.call_later(HEADER_TIMEOUT, self.transport.close)
 
     def _forget(self) -> None:
         if self._deadline is not None:
@@ -73,8 +73,8 @@ def make_server(app: Webhooks) -> uvicorn.Server:
             log_config=None,
             access_log=False,
             server_header=False,
-            limit_concurrency=2 * MOST_REQUESTS,
-            h11_max_incomplete_event_size=HEADERS_BYTES,
-            timeout_graceful_shutdown=int(ARRIVES_WITHIN),
+            limit_concurrency=2 * MAX_REQUESTS,
+            h11_max_incomplete_event_size=MAX_HEADER_BYTES,
+            timeout_graceful_shutdown=int(BODY_TIMEOUT),
         )
     )

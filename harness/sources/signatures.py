@@ -198,14 +198,14 @@ class Hmac:
         if self.timestamp is not None:
             self._check_time(self._part("timestamp", headers, parts))
         given = [part.strip().removeprefix(self.prefix) for part in parts if part.strip().startswith(self.prefix)]
-        fits = False
+        matches = False
         for secret in self.secrets:
             made = hmac.new(_bytes(secret), signed.encode("latin-1", "replace") + body, self.algorithm).digest()
             text = made.hex() if self.encoding == "hex" else base64.b64encode(made).decode()
             for one in given:
                 # No early exit, so that timing reveals nothing.
-                fits |= hmac.compare_digest(one.encode("latin-1", "replace"), text.encode())
-        if not fits:
+                matches |= hmac.compare_digest(one.encode("latin-1", "replace"), text.encode())
+        if not matches:
             raise BadSignature(
                 f"The signature in the header {self.header} does not match. Check that both sides use the same secret "
                 "and that no proxy modifies the body."

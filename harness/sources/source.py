@@ -22,7 +22,7 @@ from harness.runtime import Runtime
 from harness.sources.incoming import Incoming, Received, incoming_entry, receive_steps
 from harness.sources.queues import NO_STREAMS, OtherBroker
 from harness.sources.readers import Fields
-from harness.sources.subscription import Origin, Reader, Source, check_alone
+from harness.sources.subscription import Origin, Reader, Source, check_exclusive
 
 if TYPE_CHECKING:
     from harness.jobs.typed import Async, Sync
@@ -53,7 +53,7 @@ class Receives(Runtime):
         Raises:
             UsageError: `job` is not a job of this app, or the message is invalid.
         """
-        task = _job_of(self, job)
+        task = _resolve_job(self, job)
         if not isinstance(message, Incoming):
             raise UsageError(
                 f"{message!r} is not an Incoming. Write harness.receive(session, job, Incoming(id=…, arguments=…))."
@@ -99,7 +99,7 @@ class Receives(Runtime):
         Raises:
             UsageError: The name or queue is already in use, or `read` does not match the handler's parameters.
         """
-        task = _job_of(self, job)
+        task = _resolve_job(self, job)
         if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
             raise UsageError(
                 f"source {name!r}: the name must be 1 to 100 letters, digits, '.', '_' or '-', such as 'github'."
@@ -119,7 +119,7 @@ class Receives(Runtime):
         _check_reader(name, task, reader)
         # With an origin, the only queue on the app's broker is the replay queue, which is always declared.
         made = Source(name, task, reader, queue, declare or origin is not None, origin)
-        check_alone(made, self.sources.values())
+        check_exclusive(made, self.sources.values())
         self.sources[name] = made
         if origin is not None and origin.resend_window:
             task.__dict__.pop("spec", None)  # cached, and its fence retention depends on the job's sources
@@ -145,7 +145,7 @@ def chosen_sources(harness: Runtime, names: Sequence[str] = ()) -> list[Source]:
                 f"The source {source.name!r} reads the queue {source.queue.name!r}, which the workers read as well: "
                 "they would compete for its messages. Give the source a queue of its own."
             )
-        other = source.origin_of(OtherBroker)
+        other = source.get_origin(OtherBroker)
         queue, on_redis = (source.queue, is_redis(conf)) if other is None else (other.queue, is_redis_url(other.url))
         exchanges = [queue.exchange, *(bound.exchange for bound in queue.bindings or ())]
         if on_redis and any(exchange is not None and exchange.type == "fanout" for exchange in exchanges):
@@ -161,11 +161,11 @@ def chosen_sources(harness: Runtime, names: Sequence[str] = ()) -> list[Source]:
     return sources
 
 
-async def _first(answers: Awaitable[list[Received]]) -> Received:
-    return (await answers)[0]
+async def _first(results: Awaitable[list[Received]]) -> Received:
+    return (await results)[0]
 
 
-def _job_of(harness: Runtime, job: Any) -> JobTask:
+def _resolve_job(harness: Runtime, job: Any) -> JobTask:
     """Resolve `job` to its task. Raises UsageError unless it is a job of this app."""
     task = job._get_current_object() if hasattr(job, "_get_current_object") else job  # a shared task is a proxy
     if not (isinstance(task, JobTask) and task.is_job) or task.app is not harness.app:

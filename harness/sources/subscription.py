@@ -31,7 +31,7 @@ from harness.store.inbox import Arrival
 
 Reader = Callable[[Delivered], Incoming]
 #: A receiver stops fetching when the bodies it holds reach this many bytes.
-HEAVY = 16 * 1024 * 1024
+MAX_HELD_BYTES = 16 * 1024 * 1024
 #: Seconds to leave the attachment store alone after a failure, since each attempt may block.
 STORE_PAUSE = 5.0
 OriginKind = TypeVar("OriginKind", bound="Origin")
@@ -71,7 +71,7 @@ class Source:
         """A description of the origin, for logs."""
         return f"queue {self.queue.name}" if self.origin is None else str(self.origin)
 
-    def origin_of(self, kind: type[OriginKind]) -> OriginKind | None:
+    def get_origin(self, kind: type[OriginKind]) -> OriginKind | None:
         """Return the underlying origin if it is an instance of `kind`, else None."""
         return self.carrier if isinstance(self.carrier, kind) else None
 
@@ -96,12 +96,12 @@ class Source:
 class Backlog(NamedTuple):
     """The number of waiting messages, and the oldest one's age in seconds if the server reports it.
 
-    `is_trouble` marks a queue that should be empty. Its age then counts from when a message was first seen.
+    `should_be_empty` marks a queue that should be empty. Its age then counts from when a message was first seen.
     """
 
     messages: int
     age: float | None = None
-    is_trouble: bool = False
+    should_be_empty: bool = False
 
 
 class Origin(ABC):
@@ -142,7 +142,7 @@ class NotReadYet:
     """A message whose attachments could not be stored. Call `retry` to read it again."""
 
     why: str
-    again: Callable[[], Entry | Failure | NotReadYet]
+    retry: Callable[[], Entry | Failure | NotReadYet]
 
 
 @dataclass(eq=False)
@@ -161,9 +161,9 @@ class HeldMessage:
     """The outcome, once it is committed."""
     delivery: Delivery | None = None
     """Set if a job, rather than the source, owns the dead letter."""
-    meant: Entry | None = None
+    intended_entry: Entry | None = None
     """For a message from a dead-letter queue, the entry it would have become."""
-    letter_id: str = ""
+    event_id: str = ""
     """The dead letter's job ID, if the broker's ID differs between copies."""
 
     @property
@@ -180,7 +180,7 @@ class HeldMessage:
     def source_arrival(self) -> Arrival:
         """Return the message as a job of the source itself, for its dead letter or replay."""
         spec, message = self.source.spec, self.received.message
-        own_id = self.letter_id or message.properties.get("message_id")
+        own_id = self.event_id or message.properties.get("message_id")
         job_id = id_of(self.received) if self.is_replay else job_key(own_id, message.body)
         correlation = message.properties.get("correlation_id")
         return Arrival(
@@ -190,7 +190,7 @@ class HeldMessage:
             job_id=job_id,
             message=message,
             digest=hashlib.sha256(message.body).digest(),
-            tenant=self.meant.arrival.tenant if self.meant else None,
+            tenant=self.intended_entry.arrival.tenant if self.intended_entry else None,
             correlation_id=job_key(correlation, b"") if isinstance(correlation, str) and correlation else job_id,
         )
 
@@ -218,7 +218,7 @@ class Subscription(ABC):
     def acknowledge(self, messages: Sequence[HeldMessage]) -> None:
         """Acknowledge messages whose outcome is committed."""
 
-    def hand_back(self, messages: Sequence[HeldMessage]) -> None:  # noqa: B027
+    def requeue(self, messages: Sequence[HeldMessage]) -> None:  # noqa: B027
         """Request redelivery. By default, closing the connection does that."""
 
     def end(self) -> None:  # noqa: B027
@@ -231,7 +231,7 @@ class Subscription(ABC):
 
 def remaining_bytes(held: Iterable[HeldMessage]) -> int:
     """Return how many more bytes of bodies may be fetched."""
-    return HEAVY - sum(len(one.received.message.body) for one in held)
+    return MAX_HELD_BYTES - sum(len(one.received.message.body) for one in held)
 
 
 @dataclass
@@ -245,7 +245,7 @@ class _Store:
 _store = _Store()
 
 
-def check_alone(made: Source, others: Iterable[Source]) -> None:
+def check_exclusive(made: Source, others: Iterable[Source]) -> None:
     """Raise UsageError if another source reads the same messages."""
     for other in others:
         if other.reads == made.reads:

@@ -19,7 +19,7 @@ from harness.core.message import Message
 from harness.core.redaction import CREDENTIAL_HEADER
 from harness.core.text import bounded
 from harness.runtime import Runtime
-from harness.sources.intake import is_logged
+from harness.sources.intake import should_log
 from harness.sources.readers import FORM, CloudEvents, Delivered, Unreadable, Where, media_type, value_at
 from harness.sources.receiver import Receiver
 from harness.sources.signatures import BadSignature, Hmac
@@ -39,9 +39,9 @@ from harness.store.enqueue import Entry
 log = logging.getLogger("harness")
 
 #: The maximum number of requests, and bytes of bodies, in progress. Further requests get 429.
-MOST_REQUESTS, MOST_BYTES = 1000, 64 * 1024 * 1024
+MAX_REQUESTS, MAX_BYTES = 1000, 64 * 1024 * 1024
 #: The timeouts in seconds for receiving a body and for storing it.
-ARRIVES_WITHIN, STORED_WITHIN = 30.0, 10.0
+BODY_TIMEOUT, STORE_TIMEOUT = 30.0, 10.0
 #: Larger bodies are parsed in a thread, off the event loop.
 LARGE = 100_000
 #: The highest value of a `retry_counter` that is recognised.
@@ -81,8 +81,8 @@ class Http(Origin):
             raise UsageError(f"Http: verify={self.verify!r}. Use Hmac(…), Hmac.github(secret), …, or None.")
         if isinstance(self.content_types, str):
             raise UsageError(f"Http: content_types={self.content_types!r}. Expected a list: [{self.content_types!r}].")
-        if not 0 < self.max_bytes <= MOST_BYTES:
-            raise UsageError(f"Http: max_bytes={self.max_bytes}. It must be from 1 to {MOST_BYTES}.")
+        if not 0 < self.max_bytes <= MAX_BYTES:
+            raise UsageError(f"Http: max_bytes={self.max_bytes}. It must be from 1 to {MAX_BYTES}.")
         if self.content_types is _JSON_ONLY and self.verify is not None and self.verify.form:
             object.__setattr__(self, "content_types", (*_JSON_ONLY, FORM))
 
@@ -149,7 +149,7 @@ class WebhookSubscription(Subscription):
     def acknowledge(self, messages: Sequence[HeldMessage]) -> None:
         self._answer(messages, True)
 
-    def hand_back(self, messages: Sequence[HeldMessage]) -> None:
+    def requeue(self, messages: Sequence[HeldMessage]) -> None:
         self._answer(messages, False)
 
     @staticmethod
@@ -169,7 +169,7 @@ def _resolve(futures: Sequence[asyncio.Future[bool]], stored: bool) -> None:
             future.set_result(stored)
 
 
-class Refused(Exception):
+class HttpError(Exception):
     """An error response. `text` tells the sender what to do."""
 
     def __init__(self, status: int, text: str, **headers: str) -> None:
@@ -186,26 +186,26 @@ class Webhooks:
         self.requests = self.bytes = 0
         self._receiver: threading.Thread | None = None
         self._stop = threading.Event()
-        self._refused = 0
+        self._rejected = 0
         self._by_path: dict[str, Source] = {}
         self._subscription: WebhookSubscription
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] == "lifespan":
-            await self._live(receive, send)
+            await self._run_lifespan(receive, send)
             return
         if scope["type"] != "http":
             return
         try:
             status, (body, headers) = 200, await self._respond(scope, receive)
-        except Refused as refused:
-            status, body, headers = refused.status, f"{refused.text}\n".encode(), refused.headers
+        except HttpError as error:
+            status, body, headers = error.status, f"{error.text}\n".encode(), error.headers
         headers = {"content-type": "text/plain; charset=utf-8", "content-length": str(len(body)), **headers}
         fields = [(name.replace("_", "-").encode(), value.encode("latin-1")) for name, value in headers.items()]
         await send({"type": "http.response.start", "status": status, "headers": fields})
         await send({"type": "http.response.body", "body": body})
 
-    async def _live(self, receive: Any, send: Any) -> None:
+    async def _run_lifespan(self, receive: Any, send: Any) -> None:
         await receive()
         self.start()
         await send({"type": "lifespan.startup.complete"})
@@ -230,10 +230,10 @@ class Webhooks:
         """Store the pending requests and stop."""
         self._stop.set()
         if self._receiver is not None:
-            self._receiver.join(STORED_WITHIN)
+            self._receiver.join(STORE_TIMEOUT)
 
     async def _respond(self, scope: Any, receive: Any) -> tuple[bytes, dict[str, str]]:
-        """Return the body and headers of a successful response, or raise Refused."""
+        """Return the body and headers of a successful response, or raise HttpError."""
         self.start()
         headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in scope["headers"]}
         source = self._source(scope)
@@ -242,38 +242,38 @@ class Webhooks:
         sender = headers.get("webhook-request-origin", "")
         if scope["method"] == "OPTIONS" and isinstance(source.read, CloudEvents) and sender and sender.isprintable():
             return b"", {"allow": "POST", "webhook-allowed-origin": sender, "webhook-allowed-rate": "*"}
-        raise Refused(405, "Method not allowed. Use POST.", allow="POST")
+        raise HttpError(405, "Method not allowed. Use POST.", allow="POST")
 
     async def _ingest(self, source: Source, headers: Mapping[str, str], receive: Any) -> bytes:
         origin = source.origin
         assert isinstance(origin, Http)
         _check_type(origin, headers)
-        if self.requests >= MOST_REQUESTS or self.bytes >= MOST_BYTES:
+        if self.requests >= MAX_REQUESTS or self.bytes >= MAX_BYTES:
             raise _too_many_requests()
         self.requests += 1
         taken = 0
         body = bytearray()
         try:
-            async with asyncio.timeout(ARRIVES_WITHIN):
+            async with asyncio.timeout(BODY_TIMEOUT):
                 if int(headers.get("content-length") or 0) > origin.max_bytes:
                     raise _too_large(origin.max_bytes)
                 more = True
                 while more:
                     event = await receive()
                     if event["type"] == "http.disconnect":
-                        raise Refused(400, "The connection closed before the body was complete.")
+                        raise HttpError(400, "The connection closed before the body was complete.")
                     chunk = event.get("body", b"")
                     taken += len(chunk)
                     self.bytes += len(chunk)
                     if taken > origin.max_bytes:
                         raise _too_large(origin.max_bytes)
-                    if self.bytes > MOST_BYTES + origin.max_bytes:
+                    if self.bytes > MAX_BYTES + origin.max_bytes:
                         raise _too_many_requests()
                     body += chunk
                     more = event.get("more_body", False)
             return await self._store(source, origin, headers, bytes(body))
         except TimeoutError:
-            raise Refused(408, f"The body did not arrive within {ARRIVES_WITHIN:g} s. Retry the request.") from None
+            raise HttpError(408, f"The body did not arrive within {BODY_TIMEOUT:g} s. Retry the request.") from None
         finally:
             self.requests -= 1
             self.bytes -= taken
@@ -283,7 +283,7 @@ class Webhooks:
         root = scope.get("root_path") or ""
         source = self._by_path.get(path.removeprefix(root) if root else path)
         if source is None:
-            raise Refused(404, "No webhook is configured at this path.")
+            raise HttpError(404, "No webhook is configured at this path.")
         return source
 
     async def _store(self, source: Source, origin: Http, headers: Mapping[str, str], body: bytes) -> bytes:
@@ -292,17 +292,17 @@ class Webhooks:
             try:
                 origin.verify.check(headers, body)
             except BadSignature as error:
-                self._refused += 1
-                if is_logged(self._refused):
+                self._rejected += 1
+                if should_log(self._rejected):
                     log.warning(
-                        "receive: source %s: rejected a request (%d so far): %s", source.name, self._refused, error
+                        "receive: source %s: rejected a request (%d so far): %s", source.name, self._rejected, error
                     )
-                raise Refused(401, str(error)) from error
-            if origin.verify.greeting is not None and (answer := origin.verify.greeting(headers, body)) is not None:
-                return answer
+                raise HttpError(401, str(error)) from error
+            if origin.verify.greeting is not None and (result := origin.verify.greeting(headers, body)) is not None:
+                return result
         if "compression" not in headers:
             return await self._commit(source, origin, headers, body)
-        if self.bytes >= MOST_BYTES:
+        if self.bytes >= MAX_BYTES:
             raise _too_many_requests()
         limit = min(origin.max_bytes, self.harness.settings.max_decoded_bytes)
         body = _decompress(body, headers["compression"], limit)
@@ -322,29 +322,29 @@ class Webhooks:
             content = read_message(source, received, origin.path)
         if isinstance(content, NotReadYet):
             log.warning("receive: source %s: a request could not be stored: %s", source.name, content.why)
-            raise _not_now()
+            raise _unavailable()
         # The reader may check a token header, but it must not be stored.
         received = replace(received, message=_without_credentials(source, origin, received.message))
         self._subscription.waiting.put(HeldMessage(source, (loop, stored), received, content))
         try:
-            async with asyncio.timeout(STORED_WITHIN):
+            async with asyncio.timeout(STORE_TIMEOUT):
                 if await stored:
                     return b"stored\n"
         except TimeoutError:
             pass
-        raise _not_now()
+        raise _unavailable()
 
 
-def _too_many_requests() -> Refused:
-    return Refused(429, "Too many requests are waiting to be stored. Retry later.", retry_after="2")
+def _too_many_requests() -> HttpError:
+    return HttpError(429, "Too many requests are waiting to be stored. Retry later.", retry_after="2")
 
 
-def _not_now() -> Refused:
-    return Refused(503, "The request could not be stored. Retry later.", retry_after="10")
+def _unavailable() -> HttpError:
+    return HttpError(503, "The request could not be stored. Retry later.", retry_after="10")
 
 
-def _too_large(limit: int) -> Refused:
-    return Refused(413, f"The body exceeds the limit of {limit} bytes.", connection="close")
+def _too_large(limit: int) -> HttpError:
+    return HttpError(413, f"The body exceeds the limit of {limit} bytes.", connection="close")
 
 
 def _decompress(body: bytes, compression: str, limit: int) -> bytes:
@@ -362,9 +362,9 @@ def _check_type(origin: Http, headers: Mapping[str, str]) -> None:
     is_json = kind.endswith("+json") and "application/json" in origin.content_types
     is_event_without_data = not kind and "ce-specversion" in headers
     if not (kind in origin.content_types or is_json or is_event_without_data):
-        raise Refused(415, f"Content-Type must be {' or '.join(origin.content_types)}.")
+        raise HttpError(415, f"Content-Type must be {' or '.join(origin.content_types)}.")
     if headers.get("content-encoding", "identity").lower() != "identity":
-        raise Refused(415, "Content-Encoding is not supported. Send the body uncompressed.")
+        raise HttpError(415, "Content-Encoding is not supported. Send the body uncompressed.")
 
 
 def _without_credentials(source: Source, origin: Http, message: Message) -> Message:

@@ -12,7 +12,7 @@ from harness.app import Harness
 from harness.core.errors import UsageError
 from harness.db.borrowed import SavepointConnection
 from harness.db.database import Database
-from harness.dev.environment import names_a_database
+from harness.dev.environment import has_database
 from harness.jobs.transactions import is_async
 from harness.store.django_tests import is_testing
 from harness.testing.sent import attribute
@@ -20,7 +20,7 @@ from harness.testing.sent import attribute
 
 def uses_django(harness: Harness) -> bool:
     """Return whether jobs run on a Django connection."""
-    return names_a_database(harness) and harness.settings.database is not None
+    return has_database(harness) and harness.settings.database is not None
 
 
 def django_connection(harness: Harness) -> Any:
@@ -40,7 +40,7 @@ def django_connection(harness: Harness) -> Any:
 
 def create_session(harness: Harness, connection: Connection) -> Session:
     """Return a session on `connection` whose commits are savepoints, from the application's factory if it has one."""
-    sessions = harness.adapters.sessions if names_a_database(harness) else None
+    sessions = harness.adapters.sessions if has_database(harness) else None
     create = sessions and sessions.resolve().create
     factory = getattr(create, "session_factory", create)
     if not isinstance(factory, sessionmaker) or "db" in factory.kw:  # Flask-SQLAlchemy ignores `bind`

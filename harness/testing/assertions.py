@@ -64,16 +64,16 @@ class JobRows:
         tries = f"{self.attempts} {'attempt' if self.attempts == 1 else 'attempts'}"
         last = f", last error {self.error}" if self.error else ""
         if self.enqueued:
-            said = f"enqueued, due in {self.due_in:.1f} s, not attempted yet"
+            text = f"enqueued, due in {self.due_in:.1f} s, not attempted yet"
         elif self.row is not None and self.state == FenceState.CLAIMED:
-            said = f"claimed, for {self.due_in:.1f} s at most"
+            text = f"claimed, for {self.due_in:.1f} s at most"
         elif self.row is not None:
-            said = f"deferred, due in {self.due_in:.1f} s, {tries} used{last}"
+            text = f"deferred, due in {self.due_in:.1f} s, {tries} used{last}"
         elif self.letter is not None and self.letter.resolved_at is None:
-            said = f"dead ({self.letter.reason}) after {tries}{last}; dead letter {self.letter.id}"
+            text = f"dead ({self.letter.reason}) after {tries}{last}; dead letter {self.letter.id}"
         else:
-            said = self.state or "no fence"
-        return f"{self.job_id!r} of {self.consumer}: {said}"
+            text = self.state or "no fence"
+        return f"{self.job_id!r} of {self.consumer}: {text}"
 
 
 def is_enqueued(row: InboxRow) -> bool:
@@ -86,21 +86,21 @@ def job_rows(
 ) -> list[JobRows]:
     """Return a service's jobs. With `mine`, only those that this transaction has touched."""
     tables, store = tables_of(schema), Store.of(schema)
-    fences, inbox, letters = tables.processed_jobs, tables.inbox, tables.dead_letters
+    fences, inbox, dead_letters = tables.processed_jobs, tables.inbox, tables.dead_letters
     # Rows written by this transaction have its start time, and inbox rows also have its transaction ID.
     found: dict[Key, str | None] = {}
     for row in session.execute(
         select(fences.c.job_id, fences.c.consumer, fences.c.state)
-        .where(func.starts_with(fences.c.consumer, f"{service}/"), *_of(fences, job_id))
+        .where(func.starts_with(fences.c.consumer, f"{service}/"), *_filter_by_id(fences, job_id))
         .where(*((fences.c.processed_at == func.now(),) if mine else ()))
         .order_by(literal(1))
     ):
         found[Key(row.job_id, row.consumer)] = row.state
     for table, own in (
         (inbox, inbox.c.xid == func.pg_current_xact_id()),
-        (letters, letters.c.updated_at == func.now()),
+        (dead_letters, dead_letters.c.updated_at == func.now()),
     ):
-        keys = select(table.c.job_id, table.c.consumer).where(table.c.service == service, *_of(table, job_id))
+        keys = select(table.c.job_id, table.c.consumer).where(table.c.service == service, *_filter_by_id(table, job_id))
         for job, consumer in session.execute(keys.where(own) if mine else keys):
             key = Key(job, consumer)
             if key not in found:
@@ -109,16 +109,16 @@ def job_rows(
     return [_rows(session, store, tables.dead_letters, service, key, state) for key, state in found.items()]
 
 
-def _of(table: Table, job_id: str | None) -> tuple[ColumnElement[bool], ...]:
+def _filter_by_id(table: Table, job_id: str | None) -> tuple[ColumnElement[bool], ...]:
     return () if job_id is None else (table.c.job_id == job_id,)
 
 
-def _rows(session: Session, store: Store, letters: Table, service: str, key: Key, state: str | None) -> JobRows:
+def _rows(session: Session, store: Store, dead_letters: Table, service: str, key: Key, state: str | None) -> JobRows:
     row = store.inbox.find(session, key)
     newest = session.execute(
-        select(letters.c.id)
-        .where(letters.c.consumer == key.consumer, letters.c.job_id == key.job_id)
-        .order_by(letters.c.id.desc())
+        select(dead_letters.c.id)
+        .where(dead_letters.c.consumer == key.consumer, dead_letters.c.job_id == key.job_id)
+        .order_by(dead_letters.c.id.desc())
         .limit(1)
     ).scalar()
     letter = None if newest is None else store.dead_letters.get(session, service, newest)
@@ -171,7 +171,7 @@ class Assertions(ABC):
             AssertionError: The number of matches is wrong. The error lists the sent messages.
         """
         __tracebackhide__ = True
-        fitting = [
+        matches = [
             one
             for one in self.sent
             if _named(job, one.task)
@@ -179,11 +179,15 @@ class Assertions(ABC):
             and job_id in (None, one.job_id)
             and queue in (None, one.queue)
         ]
-        if (len(fitting) != times) if times is not None else not fitting:
-            said = _with(args=args, kwargs=kwargs, job_id=job_id, queue=queue)
-            wanted = "was not sent" if times is None else f"was sent {_often(len(fitting))}, not {_often(times)}"
-            raise AssertionError(f"{_name(job)}{said} {wanted}. {_listed('Sent messages', self.sent)}")
-        return fitting[-1] if fitting else _NOTHING
+        if (len(matches) != times) if times is not None else not matches:
+            text = _format_conditions(args=args, kwargs=kwargs, job_id=job_id, queue=queue)
+            wanted = (
+                "was not sent"
+                if times is None
+                else f"was sent {_format_times(len(matches))}, not {_format_times(times)}"
+            )
+            raise AssertionError(f"{_name(job)}{text} {wanted}. {_format_list('Sent messages', self.sent)}")
+        return matches[-1] if matches else _NOTHING
 
     def assert_not_enqueued(self, job: Any = None, /) -> None:
         """Assert that a task was neither sent nor enqueued.
@@ -195,9 +199,9 @@ class Assertions(ABC):
             AssertionError: A message matches.
         """
         __tracebackhide__ = True
-        fitting = [one for one in self.sent if _named(job, one.task)]
-        if fitting:
-            raise AssertionError(f"{_name(job)} was sent. {_listed('Sent messages', fitting)}")
+        matches = [one for one in self.sent if _named(job, one.task)]
+        if matches:
+            raise AssertionError(f"{_name(job)} was sent. {_format_list('Sent messages', matches)}")
 
     def assert_deferred(
         self,
@@ -226,7 +230,7 @@ class Assertions(ABC):
         """
         __tracebackhide__ = True
         low, high = (delay, delay) if not isinstance(delay, tuple) else delay
-        for found in self._of(job, job_id):
+        for found in self._find_rows(job, job_id):
             if (
                 found.row is not None
                 and found.deferred
@@ -235,10 +239,8 @@ class Assertions(ABC):
                 and _is_error(found, error)
             ):
                 return found.row
-        raise AssertionError(
-            f"{_name(job)}{_with(job_id=job_id, delay=delay, attempts=attempts, error=error)} is not deferred. "
-            + _listed("Stored jobs", self.rows())
-        )
+        text = _format_conditions(job_id=job_id, delay=delay, attempts=attempts, error=error)
+        raise AssertionError(f"{_name(job)}{text} is not deferred. " + _format_list("Stored jobs", self.rows()))
 
     def assert_dead(
         self,
@@ -266,7 +268,7 @@ class Assertions(ABC):
             AssertionError: No job matches. The error lists the stored jobs.
         """
         __tracebackhide__ = True
-        for found in self._of(job, job_id):
+        for found in self._find_rows(job, job_id):
             letter = found.letter
             if (
                 letter is not None
@@ -277,8 +279,8 @@ class Assertions(ABC):
                 and _is_error(found, error)
             ):
                 return letter
-        said = _with(job_id=job_id, reason=reason, attempts=attempts, error=error)
-        raise AssertionError(f"{_name(job)}{said} is not a dead letter. {_listed('Stored jobs', self.rows())}")
+        text = _format_conditions(job_id=job_id, reason=reason, attempts=attempts, error=error)
+        raise AssertionError(f"{_name(job)}{text} is not a dead letter. {_format_list('Stored jobs', self.rows())}")
 
     def assert_done(self, job: Any = None, /, *, job_id: str | None = None) -> None:
         """Assert that a job has completed.
@@ -291,12 +293,13 @@ class Assertions(ABC):
             AssertionError: No job matches. The error lists the stored jobs.
         """
         __tracebackhide__ = True
-        if not any(found.state == "done" and found.row is None for found in self._of(job, job_id)):
+        if not any(found.state == "done" and found.row is None for found in self._find_rows(job, job_id)):
             raise AssertionError(
-                f"{_name(job)}{_with(job_id=job_id)} is not done. {_listed('Stored jobs', self.rows())}"
+                f"{_name(job)}{_format_conditions(job_id=job_id)} is not done. "
+                + _format_list("Stored jobs", self.rows())
             )
 
-    def _of(self, job: Any, job_id: str | None) -> list[JobRows]:
+    def _find_rows(self, job: Any, job_id: str | None) -> list[JobRows]:
         return [found for found in self.rows() if job_id in (None, found.job_id) and _consumer_is(job, found.consumer)]
 
 
@@ -315,14 +318,14 @@ def _name(job: Any) -> str:
     return "any job" if job is None else str(getattr(job, "name", job))
 
 
-def _with(**wanted: Any) -> str:
+def _format_conditions(**wanted: Any) -> str:
     """Format the conditions that are not None, for an assertion message."""
     shown = ((name, value) for name, value in wanted.items() if value is not None)
-    said = [f"{name}={getattr(value, '__name__', None) or repr(value)}" for name, value in shown]
-    return f" with {', '.join(said)}" if said else ""
+    text = [f"{name}={getattr(value, '__name__', None) or repr(value)}" for name, value in shown]
+    return f" with {', '.join(text)}" if text else ""
 
 
-def _often(times: int) -> str:
+def _format_times(times: int) -> str:
     return "once" if times == 1 else f"{times} times"
 
 
@@ -335,7 +338,7 @@ def _is_error(found: JobRows, error: Error | None) -> bool:
     return found.error.partition(": ")[0] == f"{module}{error.__qualname__}"
 
 
-def _listed(what: str, found: Sequence[object]) -> str:
+def _format_list(what: str, found: Sequence[object]) -> str:
     return f"{what}:" + "".join(f"\n  {one}" for one in found) if found else f"{what}: none."
 
 

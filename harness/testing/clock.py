@@ -99,7 +99,7 @@ class Clock:
         ).first()
         return None if row is None else (Key(row.job_id, row.consumer), max(0.0, float(row.due_in)))
 
-    def passes(self, session: Session, duration: float) -> None:
+    def advance(self, session: Session, duration: float) -> None:
         """Advance time by `duration` seconds."""
         t = self.table
         times = (t.c.created_at, t.c.available_at, t.c.leased_until)

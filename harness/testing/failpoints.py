@@ -212,7 +212,7 @@ def arm(folder: Path, point: str, fault: Fault | str, job_id: str | None = None,
     if point in WITHOUT_JOB_ID and job_id is not None:
         raise ValueError(f"The job ID is unknown at {point!r}. Arm it without job_id.")
     number = time.monotonic_ns()
-    files = tuple(folder / f"{point}.{_mark(job_id)}.{number}-{index}.armed" for index in range(times))
+    files = tuple(folder / f"{point}.{_encode_job_id(job_id)}.{number}-{index}.armed" for index in range(times))
     for file in files:
         draft = file.with_suffix(".draft")
         draft.write_text(json.dumps({"fault": fault, "job_id": job_id}))
@@ -220,7 +220,7 @@ def arm(folder: Path, point: str, fault: Fault | str, job_id: str | None = None,
     return FailPoint(point, fault, job_id, times, files)
 
 
-def _mark(job_id: str | None) -> str:
+def _encode_job_id(job_id: str | None) -> str:
     """Encode a job ID for use in a file name."""
     return "any" if job_id is None else hashlib.sha256(job_id.encode()).hexdigest()[:32]
 
@@ -234,10 +234,10 @@ def install() -> None:
 @cache
 def _install() -> None:
     _remember_connections(Path(os.environ[VARIABLE]))
-    hooks.watcher = _passed
+    hooks.watcher = _on_failpoint
 
 
-def _passed(place: str, job_id: str) -> None:
+def _on_failpoint(place: str, job_id: str) -> None:
     if (point := point_at(place)) is not None:
         hit(point, job_id)
 
@@ -251,7 +251,7 @@ def point_at(place: str) -> str | None:
 def hit(point: str, job_id: str) -> None:
     """Inject a fault if the point is armed for this job."""
     folder = Path(os.environ[VARIABLE])
-    armed = sorted([*folder.glob(f"{point}.{_mark(job_id)}.*.armed"), *folder.glob(f"{point}.any.*.armed")])
+    armed = sorted([*folder.glob(f"{point}.{_encode_job_id(job_id)}.*.armed"), *folder.glob(f"{point}.any.*.armed")])
     for file in armed:
         try:
             fault = Fault(json.loads(file.read_text())["fault"])
@@ -284,7 +284,7 @@ def _fail(fault: Fault, point: str, job_id: str) -> int:
 # -- simulated network failures ----------------------------------------------------------------------------------------
 
 #: A child sends this signal to make the main process break its own connections, which the child cannot reach.
-ASK = signal.SIGIO
+DISCONNECT_SIGNAL = signal.SIGIO
 #: Maps each connection to the PID that opened it, because children inherit their parent's sockets.
 _opened: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
 _drivers: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
@@ -298,7 +298,7 @@ def _remember_connections(folder: Path) -> None:
     for kind in (AmqpConnection, RedisConnection):
         _note_opened(kind)
     event.listen(Pool, "connect", _note_driver)
-    signal.signal(ASK, lambda *_: _answer(folder))
+    signal.signal(DISCONNECT_SIGNAL, lambda *_: _handle_disconnect_request(folder))
 
 
 def _note_driver(raw: Any, record: Any) -> None:
@@ -329,7 +329,7 @@ def _lose_broker(folder: Path) -> int:
     ask, answer = (folder / f"broker-{os.getpid()}.{end}" for end in ("ask", "answer"))
     answer.unlink(missing_ok=True)
     ask.touch()
-    os.kill(_parent, ASK)
+    os.kill(_parent, DISCONNECT_SIGNAL)
     for _ in range(200):
         if answer.exists():
             return broken + int(answer.read_text())
@@ -337,7 +337,7 @@ def _lose_broker(folder: Path) -> int:
     return broken
 
 
-def _answer(folder: Path) -> None:
+def _handle_disconnect_request(folder: Path) -> None:
     """Break the main process's broker connections, and report the count to the children that requested it."""
     asked = [*folder.glob("*.ask")]
     broken = _break_broker() if asked else 0

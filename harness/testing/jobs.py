@@ -22,7 +22,7 @@ from harness.core.message import digest
 from harness.core.outcome import Outcome
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import CURRENT_DELIVERY
-from harness.dev.environment import harness_of, names_a_database
+from harness.dev.environment import get_harness, has_database
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow, message_of
 from harness.store.outbox import outbox_service
@@ -30,7 +30,7 @@ from harness.store.tables import tables_of
 from harness.testing.application import django_connection, joined_sessions, reject_async_engine
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
 from harness.testing.clock import Clock
-from harness.testing.sent import WORKER, Sent, attribute, captured, dispatched, sent_of
+from harness.testing.sent import WORKER, Sent, attribute, captured, decode_sent, dispatched
 from harness.testing.transaction import SavepointDatabase
 from harness.worker.child import CurrentDelivery
 
@@ -71,7 +71,7 @@ class Jobs(Assertions):
     """
 
     def __init__(self, app: str | Celery | Harness, bind: Session | Connection | None = None) -> None:
-        self.harness = harness_of(app)
+        self.harness = get_harness(app)
         bind = django_connection(self.harness) if bind is None else bind
         self.app, self.bind = self.harness.app, bind
         self.database = SavepointDatabase(bind)
@@ -83,7 +83,7 @@ class Jobs(Assertions):
         self._began: Any = None
 
     def __enter__(self) -> Self:
-        if not names_a_database(self.harness):
+        if not has_database(self.harness):
             self.app.conf.harness_database_url = self.database.url.render_as_string(hide_password=False)
         # A connection that breaks cannot be replaced, so fail immediately.
         self.settings = self.harness.settings.model_copy(update={"outage_hold": 0.1})
@@ -167,7 +167,7 @@ class Jobs(Assertions):
             due = self.clock.next(session)
             wait = min(left, due[1] if due else left)
             if 0 < wait < math.inf:
-                self.clock.passes(session, wait)
+                self.clock.advance(session, wait)
             if due is None or due[1] > left:
                 return None
             row = self.clock.lease(session, due[0])
@@ -256,7 +256,7 @@ class Jobs(Assertions):
         mine = (inbox.c.service == outbox_service(self.settings.service), inbox.c.xid == func.pg_current_xact_id())
         with self._transaction() as session:
             rows = session.execute(select(inbox).where(*mine, inbox.c.task != EVENT).order_by(inbox.c.id)).all()
-        return {row.id: sent_of(self.app, BrokerMessage(message_of(row), False, WORKER), "inbox") for row in rows}
+        return {row.id: decode_sent(self.app, BrokerMessage(message_of(row), False, WORKER), "inbox") for row in rows}
 
     def _take_outbox(self) -> list[Sent]:
         new = {row_id: sent for row_id, sent in self._outbox().items() if row_id not in self._forwarded}
@@ -271,7 +271,7 @@ class Jobs(Assertions):
     def _note(self, row: InboxRow) -> None:
         """Remember an enqueued row for `sent`, because running the job deletes the row."""
         if row.id not in self._enqueued and is_enqueued(row):
-            self._enqueued[row.id] = sent_of(self.app, dispatched(self.app, row), "inbox")
+            self._enqueued[row.id] = decode_sent(self.app, dispatched(self.app, row), "inbox")
 
     @contextmanager
     def _transaction(self) -> Iterator[Session]:
@@ -279,12 +279,12 @@ class Jobs(Assertions):
             self.bind.flush()
         try:
             with self.database.begin() as session:
-                self._is_the_same(session.scalar(select(func.now())))
+                self._check_same_transaction(session.scalar(select(func.now())))
                 yield session
         except DatabaseUnavailable as error:
             raise UsageError(f"{_ENDED} ({error})") from None
 
-    def _is_the_same(self, began: Any) -> None:
+    def _check_same_transaction(self, began: Any) -> None:
         """Raise UsageError if the test's transaction was committed or rolled back."""
         self._began = self._began or began
         if began != self._began:

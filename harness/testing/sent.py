@@ -52,12 +52,12 @@ class Sent:
         )
 
     def __str__(self) -> str:
-        said = [repr(value) for value in self.args] + [f"{name}={value!r}" for name, value in self.kwargs.items()]
+        text = [repr(value) for value in self.args] + [f"{name}={value!r}" for name, value in self.kwargs.items()]
         by = "" if self.via == "celery" else ", through the inbox"
-        return f"{self.task}({', '.join(said)}) as {self.job_id!r} to queue {self.queue!r}{by}"
+        return f"{self.task}({', '.join(text)}) as {self.job_id!r} to queue {self.queue!r}{by}"
 
 
-def sent_of(app: Celery, received: BrokerMessage, via: Literal["celery", "inbox"]) -> Sent:
+def decode_sent(app: Celery, received: BrokerMessage, via: Literal["celery", "inbox"]) -> Sent:
     """Decode a broker message into a `Sent`."""
     args, kwargs = arguments_of(app, received.message)
     headers = received.message.headers
@@ -80,7 +80,7 @@ def captured(app: Celery, take: Callable[[Sent], None]) -> Iterator[None]:
 
     def keep(received: BrokerMessage) -> None:
         if received.message.queue != "task.sent":  # Celery's monitoring event
-            take(sent_of(app, received, "celery"))
+            take(decode_sent(app, received, "celery"))
 
     recorder = _Recorder(app, keep)
     # The app's own backend would open a connection to subscribe to results or count a chord.

@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 from harness.app import Harness
 from harness.core.errors import ConfigError
 from harness.db.database import with_driver
-from harness.dev.environment import harness_of, names_a_database, one_url
+from harness.dev.environment import get_harness, has_database, join_urls
 from harness.dev.postgres import Postgres
 from harness.dev.valkey import Valkey
 from harness.store.django_tests import TEMPORARY_SERVERS, is_testing, resolve_test_url
@@ -27,8 +27,8 @@ class Servers(ExitStack):
 
         Raises ConfigError if the configured database is unreachable or not migrated.
         """
-        harness = harness_of(app)
-        if not names_a_database(harness):
+        harness = get_harness(app)
+        if not has_database(harness):
             url = with_driver(self._start(Postgres)).render_as_string(hide_password=False)
             TEMPORARY_SERVERS.add((with_driver(url).host, with_driver(url).port))
             harness.app.conf.update(harness_database_url=url)
@@ -55,9 +55,9 @@ class Servers(ExitStack):
 
     def broker_url(self, app: str | Celery | Harness) -> str:
         """Return the configured broker's URL, or start an embedded Valkey and return its URL."""
-        conf = harness_of(app).app.conf
+        conf = get_harness(app).app.conf
         if conf.broker_url:
-            return one_url(conf.broker_url)
+            return join_urls(conf.broker_url)
         url = self._start(Valkey)
         conf.update(broker_url=url)
         return url

@@ -19,7 +19,7 @@ from sqlalchemy.pool import NullPool
 from harness.core.failure import Reason
 from harness.core.policy import Retry
 from harness.db.database import with_driver
-from harness.dev.process import ProcessTree, ServiceError, end_of
+from harness.dev.process import ProcessTree, ServiceError, format_log_tail
 from harness.store.dead_letters import DeadLetter
 from harness.store.django_tests import is_test_database, is_testing
 from harness.store.inbox import InboxRow
@@ -31,7 +31,7 @@ from harness.testing.sent import Sent
 Until = Literal["ended", "done", "dead", "deferred"]
 _numbers = itertools.count(1)
 #: The environment variable that passes the test's configuration to `main`, as JSON.
-_WANTED = "HARNESS_TEST_WORKER"
+_CONFIG_VARIABLE = "HARNESS_TEST_WORKER"
 _LAUNCH = "from harness.testing.worker import main; main()"
 
 
@@ -84,7 +84,7 @@ class Worker:
         self._environment = os.environ | {
             "CELERY_BROKER_URL": broker_url,
             "HARNESS_DATABASE_URL": database_url,
-            _WANTED: json.dumps(
+            _CONFIG_VARIABLE: json.dumps(
                 {
                     "ready": str(self.ready),
                     "path": [entry or os.getcwd() for entry in sys.path],
@@ -220,13 +220,13 @@ class Worker:
             if until == "deferred":
                 return any(one.deferred for one in seen)
             if ended and until != "ended" and states != {until}:
-                raise WorkerFailed(f"job {job_id!r} is not {until}.\n{_said(seen)}{end_of(self.log)}")
+                raise WorkerFailed(f"job {job_id!r} is not {until}.\n{_format_rows(seen)}{format_log_tail(self.log)}")
             return ended
 
         try:
             self.until(holds, seconds, f"job {job_id!r} is {until}")
         except WorkerFailed as failed:
-            raise WorkerFailed(f"{_said(seen)}\n{failed}") from None
+            raise WorkerFailed(f"{_format_rows(seen)}\n{failed}") from None
         return next((one for one in seen if one.deferred), seen[0]) if until == "deferred" else seen[0]
 
     def wait_dead(self, job_id: str, *, reason: Reason | str | None = None, error: Error | None = None) -> DeadLetter:
@@ -281,7 +281,7 @@ class _Committed(Assertions):
         return self._rows
 
 
-def _said(rows: list[JobRows]) -> str:
+def _format_rows(rows: list[JobRows]) -> str:
     return "\n".join(str(one) for one in rows) or "The job has no stored rows."
 
 
@@ -301,26 +301,26 @@ def _django_database_names() -> dict[str, str]:
 
 def main() -> Any:
     """Apply the test's configuration and run Celery. This is the subprocess's entry point."""
-    wanted = json.loads(os.environ.pop(_WANTED))
-    sys.path[:] = list(dict.fromkeys([*wanted["path"], *sys.path]))
+    config = json.loads(os.environ.pop(_CONFIG_VARIABLE))
+    sys.path[:] = list(dict.fromkeys([*config["path"], *sys.path]))
     from celery.bin.celery import main as celery  # discovers plugin commands, so sys.path must be set first
 
     failpoints.install()
-    if wanted["longest_wait"] is not None:
-        _shorten_waits(wanted["longest_wait"])
+    if config["longest_wait"] is not None:
+        _shorten_waits(config["longest_wait"])
 
     @signals.worker_ready.connect(weak=False)  # type: ignore[untyped-decorator]
     def ready(**_: Any) -> None:
-        Path(wanted["ready"]).touch()
+        Path(config["ready"]).touch()
 
-    if wanted["django_databases"]:
+    if config["django_databases"]:
         from django.conf import settings
 
-        for alias, name in wanted["django_databases"].items():
+        for alias, name in config["django_databases"].items():
             settings.DATABASES[alias]["NAME"] = name
 
     # Update the loaded app, so that these settings override those in its module.
-    find_app(sys.argv[sys.argv.index("-A") + 1]).conf.update(wanted["settings"])
+    find_app(sys.argv[sys.argv.index("-A") + 1]).conf.update(config["settings"])
     sys.argv[0] = "celery"
     return celery()
 

@@ -39,12 +39,12 @@ from harness.store.outbox import WITH_OUTBOX
 from harness.store.store import Store
 from harness.store.tables import tables_of
 from harness.watch.audit_seals import verify
-from harness.watch.channels import NotSent, events_of, send
+from harness.watch.channels import NotSent, get_events, send
 
 log = logging.getLogger("harness.alerts")
 
 #: Seconds between evaluations of time-based alerts.
-LOOK_EVERY = 15.0
+EVALUATE_EVERY = 15.0
 #: Minimum seconds between updates of an alert.
 UPDATE_EVERY = 60.0
 #: Minimum seconds between chat messages about an alert that grows slowly.
@@ -52,13 +52,13 @@ CHAT_UPDATE_EVERY = 900.0
 #: The subject of the alert that is open while the alert loop itself fails.
 ALERTING = "alerting"
 #: Maximum number of causes with their own alert. The rest share one.
-MOST_CAUSES = 100
+MAX_CAUSES = 100
 #: Seconds after which a relay or receiver is missing. They leave a heartbeat every 15 s.
 SILENT_AFTER = 120.0
 #: Number of seals verified periodically. `harness audit verify` checks all.
 NEWEST_SEALS = 10_000
 #: Seconds that `deliver` waits. Slower channels finish in the background.
-PATIENCE = 2.0
+DELIVERY_TIMEOUT = 2.0
 #: Backoff between delivery attempts.
 WAIT = backoff(base=5, cap=300)
 
@@ -76,17 +76,17 @@ class Alert:
     is_muted: bool = False
 
 
-def watch_alerts(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]:
+def watch_alerts(harness: Runtime, timeout: float = DELIVERY_TIMEOUT) -> dict[str, int]:
     """Evaluate and deliver alerts, and count the messages `sent` and `failed`.
 
     An error other than DatabaseUnavailable fails the health check until a later run succeeds.
     """
     try:
-        return _run_once(harness, patience)
+        return _run_once(harness, timeout)
     except DatabaseUnavailable:
         raise
     except Exception as error:
-        _next_look.pop(harness, None)
+        _next_full_run.pop(harness, None)
         with suppress(DatabaseUnavailable, DBAPIError):
             _record_health(harness, error)
         raise
@@ -103,28 +103,30 @@ def _record_health(harness: Runtime, error: Exception | None) -> None:
             alerts.end(session, row["id"])
 
 
-def _run_once(harness: Runtime, patience: float) -> dict[str, int]:
+def _run_once(harness: Runtime, timeout: float) -> dict[str, int]:
     settings, store = harness.settings, harness.store
     with harness.database.begin("alerts_peek") as session:
         if not store.alerts.exists(session):
             return {"sent": 0, "failed": 0}
         names = [channel.label for channel in settings.alerts]
         changed, due = store.alerts.has_work(session, settings.service, names)
-    looks = time.monotonic() >= _next_look.get(harness, 0.0)
-    evaluated = (changed or looks) and look(harness, thorough=looks)
-    if looks:
-        _next_look[harness] = time.monotonic() + LOOK_EVERY
-    counts = deliver(harness, patience) if (due or changed or looks) and settings.alerts else {"sent": 0, "failed": 0}
-    if looks and evaluated:
+    is_full_run = time.monotonic() >= _next_full_run.get(harness, 0.0)
+    evaluated = (changed or is_full_run) and evaluate(harness, thorough=is_full_run)
+    if is_full_run:
+        _next_full_run[harness] = time.monotonic() + EVALUATE_EVERY
+    counts = (
+        deliver(harness, timeout) if (due or changed or is_full_run) and settings.alerts else {"sent": 0, "failed": 0}
+    )
+    if is_full_run and evaluated:
         _record_health(harness, None)
     return counts
 
 
 #: The time of each app's next full evaluation.
-_next_look: "WeakKeyDictionary[Runtime, float]" = WeakKeyDictionary()
+_next_full_run: "WeakKeyDictionary[Runtime, float]" = WeakKeyDictionary()
 
 
-def look(harness: Runtime, *, thorough: bool = True) -> bool:
+def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
     """Open, update and close alerts. Return False if another process is already doing so.
 
     Without `thorough`, only the alerts about dead letters are evaluated.
@@ -139,7 +141,7 @@ def look(harness: Runtime, *, thorough: bool = True) -> bool:
         if thorough:
             found += [*_inbox_alerts(session, harness), *_heartbeat_alerts(session, harness)]
             kinds |= {"inbox", "silent"}
-        settle(session, harness, found, kinds)
+        reconcile(session, harness, found, kinds)
     return True
 
 
@@ -149,18 +151,18 @@ def check_audit(harness: Runtime) -> None:
     findings = verify(harness.database, store, newest=NEWEST_SEALS)
     found = []
     if findings.differences:
-        title = f"The audit log was changed: {_many(findings.differences, 'difference')}"
-        said = "Rows or seals were modified, deleted or inserted outside the harness. Back up the database first."
-        where = _where(settings, "/audit", "celery -A yourapp harness audit verify")
+        title = f"The audit log was changed: {_pluralize(findings.differences, 'difference')}"
+        advice = "Rows or seals were modified, deleted or inserted outside the harness. Back up the database first."
+        where = _format_pointer(settings, "/audit", "celery -A yourapp harness audit verify")
         found = [
-            Alert("audit", "urgent", title, f"{said}\nSee {where}", findings.differences, _url(settings, "/audit"))
+            Alert("audit", "urgent", title, f"{advice}\nSee {where}", findings.differences, _url(settings, "/audit"))
         ]
     with harness.database.begin("alerts") as session:
         if store.alerts.exists(session) and store.causes.take_turn(session, settings.service, wait=True):
-            settle(session, harness, found, {"audit"})
+            reconcile(session, harness, found, {"audit"})
 
 
-def settle(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Collection[str]) -> None:
+def reconcile(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Collection[str]) -> None:
     """Reconcile the open alerts with `found` and queue notifications.
 
     An alert is closed only if the prefix of its subject is in `kinds`.
@@ -185,24 +187,24 @@ def settle(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Co
                     alerts.keep_peak(session, number)
                 alerts.change(session, number, alert.severity, alert.title, alert.count)
         current[number] = alert
-    over = [row for subject, row in open_.items() if subject not in now and subject.partition(":")[0] in kinds]
-    for row in over:
+    resolved = [row for subject, row in open_.items() if subject not in now and subject.partition(":")[0] in kinds]
+    for row in resolved:
         alerts.end(session, row["id"])
-    if settings.alerts and (current or over):
-        _queue_notifications(session, harness, current, over)
+    if settings.alerts and (current or resolved):
+        _queue_notifications(session, harness, current, resolved)
 
 
-def _queue_notifications(session: Session, harness: Runtime, current: dict[int, Alert], over: list[Any]) -> None:
+def _queue_notifications(session: Session, harness: Runtime, current: dict[int, Alert], resolved: list[Any]) -> None:
     """Queue a notification for each channel that has not received an alert's current state."""
     settings, alerts = harness.settings, harness.store.alerts
-    told = alerts.told(session, [*current, *(row["id"] for row in over)])
+    notified = alerts.told(session, [*current, *(row["id"] for row in resolved)])
     muted = alerts.muted(session, settings.service)
     moment = session.execute(select(func.now())).scalar_one()
     is_quiet = settings.alert_quiet is not None and settings.alert_quiet.cover(moment)
     for channel in settings.alerts:
-        events = events_of(channel)
+        events = get_events(channel)
         for number, alert in current.items():
-            before = told.get(number, {})
+            before = notified.get(number, {})
             event = None
             if (channel.label, OPENED) not in before:
                 event = OPENED
@@ -214,8 +216,8 @@ def _queue_notifications(session: Session, harness: Runtime, current: dict[int, 
                 content = {"service": settings.service, "at": moment.isoformat(), **asdict(alert)}
                 del content["is_muted"]
                 alerts.tell(session, settings.service, number, channel.label, event, content)
-        for row in over:
-            before = told.get(row["id"], {})
+        for row in resolved:
+            before = notified.get(row["id"], {})
             if (channel.label, OPENED) in before and (channel.label, CLOSED) not in before:
                 content = {name: row[name] for name in ("service", "subject", "severity")} | {
                     "at": moment.isoformat(),
@@ -266,17 +268,17 @@ _RESOLVED = {
 def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     settings = harness.settings
     causes = sorted(harness.store.causes.find(session, settings.service, limit=None), key=lambda cause: cause.id)
-    for cause in causes[:MOST_CAUSES]:
+    for cause in causes[:MAX_CAUSES]:
         yield _describe_cause(cause, settings)
-    if others := causes[MOST_CAUSES:]:
-        letters = sum(cause.open for cause in others)
+    if others := causes[MAX_CAUSES:]:
+        total = sum(cause.open for cause in others)
         yield Alert(
             "causes",
             "urgent",
-            f"{settings.service}: {_many(letters, 'dead letter')} of {_many(len(others), 'further cause')}",
+            f"{settings.service}: {_pluralize(total, 'dead letter')} of {_pluralize(len(others), 'further cause')}",
             "There are too many causes for individual alerts. See "
-            + _where(settings, "/causes", "celery -A yourapp harness dead-letters causes"),
-            letters,
+            + _format_pointer(settings, "/causes", "celery -A yourapp harness dead-letters causes"),
+            total,
             _url(settings, "/causes"),
         )
     for cause in causes:
@@ -284,7 +286,7 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             yield Alert(
                 f"surfaced:{cause.id}",
                 _severity(settings, cause),
-                f"{cause.task}: {_many(cause.surfaced, 'dead letter')} to review",
+                f"{cause.task}: {_pluralize(cause.surfaced, 'dead letter')} to review",
                 "Automatic replay has stopped: they are too old, or were replayed too often.\n"
                 f"What to do: replay or discard them. {_see(settings, cause)}",
                 cause.surfaced,
@@ -295,10 +297,10 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         yield Alert(
             "blocked",
             "urgent",
-            f"{settings.service}: {_many(keys, 'ordering key')} blocked by a dead letter",
+            f"{settings.service}: {_pluralize(keys, 'ordering key')} blocked by a dead letter",
             "Later jobs with the same key cannot run.\n"
             "What to do: replay or discard the dead letter.\n"
-            f"See {_where(settings, '/inbox?for=turn', 'celery -A yourapp harness inbox --blocked')}",
+            f"See {_format_pointer(settings, '/inbox?for=turn', 'celery -A yourapp harness inbox --blocked')}",
             keys,
             _url(settings, "/inbox?for=turn"),
         )
@@ -312,7 +314,7 @@ def _describe_cause(cause: Cause, settings: Settings) -> Alert:
     return Alert(
         f"cause:{cause.id}",
         _severity(settings, cause),
-        f"{cause.task}: {_many(cause.open, 'dead letter')}, {cause.error_type.rpartition('.')[2]}",
+        f"{cause.task}: {_pluralize(cause.open, 'dead letter')}, {cause.error_type.rpartition('.')[2]}",
         f"What happened: {advice.said}.\n"
         "What it means: these jobs do not run until they are replayed. Their messages are kept.\n"
         f"What to do: {advice.do}\n"
@@ -338,7 +340,7 @@ def _inbox_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             "urgent",
             f"{settings.service}: a job has waited for more than {settings.alert_age / 3600:g} hours",
             "It is in the inbox, and has neither succeeded nor died.\n"
-            f"See {_where(settings, '/inbox', 'celery -A yourapp harness inbox')}",
+            f"See {_format_pointer(settings, '/inbox', 'celery -A yourapp harness inbox')}",
             1,
             _url(settings, "/inbox"),
         )
@@ -365,7 +367,7 @@ def _heartbeat_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             f"silent:{role}:{name}".rstrip(":"),
             "urgent",
             f"{settings.service}: no {role} is running{f' for {name}' if name else ''}",
-            f"{means[role]}\nSee {_where(settings, '/system', 'celery -A yourapp harness check')}",
+            f"{means[role]}\nSee {_format_pointer(settings, '/system', 'celery -A yourapp harness check')}",
             1,
             _url(settings, "/system"),
         )
@@ -382,10 +384,10 @@ def _severity(settings: Settings, cause: Cause) -> str:
 def _see(settings: Settings, cause: Cause) -> str:
     which = f"--task {quote(cause.task)} --reason {cause.reason} --fingerprint {quote(cause.fingerprint)}"
     command = f"celery -A yourapp harness dead-letters causes {which}"
-    return f"See {_where(settings, f'/causes/{cause.id}', command)}"
+    return f"See {_format_pointer(settings, f'/causes/{cause.id}', command)}"
 
 
-def _where(settings: Settings, path: str, command: str) -> str:
+def _format_pointer(settings: Settings, path: str, command: str) -> str:
     """Return the console URL, if configured, and the command."""
     url = _url(settings, path)
     return f"{f'{url} or ' if url else ''}{command}"
@@ -395,7 +397,7 @@ def _url(settings: Settings, path: str) -> str | None:
     return None if settings.console_url is None else settings.console_url.rstrip("/") + path
 
 
-def _many(count: int, noun: str) -> str:
+def _pluralize(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
@@ -405,7 +407,7 @@ def _many(count: int, noun: str) -> str:
 _sending: "WeakKeyDictionary[Runtime, dict[str, threading.Thread]]" = WeakKeyDictionary()
 
 
-def deliver(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]:
+def deliver(harness: Runtime, timeout: float = DELIVERY_TIMEOUT) -> dict[str, int]:
     """Send due messages, one thread per channel, and count those `sent` and `failed` within the timeout."""
     settings = harness.settings
     sending = _sending.setdefault(harness, {})
@@ -418,7 +420,7 @@ def deliver(harness: Runtime, patience: float = PATIENCE) -> dict[str, int]:
         thread = threading.Thread(target=_send_all, args=(harness, free[label], mine, counts), daemon=True)
         sending[label] = thread
         thread.start()
-    end = time.monotonic() + patience
+    end = time.monotonic() + timeout
     for thread in list(sending.values()):
         thread.join(max(0.0, end - time.monotonic()))
     return dict(counts)

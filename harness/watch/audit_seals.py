@@ -35,11 +35,11 @@ log.setLevel(logging.INFO)
 #: Rows that one transaction seals, or one query reads.
 BATCH = 5000
 #: Maximum number of rows sealed in one run.
-MOST = 50_000
+MAX_ROWS_PER_RUN = 50_000
 #: Seconds to wait for transactions that have written to the audit log and are still open.
-PATIENCE = 2.0
+WRITER_TIMEOUT = 2.0
 #: Maximum number of differences described. All are counted.
-MOST_NAMED = 20
+MAX_DESCRIBED = 20
 #: A lower bound for all row IDs.
 BEGIN = -(2**63)
 
@@ -117,10 +117,10 @@ def _page(session: Session, tables: Tables, after: int, messages: bool = False) 
     names["messages"] = tables.audit_messages.fullname
     more = {name: sql.format(**names) if messages else "" for name, sql in _MESSAGES.items()}
     rows = session.execute(text(_PAGE.format(**names, **more)), {"after": after, "limit": BATCH})
-    return [Entry(row[0], _filled(row[1]), _bytes(row[2]), _bytes(row[3]), *row[4:]) for row in rows]
+    return [Entry(row[0], _without_nulls(row[1]), _bytes(row[2]), _bytes(row[3]), *row[4:]) for row in rows]
 
 
-def _filled(row: str | None) -> dict[str, Any] | None:
+def _without_nulls(row: str | None) -> dict[str, Any] | None:
     """Drop NULL columns, so that adding a column changes no seal."""
     if row is None:
         return None
@@ -134,10 +134,10 @@ def _bytes(value: Any) -> bytes | None:
 # -- seal --------------------------------------------------------------------------------------------------------------
 
 
-def seal(database: Database, store: Store, most: int = MOST) -> int:
-    """Seal up to about `most` rows, log the chain head and return their number. Concurrent callers return 0."""
+def seal(database: Database, store: Store, limit: int = MAX_ROWS_PER_RUN) -> int:
+    """Seal up to about `limit` rows, log the chain head and return their number. Concurrent callers return 0."""
     count, made = 0, BATCH
-    while made == BATCH and count < most:
+    while made == BATCH and count < limit:
         with database.begin("seal") as session:
             seals = _seal_batch(session, tables_of(store.schema))
         made = len(seals)
@@ -184,7 +184,7 @@ _WRITERS = text("""
 
 def _wait_for_writers(session: Session, table: str) -> bool:
     """Wait for the current audit writers to finish. Return False on timeout."""
-    until, before = time.monotonic() + PATIENCE, None
+    until, before = time.monotonic() + WRITER_TIMEOUT, None
     while before := [*session.execute(_WRITERS, {"table": table, "before": before}).scalars()]:
         if time.monotonic() > until:
             return False
@@ -204,38 +204,38 @@ class Sealer:
     """Seal the log and publish its head to `harness_audit_head`: at startup, after sealing and after a failure."""
 
     def __init__(self) -> None:
-        self._owes = True
+        self._head_is_pending = True
 
     def __call__(self, harness: Runtime) -> int:
         """Seal new rows and return their number. Raises DatabaseUnavailable."""
-        count, place = seal(harness.database, harness.store), harness.settings.audit_head
-        self._owes = self._owes or count > 0
-        if place is None or not self._owes:
+        count, destination = seal(harness.database, harness.store), harness.settings.audit_head
+        self._head_is_pending = self._head_is_pending or count > 0
+        if destination is None or not self._head_is_pending:
             return count
         if (newest := newest_head(harness.database, harness.store)) is not None:
             schema, now = harness.settings.schema_name, datetime.now(UTC).isoformat(timespec="seconds")
             head = {"at": now, "service": harness.settings.service, "schema": schema, "row": newest[0]}
             try:
-                _publish_head(place, json.dumps(head | {"head": newest[1]}))
+                _publish_head(destination, json.dumps(head | {"head": newest[1]}))
             except (OSError, HTTPException) as error:
-                log.error("audit log: cannot publish the chain head to %s, will retry: %s", masked(place), error)
+                log.error("audit log: cannot publish the chain head to %s, will retry: %s", masked(destination), error)
                 return count
-        self._owes = False
+        self._head_is_pending = False
         return count
 
 
-def _publish_head(place: str, head: str) -> None:
+def _publish_head(destination: str, head: str) -> None:
     """POST the head to a URL, using its credentials for Basic auth, or append it to a file."""
-    if place.startswith(("http://", "https://")):
-        scheme, user, host = re.fullmatch(r"(https?://)(?:([^/@]*)@)?(.*)", place, re.DOTALL).groups()  # type: ignore
+    if destination.startswith(("http://", "https://")):
+        scheme, user, host = re.fullmatch(r"(https?://)(?:([^/@]*)@)?(.*)", destination, re.DOTALL).groups()  # type: ignore
         headers = {"Content-Type": "application/json"}
         if user:
             headers["Authorization"] = f"Basic {b64encode(unquote(user).encode()).decode()}"
         request = Request(scheme + host, head.encode(), headers)
-        with urlopen(request, timeout=10) as answer:
-            answer.read(1000)
+        with urlopen(request, timeout=10) as response:
+            response.read(1000)
         return
-    with open(place, "a", encoding="utf-8") as file:
+    with open(destination, "a", encoding="utf-8") as file:
         file.write(head + "\n")
 
 
@@ -253,9 +253,9 @@ class Findings:
     differences: int = 0
     named: list[str] = field(default_factory=list)
 
-    def differs(self, what: str) -> None:
+    def add_difference(self, what: str) -> None:
         self.differences += 1
-        if len(self.named) < MOST_NAMED:
+        if len(self.named) < MAX_DESCRIBED:
             self.named.append(what)
 
 
@@ -304,22 +304,22 @@ def verify(
                 if found.waiting == newest:
                     break
                 found.waiting += 1
-                if trouble := _trouble_of_message(entry):
-                    found.differs(f"row {entry.id}: {trouble}")
+                if mismatch := _find_message_mismatch(entry):
+                    found.add_difference(f"row {entry.id}: {mismatch}")
                 continue
-            if trouble := _trouble(entry, head) or _trouble_of_message(entry):
-                found.differs(f"row {entry.id}: {trouble}")
+            if mismatch := _find_seal_mismatch(entry, head) or _find_message_mismatch(entry):
+                found.add_difference(f"row {entry.id}: {mismatch}")
             if entry.hash is not None:
                 head = entry.hash
                 found.sealed += 1
                 missing.pop(head.hex(), None)
     found.head = None if head is None else head.hex()
     for each in missing:
-        found.differs(f"head {each}: not found in the chain. The log was truncated or resealed")
+        found.add_difference(f"head {each}: not found in the chain. The log was truncated or resealed")
     return found
 
 
-def _trouble(entry: Entry, head: bytes | None) -> str | None:
+def _find_seal_mismatch(entry: Entry, head: bytes | None) -> str | None:
     """Describe a mismatch between a row, its seal and the previous seal `head`."""
     if entry.hash is None and entry.row is None:
         return "there is a message, but no row"
@@ -334,7 +334,7 @@ def _trouble(entry: Entry, head: bytes | None) -> str | None:
     return None
 
 
-def _trouble_of_message(entry: Entry) -> str | None:
+def _find_message_mismatch(entry: Entry) -> str | None:
     """Describe a change to a row's retained message."""
     sealed = None if entry.row is None else entry.row.get("message_sha256")
     if sealed == entry.message or entry.erased:

@@ -22,14 +22,14 @@ from harness.settings import AlertChannel
 from harness.store.alerts import CLOSED, OPENED, UPDATED, Delivery
 
 #: The timeouts in seconds for each network operation and for a whole response.
-PATIENCE, LONGEST = 5.0, 10.0
+IO_TIMEOUT, RESPONSE_TIMEOUT = 5.0, 10.0
 #: The maximum response size in bytes.
-LARGEST = 4_000_000
+MAX_RESPONSE_BYTES = 4_000_000
 #: The longest Retry-After that is honoured, in seconds.
-LONGEST_PAUSE = 3600.0
+MAX_RETRY_AFTER = 3600.0
 BETTER_STACK = "https://uptime.betterstack.com"
 #: The timeout in seconds for paging through open incidents.
-LONGEST_SEARCH = 15.0
+SEARCH_TIMEOUT = 15.0
 #: The attribute that identifies an incident, by Apprise plugin. The other incident plugins call it `dedup`.
 _INCIDENT_KEYS = {
     "NotifyJira": "alias",
@@ -51,7 +51,7 @@ class NotSent(HarnessError):
         self.after, self.is_down = after, is_down
 
 
-def events_of(channel: AlertChannel) -> tuple[str, ...]:
+def get_events(channel: AlertChannel) -> tuple[str, ...]:
     """Return the events that a channel receives. Better Stack cannot change an incident's text."""
     return (OPENED, CLOSED) if channel.type == "betterstack" else (OPENED, UPDATED, CLOSED)
 
@@ -70,7 +70,7 @@ def send(channel: AlertChannel, delivery: Delivery) -> str | None:
             case "apprise":
                 _apprise(values["url"], delivery)
     except NotSent as error:
-        raise NotSent(_hidden(str(error), secrets), error.after, is_down=error.is_down) from None
+        raise NotSent(_mask_secrets(str(error), secrets), error.after, is_down=error.is_down) from None
     except ImportError as error:
         raise NotSent(f"{error.name} is missing: pip install 'celery-job-harness[alerts]'") from None
     return None
@@ -87,7 +87,7 @@ def _read(value: str, secrets: list[str]) -> str:
     return found
 
 
-def _hidden(why: str, secrets: list[str]) -> str:
+def _mask_secrets(why: str, secrets: list[str]) -> str:
     """Mask the secrets in `why`, including the components of secret URLs."""
     parts = {part for secret in secrets for part in (secret, *re.split(r"[/:@?&=]", secret)) if len(part) >= 6}
     for part in sorted(parts, key=len, reverse=True):
@@ -136,13 +136,13 @@ def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Deliver
     if delivery.event == CLOSED:
         if incident is not None:
             # 409: already resolved. 404: deleted.
-            _request("POST", f"{incidents}/{incident}/resolve", headers=headers, json={}, fine=(404, 409))
+            _request("POST", f"{incidents}/{incident}/resolve", headers=headers, json={}, allowed=(404, 409))
         return incident
     if incident is not None:
         return incident
     content = delivery.content
     urgent = content["severity"] == "urgent"
-    answer = _request(
+    response = _request(
         "POST",
         incidents,
         headers=headers,
@@ -161,7 +161,7 @@ def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Deliver
         },
     )
     try:
-        return str(answer["data"]["id"])
+        return str(response["data"]["id"])
     except (KeyError, TypeError):
         raise NotSent("Better Stack's response has no incident ID") from None
 
@@ -169,7 +169,7 @@ def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Deliver
 def _find_incident(incidents: str, headers: dict[str, str], team: dict[str, str], key: str) -> str | None:
     """Return the ID of the open incident with this key in its metadata."""
     query = {"resolved": "false", "per_page": "50", **team}
-    end = time.monotonic() + LONGEST_SEARCH
+    end = time.monotonic() + SEARCH_TIMEOUT
     while time.monotonic() < end:
         page = _request("GET", f"{incidents}?{urlencode(query)}", headers=headers)
         try:
@@ -212,10 +212,10 @@ def _apprise(url: str, delivery: Delivery) -> None:
     content = {name: defuse_markup(delivery.content[name]) for name in ("title", "text")}
     kind = apprise.NotifyType.SUCCESS if delivery.event == CLOSED else apprise.NotifyType.FAILURE
     capture: Any = apprise.LogCapture
-    with capture(level=logging.WARNING) as said:
+    with capture(level=logging.WARNING) as output:
         arrived = to.notify(title=content["title"], body=f"{content['text']}\n\n{delivery.key}", notify_type=kind)
         if not arrived:
-            raise NotSent(said.getvalue() or "Apprise could not deliver it and gave no reason")
+            raise NotSent(output.getvalue() or "Apprise could not deliver it and gave no reason")
 
 
 def _key_incident(plugin: Any, alert_key: str) -> str | None:
@@ -235,52 +235,52 @@ def _close_by_alias(plugin: Any, delivery: Delivery) -> None:
     regions = jira.JIRA_API_LOOKUP if type(plugin).__name__ == "NotifyJira" else opsgenie.OPSGENIE_API_LOOKUP
     url = f"{regions[plugin.region_name]}/{quote(plugin.alias, safe='')}/close?identifierType=alias"
     headers = {"authorization": f"GenieKey {plugin.apikey}"}
-    _request("POST", url, headers=headers, json={"note": delivery.content["title"]}, fine=(404,))
+    _request("POST", url, headers=headers, json={"note": delivery.content["title"]}, allowed=(404,))
 
 
 # -- HTTP --------------------------------------------------------------------------------------------------------------
 
 
-def _request(method: str, url: str, *, fine: tuple[int, ...] = (), **options: Any) -> Any:
-    """Return the JSON response, or None. Raises NotSent unless the status is 2xx or in `fine`."""
+def _request(method: str, url: str, *, allowed: tuple[int, ...] = (), **options: Any) -> Any:
+    """Return the JSON response, or None. Raises NotSent unless the status is 2xx or in `allowed`."""
     import httpx2
 
-    end = time.monotonic() + LONGEST
+    end = time.monotonic() + RESPONSE_TIMEOUT
     try:
         with (
-            httpx2.Client(timeout=PATIENCE, follow_redirects=False) as client,
+            httpx2.Client(timeout=IO_TIMEOUT, follow_redirects=False) as client,
             client.stream(method, url, **options) as response,
         ):
             body = b"".join(_bounded(response.iter_bytes(), end))
             status, headers = response.status_code, response.headers
     except (httpx2.HTTPError, httpx2.InvalidURL, httpx2.StreamError, ValueError, OSError) as error:
         raise NotSent(f"{type(error).__name__}: {error}") from None
-    if 200 <= status < 300 or status in fine:
+    if 200 <= status < 300 or status in allowed:
         with suppress(ValueError):
             return json.loads(body)
         return None
-    said = body[:200].decode(errors="replace")
+    output = body[:200].decode(errors="replace")
     # Overload and authentication errors affect every message. Other errors concern only this one.
     is_down = status >= 500 or status in (401, 403, 404, 408, 429)
-    raise NotSent(f"HTTP {status} {said}", _pause(headers.get("retry-after")), is_down=is_down)
+    raise NotSent(f"HTTP {status} {output}", _parse_retry_after(headers.get("retry-after")), is_down=is_down)
 
 
 def _bounded(pieces: Iterator[bytes], end: float) -> Iterator[bytes]:
     size = 0
     for piece in pieces:
         size += len(piece)
-        if size > LARGEST or time.monotonic() > end:
+        if size > MAX_RESPONSE_BYTES or time.monotonic() > end:
             raise NotSent("the response is too large or too slow")
         yield piece
 
 
-def _pause(value: str | None) -> float:
+def _parse_retry_after(value: str | None) -> float:
     """Parse a Retry-After header into seconds, or 0."""
     if not value:
         return 0.0
     with suppress(ValueError, TypeError, OverflowError):
         if value.strip().isdigit():
-            return min(float(value), LONGEST_PAUSE)
+            return min(float(value), MAX_RETRY_AFTER)
         left = (parsedate_to_datetime(value) - datetime.now(UTC)).total_seconds()
-        return min(max(0.0, left), LONGEST_PAUSE)
+        return min(max(0.0, left), MAX_RETRY_AFTER)
     return 0.0

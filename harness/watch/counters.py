@@ -19,9 +19,9 @@ from harness.core.outcome import Event
 #: Upper bounds of the histogram buckets in seconds, without the final +Inf.
 BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0)
 #: Maximum size of an atomic pipe write.
-LONGEST_LINE = 4096
+MAX_LINE_BYTES = 4096
 #: Maximum job ID length in an exemplar. OpenMetrics allows 128 characters for name and value.
-LONGEST_ID = 100
+MAX_ID_LENGTH = 100
 
 JOBS, RETRIES, DEATHS = "harness_jobs_total", "harness_job_retries_total", "harness_job_deaths_total"
 REDELIVERED, HELD = "harness_jobs_redelivered_total", "harness_jobs_held_total"
@@ -34,12 +34,12 @@ PRUNED, POOL = "harness_pruned_rows_total", "harness_pool_processes"
 RECLAIMED = "harness_reclaimed_entries_total"
 GATES, ALERTS = "harness_replay_gates_total", "harness_alert_messages_total"
 #: The histograms of a job: its delay, then its `Times`.
-OF_JOB = (DELAY, FENCE, HANDLER, COMMIT)
+JOB_HISTOGRAMS = (DELAY, FENCE, HANDLER, COMMIT)
 #: Outcomes of calling `can_replay`.
-ANSWERS = ("replayed", "not_yet", "surfaced", "failed")
+REPLAY_RESULTS = ("replayed", "not_yet", "surfaced", "failed")
 
 #: Outcomes for stream entries. See `Reclaimed`.
-TAKEN_OVER = ("reclaimed", "reprocessed_ok", "reprocessed_fail", "dead_lettered")
+RECLAIM_STATES = ("reclaimed", "reprocessed_ok", "reprocessed_fail", "dead_lettered")
 
 #: The label for consumers that are not jobs of this app.
 OTHERS = "others"
@@ -49,23 +49,23 @@ Key = tuple[str, ...]
 
 @dataclass(slots=True)
 class Histogram:
-    """Bucket counts and their sum. `examples` maps a bucket to a job ID, value and time."""
+    """Bucket counts and their sum. `exemplars` maps a bucket to a job ID, value and time."""
 
     counts: list[int] = field(default_factory=lambda: [0] * (len(BUCKETS) + 1))
     total: float = 0.0
-    examples: dict[int, tuple[str, float, float]] = field(default_factory=dict)
+    exemplars: dict[int, tuple[str, float, float]] = field(default_factory=dict)
 
     def add(self, seconds: float, job_id: str = "", at: float = 0.0) -> None:
         bucket = bisect_left(BUCKETS, seconds)
         self.counts[bucket] += 1
         self.total += seconds
         if job_id:
-            self.examples[bucket] = (job_id, seconds, at)
+            self.exemplars[bucket] = (job_id, seconds, at)
 
     def merge(self, other: "Histogram") -> None:
         self.counts = [one + two for one, two in zip(self.counts, other.counts, strict=True)]
         self.total += other.total
-        self.examples |= other.examples
+        self.exemplars |= other.exemplars
 
 
 class Counts:
@@ -105,8 +105,8 @@ class Counts:
         """Read totals from the pipe, or deltas with `add`."""
         for key, value in pipe.read():
             if isinstance(value, list):
-                counts, total, examples = value
-                new = Histogram(counts, total, {int(bucket): tuple(one) for bucket, one in examples.items()})
+                counts, total, exemplars = value
+                new = Histogram(counts, total, {int(bucket): tuple(one) for bucket, one in exemplars.items()})
                 if add and (old := self.histograms.get(tuple(key))) is not None:
                     old.merge(new)
                 else:
@@ -120,8 +120,8 @@ class Counts:
     def _line(self, key: Key) -> bytes:
         if (found := self.histograms.get(key)) is None:
             return json.dumps([key, self.numbers[key]]).encode()
-        line = json.dumps([key, [found.counts, found.total, found.examples]]).encode()
-        return line if len(line) < LONGEST_LINE else json.dumps([key, [found.counts, found.total, {}]]).encode()
+        line = json.dumps([key, [found.counts, found.total, found.exemplars]]).encode()
+        return line if len(line) < MAX_LINE_BYTES else json.dumps([key, [found.counts, found.total, {}]]).encode()
 
 
 class Pipe:
@@ -134,7 +134,7 @@ class Pipe:
 
     def write(self, line: bytes) -> bool:
         """Write a line atomically, or return False if the pipe is full. Oversized lines are dropped."""
-        if len(line) >= LONGEST_LINE:
+        if len(line) >= MAX_LINE_BYTES:
             return True
         try:
             os.write(self.writer, line + b"\n")
@@ -165,7 +165,7 @@ class WorkerCounts(Counts):
         super().__init__()
         self.service = service
         self.inward, self.outward = Pipe(), Pipe()
-        #: Histograms per consumer, in `OF_JOB` order, and the consumers with unsent changes.
+        #: Histograms per consumer, in `JOB_HISTOGRAMS` order, and the consumers with unsent changes.
         self._histograms: dict[str, list[Histogram]] = {}
         self._measured: set[str] = set()
         # The threads pool replies concurrently.
@@ -195,18 +195,18 @@ class WorkerCounts(Counts):
             if times is None and delay is None:
                 return
             histograms = self._histograms.get(consumer) or self._make_histograms(consumer)
-            at, has_example = time.time(), len(job_id) <= LONGEST_ID
+            at, has_exemplar = time.time(), len(job_id) <= MAX_ID_LENGTH
             for histogram, seconds in zip(histograms, (delay, *(times or ())), strict=False):
                 if seconds is not None:  # inlined `Histogram.add`, because the call would double the cost
                     bucket = bisect_left(BUCKETS, seconds)
                     histogram.counts[bucket] += 1
                     histogram.total += seconds
-                    if has_example:
-                        histogram.examples[bucket] = (job_id, seconds, at)
+                    if has_exemplar:
+                        histogram.exemplars[bucket] = (job_id, seconds, at)
             self._measured.add(consumer)
 
     def _make_histograms(self, consumer: str) -> list[Histogram]:
-        keys = [(name, self.service, consumer) for name in OF_JOB]
+        keys = [(name, self.service, consumer) for name in JOB_HISTOGRAMS]
         made = self._histograms[consumer] = [self.histograms.setdefault(key, Histogram()) for key in keys]
         return made
 
@@ -218,16 +218,16 @@ class WorkerCounts(Counts):
         """
         with self._lock:
             self.read(self.inward, add=True)
-            self.unsent.update((name, self.service, consumer) for consumer in self._measured for name in OF_JOB)
+            self.unsent.update((name, self.service, consumer) for consumer in self._measured for name in JOB_HISTOGRAMS)
             self._measured.clear()
             self.set((POOL, self.service, "busy"), busy)
             self.set((POOL, self.service, "idle"), max(0, size - busy))
-            self.outward.write(json.dumps([[TURNED], MAY_STAND if works_itself else time.monotonic()]).encode())
+            self.outward.write(json.dumps([[LAST_TICK], MAY_BLOCK if works_itself else time.monotonic()]).encode())
             self.send(self.outward)
 
     def connects(self) -> None:
         """Suspend the liveness check while the worker connects to the broker."""
-        self.outward.write(json.dumps([[TURNED], MAY_STAND]).encode())
+        self.outward.write(json.dumps([[LAST_TICK], MAY_BLOCK]).encode())
 
     def send_all_again(self) -> None:
         """Resend every total to a restarted watch process."""
@@ -235,7 +235,7 @@ class WorkerCounts(Counts):
 
 
 #: Not a metric: the monotonic time of the event loop's last tick, or MAY_STAND.
-TURNED, MAY_STAND = "turned", -1.0
+LAST_TICK, MAY_BLOCK = "turned", -1.0
 
 
 class EventCounter:
@@ -271,13 +271,15 @@ def _counted(event: Event) -> Iterable[tuple[Key, float]]:
         case outcome.MessageDuplicate():
             yield (RECEIVED, event.service, event.source, "duplicate"), 1
         case outcome.Reclaimed():
-            yield from (((RECLAIMED, event.service, event.source, what), getattr(event, what)) for what in TAKEN_OVER)
+            yield from (
+                ((RECLAIMED, event.service, event.source, what), getattr(event, what)) for what in RECLAIM_STATES
+            )
         case outcome.Replayed():
             yield (REPLAYED, event.service), 1
         case outcome.Discarded():
             yield (DISCARDED, event.service), 1
         case outcome.Swept():
-            yield from (((GATES, event.service, answer), getattr(event, answer)) for answer in ANSWERS)
+            yield from (((GATES, event.service, answer), getattr(event, answer)) for answer in REPLAY_RESULTS)
         case outcome.AlertSent(channel, failed, service):
             yield (ALERTS, service, channel, "failed" if failed else "sent"), 1
         case outcome.Pruned(table, count, service):

@@ -14,9 +14,9 @@ from harness.store.revisions import VERSION_TABLE, SchemaStatus, status_of
 from harness.watch.alerts import ALERTING
 
 #: Connection and statement timeout in seconds.
-PATIENCE = 2
+TIMEOUT = 2
 #: Maximum age of a healthy heartbeat, in seconds.
-FRESH = 60.0
+MAX_HEARTBEAT_AGE = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,12 +28,12 @@ class Part:
     text: str
 
 
-def look(harness: Runtime) -> list[Part]:
+def check_health(harness: Runtime) -> list[Part]:
     """Check the database, tables, relay, receivers, alert loop and broker. Unknown counts as unhealthy."""
-    database = harness.database.clone(connect_timeout=PATIENCE)
+    database = harness.database.clone(connect_timeout=TIMEOUT)
     try:
         with database.begin("health") as session:
-            session.execute(text(f"SET LOCAL statement_timeout = '{PATIENCE}s'"))
+            session.execute(text(f"SET LOCAL statement_timeout = '{TIMEOUT}s'"))
             parts = [Part("database", True, "reachable"), *_tables(harness, session)]
     except (DatabaseUnavailable, DBAPIError) as error:
         parts = [Part("database", False, _first_line(error))]
@@ -48,15 +48,17 @@ def _tables(harness: Runtime, session: Session) -> list[Part]:
     exists = session.scalar(text("SELECT to_regclass(:table) IS NOT NULL"), {"table": table})
     revision = session.scalar(text(f"SELECT version_num FROM {table}")) if exists else None
     status = status_of(revision)
-    fits = status not in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD)
-    parts = [Part("tables", fits, f"revision {revision}, {status.replace('_', ' ')}" if revision else "missing")]
-    if fits and harness.store.heartbeats.exists(session):
+    is_compatible = status not in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD)
+    parts = [
+        Part("tables", is_compatible, f"revision {revision}, {status.replace('_', ' ')}" if revision else "missing")
+    ]
+    if is_compatible and harness.store.heartbeats.exists(session):
         seen = harness.store.heartbeats.seen(session, settings.service)
         parts.append(_heartbeat("relay", [one for one in seen if one.role == RELAY]))
         for source in harness.sources:
             own = [one for one in seen if one.role == RECEIVER and receiver_of(one.name)[0] == source]
             parts.append(_heartbeat(f"receiver of {source}", own))
-    return [*parts, *_alerting(harness, session)] if fits else parts
+    return [*parts, *_alerting(harness, session)] if is_compatible else parts
 
 
 def _alerting(harness: Runtime, session: Session) -> list[Part]:
@@ -69,20 +71,20 @@ def _alerting(harness: Runtime, session: Session) -> list[Part]:
     if not settings.alerts:
         return []
     lag = store.causes.lag(session, settings.service)
-    return [Part("alerts", lag <= 2 * max(FRESH, settings.alert_every or 0.0), f"{lag:.0f} s behind")]
+    return [Part("alerts", lag <= 2 * max(MAX_HEARTBEAT_AGE, settings.alert_every or 0.0), f"{lag:.0f} s behind")]
 
 
 def _heartbeat(name: str, seen: list[Heartbeat]) -> Part:
     if not seen:
         return Part(name, False, "never seen")
     age = min(one.age for one in seen)
-    return Part(name, age <= FRESH, f"seen {age:.0f} s ago")
+    return Part(name, age <= MAX_HEARTBEAT_AGE, f"seen {age:.0f} s ago")
 
 
 def _broker(harness: Runtime) -> Part:
     try:
-        with harness.app.connection_for_read(connect_timeout=PATIENCE) as connection:
-            connection.ensure_connection(max_retries=1, interval_start=0, timeout=PATIENCE)
+        with harness.app.connection_for_read(connect_timeout=TIMEOUT) as connection:
+            connection.ensure_connection(max_retries=1, interval_start=0, timeout=TIMEOUT)
     except Exception as error:  # exception types vary by transport
         return Part("broker", False, _first_line(error))
     return Part("broker", True, "reachable")

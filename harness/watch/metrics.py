@@ -34,21 +34,21 @@ from harness.watch.counters import OTHERS
 log = logging.getLogger("harness")
 
 #: Seconds for which a scrape is cached.
-KEPT = 3.0
+CACHE_TTL = 3.0
 #: Scrape timeout in seconds. Prometheus's default is ten.
-PATIENCE = 8.0
+SCRAPE_TIMEOUT = 8.0
 #: Connection and statement timeouts in seconds.
 CONNECT_TIMEOUT, READ_TIMEOUT = 2, 5
 #: The statuses of an open dead letter. A replayed one stays open until its job succeeds.
 OPEN_STATUSES = ("pending_review", "replayed")
 #: Maximum age of a live worker's heartbeat, in seconds.
-ALIVE = 60.0
+MAX_HEARTBEAT_AGE = 60.0
 #: Maximum number of unknown consumers with their own label.
-MOST_OTHERS = 100
+MAX_UNKNOWN_CONSUMERS = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Figure:
+class MetricSpec:
     """A metric definition. `part` is the table or queue source that it is read from."""
 
     name: str
@@ -64,120 +64,124 @@ class Figure:
         return GaugeMetricFamily(self.name, self.text, labels=self.labels, unit=unit)
 
 
-DEAD_LETTERS = Figure(
+DEAD_LETTERS = MetricSpec(
     "harness_dead_letters",
     "dead_letters",
     ("service", "consumer", "reason", "status"),
     "Open dead letters by status. pending_review: awaiting a decision; replayed: the job is being retried.",
 )
-SURFACED = Figure(
+SURFACED = MetricSpec(
     "harness_dead_letters_surfaced",
     "dead_letters",
     ("service", "consumer"),
     "Dead letters that are no longer replayed automatically.",
 )
-OLDEST_DEAD_LETTER = Figure(
+OLDEST_DEAD_LETTER = MetricSpec(
     "harness_dead_letters_oldest_age_seconds",
     "dead_letters",
     ("service",),
     "Age of the oldest dead letter awaiting a decision, or 0 if there is none.",
 )
-INBOX = Figure(
+INBOX = MetricSpec(
     "harness_inbox_jobs",
     "inbox",
     ("service", "consumer", "state"),
     "Jobs in the inbox by state. waiting: for a retry, an ETA or an ordering key; due: ready to be published; "
     f"overdue: due for more than {counts.OVERDUE} seconds; leased: queued or running.",
 )
-OLDEST_JOB = Figure(
+OLDEST_JOB = MetricSpec(
     "harness_inbox_oldest_age_seconds",
     "inbox",
     ("service",),
     "Age of the oldest job in the inbox, or 0 if it is empty. Measured from the ETA for a job that has not failed.",
 )
-BLOCKED_KEYS = Figure("harness_blocked_keys", "order_places", ("service",), "Ordering keys blocked by a dead letter.")
-HEARTBEAT = Figure(
+BLOCKED_KEYS = MetricSpec(
+    "harness_blocked_keys", "order_places", ("service",), "Ordering keys blocked by a dead letter."
+)
+HEARTBEAT = MetricSpec(
     "harness_heartbeat_age_seconds",
     "presence",
     ("service", "role", "name", "host"),
     "Time since a relay, receiver or beat was last seen, or +Inf if it never was. "
     "name: the receiver's source, or the task that beat sends.",
 )
-WORKERS = Figure(
+WORKERS = MetricSpec(
     "harness_workers",
     "presence",
     ("service",),
     'Workers whose watch process was seen in the last minute. Excludes those with `harness_watch = "off"`.',
 )
-FENCES = Figure("harness_fences", "processed_jobs", ("schema",), "Estimated number of fences, across all services.")
-UNSEALED = Figure(
+FENCES = MetricSpec("harness_fences", "processed_jobs", ("schema",), "Estimated number of fences, across all services.")
+UNSEALED = MetricSpec(
     "harness_audit_unsealed_rows",
     "audit_log",
     ("schema",),
     f"Unsealed audit log rows across all services, capped at {MOST_COUNTED}.",
 )
-UNSEALED_AGE = Figure(
+UNSEALED_AGE = MetricSpec(
     "harness_audit_unsealed_age_seconds",
     "audit_log",
     ("schema",),
     "Age of the oldest unsealed audit log row, or 0 if there is none.",
 )
-KEPT_FENCES = Figure(
+KEPT_FENCES = MetricSpec(
     "harness_fences_kept_seconds",
     "processed_jobs",
     ("service",),
     "Retention of completed job IDs (`harness_processed_ttl`). Jobs must not wait this long.",
 )
-ALERTS = Figure(
+ALERTS = MetricSpec(
     "harness_alerts_open",
     "alert_deliveries",
     ("service", "kind"),
     "Open alerts by kind, such as cause (dead letters) or audit (a broken hash chain).",
 )
-UNDELIVERED = Figure(
+UNDELIVERED = MetricSpec(
     "harness_alerts_undelivered",
     "alert_deliveries",
     ("service", "channel"),
     "Alert notifications that are still undelivered after at least one attempt.",
 )
-QUEUE = Figure(
+QUEUE = MetricSpec(
     "harness_queue_messages",
     "queues",
     ("service", "queue"),
     "Messages waiting in a job queue, excluding those that a worker has fetched.",
 )
-SOURCE = Figure(
+SOURCE = MetricSpec(
     "harness_source_messages",
     "queues",
     ("service", "source", "queue"),
     "Source messages that are unread or, for streams, unacknowledged. Not available for webhooks or Pub/Sub.",
 )
-SOURCE_AGE = Figure(
+SOURCE_AGE = MetricSpec(
     "harness_source_oldest_age_seconds",
     "queues",
     ("service", "source"),
     "Age of a stream's oldest waiting entry, or how long scrapes have found a broker's dead-letter queue non-empty. "
     "0 if nothing is waiting.",
 )
-SUCCESS = Figure(
+SUCCESS = MetricSpec(
     "harness_scrape_success",
     "",
     ("service", "part"),
     "1 if this part was read, or 0 if reading failed and its metrics are omitted.",
 )
-FAILURES = Figure("harness_scrape_failures_total", "", ("service", "part"), "Failed reads of each part since startup.")
-FIGURES = (
+FAILURES = MetricSpec(
+    "harness_scrape_failures_total", "", ("service", "part"), "Failed reads of each part since startup."
+)
+METRICS = (
     DEAD_LETTERS, SURFACED, OLDEST_DEAD_LETTER, INBOX, OLDEST_JOB, BLOCKED_KEYS, HEARTBEAT, WORKERS, FENCES,
     KEPT_FENCES, UNSEALED, UNSEALED_AGE, ALERTS, UNDELIVERED, QUEUE, SOURCE, SOURCE_AGE, SUCCESS, FAILURES,
 )  # fmt: skip
-PARTS = tuple(dict.fromkeys(figure.part for figure in FIGURES if figure.part))
+PARTS = tuple(dict.fromkeys(spec.part for spec in METRICS if spec.part))
 #: The prefixes of alert subjects.
 KINDS = ("cause", "causes", "surfaced", "blocked", "inbox", "silent", "audit", "alerting")
-Sample = tuple[Figure, tuple[str, ...], float]
+Sample = tuple[MetricSpec, tuple[str, ...], float]
 
 
 @dataclass
-class Answers:
+class ScrapeResults:
     """A scrape's partial results: the completed parts in `read`, and `errors` for the others."""
 
     samples: list[Sample] = field(default_factory=list)
@@ -195,22 +199,22 @@ class ServiceMetrics(Collector):
         self._failures: Counter[str] = Counter()
         self._servers = (BackgroundQuery(Tables(harness)), BackgroundQuery(Queues(harness)))
         self._lock = threading.Lock()
-        self._kept: list[Metric] = []
-        self._kept_until = -math.inf
+        self._cached: list[Metric] = []
+        self._cached_until = -math.inf
         self._imported = False
 
     def describe(self) -> Iterable[Metric]:
         """Return the metric names without triggering a scrape."""
-        return [figure.family() for figure in FIGURES]
+        return [spec.family() for spec in METRICS]
 
     def collect(self) -> Iterable[Metric]:
-        """Return the metrics, at most `KEPT` seconds old."""
+        """Return the metrics, at most `CACHE_TTL` seconds old."""
         with self._lock:
-            if time.monotonic() >= self._kept_until:
+            if time.monotonic() >= self._cached_until:
                 self._import_jobs()
-                self._kept = self._scrape()
-                self._kept_until = time.monotonic() + KEPT
-            return self._kept
+                self._cached = self._scrape()
+                self._cached_until = time.monotonic() + CACHE_TTL
+            return self._cached
 
     def _import_jobs(self) -> None:
         """Import all jobs, which a producer may not have done."""
@@ -224,20 +228,24 @@ class ServiceMetrics(Collector):
 
     def _scrape(self) -> list[Metric]:
         service = self.harness.settings.service  # outside the threads, so that invalid settings raise
-        answers, end = Answers(), time.monotonic() + PATIENCE
+        results, end = ScrapeResults(), time.monotonic() + SCRAPE_TIMEOUT
         for server in self._servers:
-            server.begin(answers)
+            server.begin(results)
         for server in self._servers:
             server.wait(end)
         # Copy `read` before `samples`: a query that timed out may still add to both.
-        read = set(answers.read)
-        samples = [*answers.samples, *self._outcome(service, read)]
+        read = set(results.read)
+        samples = [*results.samples, *self._outcome(service, read)]
         self._log(
-            {part: answers.errors.get(part, f"timed out after {PATIENCE:g} s") for part in PARTS if part not in read}
+            {
+                part: results.errors.get(part, f"timed out after {SCRAPE_TIMEOUT:g} s")
+                for part in PARTS
+                if part not in read
+            }
         )
-        families = {figure: figure.family() for figure in FIGURES}
-        for figure, labels, value in samples:
-            families[figure].add_metric(labels, value)
+        families = {spec: spec.family() for spec in METRICS}
+        for spec, labels, value in samples:
+            families[spec].add_metric(labels, value)
         return [family for family in families.values() if family.samples]
 
     def _outcome(self, service: str, read: set[str]) -> Iterator[Sample]:
@@ -257,14 +265,14 @@ class ServiceMetrics(Collector):
 class BackgroundQuery:
     """Query a server in a thread, so that an unresponsive one cannot block the scrape."""
 
-    def __init__(self, ask: Callable[[Answers], None]) -> None:
-        self.ask = ask
+    def __init__(self, query: Callable[[ScrapeResults], None]) -> None:
+        self.query = query
         self._thread: threading.Thread | None = None
 
-    def begin(self, answers: Answers) -> None:
+    def begin(self, results: ScrapeResults) -> None:
         """Start the query, unless an earlier one is still running."""
         if self._thread is None or not self._thread.is_alive():
-            self._thread = threading.Thread(target=self.ask, args=(answers,), daemon=True, name="harness-metrics")
+            self._thread = threading.Thread(target=self.query, args=(results,), daemon=True, name="harness-metrics")
             self._thread.start()
 
     def wait(self, end: float) -> None:
@@ -289,8 +297,8 @@ class Tables:
             "dead_letters": self._dead_letters,
         }
 
-    def __call__(self, answers: Answers) -> None:
-        """Add each table's samples to `answers`."""
+    def __call__(self, results: ScrapeResults) -> None:
+        """Add each table's samples to `results`."""
         try:
             for part, read in self.parts.items():
                 try:
@@ -298,13 +306,13 @@ class Tables:
                         session.execute(text(f"SET LOCAL statement_timeout = '{READ_TIMEOUT}s'"))
                         samples = list(read(session))
                 except DatabaseUnavailable as error:
-                    answers.errors |= dict.fromkeys(self.parts.keys() - answers.read, _first_line(error))
+                    results.errors |= dict.fromkeys(self.parts.keys() - results.read, _first_line(error))
                     return
                 except Exception as error:
-                    answers.errors[part] = _first_line(error)
+                    results.errors[part] = _first_line(error)
                     continue
-                answers.samples += samples
-                answers.read.add(part)
+                results.samples += samples
+                results.read.add(part)
         finally:
             self._database.dispose()  # a fresh connection detects an outage immediately
 
@@ -319,15 +327,15 @@ class Tables:
             return
         rows = causes.totals(session, self._service)
         named = self._named(row.consumer for row in rows if row.pending or row.replaying)
-        letters = Counter({(name, str(why), status): 0 for name in named for why in Reason for status in OPEN_STATUSES})
+        totals = Counter({(name, str(why), status): 0 for name in named for why in Reason for status in OPEN_STATUSES})
         surfaced = Counter(dict.fromkeys(named, 0))
         for row in rows:
             if row.pending or row.replaying:
                 consumer = row.consumer if row.consumer in named else OTHERS
                 for status, count in zip(OPEN_STATUSES, (row.pending, row.replaying), strict=True):
-                    letters[consumer, row.reason, status] += count
+                    totals[consumer, row.reason, status] += count
                 surfaced[consumer] += row.surfaced
-        yield from ((DEAD_LETTERS, (self._service, *key), count) for key, count in letters.items())
+        yield from ((DEAD_LETTERS, (self._service, *key), count) for key, count in totals.items())
         yield from ((SURFACED, (self._service, consumer), count) for consumer, count in surfaced.items())
 
     def _inbox(self, session: Session) -> Iterator[Sample]:
@@ -354,7 +362,7 @@ class Tables:
         workers = 0
         for seen in heartbeats.seen(session, self._service):
             if seen.role == WATCH:
-                workers += "@" in seen.name and seen.age <= ALIVE
+                workers += "@" in seen.name and seen.age <= MAX_HEARTBEAT_AGE
                 continue
             name, host = {RELAY: ("", seen.name), RECEIVER: receiver_of(seen.name)}.get(seen.role, (seen.name, ""))
             never.discard((seen.role, name))
@@ -393,7 +401,7 @@ class Tables:
         """Return the consumers that get their own label, bounding the cardinality of unknown tasks."""
         own = {job.consumer for job in self.harness.jobs().values()}
         own |= {source.spec.consumer for source in self.harness.sources.values()}
-        return sorted(own.union(sorted(set(seen) - own)[:MOST_OTHERS]))
+        return sorted(own.union(sorted(set(seen) - own)[:MAX_UNKNOWN_CONSUMERS]))
 
 
 class Queues:
@@ -404,49 +412,51 @@ class Queues:
         self._seen: dict[str, float] = {}
         """The monotonic time since which each source has had a backlog."""
 
-    def __call__(self, answers: Answers) -> None:
-        """Add each queue's samples to `answers`. A failing queue does not affect the others."""
-        service, samples, refused = self.harness.settings.service, list[Sample](), list[str]()
+    def __call__(self, results: ScrapeResults) -> None:
+        """Add each queue's samples to `results`. A failing queue does not affect the others."""
+        service, samples, errors = self.harness.settings.service, list[Sample](), list[str]()
         try:
-            asked: list[tuple[Figure, tuple[str, ...]]] = [(QUEUE, (service, name)) for name in self._of_jobs()]
+            targets: list[tuple[MetricSpec, tuple[str, ...]]] = [
+                (QUEUE, (service, name)) for name in self._get_job_queues()
+            ]
             sources = self.harness.sources.values()
-            asked += [(SOURCE, (service, one.name, one.queue.name)) for one in sources if one.origin is None]
+            targets += [(SOURCE, (service, one.name, one.queue.name)) for one in sources if one.origin is None]
             with self.harness.app.connection_for_read(connect_timeout=CONNECT_TIMEOUT) as connection:
                 connection.ensure_connection(max_retries=1, interval_start=0, timeout=CONNECT_TIMEOUT)
                 channel = connection.channel()
-                for figure, labels in asked:
+                for spec, labels in targets:
                     try:
-                        samples.append((figure, labels, waiting_in(channel, labels[-1])))
+                        samples.append((spec, labels, waiting_in(channel, labels[-1])))
                     except connection.channel_errors as error:
-                        refused.append(_first_line(error))
-            answers.samples += samples
+                        errors.append(_first_line(error))
+            results.samples += samples
             for source in sources:
                 try:
-                    answers.samples += self._elsewhere(service, source)
+                    results.samples += self._read_origin_backlog(service, source)
                 except Exception as error:  # exception types vary by client library
-                    refused.append(f"{source.name}: {_first_line(error)}")
+                    errors.append(f"{source.name}: {_first_line(error)}")
         except Exception as error:  # exception types vary by transport
-            answers.errors["queues"] = _first_line(error)
+            results.errors["queues"] = _first_line(error)
             return
-        if refused:
-            answers.errors["queues"] = "; ".join(refused)
+        if errors:
+            results.errors["queues"] = "; ".join(errors)
         else:
-            answers.read.add("queues")
+            results.read.add("queues")
 
-    def _elsewhere(self, service: str, source: Any) -> Iterator[Sample]:
+    def _read_origin_backlog(self, service: str, source: Any) -> Iterator[Sample]:
         backlog = None if source.origin is None else source.origin.backlog(self.harness)
         if backlog is None:
             return
         yield SOURCE, (service, source.name, str(source.origin)), backlog.messages
         age = backlog.age
-        if backlog.is_trouble:
+        if backlog.should_be_empty:
             now = time.monotonic()
             since = self._seen.setdefault(source.name, now) if backlog.messages else self._seen.pop(source.name, now)
             age = now - since if backlog.messages else 0.0
         if age is not None:
             yield SOURCE_AGE, (service, source.name), age
 
-    def _of_jobs(self) -> list[str]:
+    def _get_job_queues(self) -> list[str]:
         """Return the queues that workers consume or that jobs are routed to."""
         routed = get_routed_queues(self.harness, self.harness.tasks())
         return sorted(routed | set(self.harness.app.amqp.queues.consume_from))

@@ -20,57 +20,57 @@ from prometheus_client.registry import Collector
 from harness.core.failure import Kind, Reason
 from harness.runtime import Runtime
 from harness.watch import counters
-from harness.watch.counters import BUCKETS, MAY_STAND, TURNED, Counts, Histogram, Key, Pipe
-from harness.watch.health import Part, look
-from harness.watch.metrics import Figure
+from harness.watch.counters import BUCKETS, LAST_TICK, MAY_BLOCK, Counts, Histogram, Key, Pipe
+from harness.watch.health import Part, check_health
+from harness.watch.metrics import MetricSpec
 
 log = logging.getLogger("harness")
 
 #: Seconds without an event loop tick after which /live fails.
 STUCK = 60.0
 #: Interval and maximum age of the /ready checks, in seconds.
-LOOK_EVERY, LOOKED_WITHIN = 10.0, 60.0
+CHECK_EVERY, MAX_CHECK_AGE = 10.0, 60.0
 #: Seconds between attempts to bind a port that is in use.
-TAKEN = 15.0
+REBIND_EVERY = 15.0
 
 OUTCOMES = ("completed", "duplicate", "stale", "deferred", "dead")
 #: Retry reasons.
 RETRIED = (Kind.transient, Kind.retry_later, Kind.not_ready, Kind.crashed, Kind.timed_out)
 _JOB = ("service", "consumer")
-FIGURES = (
-    Figure(counters.JOBS, "", (*_JOB, "outcome"), "Finished deliveries, by outcome."),
-    Figure(counters.RETRIES, "", (*_JOB, "reason"), "Deliveries that ended in a retry, by kind of failure."),
-    Figure(counters.DEATHS, "", (*_JOB, "reason"), "Deliveries that ended in a dead letter, by reason."),
-    Figure(counters.REDELIVERED, "", _JOB, "Messages that the broker redelivered."),
-    Figure(counters.HELD, "", _JOB, "Deliveries that were held because PostgreSQL was unavailable."),
-    Figure(counters.DELAY, "", _JOB, "Time from sending a job to starting it, on its first delivery."),
-    Figure(counters.FENCE, "", _JOB, "Time to take the fence, for completed jobs."),
-    Figure(counters.HANDLER, "", _JOB, "Time spent in the handler, for completed jobs."),
-    Figure(counters.COMMIT, "", _JOB, "Time to commit, for completed jobs."),
-    Figure(counters.POOL, "", ("service", "state"), "Pool processes by state: busy or idle."),
-    Figure(counters.RELAYED, "", ("service",), "Jobs published by this worker's relay."),
-    Figure(counters.RELAY_DELAY, "", ("service",), "Time from a job becoming due until the relay publishes it."),
-    Figure(counters.RECEIVED, "", ("service", "source", "kind"), "Source messages by kind: new or duplicate."),
-    Figure(
+METRICS = (
+    MetricSpec(counters.JOBS, "", (*_JOB, "outcome"), "Finished deliveries, by outcome."),
+    MetricSpec(counters.RETRIES, "", (*_JOB, "reason"), "Deliveries that ended in a retry, by kind of failure."),
+    MetricSpec(counters.DEATHS, "", (*_JOB, "reason"), "Deliveries that ended in a dead letter, by reason."),
+    MetricSpec(counters.REDELIVERED, "", _JOB, "Messages that the broker redelivered."),
+    MetricSpec(counters.HELD, "", _JOB, "Deliveries that were held because PostgreSQL was unavailable."),
+    MetricSpec(counters.DELAY, "", _JOB, "Time from sending a job to starting it, on its first delivery."),
+    MetricSpec(counters.FENCE, "", _JOB, "Time to take the fence, for completed jobs."),
+    MetricSpec(counters.HANDLER, "", _JOB, "Time spent in the handler, for completed jobs."),
+    MetricSpec(counters.COMMIT, "", _JOB, "Time to commit, for completed jobs."),
+    MetricSpec(counters.POOL, "", ("service", "state"), "Pool processes by state: busy or idle."),
+    MetricSpec(counters.RELAYED, "", ("service",), "Jobs published by this worker's relay."),
+    MetricSpec(counters.RELAY_DELAY, "", ("service",), "Time from a job becoming due until the relay publishes it."),
+    MetricSpec(counters.RECEIVED, "", ("service", "source", "kind"), "Source messages by kind: new or duplicate."),
+    MetricSpec(
         counters.RECLAIMED,
         "",
         ("service", "source", "state"),
         "Stream entries by state. reclaimed: claimed from an idle receiver; reprocessed_ok: reclaimed and ingested; "
         "reprocessed_fail: reclaimed and dead-lettered; dead_lettered: all entries that became dead letters.",
     ),
-    Figure(
+    MetricSpec(
         counters.SOURCE_DELAY,
         "",
         ("service", "source"),
         "Time from sending a source's message to its ingestion, if it has a timestamp.",
     ),
-    Figure(counters.REPLAYED, "", ("service",), "Dead letters that this worker has replayed."),
-    Figure(counters.GATES, "", ("service", "answer"), "Dead letters considered for automatic replay, by result."),
-    Figure(counters.ALERTS, "", ("service", "channel", "state"), "Alert notifications by state: sent or failed."),
-    Figure(counters.DISCARDED, "", ("service",), "Dead letters that this worker has discarded."),
-    Figure(counters.PRUNED, "", ("service", "table"), "Old rows that this worker has deleted."),
+    MetricSpec(counters.REPLAYED, "", ("service",), "Dead letters that this worker has replayed."),
+    MetricSpec(counters.GATES, "", ("service", "answer"), "Dead letters considered for automatic replay, by result."),
+    MetricSpec(counters.ALERTS, "", ("service", "channel", "state"), "Alert notifications by state: sent or failed."),
+    MetricSpec(counters.DISCARDED, "", ("service",), "Dead letters that this worker has discarded."),
+    MetricSpec(counters.PRUNED, "", ("service", "table"), "Old rows that this worker has deleted."),
 )
-HISTOGRAMS = (*counters.OF_JOB, counters.RELAY_DELAY, counters.SOURCE_DELAY)
+HISTOGRAMS = (*counters.JOB_HISTOGRAMS, counters.RELAY_DELAY, counters.SOURCE_DELAY)
 
 
 class WorkerMetrics(Collector):
@@ -81,10 +81,10 @@ class WorkerMetrics(Collector):
         self._known = dict.fromkeys(_known(harness))
 
     def describe(self) -> Iterable[Metric]:
-        return [_family(figure) for figure in FIGURES]
+        return [_family(spec) for spec in METRICS]
 
     def collect(self) -> Iterable[Metric]:
-        families = {figure.name: _family(figure) for figure in FIGURES}
+        families = {spec.name: _family(spec) for spec in METRICS}
         with self._lock:
             for key in self._known | dict.fromkeys((*self.counts.numbers, *self.counts.histograms)):
                 family = families.get(key[0])
@@ -96,10 +96,10 @@ class WorkerMetrics(Collector):
         return families.values()
 
 
-def _family(figure: Figure) -> CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily:
-    if figure.name in HISTOGRAMS:
-        return HistogramMetricFamily(figure.name, figure.text, labels=figure.labels, unit="seconds")
-    return figure.family()
+def _family(spec: MetricSpec) -> CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily:
+    if spec.name in HISTOGRAMS:
+        return HistogramMetricFamily(spec.name, spec.text, labels=spec.labels, unit="seconds")
+    return spec.family()
 
 
 def _buckets(found: Histogram) -> Iterator[Any]:
@@ -107,8 +107,8 @@ def _buckets(found: Histogram) -> Iterator[Any]:
     count = 0
     for bucket, bound in enumerate((*map(str, BUCKETS), "+Inf")):
         count += found.counts[bucket]
-        if bucket in found.examples:
-            job_id, seconds, at = found.examples[bucket]
+        if bucket in found.exemplars:
+            job_id, seconds, at = found.exemplars[bucket]
             yield bound, count, Exemplar({"job_id": job_id}, seconds, at)
         else:
             yield bound, count
@@ -121,17 +121,17 @@ def _known(harness: Runtime) -> Iterator[Key]:
         yield from ((counters.JOBS, *labels, outcome) for outcome in OUTCOMES)
         yield from ((counters.RETRIES, *labels, str(kind)) for kind in RETRIED)
         yield from ((counters.DEATHS, *labels, str(reason)) for reason in Reason)
-        yield from ((name, *labels) for name in (counters.REDELIVERED, counters.HELD, *counters.OF_JOB))
+        yield from ((name, *labels) for name in (counters.REDELIVERED, counters.HELD, *counters.JOB_HISTOGRAMS))
     for source, declared in harness.sources.items():
         yield counters.SOURCE_DELAY, service, source
         if declared.origin is not None and declared.origin.reclaims:
-            yield from ((counters.RECLAIMED, service, source, state) for state in counters.TAKEN_OVER)
+            yield from ((counters.RECLAIMED, service, source, state) for state in counters.RECLAIM_STATES)
         yield from ((counters.RECEIVED, service, source, kind) for kind in ("new", "duplicate"))
     for name in (counters.RELAYED, counters.RELAY_DELAY, counters.REPLAYED, counters.DISCARDED):
         yield name, service
     for channel in harness.settings.alerts:
         yield from ((counters.ALERTS, service, channel.label, state) for state in ("sent", "failed"))
-    yield from ((counters.GATES, service, answer) for answer in counters.ANSWERS)
+    yield from ((counters.GATES, service, answer) for answer in counters.REPLAY_RESULTS)
 
 
 class Port:
@@ -141,14 +141,14 @@ class Port:
         self.harness, self.pipe, self.counts = harness, pipe, Counts()
         self._lock = threading.Lock()
         self._parts: list[Part] = []
-        self._looked = -LOOKED_WITHIN
+        self._checked_at = -MAX_CHECK_AGE
         registry = CollectorRegistry()
         registry.register(WorkerMetrics(harness, self.counts, self._lock))
         self._metrics = make_wsgi_app(registry)
 
     def open(self) -> None:
         """Start serving, retrying until the port is free."""
-        for work in (self._read, self._look, self._serve):
+        for work in (self._read, self._poll_health, self._serve):
             threading.Thread(target=work, daemon=True, name=f"harness-port{work.__name__}").start()
 
     def _read(self) -> None:
@@ -158,25 +158,25 @@ class Port:
                 self.counts.read(self.pipe)
                 self.counts.unsent.clear()
 
-    def _look(self) -> None:
+    def _poll_health(self) -> None:
         while True:
             try:
-                self._parts, self._looked = look(self.harness), time.monotonic()
+                self._parts, self._checked_at = check_health(self.harness), time.monotonic()
             except Exception:
                 log.exception("health: the check failed")
-            time.sleep(LOOK_EVERY)
+            time.sleep(CHECK_EVERY)
 
     def _serve(self) -> None:
-        host, port, told = self.harness.settings.metrics_host, self.harness.settings.metrics_port or 0, False
+        host, port, logged = self.harness.settings.metrics_host, self.harness.settings.metrics_port or 0, False
         while True:
             try:
                 server = make_server(host, port, self.answer, _Server, _Silent)
                 break
             except OSError as error:
-                if not told:
+                if not logged:
                     log.error("harness_metrics_port: cannot listen on %s, port %d: %s", host, port, error)
-                told = True
-                time.sleep(TAKEN)
+                logged = True
+                time.sleep(REBIND_EVERY)
         log.warning("watch: metrics, /live and /ready of this worker at http://%s:%d", host, server.server_port)
         server.serve_forever()
 
@@ -187,7 +187,7 @@ class Port:
                 well, text = self.is_live()
                 body = {"event loop": text}
             case "/ready":
-                parts = self._parts if time.monotonic() - self._looked < LOOKED_WITHIN else []
+                parts = self._parts if time.monotonic() - self._checked_at < MAX_CHECK_AGE else []
                 well, body = bool(parts) and all(part.well for part in parts), {part.name: part.text for part in parts}
             case _:
                 return self._metrics(environ, start_response)
@@ -196,10 +196,10 @@ class Port:
 
     def is_live(self) -> tuple[bool, str]:
         """Return whether the event loop has run recently. It may block during startup and reconnection."""
-        turned = self.counts.numbers.get((TURNED,), MAY_STAND)
-        if turned == MAY_STAND:
+        last_tick = self.counts.numbers.get((LAST_TICK,), MAY_BLOCK)
+        if last_tick == MAY_BLOCK:
             return True, "not checked while the worker connects to the broker or runs a job in this process"
-        seconds = time.monotonic() - turned
+        seconds = time.monotonic() - last_tick
         return seconds < STUCK, f"last ran {seconds:.0f} s ago"
 
 

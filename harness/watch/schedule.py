@@ -131,7 +131,7 @@ def run_alert(harness: Runtime) -> dict[str, int]:
     """Report dead letters whose worker died before reporting them, and send pending alerts."""
     settings = harness.settings  # read first: it subscribes the log and Sentry
     reported = report_forgotten(harness.database, harness.store, settings.service, harness.events)
-    return {"reported": reported, **watch_alerts(harness, patience=LEASE / 2)}
+    return {"reported": reported, **watch_alerts(harness, timeout=LEASE / 2)}
 
 
 def _send_heartbeat(harness: Runtime, task: str) -> None:
