@@ -18,7 +18,7 @@ from benchmarks.apps.ledger import new_engine
 from benchmarks.processes import Spec, Worker, family, used
 from benchmarks.servers import Stage
 from benchmarks.stats import quantile
-from harness.dev.process import end_of
+from harness.dev.process import format_log_tail
 from harness.runtime import Runtime
 
 #: The prefetch multipliers that a plain Celery baseline is tried with.
@@ -107,7 +107,7 @@ class Contender(ABC):
         deadline = time.monotonic() + TIMEOUT
         while (done := self.sql.value("SELECT count(*) FROM bench.ledger")) < jobs:
             if time.monotonic() > deadline:
-                raise RuntimeError(f"{self.name}: {done} of {jobs} jobs after {TIMEOUT:g} s{end_of(self.log)}")
+                raise RuntimeError(f"{self.name}: {done} of {jobs} jobs after {TIMEOUT:g} s{format_log_tail(self.log)}")
             time.sleep(0.05)
 
 

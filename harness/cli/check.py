@@ -9,27 +9,27 @@ from typing import Any
 
 import click
 
-from harness.checks.finding import Finding, Verdict
+from harness.checks.finding import Finding, Severity
 from harness.checks.run import CHECKS, diagnose
 from harness.cli.deprecated import CheckName
 from harness.cli.terminal import OK, REFUSED, current_harness, json_option, many, say, width, write_json
 from harness.core.text import masked
-from harness.watch.health import look
+from harness.watch.health import check_health
 
 _CODES = (
     "Exit codes: 0 no promise is broken; 1 one is, a server cannot be reached, or a check itself failed; 2 wrong usage."
 )
 #: A command ends at a backquote or a line end. Its spaces are protected from wrapping.
 _COMMAND, _GLUE = re.compile(r"(?:celery -A|python (?:-m )?\S+ harness) [^`\n]+"), "\x00"
-_COLOURS = {Verdict.broken: "red", Verdict.warning: "yellow", Verdict.unknown: "magenta"}
+_COLOURS = {Severity.broken: "red", Severity.warning: "yellow", Severity.unknown: "magenta"}
 #: Summary labels, in display order.
 _COUNTED = {
-    Verdict.broken: "broken",
-    Verdict.warning: "warnings",
-    Verdict.unknown: "unknown",
-    Verdict.corrected: "corrected",
-    Verdict.accepted: "accepted",
-    Verdict.ok: "ok",
+    Severity.broken: "broken",
+    Severity.warning: "warnings",
+    Severity.unknown: "unknown",
+    Severity.corrected: "corrected",
+    Severity.accepted: "accepted",
+    Severity.ok: "ok",
 }
 
 
@@ -60,7 +60,7 @@ def check(ctx: click.Context, accept: tuple[str, ...], strict: bool, management:
     harness = current_harness()
     harness.app.loader.import_default_modules()
     findings = diagnose(harness, management, accept)
-    bad = (Verdict.broken, Verdict.warning) if strict else (Verdict.broken,)
+    bad = (Severity.broken, Severity.warning) if strict else (Severity.broken,)
     failed = any(finding.verdict in bad or finding.crashed for finding in findings)
     if as_json:
         write_json(_json(findings, failed))
@@ -78,7 +78,7 @@ def health(ctx: click.Context, as_json: bool) -> None:
     Covers the database, tables, relay, receivers, alert loop and broker, and takes a few seconds if a server is down.
     For container probes, use /live and /ready on harness_metrics_port.
     """
-    parts = look(current_harness())
+    parts = check_health(current_harness())
     well = all(part.well for part in parts)
     if as_json:
         write_json({"ok": well, "parts": [asdict(part) for part in parts]})
@@ -103,11 +103,11 @@ def _write(findings: Sequence[Finding]) -> None:
     """Print problems worst first, then summarise the passed and skipped checks."""
     blind: dict[str, list[str]] = defaultdict(list)
     for finding in findings:
-        if finding.verdict is Verdict.unknown and not finding.do:
+        if finding.verdict is Severity.unknown and not finding.do:
             blind[finding.what].append(finding.name)
-        elif finding.verdict is not Verdict.ok:
+        elif finding.verdict is not Severity.ok:
             _paragraph(finding)
-    well = [finding for finding in findings if finding.verdict is Verdict.ok]
+    well = [finding for finding in findings if finding.verdict is Severity.ok]
     for finding in well:
         if finding.what:
             _wrapped(f"{finding.name}: {finding.what}")

@@ -11,7 +11,7 @@ from typing import Any
 from harness.admin.identity import Permission
 from harness.admin.reader import MOST
 from harness.admin.service import Admin
-from harness.checks.finding import Finding, Verdict
+from harness.checks.finding import Finding, Severity
 from harness.checks.run import diagnose
 from harness.console.format import many, span
 from harness.console.letters import pick
@@ -66,13 +66,13 @@ def system(view: View) -> Rendering:
     heard = processes(view)
     silent = [process for process in heard if process.silent]
     found = run_checks(view.reader) if view.reader.tenants == EVERY_ROW else []
-    bad = [each for each in found if each.verdict in (Verdict.broken, Verdict.warning, Verdict.unknown)]
+    bad = [each for each in found if each.verdict in (Severity.broken, Severity.warning, Severity.unknown)]
     heading, lead = "All processes are running", "Every known process has a recent heartbeat."
     if silent:
         means, do = MEANS.get(silent[0].role, ("", "Start it again."))
         heading = f"{silent[0].what} is silent" if len(silent) == 1 else f"{len(silent)} kinds of processes are silent"
         lead = f"{means} {do}"
-    elif any(each.verdict is Verdict.broken for each in bad):
+    elif any(each.verdict is Severity.broken for each in bad):
         heading, lead = "A configuration check failed", "See the first check below for the fix."
     elif not heard:
         heading, lead = "No process has been seen", "Start a worker, which also starts a relay."
@@ -119,7 +119,7 @@ def when_text(schedule: str) -> str:
 
 
 def _warning(finding: Finding) -> dict[str, str]:
-    colour = "red" if finding.verdict is Verdict.broken else "amber"
+    colour = "red" if finding.verdict is Severity.broken else "amber"
     return {"colour": colour, "what": finding.what or finding.name, "means": finding.means, "do": finding.do}
 
 

@@ -14,11 +14,11 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from sqlalchemy.orm import Session
 
 from harness.checks.facts import QueueFacts
-from harness.checks.rabbitmq import _of_server
+from harness.checks.rabbitmq import _merge_server_state
 from harness.dev.process import free_port
 from harness.worker.sidecars import relay_of
 from tests.campaigns.failover.servers import RedisNode, SentinelGroup, mock_sqs, sqs_options
-from tests.checks.doctor import patient
+from tests.checks.rig import checked_app
 from tests.rigs.proxy import Proxy
 from tests.rigs.servers import Postgres, Servers
 from tests.rigs.workers import ForkedWorker, State, client, until
@@ -88,13 +88,13 @@ def test_worker_reconnects_while_its_control_queue_is_locked(
 @pytest.mark.parametrize(("policy", "argument", "effective"), [(-1, 3, 3), (3, -1, 3), (-1, -1, -1), (5, 3, 3)])
 def test_negative_delivery_limit_does_not_override_a_finite_one(policy: int, argument: int, effective: int) -> None:
     seen = {"arguments": {"x-delivery-limit": argument}, "effective_policy_definition": {"delivery-limit": policy}}
-    assert _of_server(QueueFacts("q"), seen).arguments["x-delivery-limit"] == effective
+    assert _merge_server_state(QueueFacts("q"), seen).arguments["x-delivery-limit"] == effective
 
 
 def test_connection_leaves_a_frozen_master(database: str, tmp_path: Path, stack: ExitStack) -> None:
     group = SentinelGroup(stack, tmp_path)
     options = {"broker_transport_options": group.options | {"socket_timeout": 120}}
-    service = stack.enter_context(patient(database, group.url, options))
+    service = stack.enter_context(checked_app(database, group.url, options))
     assert not relay_of(service.harness).highest_first
     assert service.app.conf.broker_channel_error_retry
     channel = stack.enter_context(service.app.connection_for_write()).default_channel
@@ -108,7 +108,7 @@ def test_redis_cluster_fails_the_check_and_stops_the_worker(database: str, tmp_p
     node = stack.enter_context(RedisNode(tmp_path / "node", f"cluster-enabled yes\ncluster-port {free_port()}"))
     node.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
     until(lambda: "state changed: ok" in node.log.read_text())
-    with patient(database, node.url) as service:
+    with checked_app(database, node.url) as service:
         assert service.findings()["redis-cluster"]["verdict"] == "broken"
     worker = ForkedWorker(node.url, database, tmp_path / "log", concurrency=1)
     stack.callback(worker.end)
@@ -136,7 +136,7 @@ def test_sqs_relay_keeps_the_group_and_dead_letters_oversized_messages(
 ) -> None:
     route = {"queue": "orders.fifo", "MessageGroupId": "acme", "MessageDeduplicationId": "same"}
     conf = {"broker_transport_options": sqs_options(30), "task_routes": {"note": route}}
-    harness = stack.enter_context(patient(database, stack.enter_context(mock_sqs()), conf)).harness
+    harness = stack.enter_context(checked_app(database, stack.enter_context(mock_sqs()), conf)).harness
 
     @harness.job(name="note", shared=False)
     def note(text: str) -> None: ...

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from harness.checks.finding import Answer, Check, Start, Verdict
+from harness.checks.finding import AtStartup, Check, Diagnosis, Severity
 from harness.checks.run import CHECKS
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "checks.md"
@@ -11,21 +11,21 @@ PLACE = re.compile(r"(<!-- checks: [^\n]*-->\n).*?(<!-- /checks -->)", re.S)
 
 
 def table() -> str:
-    """Markdown: one line for each answer. Those of one check stand together, with its name in the first line."""
+    """Render one Markdown row per diagnosis, grouped by check."""
     lines = ["| Check | Subject | Result | At worker startup | Consequence and fix |", "|---|---|---|---|---|"]
     for check in CHECKS.values():
         name, about = f"`{check.name}`", _cell(check.about)
-        for answer in check.answers:
+        for answer in check.diagnoses:
             text = _cell(f"{answer.means} **{answer.do}**")
             lines.append(f"| {name} | {about} | {answer.verdict} | {at_start(check, answer)} | {text} |")
             name = about = ""
     return "\n".join(lines) + "\n"
 
 
-def at_start(check: Check, answer: Answer) -> Start:
-    """What a worker does that finds this at its start."""
-    refuses = check.start is Start.refuses and answer.verdict is not Verdict.broken
-    return Start.logs if refuses else check.start
+def at_start(check: Check, answer: Diagnosis) -> AtStartup:
+    """Return a starting worker's reaction to this diagnosis."""
+    refuses = check.start is AtStartup.exits and answer.verdict is not Severity.broken
+    return AtStartup.logs if refuses else check.start
 
 
 def _cell(text: str) -> str:

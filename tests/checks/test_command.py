@@ -1,4 +1,4 @@
-"""`harness check` as a person and as a script see it, and the start of a real worker."""
+"""The output and exit codes of `harness check`, and the startup checks of a real worker."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.checks.doctor import patient
+from tests.checks.rig import checked_app
 from tests.rigs import forked
 
 ROOT = Path(__file__).parents[2]
@@ -36,7 +36,7 @@ def celery(folder: Path, database: str, *words: str) -> subprocess.CompletedProc
     return forked.celery(["-A", "shop", *words], environment, folder)
 
 
-def test_a_real_worker_is_refused_with_all_reasons(empty_database: str, tmp_path: Path) -> None:
+def test_worker_exits_and_lists_every_broken_check(empty_database: str, tmp_path: Path) -> None:
     ended = celery(tmp_path, empty_database, "worker", "-P", "solo", "-c", "1")
     said = ended.stdout + ended.stderr
     assert ended.returncode != 0
@@ -49,7 +49,7 @@ def test_a_real_worker_is_refused_with_all_reasons(empty_database: str, tmp_path
     assert "Traceback" not in said
 
 
-def test_the_command_line(empty_database: str, tmp_path: Path) -> None:
+def test_command_fails_without_a_traceback(empty_database: str, tmp_path: Path) -> None:
     ended = celery(tmp_path, empty_database, "harness", "check")
     assert ended.returncode == 1, ended.stderr
     assert ended.stdout.startswith("BROKEN  same-consumer\n")
@@ -58,11 +58,11 @@ def test_the_command_line(empty_database: str, tmp_path: Path) -> None:
     assert "Traceback" not in ended.stdout + ended.stderr
 
 
-def test_a_person_reads_it_at_80_columns(sound_database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_fits_80_columns(sound_database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     conf = {"task_always_eager": True, "accept_content": ["pickle"], "task_acks_on_failure_or_timeout": False}
-    with patient(sound_database, "redis://:secret@127.0.0.1:1/0", conf) as sick:
-        text = sick.run().stdout
+    with checked_app(sound_database, "redis://:secret@127.0.0.1:1/0", conf) as checked:
+        text = checked.run().stdout
     lines = text.splitlines()
     assert max(map(len, lines)) <= 80
     assert "secret" not in text
@@ -75,39 +75,39 @@ def test_a_person_reads_it_at_80_columns(sound_database: str, monkeypatch: pytes
 
 
 def test_exit_codes(sound_database: str) -> None:
-    with patient(sound_database, "memory://") as sick:
-        assert sick.run().exit_code == 0
-        assert sick.run("--strict").exit_code == 1
-        assert sick.run("--strict", "--accept", "broker-transport", "--accept", "beat-seen").exit_code == 0
-        assert sick.run("--accept", "nonsense").exit_code == 2
-        sick.app.conf.task_always_eager = True
-        assert sick.run().exit_code == 1
-        assert sick.run("--accept", "always-eager").exit_code == 0
+    with checked_app(sound_database, "memory://") as checked:
+        assert checked.run().exit_code == 0
+        assert checked.run("--strict").exit_code == 1
+        assert checked.run("--strict", "--accept", "broker-transport", "--accept", "beat-seen").exit_code == 0
+        assert checked.run("--accept", "nonsense").exit_code == 2
+        checked.app.conf.task_always_eager = True
+        assert checked.run().exit_code == 1
+        assert checked.run("--accept", "always-eager").exit_code == 0
 
 
-def test_json(sound_database: str) -> None:
-    with patient(sound_database, "memory://") as sick:
-        result = sick.run("--json")
+def test_json_lists_broken_findings_first(sound_database: str) -> None:
+    with checked_app(sound_database, "memory://") as checked:
+        result = checked.run("--json")
         report = json.loads(result.stdout)
         assert report["ok"] is True
         assert report["counts"]["accepted"] == 1
         assert sum(report["counts"].values()) == len(report["findings"])
         assert set(report["findings"][0]) == {"name", "verdict", "what", "means", "do", "about", "crashed"}
         assert {finding["crashed"] for finding in report["findings"]} == {False}
-        sick.app.conf.task_always_eager = True
-        report = sick.report()
+        checked.app.conf.task_always_eager = True
+        report = checked.report()
         assert (report["ok"], report["findings"][0]["name"]) == (False, "always-eager")
 
 
-def test_no_server_at_all_is_no_traceback() -> None:
-    with patient("postgresql://me:secret@127.0.0.1:1/none", "amqp://me:secret@127.0.0.1:1//") as sick:
-        report = sick.report()
+def test_unreachable_servers_are_reported_without_passwords() -> None:
+    with checked_app("postgresql://me:secret@127.0.0.1:1/none", "amqp://me:secret@127.0.0.1:1//") as checked:
+        report = checked.report()
         assert report["code"] == 1
         broken = [row["name"] for row in report["findings"] if row["verdict"] == "broken"]
         assert broken == ["database", "broker"]
         assert "secret" not in str(report)
 
 
-def test_a_broker_of_no_kind(sound_database: str) -> None:
-    with patient(sound_database, "nonsense://somewhere") as sick:
-        assert sick.findings()["broker"]["verdict"] == "broken"
+def test_unknown_broker_scheme_is_broken(sound_database: str) -> None:
+    with checked_app(sound_database, "nonsense://somewhere") as checked:
+        assert checked.findings()["broker"]["verdict"] == "broken"

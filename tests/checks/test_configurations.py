@@ -1,4 +1,4 @@
-"""Each broken configuration is named, by the command and by a worker that starts."""
+"""Both `harness check` and a starting worker report each broken configuration."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from celery import chord
 from kombu import Exchange, Queue
 
 from harness import JobTask, Policy
-from harness.checks.finding import Start
+from harness.checks.finding import AtStartup
 from harness.checks.run import CHECKS
 from harness.worker.request import JobRequest
-from tests.checks.doctor import named, patient, start
+from tests.checks.rig import checked_app, named, start
 
 NOWHERE = {"amqp": "amqp://guest:secret@127.0.0.1:1//", "redis": "redis://127.0.0.1:1/0", "memory": "memory://"}
 NO_CONFIRMS = {"confirm_publish": False}
@@ -33,7 +33,7 @@ def job(**options: Any) -> Callable[[Any], Any]:
 
 
 def makes_a_chord(harness: Any) -> None:
-    """What the check of the result backend looks for: a module of the project with a call of `chord(…)`."""
+    """Put a `chord(…)` call in a project module, which the chord-backend check searches for."""
     chord([harness.app.signature("pay")])
 
 
@@ -46,7 +46,7 @@ def decorated_twice(harness: Any) -> None:
 
 
 def refused(harness: Any) -> None:
-    """Made with all other tasks, when somebody asks for them."""
+    """Define an invalid job, which fails only when the app is finalized."""
 
     def other() -> None: ...
 
@@ -54,7 +54,7 @@ def refused(harness: Any) -> None:
 
 
 class OwnRequest(JobRequest):
-    """A project's own."""
+    """An application's custom request class."""
 
 
 DAYS = Policy(wait=tenacity.wait_fixed(3 * 86_400), reason="test")
@@ -209,7 +209,7 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
 @pytest.mark.parametrize(
     ("name", "verdict", "broker", "conf", "jobs", "says"), CASES, ids=[f"{i}-{case[0]}" for i, case in enumerate(CASES)]
 )
-def test_it_is_named(
+def test_misconfiguration_is_reported(
     name: str,
     verdict: str,
     broker: str,
@@ -219,8 +219,8 @@ def test_it_is_named(
     sound_database: str,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with patient(sound_database, NOWHERE[broker], conf, jobs) as sick:
-        report = sick.report()
+    with checked_app(sound_database, NOWHERE[broker], conf, jobs) as checked:
+        report = checked.report()
         found = [row for row in report["findings"] if row["name"] == name and says in row["what"]]
         assert [row["verdict"] for row in found] == [verdict], report
         assert found[0]["means"]
@@ -229,17 +229,17 @@ def test_it_is_named(
         if verdict == "broken":
             assert report["code"] == 1
 
-        refused, lines = start(sick, caplog)
-        refuses = verdict == "broken" and CHECKS[name].start is Start.refuses
+        refused, lines = start(checked, caplog)
+        refuses = verdict == "broken" and CHECKS[name].start is AtStartup.exits
         assert any(says in line for line in named(refused.splitlines(), name)) == refuses
-        logs = CHECKS[name].start is not Start.no and not refuses
+        logs = CHECKS[name].start is not AtStartup.skipped and not refuses
         assert any(says in line for line in named(lines, name)) == logs
 
 
 @pytest.mark.parametrize("broker", ["redis", "amqp"])
-def test_a_sound_configuration_is_sound(broker: str, sound_database: str, caplog: pytest.LogCaptureFixture) -> None:
-    with patient(sound_database, NOWHERE[broker]) as well:
-        refused, lines = start(well, caplog)
+def test_valid_configuration_passes(broker: str, sound_database: str, caplog: pytest.LogCaptureFixture) -> None:
+    with checked_app(sound_database, NOWHERE[broker]) as healthy:
+        refused, lines = start(healthy, caplog)
         assert (refused, [line.partition(":")[0] for line in lines]) == ("", ["fsync"])
 
 
@@ -255,9 +255,9 @@ def test_a_sound_configuration_is_sound(broker: str, sound_database: str, caplog
         ("beat-tasks", "memory", {"harness_replay_every": None}),
     ],
 )
-def test_what_is_no_fault(name: str, broker: str, conf: dict[str, Any], sound_database: str) -> None:
-    with patient(sound_database, NOWHERE[broker], conf) as well:
-        assert well.findings()[name]["verdict"] == "ok"
+def test_harmless_setting_is_not_reported(name: str, broker: str, conf: dict[str, Any], sound_database: str) -> None:
+    with checked_app(sound_database, NOWHERE[broker], conf) as healthy:
+        assert healthy.findings()[name]["verdict"] == "ok"
 
 
 def test_jobs_without_a_session_share_one_line(sound_database: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -268,23 +268,23 @@ def test_jobs_without_a_session_share_one_line(sound_database: str, caplog: pyte
         for name, options in {"other": {}, "mail": {}, "charge": external, "warm": {"effects": "none"}}.items():
             harness.job(name=name, shared=False, **options)(nothing)
 
-    with patient(sound_database, "memory://", {}, jobs) as sick:
-        [line] = named(start(sick, caplog)[1], "unprotected-writes")
+    with checked_app(sound_database, "memory://", {}, jobs) as checked:
+        [line] = named(start(checked, caplog)[1], "unprotected-writes")
         assert "These jobs take no Session: mail, other. " in line
 
 
-def test_what_is_corrected_is_corrected(sound_database: str, caplog: pytest.LogCaptureFixture) -> None:
-    with patient(sound_database, "memory://", {}, job(acks_late=False, reject_on_worker_lost=False)) as sick:
-        task = sick.app.tasks["other"]
-        start(sick, caplog)
+def test_worker_startup_enables_acks_late(sound_database: str, caplog: pytest.LogCaptureFixture) -> None:
+    with checked_app(sound_database, "memory://", {}, job(acks_late=False, reject_on_worker_lost=False)) as checked:
+        task = checked.app.tasks["other"]
+        start(checked, caplog)
         assert (task.acks_late, task.reject_on_worker_lost) == (True, True)
-        _, lines = start(sick, caplog)
+        _, lines = start(checked, caplog)
         assert named(lines, "acks-late") == []
 
 
-def test_all_that_is_broken_is_said_at_once(sound_database: str, caplog: pytest.LogCaptureFixture) -> None:
-    with patient(sound_database, NOWHERE["amqp"], {"task_always_eager": True, **queue(no_ack=True)}) as sick:
-        refused, _ = start(sick, caplog)
+def test_startup_reports_all_broken_checks_together(sound_database: str, caplog: pytest.LogCaptureFixture) -> None:
+    with checked_app(sound_database, NOWHERE["amqp"], {"task_always_eager": True, **queue(no_ack=True)}) as checked:
+        refused, _ = start(checked, caplog)
         assert [line.partition(":")[0] for line in refused.splitlines()] == ["always-eager", "no-ack"]
 
 

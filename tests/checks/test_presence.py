@@ -1,4 +1,4 @@
-"""Signs of life of relays, receivers and beat, on this schema and on the one before."""
+"""Heartbeats of relays, receivers and beat, on the current schema and an older one."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from harness.relay import Relay
 from harness.sources.receiver import ReceiverHeartbeats
 from harness.store.heartbeats import HeartbeatSender
 from harness.store.migrations import downgrade, upgrade
-from tests.checks.doctor import patient
+from tests.checks.rig import checked_app
 from tests.rigs.dead_letters import Place
 from tests.rigs.publishing import in_turn
 
 
 def relay(place: Place, seconds: float, service: str = "billing") -> None:
-    """Run a relay for so long."""
+    """Run a relay for the given number of seconds."""
     stop = threading.Event()
     made = Relay(place.database, place.store, service, in_turn(lambda row: None), place.events, poll=0.01)
     runs = threading.Thread(target=made.run, args=(stop,))
@@ -33,29 +33,29 @@ def age(place: Place, seconds: int) -> None:
     place.run(f"UPDATE core.presence SET seen_at = now() - interval '{seconds} seconds'")
 
 
-def test_no_relay(place: Place) -> None:
-    with patient(place.url, "memory://", {"harness_relay": "off"}) as sick:
-        found = sick.findings()["relay-seen"]
+def test_missing_relay_is_reported(place: Place) -> None:
+    with checked_app(place.url, "memory://", {"harness_relay": "off"}) as checked:
+        found = checked.findings()["relay-seen"]
         assert (found["verdict"], found["what"][:24]) == ("broken", "No relay was ever seen, ")
-        assert sick.report()["code"] == 1
+        assert checked.report()["code"] == 1
 
         relay(place, 0.5, service="another")
-        assert sick.findings()["relay-seen"]["verdict"] == "broken"
+        assert checked.findings()["relay-seen"]["verdict"] == "broken"
         relay(place, 0.5)
-        assert sick.findings()["relay-seen"]["verdict"] == "ok"
+        assert checked.findings()["relay-seen"]["verdict"] == "ok"
 
         age(place, 300)
         place.wait("late")
         place.run("UPDATE core.inbox SET available_at = now() - interval '200 seconds'")
-        found = sick.findings()["relay-seen"]
+        found = checked.findings()["relay-seen"]
         assert found["verdict"] == "broken"
         assert "No relay was seen for 30" in found["what"]
         assert "1 job is due, the oldest for 20" in found["what"]
-    with patient(place.url, "memory://") as sick:
-        assert "no worker of this service runs" in sick.findings()["relay-seen"]["what"]
+    with checked_app(place.url, "memory://") as checked:
+        assert "no worker of this service is running" in checked.findings()["relay-seen"]["what"]
 
 
-def test_a_relay_leaves_few_signs(place: Place) -> None:
+def test_relay_heartbeats_are_throttled(place: Place) -> None:
     written: list[str] = []
 
     @event.listens_for(place.database.engine, "before_cursor_execute")
@@ -68,9 +68,7 @@ def test_a_relay_leaves_few_signs(place: Place) -> None:
     assert place.one("SELECT count(*) FROM core.presence WHERE seen_at <= now()") == 1
 
 
-def test_a_relay_works_on_the_older_schema_and_gives_signs_after_the_upgrade(
-    place: Place, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_relay_starts_sending_heartbeats_after_the_migration(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("harness.store.heartbeats.EVERY", 0.1)
     downgrade(place.url, revision="0001")
     place.wait("a")
@@ -82,7 +80,7 @@ def test_a_relay_works_on_the_older_schema_and_gives_signs_after_the_upgrade(
     assert place.one("SELECT count(*) FROM core.presence") == 1
 
 
-def test_a_sign_that_cannot_be_left_is_in_nobodys_way(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeat_failure_does_not_stop_the_relay(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("harness.store.heartbeats.EVERY", 0.1)
     place.run("ALTER TABLE core.presence ADD CHECK (false)")
     place.wait("a")
@@ -90,33 +88,38 @@ def test_a_sign_that_cannot_be_left_is_in_nobodys_way(place: Place, monkeypatch:
     assert place.one("SELECT dispatches FROM core.inbox") == 1
 
 
-def test_beat(place: Place) -> None:
-    with patient(place.url, "memory://") as sick:
-        assert "No beat was ever seen" in sick.findings()["beat-seen"]["what"]
-        sick.app.tasks["harness.replay"].apply(throw=True)
-        assert sick.findings()["beat-seen"]["verdict"] == "ok"
+@pytest.mark.parametrize(("watch", "verdict"), [("worker", "ok"), ("off", "warning")])
+def test_beat_is_optional_if_workers_run_the_maintenance(place: Place, watch: str, verdict: str) -> None:
+    with checked_app(place.url, "memory://", {"harness_watch": watch}) as checked:
+        assert checked.findings()["beat-seen"]["verdict"] == verdict
+
+
+def test_stopped_beat_is_reported(place: Place) -> None:
+    with checked_app(place.url, "memory://") as checked:
+        checked.app.tasks["harness.replay"].apply(throw=True)
+        assert checked.findings()["beat-seen"]["verdict"] == "ok"
         age(place, 400)
-        found = sick.findings()["beat-seen"]
+        found = checked.findings()["beat-seen"]
         assert (found["verdict"], found["what"]) == (
             "warning",
             "No beat was seen for 400 s. Its tasks should run every 60 s.",
         )
-        sick.app.tasks["harness.prune"].apply(throw=True)
-        assert sick.findings()["beat-seen"]["verdict"] == "ok"
-    with patient(place.url, "memory://", {"harness_prune_every": None, "harness_replay_every": None}) as sick:
+        checked.app.tasks["harness.prune"].apply(throw=True)
+        assert checked.findings()["beat-seen"]["verdict"] == "ok"
+    with checked_app(place.url, "memory://", {"harness_prune_every": None, "harness_replay_every": None}) as checked:
         age(place, 4000)
-        assert sick.findings()["beat-seen"]["verdict"] == "ok"
+        assert checked.findings()["beat-seen"]["verdict"] == "ok"
 
 
-def test_a_replay_by_hand_is_no_sign_of_beat(place: Place) -> None:
-    with patient(place.url, "memory://") as sick:
-        sick.app.tasks["harness.replay"].apply(args=([],), throw=True)
+def test_manual_replay_is_not_a_beat_heartbeat(place: Place) -> None:
+    with checked_app(place.url, "memory://") as checked:
+        checked.app.tasks["harness.replay"].apply(args=([],), throw=True)
         assert place.one("SELECT count(*) FROM core.presence") == 0
 
 
-def test_a_receiver_leaves_a_sign_for_each_source_and_few(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    with patient(place.url, "memory://", {"harness_service": "billing"}) as sick:
-        sign = ReceiverHeartbeats(sick.harness)
+def test_receiver_sends_one_throttled_heartbeat_per_source(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    with checked_app(place.url, "memory://", {"harness_service": "billing"}) as checked:
+        sign = ReceiverHeartbeats(checked.harness)
         signs = "SELECT service, role, split_part(name, '@', 1) FROM core.presence ORDER BY name"
         sign.send([])
         assert place.run(signs) == []
@@ -128,11 +131,11 @@ def test_a_receiver_leaves_a_sign_for_each_source_and_few(place: Place, monkeypa
         sign.send(["github", "orders"])
         assert place.one("SELECT count(*) FROM core.presence WHERE seen_at > now() - interval '100 s'") == 0
         monkeypatch.setattr("harness.store.heartbeats.EVERY", 0.0)
-        ReceiverHeartbeats(sick.harness).send(["github", "orders"])
+        ReceiverHeartbeats(checked.harness).send(["github", "orders"])
         assert place.one("SELECT count(*) FROM core.presence WHERE seen_at > now() - interval '100 s'") == 2
 
 
-def test_the_gone_are_pruned(place: Place) -> None:
+def test_old_heartbeats_are_pruned(place: Place) -> None:
     for service, name in (("billing", "old"), ("billing", "new"), ("shop", "old")):
         HeartbeatSender(place.database, place.store.heartbeats, service, "relay", name).send()
     place.run("UPDATE core.presence SET seen_at = now() - interval '8 days' WHERE name = 'old'")

@@ -1,4 +1,4 @@
-"""What the doctor says of a Pub/Sub subscription."""
+"""Checks of Pub/Sub subscriptions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from harness import PubSub
 from harness.checks.pubsub import AGENT
-from tests.checks.doctor import patient
+from tests.checks.rig import checked_app
 from tests.rigs.alert_receivers import Receiver
 
 SUBSCRIPTION = "projects/test/subscriptions/suite"
@@ -27,7 +27,7 @@ def declare(harness: Any) -> None:
     harness.source("orders", PubSub(SUBSCRIPTION), job=take)
 
 
-def test_a_subscription(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_subscription_settings_and_roles_are_checked(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from google.pubsub_v1 import types  # gRPC: not for each process that collects the tests
 
     from tests.campaigns.sources.fake_pubsub import FakePubSub
@@ -40,10 +40,10 @@ def test_a_subscription(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     )
     server = FakePubSub(bad)
     monkeypatch.setenv("PUBSUB_EMULATOR_HOST", server.address)
-    with patient(database, "memory://", {}, declare) as sick:
+    with checked_app(database, "memory://", {}, declare) as checked:
 
         def verdicts() -> list[str]:
-            found = sick.findings()
+            found = checked.findings()
             return [found[name]["verdict"] for name in NAMES]
 
         assert verdicts() == ["warning", "broken", "warning"]

@@ -1,4 +1,4 @@
-"""Sources that the app declares, and receivers that take in from them: is each of them seen at work?"""
+"""The receiver-seen check reports sources without a running receiver."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from harness.store.migrations import downgrade
-from tests.checks.doctor import Patient, patient
+from tests.checks.rig import CheckedApp, checked_app
 from tests.rigs.workers import State, until
 from tests.sources.running import Receiver
 
@@ -26,14 +26,14 @@ def sources(*names: str) -> Any:
     return declare
 
 
-def asked(database: str, *names: str, receive: str = "worker") -> Patient:
-    return Patient(
+def asked(database: str, *names: str, receive: str = "worker") -> CheckedApp:
+    return CheckedApp(
         database, "memory://", {"harness_service": "tests", "harness_receive": receive}, jobs=sources(*names)
     )
 
 
-def seen(sick: Patient) -> list[tuple[str, str]]:
-    found = [row for row in sick.report()["findings"] if row["name"] == "receiver-seen"]
+def seen(checked: CheckedApp) -> list[tuple[str, str]]:
+    found = [row for row in checked.report()["findings"] if row["name"] == "receiver-seen"]
     return [(row["verdict"], row["what"]) for row in found]
 
 
@@ -44,7 +44,7 @@ def receiver(redis_url: str, database: str, tmp_path: Path) -> Iterator[Receiver
     made.kill()
 
 
-def test_a_receiver_is_seen_for_its_own_sources_while_it_lives(receiver: Receiver, database: str) -> None:
+def test_receiver_counts_only_for_its_own_sources_while_alive(receiver: Receiver, database: str) -> None:
     state = State(database)
     both, one = asked(database, "orders", "github"), asked(database, "orders", "strict", receive="off")
     never = ("warning", "No receiver of the source 'orders' was ever seen.")
@@ -68,14 +68,14 @@ def test_a_receiver_is_seen_for_its_own_sources_while_it_lives(receiver: Receive
     state.close()
 
 
-def test_without_sources_nobody_is_missed(database: str) -> None:
-    with patient(database, "memory://") as sick:
-        assert seen(sick) == [("ok", "")]
+def test_app_without_sources_needs_no_receiver(database: str) -> None:
+    with checked_app(database, "memory://") as checked:
+        assert seen(checked) == [("ok", "")]
 
 
-def test_a_schema_without_the_table(database: str) -> None:
+def test_missing_presence_table_gives_unknown(database: str) -> None:
     downgrade(database, revision="0001")
-    sick = asked(database, "orders")
-    [(verdict, text)] = seen(sick)
+    checked = asked(database, "orders")
+    [(verdict, text)] = seen(checked)
     assert (verdict, "presence table is missing" in text) == ("unknown", True)
-    sick.close()
+    checked.close()

@@ -21,15 +21,15 @@ from sqlalchemy.orm import Session
 
 from harness.checks.facts import Facts
 from harness.checks.facts import RabbitMQ as Seen
-from harness.checks.finding import Start
+from harness.checks.finding import AtStartup
 from harness.checks.rabbitmq import _api
-from harness.checks.run import CHECKS, diagnose, findings_of
+from harness.checks.run import CHECKS, diagnose, run_check
 from harness.db.database import Database
 from harness.store import server
 from harness.store.key_locks import HeldKey, Transaction
 from harness.store.migrations import downgrade
 from harness.watch.alerts import watch_alerts
-from tests.checks.doctor import Patient, named, patient, start
+from tests.checks.rig import CheckedApp, checked_app, named, start
 from tests.rigs.dead_letters import Place
 from tests.rigs.rabbitmq import RabbitMQ
 from tests.rigs.servers import Servers, run_sql
@@ -38,7 +38,7 @@ from tests.rigs.workers import ForkedWorker
 
 @pytest.fixture
 def role(place: Place) -> Iterator[Callable[..., str]]:
-    """Makes a role with settings of its own; its URL."""
+    """A factory that creates a role with the given settings and returns its URL."""
     name = f"app_{urlsplit(place.url).path.rpartition('_')[2]}"
 
     def make(*clauses: str, rights: str = "SELECT, INSERT, UPDATE, DELETE") -> str:
@@ -53,14 +53,14 @@ def role(place: Place) -> Iterator[Callable[..., str]]:
 
 
 def assert_named(url: str, name: str, verdict: str, says: str, caplog: pytest.LogCaptureFixture, **conf: Any) -> None:
-    """By the command and at the start of a worker."""
-    with patient(url, "memory://", conf) as sick:
-        report = sick.report()
+    """Assert that both the command and a starting worker report the finding."""
+    with checked_app(url, "memory://", conf) as checked:
+        report = checked.report()
         [found, *_] = [row for row in report["findings"] if row["name"] == name]
         assert (found["verdict"], says in found["what"]) == (verdict, True), found
         assert (report["code"] == 1) == (verdict == "broken")
-        refused, lines = start(sick, caplog)
-        refuses = verdict == "broken" and CHECKS[name].start is Start.refuses
+        refused, lines = start(checked, caplog)
+        refuses = verdict == "broken" and CHECKS[name].start is AtStartup.exits
         assert (f"{name}: " in refused) == refuses, refused
         assert bool(named(lines, name)) == (not refuses), lines
 
@@ -75,17 +75,17 @@ def assert_named(url: str, name: str, verdict: str, says: str, caplog: pytest.Lo
             "connections",
             "warning",
             ["CONNECTION LIMIT 2"],
-            "may open 5 connections, and PostgreSQL lets this role have 2",
+            "may open 5 connections, and PostgreSQL limits this role to 2",
         ),
     ],
 )
-def test_settings_of_the_role(
+def test_unsafe_role_setting_is_reported(
     name: str, verdict: str, clauses: list[str], says: str, role: Callable[..., str], caplog: pytest.LogCaptureFixture
 ) -> None:
     assert_named(role(*clauses), name, verdict, says, caplog)
 
 
-def test_a_receiver_needs_a_connection_too(role: Callable[..., str]) -> None:
+def test_receiver_needs_a_connection_too(role: Callable[..., str]) -> None:
     def source(harness: Any) -> None:
         @harness.job(name="take", shared=False)
         def take(session: Session, item: str = "") -> None: ...
@@ -93,27 +93,27 @@ def test_a_receiver_needs_a_connection_too(role: Callable[..., str]) -> None:
         harness.source("orders", job=take, queue="orders")
 
     url = role("CONNECTION LIMIT 5")
-    with patient(url, "memory://") as sick:
-        assert sick.findings()["connections"]["verdict"] == "ok"
-    with patient(url, "memory://", jobs=source) as sick:
-        assert "may open 6 connections" in sick.findings()["connections"]["what"]
+    with checked_app(url, "memory://") as checked:
+        assert checked.findings()["connections"]["verdict"] == "ok"
+    with checked_app(url, "memory://", jobs=source) as checked:
+        assert "may open 6 connections" in checked.findings()["connections"]["what"]
 
 
-def test_rights_of_the_role(role: Callable[..., str], caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_privilege_is_reported(role: Callable[..., str], caplog: pytest.LogCaptureFixture) -> None:
     assert_named(role(rights="SELECT"), "privileges", "broken", "INSERT on audit_log", caplog)
 
 
-def test_a_role_from_before_there_were_alerts(
+def test_role_without_alert_privileges_is_reported(
     place: Place, role: Callable[..., str], caplog: pytest.LogCaptureFixture
 ) -> None:
     url = role()
     place.run(f"REVOKE ALL ON core.alerts, core.alert_deliveries FROM {Database(url).url.username}")
-    assert_named(url, "privileges", "warning", "lacks rights on: alert_deliveries, alerts", caplog)
-    with patient(url, "memory://") as sick:
-        assert watch_alerts(sick.harness) == {"sent": 0, "failed": 0}
+    assert_named(url, "privileges", "warning", "lacks privileges on: alert_deliveries, alerts", caplog)
+    with checked_app(url, "memory://") as checked:
+        assert watch_alerts(checked.harness) == {"sent": 0, "failed": 0}
 
 
-def test_a_role_that_may_not_see_the_schema(
+def test_role_without_schema_access_is_reported(
     place: Place, role: Callable[..., str], caplog: pytest.LogCaptureFixture
 ) -> None:
     url = role()
@@ -121,48 +121,48 @@ def test_a_role_that_may_not_see_the_schema(
     assert_named(url, "privileges", "broken", "USAGE on schema core", caplog)
 
 
-def test_settings_of_the_database(place: Place, caplog: pytest.LogCaptureFixture) -> None:
+def test_unsafe_database_setting_is_reported(place: Place, caplog: pytest.LogCaptureFixture) -> None:
     name = Database(place.url).url.database
     place.run(f"ALTER DATABASE {name} SET synchronous_commit = off")
     assert_named(place.url, "synchronous-commit", "broken", f"is off for the database '{name}'", caplog)
 
 
-def test_an_unlogged_table(place: Place, caplog: pytest.LogCaptureFixture) -> None:
+def test_unlogged_table_is_reported(place: Place, caplog: pytest.LogCaptureFixture) -> None:
     place.run("ALTER TABLE core.processed_jobs SET UNLOGGED")
     assert_named(place.url, "unlogged", "broken", "processed_jobs", caplog)
 
 
-def test_no_tables(empty_database: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_tables_are_reported(empty_database: str, caplog: pytest.LogCaptureFixture) -> None:
     assert_named(empty_database, "schema", "broken", "has no harness tables", caplog)
 
 
-def test_tables_of_the_release_before(place: Place, caplog: pytest.LogCaptureFixture) -> None:
+def test_older_schema_is_reported(place: Place, caplog: pytest.LogCaptureFixture) -> None:
     downgrade(place.url, revision="0001")
     assert_named(place.url, "schema", "warning", "at 0001, behind this release", caplog)
-    with patient(place.url, "memory://") as sick:
-        assert {sick.findings()[name]["verdict"] for name in ("beat-seen", "relay-seen")} == {"unknown"}
+    with checked_app(place.url, "memory://") as checked:
+        assert {checked.findings()[name]["verdict"] for name in ("beat-seen", "relay-seen")} == {"unknown"}
 
 
-def test_older_tables_for_a_job_with_remember(place: Place, caplog: pytest.LogCaptureFixture) -> None:
+def test_remember_on_an_older_schema_stops_the_worker(place: Place, caplog: pytest.LogCaptureFixture) -> None:
     downgrade(place.url, revision="0005")
 
     def add(harness: Any) -> None:
         @harness.job(name="event", shared=False, remember="forever")
         def event() -> None: ...
 
-    with patient(place.url, "memory://", jobs=add) as sick:
-        found = sick.findings()["remember"]
+    with checked_app(place.url, "memory://", jobs=add) as checked:
+        found = checked.findings()["remember"]
         assert (found["verdict"], "have remember=: event." in found["what"]) == ("broken", True)
-        refused, _ = start(sick, caplog)
+        refused, _ = start(checked, caplog)
         assert "remember: The tables are at 0005" in refused
 
 
-def test_tables_of_a_newer_release(place: Place, caplog: pytest.LogCaptureFixture) -> None:
+def test_newer_schema_is_reported(place: Place, caplog: pytest.LogCaptureFixture) -> None:
     place.run("UPDATE core.harness_version SET version_num = '9999'")
     assert_named(place.url, "schema", "warning", "at 9999", caplog)
 
 
-def test_tables_that_are_too_old(
+def test_unsupported_schema_is_reported(
     place: Place, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     downgrade(place.url, revision="0001")
@@ -170,16 +170,16 @@ def test_tables_that_are_too_old(
     assert_named(place.url, "schema", "broken", "works on 0002 and newer", caplog)
 
 
-def test_a_server_without_fsync(database: str, caplog: pytest.LogCaptureFixture) -> None:
-    with patient(database, "memory://") as sick:
-        assert sick.findings()["fsync"]["verdict"] == "accepted"
-        [found] = [finding for finding in diagnose(sick.harness) if finding.name == "fsync"]
+def test_fsync_off_is_reported_but_the_worker_starts(database: str, caplog: pytest.LogCaptureFixture) -> None:
+    with checked_app(database, "memory://") as checked:
+        assert checked.findings()["fsync"]["verdict"] == "accepted"
+        [found] = [finding for finding in diagnose(checked.harness) if finding.name == "fsync"]
         assert (found.verdict, "fsync and full_page_writes are off" in found.what) == ("broken", True)
-        refused, lines = start(sick, caplog)
+        refused, lines = start(checked, caplog)
         assert (refused, len(named(lines, "fsync"))) == ("", 1)
 
 
-def test_settings_of_the_server(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:
+def test_unsafe_server_settings_are_reported(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:
     own = servers.own_postgres(synchronous_commit="remote_write", max_connections="5", transaction_timeout="30s")
     try:
         from tests.rigs.servers import Databases
@@ -190,15 +190,15 @@ def test_settings_of_the_server(servers: Servers, caplog: pytest.LogCaptureFixtu
         while run_sql(own.url, "SHOW synchronous_standby_names") != [("other",)]:
             time.sleep(0.05)
         assert_named(url, "synchronous-commit", "warning", "is remote_write (command line)", caplog)
-        with patient(url, "memory://") as sick:
-            found = sick.findings()
+        with checked_app(url, "memory://") as checked:
+            found = checked.findings()
         assert "transaction_timeout is 30 s" in found["session-timeouts"]["what"]
-        assert "lets this role have 2" in found["connections"]["what"]
+        assert "limits this role to 2" in found["connections"]["what"]
     finally:
         servers.discard(own)
 
 
-def test_another_encoding(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:
+def test_non_utf8_encoding_is_reported(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:
     from harness.store.migrations import upgrade
     from tests.rigs.servers import with_database
 
@@ -212,12 +212,12 @@ def test_another_encoding(servers: Servers, caplog: pytest.LogCaptureFixture) ->
         run_sql(root, "DROP DATABASE latin WITH (FORCE)")
 
 
-def test_a_database_that_is_away(caplog: pytest.LogCaptureFixture) -> None:
+def test_unavailable_database_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     assert_named("postgresql://me:secret@127.0.0.1:1/none", "database", "broken", "refused", caplog)
 
 
 @pytest.mark.parametrize(("hours", "verdict", "says"), [(0.1, "warning", "s ahead"), (-7, "broken", "s behind")])
-def test_clocks_apart(
+def test_clock_skew_is_reported(
     hours: float,
     verdict: str,
     says: str,
@@ -233,7 +233,7 @@ def test_clocks_apart(
 
 
 def held(*seconds: float) -> dict[str, Any]:
-    """Ordering keys that have waited so long for a transaction."""
+    """Build ordering keys that an open transaction has blocked for the given times."""
     open_one = Transaction(7, None, "u", None, None, 40.0, None)
     return {"held_keys": tuple(HeldKey("k", "t", "a", datetime.now(UTC), one, 1, (open_one,)) for one in seconds)}
 
@@ -254,18 +254,18 @@ def held(*seconds: float) -> dict[str, Any]:
         ("order-restored", "broken", "1 job has a position", {"positions_ahead": 1}),
     ],
 )
-def test_faults_that_no_server_of_the_tests_has(
+def test_simulated_server_state_is_reported(
     name: str, verdict: str, says: str, fault: dict[str, Any], sound_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = server.read_server
     monkeypatch.setattr(server, "read_server", lambda *where, **how: replace(real(*where, **how), **fault))
-    with patient(sound_database, "memory://") as sick:
-        found = sick.findings()[name]
+    with checked_app(sound_database, "memory://") as checked:
+        found = checked.findings()[name]
     assert (found["verdict"], says in found["what"]) == (verdict, True), found
 
 
 class Pooler(socketserver.ThreadingTCPServer):
-    """Gives the client a number of its own for its connection, as every pooler does; else it passes on what is said."""
+    """A proxy that reports its own backend PID, as poolers do, and forwards everything else."""
 
     daemon_threads = True
 
@@ -293,14 +293,14 @@ class Pooled(socketserver.BaseRequestHandler):
                     ends[end].sendall(data)
 
 
-def test_a_pooler_in_front(database: str) -> None:
-    with patient(database, "memory://") as well:
-        assert "pooler" not in well.findings()["connections"]["what"]
+def test_pooler_is_detected(database: str) -> None:
+    with checked_app(database, "memory://") as healthy:
+        assert "pooler" not in healthy.findings()["connections"]["what"]
     with Pooler(database) as pooler:
         serving = threading.Thread(target=pooler.serve_forever)
         serving.start()
-        with patient(pooler.url, "memory://") as well:
-            found = well.findings()["connections"]
+        with checked_app(pooler.url, "memory://") as healthy:
+            found = healthy.findings()["connections"]
             assert (found["verdict"], "is behind a pooler" in found["what"]) == ("ok", True)
         pooler.shutdown()
         serving.join()
@@ -310,28 +310,28 @@ def test_a_pooler_in_front(database: str) -> None:
 
 
 @pytest.fixture
-def redis_patient(own_redis: Any, sound_database: str) -> Iterator[tuple[Redis, Patient]]:
-    with Redis.from_url(own_redis.url) as client, patient(sound_database, own_redis.url) as sick:
-        yield client, sick
+def redis_patient(own_redis: Any, sound_database: str) -> Iterator[tuple[Redis, CheckedApp]]:
+    with Redis.from_url(own_redis.url) as client, checked_app(sound_database, own_redis.url) as checked:
+        yield client, checked
 
 
-def test_redis(redis_patient: tuple[Redis, Patient]) -> None:
-    client, sick = redis_patient
+def test_redis_eviction_and_persistence_are_checked(redis_patient: tuple[Redis, CheckedApp]) -> None:
+    client, checked = redis_patient
 
     def look(name: str) -> tuple[str, str]:
-        row = sick.findings()[name]
+        row = checked.findings()[name]
         return row["verdict"], row["what"]
 
     names = ("redis-eviction", "redis-persistence", "redis-append-only")
     assert [look(name) for name in names] == [("ok", "")] * 3
     assert look("redis-rights") == ("ok", "")
-    assert sick.report()["code"] == 0
+    assert checked.report()["code"] == 0
 
     client.config_set("maxmemory-policy", "allkeys-lru")
     assert look("redis-eviction") == ("ok", "maxmemory-policy is allkeys-lru; there is no maxmemory yet.")
     client.config_set("maxmemory", 100_000_000)
     assert look("redis-eviction") == ("broken", "maxmemory-policy is allkeys-lru; maxmemory is 100000000 bytes.")
-    assert sick.report()["code"] == 1
+    assert checked.report()["code"] == 1
     client.config_set("maxmemory-policy", "noeviction")
 
     client.config_set("appendfsync", "no")
@@ -353,31 +353,31 @@ def test_redis(redis_patient: tuple[Redis, Patient]) -> None:
     assert look("redis-eviction")[0] == "unknown"
 
 
-def test_redis_lists_that_nobody_reads(redis_url: str, sound_database: str) -> None:
+def test_unconsumed_redis_list_is_reported(redis_url: str, sound_database: str) -> None:
     def look() -> list[str]:
-        return [row["what"] for row in sick.report()["findings"] if row["name"] == "unread-lists"]
+        return [row["what"] for row in checked.report()["findings"] if row["name"] == "unread-lists"]
 
     for options in ({}, {"global_keyprefix": "shop:"}):
-        with patient(sound_database, redis_url, {"broker_transport_options": options}) as sick:
-            pay = sick.app.tasks["pay"]
+        with checked_app(sound_database, redis_url, {"broker_transport_options": options}) as checked:
+            pay = checked.app.tasks["pay"]
             pay.delay(1)
-            sick.app.send_task("of.another.service", queue="theirs")
-            with sick.app.connection_for_write() as connection:
+            checked.app.send_task("of.another.service", queue="theirs")
+            with checked.app.connection_for_write() as connection:
                 connection.default_channel.client.execute_command("RPUSH", "no-messages", "x")
             assert look() == [""]
             for priority in (0, 0, 9):
                 pay.apply_async((1,), queue="biling", priority=priority)
-            assert look() == ["No worker reads the queue 'biling'. Messages in it: 3, the oldest of pay."]
+            assert look() == ["No worker reads the queue 'biling'. Messages in it: 3, the oldest for pay."]
 
 
-def test_workers_say_what_they_read(redis_url: str, sound_database: str, tmp_path: Path) -> None:
-    """This one reads another queue than the configuration names."""
+def test_running_workers_queues_override_the_configuration(redis_url: str, sound_database: str, tmp_path: Path) -> None:
+    """The worker consumes a different queue than the configured one."""
     worker = ForkedWorker(redis_url, sound_database, tmp_path / "worker.log", options=["-Q", "other"])
     try:
         worker.start()
-        with patient(sound_database, redis_url) as sick:
-            sick.app.tasks["pay"].delay(1)
-            assert "No worker reads the queue 'billing'" in sick.findings()["unread-lists"]["what"]
+        with checked_app(sound_database, redis_url) as checked:
+            checked.app.tasks["pay"].delay(1)
+            assert "No worker reads the queue 'billing'" in checked.findings()["unread-lists"]["what"]
     finally:
         worker.end()
 
@@ -402,22 +402,22 @@ RIGHTS = (
         ("resetkeys ~unacked* ~_kombu.*", "it needs"),
     ],
 )
-def test_redis_rights(own_redis: Any, sound_database: str, rules: str, said: str) -> None:
-    """What it passes a worker can run with; what a worker can't do without, it names."""
+def test_missing_redis_permission_is_reported(own_redis: Any, sound_database: str, rules: str, said: str) -> None:
+    """A sufficient ACL passes, and an insufficient one names what is missing."""
     own_redis.client().execute_command("ACL", "SETUSER", "shop", "on", ">shop", *RIGHTS.split(), *rules.split())
     url = own_redis.url.replace(f":{own_redis.password}@", "shop:shop@")
-    with patient(sound_database, url) as sick:
-        found = sick.findings()["redis-rights"]
+    with checked_app(sound_database, url) as checked:
+        found = checked.findings()["redis-rights"]
     assert found["verdict"] == ("broken" if said else "ok"), found
     assert said in found["what"]
     assert not own_redis.client().keys("*_try*")
 
 
-def test_redis_that_does_not_notice_a_dead_worker(own_redis: Any, sound_database: str) -> None:
+def test_disabled_redis_heartbeats_are_reported(own_redis: Any, sound_database: str) -> None:
     def look(url: str, **options: Any) -> tuple[str, str]:
         both = {"visibility_timeout": 3600, **options}
-        with patient(sound_database, url, {"broker_transport_options": both}) as sick:
-            found = sick.findings()["redis-heartbeats"]
+        with checked_app(sound_database, url, {"broker_transport_options": both}) as checked:
+            found = checked.findings()["redis-heartbeats"]
         return found["verdict"], found["what"]
 
     enough = "The visibility timeout is 3600 s; 360 s are enough for these jobs."
@@ -434,8 +434,8 @@ def test_redis_that_does_not_notice_a_dead_worker(own_redis: Any, sound_database
 
 def test_redis_with_a_short_visibility_timeout(redis_url: str, sound_database: str) -> None:
     options = {"broker_transport_options": {"visibility_timeout": 60}}
-    with patient(sound_database, redis_url, options) as sick:
-        found = sick.findings()
+    with checked_app(sound_database, redis_url, options) as checked:
+        found = checked.findings()
         assert found["broker"]["verdict"] == "ok"
         assert found["visibility-timeout"]["verdict"] == "warning"
 
@@ -458,12 +458,12 @@ def declare(url: str, **arguments: Any) -> None:
 def test_rabbitmq_quorum_queue_with_a_delivery_limit(rabbitmq_url: str, servers: Servers, sound_database: str) -> None:
     _, api = management(servers)
     declare(rabbitmq_url, **{"x-queue-type": "quorum", "x-delivery-limit": 3})
-    with patient(sound_database, rabbitmq_url) as sick:
-        found = sick.findings("--management", api)
+    with checked_app(sound_database, rabbitmq_url) as checked:
+        found = checked.findings("--management", api)
         assert found["delivery-limit"]["verdict"] == "broken"
         assert "delivers a message 3 times (x-delivery-limit)" in found["delivery-limit"]["what"]
         assert found["queue-policies"]["verdict"] == "ok"
-        assert sick.report("--management", api)["code"] == 1
+        assert checked.report("--management", api)["code"] == 1
 
     # The fault is a real one: what goes back to the queue too often is gone.
     with Connection(rabbitmq_url) as connection:
@@ -481,18 +481,18 @@ def test_rabbitmq_quorum_queue_with_a_delivery_limit(rabbitmq_url: str, servers:
         assert channel.queue_declare("billing", passive=True).message_count == 0
 
 
-def test_rabbitmq_policies(rabbitmq_url: str, servers: Servers, sound_database: str) -> None:
+def test_rabbitmq_policies_are_read(rabbitmq_url: str, servers: Servers, sound_database: str) -> None:
     broker, api = management(servers)
     vhost = urlsplit(rabbitmq_url).path.lstrip("/")
-    with patient(sound_database, rabbitmq_url) as sick:
-        assert "yet to declare" in sick.findings("--management", api)["queue-policies"]["what"]
+    with checked_app(sound_database, rabbitmq_url) as checked:
+        assert "yet to declare" in checked.findings("--management", api)["queue-policies"]["what"]
         declare(rabbitmq_url, **{"x-consumer-timeout": 120_000})
-        assert sick.report("--management", api)["code"] == 0
+        assert checked.report("--management", api)["code"] == 0
 
         definition = {"message-ttl": 60_000, "max-length": 5}
         broker.api("PUT", f"policies/{vhost}/short", {"pattern": ".*", "apply-to": "queues", "definition": definition})
         deadline = time.monotonic() + 30
-        while "short" not in str(found := sick.findings("--management", api)):
+        while "short" not in str(found := checked.findings("--management", api)):
             assert time.monotonic() < deadline
             time.sleep(0.2)
         assert found["queue-drops"]["verdict"] == "broken"
@@ -501,32 +501,32 @@ def test_rabbitmq_policies(rabbitmq_url: str, servers: Servers, sound_database: 
         assert "pay (300 s)" in found["consumer-timeout"]["what"]
 
 
-def test_rabbitmq_queues_that_nobody_reads(rabbitmq_url: str, servers: Servers, sound_database: str) -> None:
+def test_unconsumed_rabbitmq_queue_is_reported(rabbitmq_url: str, servers: Servers, sound_database: str) -> None:
     _, api = management(servers)
-    with patient(sound_database, rabbitmq_url) as sick:
-        sick.app.tasks["pay"].apply_async((1,), queue="biling")
+    with checked_app(sound_database, rabbitmq_url) as checked:
+        checked.app.tasks["pay"].apply_async((1,), queue="biling")
         deadline = time.monotonic() + 30  # the server counts every few seconds
-        while (found := sick.findings("--management", api)["unread-queues"])["verdict"] == "ok":
+        while (found := checked.findings("--management", api)["unread-queues"])["verdict"] == "ok":
             assert time.monotonic() < deadline
             time.sleep(0.5)
         assert found["what"] == "No consumer reads the queue 'biling'. Messages in it: 1."
 
 
 def test_rabbitmq_consumer_timeout_is_assumed(rabbitmq_url: str, sound_database: str) -> None:
-    with patient(sound_database, rabbitmq_url, {"task_time_limit": 7200}) as sick:
-        found = sick.findings("--management", "http://127.0.0.1:1")
+    with checked_app(sound_database, rabbitmq_url, {"task_time_limit": 7200}) as checked:
+        found = checked.findings("--management", "http://127.0.0.1:1")
         assert found["consumer-timeout"]["verdict"] == "warning"
         assert "actual value cannot be read" in found["consumer-timeout"]["what"]
         assert found["queue-policies"]["verdict"] == "unknown"
         assert "no management API at http://127.0.0.1:1" in found["queue-policies"]["what"]
         # Another program's port, and a login of the API's own: the broker is there all the same.
         port = urlsplit(rabbitmq_url).port
-        found = sick.findings("--management", f"http://ann:s3cret@127.0.0.1:{port}")
+        found = checked.findings("--management", f"http://ann:s3cret@127.0.0.1:{port}")
         assert found["broker"]["verdict"] == "ok"
         assert f"no management API at http://127.0.0.1:{port} (" in found["queue-policies"]["what"]
 
 
-def test_the_management_api_and_its_login() -> None:
+def test_management_api_defaults_to_the_brokers_host_and_login() -> None:
     with Connection("amqp://ann:s3cret@broker//", ssl=True) as connection:
         assert _api(connection, None) == ("https://broker:15671", "ann:s3cret")
     with Connection("amqp://ann:s3cret@broker//") as connection:
@@ -537,9 +537,9 @@ def test_the_management_api_and_its_login() -> None:
             _api(connection, "http://[")
 
 
-def test_rabbitmq_4_has_a_delivery_limit_of_its_own(sound_database: str) -> None:
+def test_rabbitmq_4_default_delivery_limit_is_reported(sound_database: str) -> None:
     conf = {"task_queues": [Queue("billing", queue_arguments={"x-queue-type": "quorum"})]}
-    with patient(sound_database, "amqp://127.0.0.1:1//", conf) as sick:
+    with checked_app(sound_database, "amqp://127.0.0.1:1//", conf) as checked:
         for version, verdict in (((4, 1, 2), "broken"), ((3, 13, 7), "ok")):
-            facts = Facts(sick.harness, sick.harness.settings, rabbitmq=Seen(version, {}))
-            assert [f.verdict for f in findings_of(CHECKS["delivery-limit"], facts)] == [verdict]
+            facts = Facts(checked.harness, checked.harness.settings, rabbitmq=Seen(version, {}))
+            assert [f.verdict for f in run_check(CHECKS["delivery-limit"], facts)] == [verdict]

@@ -1,4 +1,4 @@
-"""Settings that are unknown, misspelt, or stand where they are not read."""
+"""Unknown, misspelt and misplaced settings."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _nothing_in_the_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path)
     ("namespace", "name"),
     [(None, "harness_proccessed_ttl"), (None, "HARNESS_PROCCESSED_TTL"), ("CELERY", "CELERY_HARNESS_PROCCESSED_TTL")],
 )
-def test_a_misspelt_setting_is_refused_in_every_form(namespace: str | None, name: str) -> None:
+def test_misspelt_setting_is_rejected_in_every_form(namespace: str | None, name: str) -> None:
     with pytest.raises(
         ConfigError, match=rf"Unknown settings: {name} \(did you mean harness_processed_ttl\?\)\. Known"
     ):
@@ -53,7 +53,7 @@ def test_a_misspelt_setting_is_refused_in_every_form(namespace: str | None, name
 @pytest.mark.parametrize(
     ("namespace", "prefix"), [(None, "harness_"), (None, "HARNESS_"), ("CELERY", "CELERY_HARNESS_")]
 )
-def test_a_setting_is_read_in_every_form(namespace: str | None, prefix: str) -> None:
+def test_setting_is_read_in_every_form(namespace: str | None, prefix: str) -> None:
     names = {f"{prefix}{'DATABASE_URL' if prefix.isupper() else 'database_url'}": URL}
     names[f"{prefix}{'PRUNE_EVERY' if prefix.isupper() else 'prune_every'}"] = 77.0
     made = app(namespace, **names)
@@ -61,35 +61,35 @@ def test_a_setting_is_read_in_every_form(namespace: str | None, prefix: str) -> 
     assert made.app.conf.beat_schedule["harness.prune"]["schedule"] == 77.0
 
 
-def test_a_setting_beside_the_namespace_is_refused() -> None:
+def test_setting_without_the_namespace_prefix_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"not read.*'CELERY'.*HARNESS_RELAY.*Call them CELERY_HARNESS_RELAY"):
         _ = app("CELERY", CELERY_HARNESS_DATABASE_URL=URL, HARNESS_RELAY="off").settings
 
 
-def test_what_is_not_ours_beside_a_namespace_is_left_alone() -> None:
+def test_unrelated_setting_outside_the_namespace_is_ignored() -> None:
     assert app("CELERY", CELERY_HARNESS_DATABASE_URL=URL, HARNESS_SDK_KEY="x").settings.relay == "worker"
 
 
-def test_a_misspelt_keyword_is_refused() -> None:
+def test_misspelt_keyword_is_rejected() -> None:
     made = Harness(Celery("shop", broker="memory://", set_as_current=False), database_url=URL, lesae=5)
     with pytest.raises(ConfigError, match=r"Harness\(…, lesae=…\) \(did you mean harness_lease\?\)"):
         _ = made.settings
 
 
-def test_no_database_where_harness_dev_runs(tmp_path: Path) -> None:
+def test_missing_database_error_points_to_a_dev_run(tmp_path: Path) -> None:
     (tmp_path / ".harness").mkdir()
     (tmp_path / ".harness" / "env").write_text("export HARNESS_DATABASE_URL=x\n")
     with pytest.raises(ConfigError, match=r"No database.*\. \.harness/env"):
         _ = app().settings
 
 
-def test_no_database_and_a_misspelt_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_database_error_names_a_misspelt_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HARNESS_DATABSE_URL", URL)
     with pytest.raises(ConfigError, match="has HARNESS_DATABSE_URL, which is ignored"):
         _ = app().settings
 
 
-def test_no_database_at_all() -> None:
+def test_missing_database_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"No database.*harness dev$"):
         _ = app().settings
 
@@ -105,7 +105,7 @@ def test_settings_that_cannot_be_read_are_a_finding() -> None:
     assert json.loads(result.stdout)["findings"][0]["name"] == "settings"
 
 
-def test_an_app_without_a_name() -> None:
+def test_unnamed_app_gets_a_warning() -> None:
     made = Celery(broker="memory://", set_as_current=False)
     made.conf.harness_database_url = URL
     by_name = {finding.name: finding for finding in diagnose(Harness(made))}
@@ -116,7 +116,7 @@ def test_an_app_without_a_name() -> None:
 
 
 @pytest.mark.parametrize("driver", ["", "+psycopg2", "+psycopg", "+asyncpg"])
-def test_the_url_of_an_engine_is_taken(driver: str) -> None:
+def test_engine_url_is_accepted(driver: str) -> None:
     url = make_url(f"postgresql{driver}://me:se%40cret@db:5432/shop?application_name=shop")
     for harness in (
         Harness(Celery("shop", set_as_current=False), database_url=url),
@@ -125,7 +125,7 @@ def test_the_url_of_an_engine_is_taken(driver: str) -> None:
         assert harness.settings.database_url == "postgresql://me:se%40cret@db:5432/shop?application_name=shop"
 
 
-def test_a_masked_password_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_masked_password_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     masked = str(make_url("postgresql://me:secret@db/shop"))
     with pytest.raises(ConfigError, match=r"harness_database_url = …: its password is \*\*\*, which str\(url\) writes"):
         _ = Harness(Celery("shop", set_as_current=False), database_url=masked).settings

@@ -1,4 +1,4 @@
-"""What the doctor says of queues that sources read on other brokers, and of those for dead letters."""
+"""Checks of source queues on other brokers, and of dead-letter queues."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from kombu import Connection, Queue
 from sqlalchemy.orm import Session
 
 from harness import DeadLetterQueue
-from tests.checks.doctor import patient
+from tests.checks.rig import checked_app
 
 NAMES = ("source-queue", "source-queue-persistence")
 
 
 @pytest.mark.redis
-def test_other_brokers(database: str, rabbitmq_url: str, redis_url: str) -> None:
+def test_queues_on_other_brokers_are_checked(database: str, rabbitmq_url: str, redis_url: str) -> None:
     def declare(harness: Any) -> None:
         @harness.job(name="take", shared=False)
         def take(session: Session, item: str = "") -> None: ...
@@ -24,17 +24,17 @@ def test_other_brokers(database: str, rabbitmq_url: str, redis_url: str) -> None
         harness.source("theirs", job=take, queue="theirs", url=rabbitmq_url, declare=False)
         harness.source("given-up", DeadLetterQueue("dead", url=rabbitmq_url), job=take)
 
-    with patient(database, "memory://", {}, declare) as sick:
-        found = sick.findings()
+    with checked_app(database, "memory://", {}, declare) as checked:
+        found = checked.findings()
         assert [found[name]["verdict"] for name in NAMES] == ["broken", "ok"]
         assert "there is no such queue" in found["source-queue"]["what"]
         with Connection(rabbitmq_url) as connection:
             for name in ("theirs", "dead"):
                 Queue(name, channel=connection.default_channel, durable=True).declare()
-        assert [sick.findings()[name]["verdict"] for name in NAMES] == ["ok", "ok"]
+        assert [checked.findings()[name]["verdict"] for name in NAMES] == ["ok", "ok"]
 
 
-def test_a_broker_that_is_away(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_broker_gives_unknown(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("harness.checks.source_queues.TIMEOUT", 1)
 
     def declare(harness: Any) -> None:
@@ -43,6 +43,6 @@ def test_a_broker_that_is_away(database: str, monkeypatch: pytest.MonkeyPatch) -
 
         harness.source("orders", job=take, queue="orders", url="amqp://me:secret@127.0.0.1:1//")
 
-    with patient(database, "memory://", {}, declare) as sick:
-        found = sick.findings()["source-queue"]
+    with checked_app(database, "memory://", {}, declare) as checked:
+        found = checked.findings()["source-queue"]
         assert (found["verdict"], "secret" in str(found)) == ("unknown", False)

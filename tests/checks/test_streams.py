@@ -1,4 +1,4 @@
-"""What the doctor says of Redis streams that sources read."""
+"""Checks of Redis stream sources."""
 
 from __future__ import annotations
 
@@ -11,23 +11,25 @@ from sqlalchemy.orm import Session
 
 from harness import RedisStream
 from harness.sources.redis_streams import StreamGroup, connect
-from tests.checks.doctor import Patient
+from tests.checks.rig import CheckedApp
 
 NAMES = ("stream-group", "stream-trimmed", "stream-pending", "stream-persistence")
 
 
-def test_groups_losses_and_gone_consumers(redis_url: str, database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_group_lost_entries_and_dead_consumers_are_reported(
+    redis_url: str, database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def declare(harness: Any) -> None:
         @harness.job(name="take", shared=False)
         def take(session: Session, item: str = "") -> None: ...
 
         harness.source("orders", RedisStream(url=redis_url, stream="checked", group="g"), job=take)
 
-    sick, client = Patient(database, "memory://", jobs=declare), Redis.from_url(redis_url)
+    checked, client = CheckedApp(database, "memory://", jobs=declare), Redis.from_url(redis_url)
     client.delete("checked")
 
     def verdicts() -> list[str]:
-        found = sick.findings()
+        found = checked.findings()
         return [found[name]["verdict"] for name in NAMES]
 
     assert verdicts() == ["warning", "ok", "ok", "ok"]
@@ -38,21 +40,21 @@ def test_groups_losses_and_gone_consumers(redis_url: str, database: str, monkeyp
     group.read(2, 1000, 0.01)
     assert verdicts() == ["ok", "ok", "ok", "ok"]
     client.xtrim("checked", maxlen=5, approximate=False)
-    found = sick.findings()["stream-trimmed"]
+    found = checked.findings()["stream-trimmed"]
     assert (found["verdict"], "has missed 3 entries" in found["what"]) == ("broken", True)
     monkeypatch.setattr("harness.checks.streams.GONE_AFTER", timedelta(seconds=-1))
-    found = sick.findings()["stream-pending"]
+    found = checked.findings()["stream-pending"]
     assert (found["verdict"], "has 2 pending entries" in found["what"]) == ("warning", True)
     client.config_set("appendonly", "no")
     try:
-        assert sick.findings()["stream-persistence"]["verdict"] == "warning"
+        assert checked.findings()["stream-persistence"]["verdict"] == "warning"
     finally:
         client.config_set("appendonly", "yes")
     client.close()
-    sick.close()
+    checked.close()
 
 
-def test_a_server_that_is_away(database: str) -> None:
+def test_unavailable_server_gives_unknown(database: str) -> None:
     def declare(harness: Any) -> None:
         @harness.job(name="take", shared=False)
         def take(session: Session, item: str = "") -> None: ...
@@ -60,7 +62,7 @@ def test_a_server_that_is_away(database: str) -> None:
         origin = RedisStream(url="redis://:secret@127.0.0.1:1/0", stream="s", group="g")
         harness.source("orders", origin, job=take)
 
-    sick = Patient(database, "memory://", jobs=declare)
-    found = sick.findings()["stream-group"]
+    checked = CheckedApp(database, "memory://", jobs=declare)
+    found = checked.findings()["stream-group"]
     assert (found["verdict"], "secret" in found["what"]) == ("unknown", False)
-    sick.close()
+    checked.close()

@@ -1,24 +1,24 @@
-"""One verdict for each check, and the page says the same as the code."""
+"""The checks are well formed, and their reference page is current."""
 
-from harness.checks.finding import Check, Start, Verdict
-from harness.checks.run import CHAPTERS, CHECKS
+from harness.checks.finding import AtStartup, Check, Severity
+from harness.checks.run import CHECKS, MODULES
 from tests.checks.table import table, written
 
 
-def test_the_page_has_the_checks_as_they_are() -> None:
+def test_reference_page_is_current() -> None:
     assert written() == table(), "run: python -m tests.checks.table"
 
 
-def test_the_verdicts_and_the_start_fit() -> None:
+def test_check_definition_is_consistent() -> None:
     for check in CHECKS.values():
         assert check.about
-        assert check.answers
+        assert check.diagnoses
         assert check.part in ("configuration", "database", "redis", "rabbitmq", "streams", "pubsub", "source_queues")
-        for answer in check.answers:
-            assert (check.start is Start.corrects) <= (answer.verdict is Verdict.corrected), check.name
+        for answer in check.diagnoses:
+            assert (check.start is AtStartup.corrects) <= (answer.verdict is Severity.corrected), check.name
             assert answer.means.endswith("."), check.name
             assert answer.do, check.name
 
 
-def test_no_check_hides_another_one_of_its_name() -> None:
-    assert len(CHECKS) == sum(isinstance(one, Check) for chapter in CHAPTERS for one in vars(chapter).values())
+def test_check_names_are_unique() -> None:
+    assert len(CHECKS) == sum(isinstance(one, Check) for module in MODULES for one in vars(module).values())

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from harness.checks.run import diagnose
-from harness.watch.alerts import deliver, look
+from harness.watch.alerts import deliver, evaluate
 from tests.cli.conftest import Shell
 from tests.rigs.alert_receivers import Receiver
 from tests.rigs.dead_letters import Place
@@ -27,15 +27,15 @@ def test_list_retry_mute_and_test(place: Place, hook: Receiver) -> None:
     assert "There are: ops" in shell("alerts", "test", "oops", code=3).stderr
     shell("alerts", "mute", "--for", "2h", "--reason", "maintenance")
     place.dead("a")
-    look(shell.harness)
+    evaluate(shell.harness)
     assert "no channel was notified" in shell("alerts", "list").stdout
     shell("alerts", "unmute")
     hook.answers = [(500, {}, b"out of order")]
-    look(shell.harness)
+    evaluate(shell.harness)
     deliver(shell.harness)
     assert "not sent after 1 attempt: HTTP 500 out of order" in shell("alerts", "list").stdout
     [finding] = [finding for finding in diagnose(shell.harness) if finding.name == "alerts"]
-    assert "1 messages to ops have not arrived: HTTP 500" in finding.what
+    assert "1 messages to ops could not be delivered: HTTP 500" in finding.what
     assert "1 message due" in shell("alerts", "retry").stdout
     assert deliver(shell.harness) == {"sent": 1, "failed": 0}
     assert "Nothing waits" in shell("alerts", "retry", code=3).stderr

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from harness.checks.finding import Answer, Verdict
+from harness.checks.finding import Diagnosis, Severity
 from harness.console.view import named, plain_page
 from harness.core.errors import ConfigError, InvalidPayload, NotReady
 from harness.core.outcome import JobDead
@@ -90,8 +90,8 @@ def test_the_command_line(place: Place, shell: Shell) -> None:
 
 
 def test_a_check_names_what_its_command_is_about() -> None:
-    answer = Answer(Verdict.warning, "", "To end it: celery -A yourapp harness resume WHAT")
-    assert answer.about("WHAT", "job:a b").do == "To end it: celery -A yourapp harness resume 'job:a b'"
+    answer = Diagnosis(Severity.warning, "", "To end it: celery -A yourapp harness resume WHAT")
+    assert answer.substitute("WHAT", "job:a b").do == "To end it: celery -A yourapp harness resume 'job:a b'"
 
 
 def test_the_doctor_breaks_no_command(place: Place, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from harness.dev.process import spawn
 from harness.observe import log_event, send_to_sentry
 from harness.store import migrations
 from harness.testing import Reason, failpoints
-from tests.checks.doctor import patient
+from tests.checks.rig import checked_app
 from tests.cli.conftest import Shell
 from tests.rigs.servers import run_sql
 
@@ -163,7 +163,7 @@ def test_old_check_names_map_to_existing_results():
 
 
 def test_old_check_name_accepts_only_its_own_finding(empty_database):
-    with patient(empty_database, "memory://") as doctor:
+    with checked_app(empty_database, "memory://") as doctor:
         assert verdicts(doctor, "schema", "schema-behind") == ["broken"]
         migrations.upgrade(empty_database, revision="0005")
         assert verdicts(doctor, "schema", "schema-behind") == ["accepted"]
@@ -185,7 +185,7 @@ def test_old_check_names_match_the_findings_text(database, redis_url):
         "task_queues": [Queue("billing", no_ack=True)],
         "broker_transport_options": {"ack_emulation": False},
     }
-    with patient(database, redis_url, conf, add_job) as doctor:
+    with checked_app(database, redis_url, conf, add_job) as doctor:
         for old in (
             "prune",
             "replay",

@@ -141,7 +141,7 @@ def test_do_connect_listener_applies_to_migrate_and_health(empty_database, drive
     with closing(Harness(Celery(broker="memory://", set_as_current=False), database_url=wrong)) as harness:
         event.listen(harness.database.engine, "do_connect", lambda *call: call[-1].update(user=url.username))
         harness.migrate()
-        assert [part.well for part in health.look(harness)[:2]] == [True, True]
+        assert [part.well for part in health.check_health(harness)[:2]] == [True, True]
 
 
 def test_job_blocked_by_another_transaction_consumes_no_attempt(connect, database):

@@ -1,4 +1,4 @@
-"""Run a server until told otherwise: what the tests kill. Usage: parent.py postgres|valkey FOLDER"""
+"""Run a server until a test kills this process. Usage: parent.py postgres|valkey FOLDER"""
 
 import sys
 import time
@@ -11,7 +11,7 @@ from harness.dev.valkey import Valkey
 
 
 def main(kind: str, folder: str) -> None:
-    """Start, print "PID URL", stay."""
+    """Start the server, print "PID URL" and wait."""
     service: Service = Postgres(Path(folder)) if kind == "postgres" else Valkey(Path(folder))
     try:
         service.start()

@@ -1,4 +1,4 @@
-"""Which servers `harness dev` says that it uses, and what it does not say of them."""
+"""`harness dev` reports the configured servers without their passwords."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_no_password_is_shown(url: str, shown: str) -> None:
     assert without_password(url) == shown
 
 
-def test_several_brokers_and_brokers_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failover_and_read_brokers_are_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "configured_app.py").write_text(
         "from celery import Celery\n"
         "app = Celery('configured_app', set_as_current=False)\n"
@@ -42,7 +42,7 @@ def test_several_brokers_and_brokers_apart(tmp_path: Path, monkeypatch: pytest.M
     )
 
 
-def test_a_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+def test_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(ServiceError, match=r"/file/data can't be made \(Not a directory: .*\): use another folder"):
+    with pytest.raises(ServiceError, match=r"cannot create .*/file/data \(Not a directory: .*\): use another folder"):
         lock_folder(tmp_path / "file" / "data")

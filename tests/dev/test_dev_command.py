@@ -1,4 +1,4 @@
-"""``harness dev``: everything is up, a job takes effect, one signal ends it all, nothing outlives it."""
+"""`harness dev` starts everything, runs a job, and leaves no process behind."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Dev:
         return found
 
     def environment(self) -> dict[str, str]:
-        """What the file for other shells says."""
+        """Parse the env file written for other shells."""
         command = ["sh", "-c", '. "$0" && env', str(self.data / "env")]
         lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
         return dict(line.split("=", 1) for line in lines if line.split("=")[0] in GONE)
@@ -73,7 +73,7 @@ class Dev:
 def running(
     tmp_path: Path, *options: str, flower: bool = False, configured: bool = False, programs: int = 0, **env: str
 ) -> Iterator[Dev]:
-    """`programs`: so many of those that it starts are forked, not new interpreters."""
+    """Run `harness dev`. The first `programs` children are forked instead of starting new interpreters."""
     output, data = tmp_path / "output", tmp_path / "data"
     command = ["tests/dev/run.py", str(data), *options, *["flower"] * flower, *["configured"] * configured]
     clean = {name: value for name, value in os.environ.items() if name not in GONE}
@@ -88,7 +88,7 @@ def running(
 
 @contextmanager
 def second_on(first: Dev, tmp_path: Path) -> Iterator[Dev]:
-    """Another one on the data of the first."""
+    """Start a second run on the same data folder."""
     (tmp_path / "second").mkdir()
     (tmp_path / "second" / "data").symlink_to(first.data)
     with running(tmp_path / "second") as dev:
@@ -101,14 +101,14 @@ def send(environment: dict[str, str], value: str) -> None:
     assert sent.returncode == 0, sent.stderr
 
 
-def test_a_whole_run_from_the_start_to_the_end_in_order(tmp_path: Path) -> None:
-    """One run for all that a good one does; its app declares a source, and other servers are configured."""
+def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
+    """The app declares a source and has other servers configured."""
     configured = {name: f"{scheme}://nobody:secret@127.0.0.1:1/0" for name, scheme in GONE.items()}
     with running(tmp_path, "sources", flower=True, programs=5, **configured) as dev:
         dev.wait_for(r"worker \|.* ready\.")
         received = dev.wait_for(r"worker \|.*receive: ready, receiver pid=(\d+) reads from letters \(queue letters\)")
         dev.wait_for(r"dev \| flower +http://harness:[\w-]+@127\.0\.0\.1:\d+/")
-        link = dev.wait_for(r"dev \| console +(http://127\.0\.0\.1:\d+/sign-in\?link=\S+)  \(signs you in, once\)")
+        link = dev.wait_for(r"dev \| console +(http://127\.0\.0\.1:\d+/sign-in\?link=\S+)  \(one-time sign-in link\)")
         with urllib.request.build_opener(urllib.request.HTTPCookieProcessor()).open(link[1]) as page:
             assert b"Sign out" in page.read()
         environment = dev.environment()
@@ -153,7 +153,7 @@ def test_a_whole_run_from_the_start_to_the_end_in_order(tmp_path: Path) -> None:
         assert environment["HARNESS_DATABASE_URL"].split("@")[0] not in dev.output  # the password
 
 
-def test_a_server_and_a_program_that_die_end_it_with_status_1(tmp_path: Path) -> None:
+def test_dev_exits_with_1_when_components_die(tmp_path: Path) -> None:
     """Both are named. The worker is stopped although its database is gone."""
     with running(tmp_path, programs=2) as dev:  # beat is found by its command line
         dev.wait_for(r"worker \|.* ready\.")
@@ -172,7 +172,7 @@ def test_a_server_and_a_program_that_die_end_it_with_status_1(tmp_path: Path) ->
         assert dev.left_over() == []
 
 
-def test_nothing_outlives_its_kill(tmp_path: Path) -> None:
+def test_killing_dev_leaves_no_processes(tmp_path: Path) -> None:
     with running(tmp_path, programs=3) as dev:
         dev.wait_for(r"worker \|.* ready\.")
         dev.process.kill()
@@ -197,7 +197,7 @@ def test_configured_servers_are_used_and_named_when_asked_for(tmp_path: Path, da
         assert database.split("@")[0] not in dev.output
 
 
-def test_configured_servers_that_do_not_answer(tmp_path: Path, redis_url: str) -> None:
+def test_unavailable_configured_server_fails_with_a_hint(tmp_path: Path, redis_url: str) -> None:
     gone = "postgresql://nobody:secret@127.0.0.1:1/gone"
     servers = {"HARNESS_DATABASE_URL": gone, "CELERY_BROKER_URL": redis_url}
     with running(tmp_path, configured=True, programs=1, **servers) as dev:
@@ -205,8 +205,8 @@ def test_configured_servers_that_do_not_answer(tmp_path: Path, redis_url: str) -
     assert "omit --configured to use embedded servers" in dev.output
 
 
-def test_variables_of_an_earlier_run_are_not_the_users(tmp_path: Path) -> None:
-    """And a signal ends it also while it still starts."""
+def test_variables_from_an_earlier_run_are_ignored(tmp_path: Path) -> None:
+    """A signal during startup also stops the run cleanly."""
     gone_server = "postgresql://nobody@127.0.0.1:1/gone"
     with running(tmp_path, HARNESS_DATABASE_URL=gone_server, HARNESS_DEV_FOLDER=str(tmp_path / "data")) as dev:
         dev.wait_for(r"dev \| valkey +127\.0\.0\.1:\d+")
@@ -214,7 +214,7 @@ def test_variables_of_an_earlier_run_are_not_the_users(tmp_path: Path) -> None:
         assert dev.process.wait(40) == 0
 
 
-def test_the_addresses_come_first_and_a_second_signal_kills(tmp_path: Path) -> None:
+def test_addresses_come_first_and_a_second_signal_kills(tmp_path: Path) -> None:
     with running(tmp_path, programs=3) as dev:
         dev.wait_for("started; Ctrl-C stops all")
         dev.wait_for(r"worker \|.* ready\.")
@@ -238,10 +238,10 @@ def test_the_addresses_come_first_and_a_second_signal_kills(tmp_path: Path) -> N
         assert dev.left_over() == []
 
 
-def test_a_worker_that_has_ended_is_not_said_to_be_ready(tmp_path: Path) -> None:
+def test_exited_worker_is_not_reported_as_ready(tmp_path: Path) -> None:
     run = supervisor._Run("no.such.app", tmp_path, 1, False, False, True)
     worker = run._celery("worker", "worker", mark=r" ready\.$")
     assert worker.ready.wait(60), "nobody waits for the mark of a program that has ended"
     worker.wait(10)
-    assert "has ended, with status " in run._await(worker, worker.ready.is_set)
+    assert "exited with status " in run._await(worker, worker.ready.is_set)
     worker.stop(hurry=lambda: True)

@@ -1,4 +1,4 @@
-"""Real HTTP servers that take alerts, and answer as they are told."""
+"""Loopback HTTP servers that receive alerts and return scripted responses."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Receiver:
 
 
 class BetterStack(Receiver):
-    """Incidents as Better Stack's API has them. It knows no key: who posts twice has two."""
+    """A mock of Better Stack's incident API. It has no idempotency key, so two POSTs create two incidents."""
 
     def __init__(self) -> None:
         self.incidents: list[dict[str, Any]] = []

@@ -91,7 +91,7 @@ class PgBouncer(Service):
             os.chown(config, *user)
         return ProcessTree([program, "pgbouncer.ini"], folder=self.folder, log=self.log, user=user)
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             psycopg2.connect(self.url, connect_timeout=5).close()
         except psycopg2.OperationalError:

@@ -44,7 +44,7 @@ class Prometheus(Service):
         options += [f"--web.listen-address=127.0.0.1:{self.port}", "--log.level=warn"]
         return ProcessTree([program, *options], folder=self.folder, log=self.folder / "log")
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             return self._get("/-/ready").startswith(b"Prometheus")
         except OSError:

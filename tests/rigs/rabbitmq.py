@@ -14,7 +14,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any, ClassVar
 
-from harness.dev.process import ProcessTree, ServiceError, end_of, free_port
+from harness.dev.process import ProcessTree, ServiceError, format_log_tail, free_port
 from harness.dev.server import Service
 
 HOW_TO_GET = "rabbitmq-server is not installed (apt-get install rabbitmq-server)"
@@ -185,9 +185,9 @@ class RabbitMQ(Service):
             except OSError:
                 continue
             return port
-        raise ServiceError(f"epmd has ended, with status {self._epmd.returncode}{end_of(self.log)}")
+        raise ServiceError(f"epmd has ended, with status {self._epmd.returncode}{format_log_tail(self.log)}")
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             self.api("GET", "overview")
             with socket.create_connection(("127.0.0.1", self.port), timeout=2) as client:

@@ -32,7 +32,7 @@ def fact(session: Session, job: Job, kind: str, data: Any = None) -> None:
 
 
 def plain(message: Delivered) -> Incoming:
-    """A format of one's own: `id item count`."""
+    """Read the custom format `id item count`."""
     name, item, count = message.text().split()
     return Incoming(id=name, arguments={"item": item, "count": int(count)})
 
@@ -74,9 +74,9 @@ if os.environ.get("TEST_ODD_QUEUES"):
 if os.environ.get("TEST_SMALL_LIMITS"):  # a message of some hundred megabytes takes its time
     from harness.sources import intake, subscription
 
-    vars(subscription)["LARGEST"], vars(intake)["WHOLE"] = 1_500_000, 2_000_000
+    vars(subscription)["LARGEST"], vars(intake)["MAX_STORED_BYTES"] = 1_500_000, 2_000_000
 if os.environ.get("TEST_LOWER_LIMITS"):
     from harness.sources import subscription
 
-    for limit in ("HEAVY", "LARGEST"):
+    for limit in ("MAX_HELD_BYTES", "LARGEST"):
         vars(subscription)[limit] //= 8

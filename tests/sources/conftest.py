@@ -1,4 +1,4 @@
-"""One receiver for all tests of a module and broker: none of what they send may end it."""
+"""One receiver per module and broker. It must survive every message that the tests send."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Place:
     receiver: Receiver
 
     def ids(self, like: str) -> list[str]:
-        """The jobs of the inbox whose ids begin so."""
+        """Return the inbox job IDs with this prefix."""
         rows = self.state.sql("SELECT job_id FROM core.inbox WHERE starts_with(job_id, :like)", like=like)
         return sorted(row.job_id for row in rows)
 

@@ -46,7 +46,7 @@ def child() -> None:
 
 
 def warm_up() -> None:
-    """What would be imported and compiled by each child again."""
+    """Import and compile up front, so that each child does not repeat it."""
     chosen_sources(harness, ["orders"])
     with harness.app.connection_for_read() as connection:
         connection.ensure_connection(max_retries=3)

@@ -34,7 +34,7 @@ class Receiver:
         self.process: Forked | None = None
 
     def launch(self) -> Forked:
-        """Start it; it may die at once."""
+        """Start the receiver without waiting for it."""
         with self.log.open("ab") as out:
             self.offset = out.tell()
         self.process = Forked(self.command, ROOT, self.environment, self.log)
@@ -48,7 +48,7 @@ class Receiver:
         return self
 
     def text(self) -> str:
-        """What it has logged since it started."""
+        """Return the log since the receiver started."""
         return self.log.read_bytes()[self.offset :].decode(errors="replace")
 
     def says(self, part: str) -> int:
@@ -59,7 +59,7 @@ class Receiver:
         return self.process is not None and self.process.poll() is None
 
     def stop(self) -> int:
-        """SIGTERM; its exit code."""
+        """Send SIGTERM and return the exit code."""
         assert self.process is not None
         if self.process.poll() is None:
             self.process.terminate()
@@ -76,6 +76,6 @@ class Receiver:
 
 
 def message(message_id: str | None, item: str = "tea", **more: Any) -> Raw:
-    """For the sources `orders` and `routed`."""
+    """Build a message for the sources `orders` and `routed`."""
     properties = {} if message_id is None else {"message_id": message_id}
     return Raw(json.dumps({"item": item, **more}).encode(), properties=properties)

@@ -1,4 +1,4 @@
-"""A role of the database that may not do what a receiver does: nothing is acknowledged, and it says what is missing."""
+"""A receiver whose role lacks privileges acknowledges nothing and logs what is missing."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def role(database: str) -> Iterator[str]:
     state.close()
 
 
-def test_a_role_without_rights(broker_url: str, database: str, role: str, tmp_path: Path) -> None:
+def test_missing_privileges_are_reported(broker_url: str, database: str, role: str, tmp_path: Path) -> None:
     state, wires = State(database), Wires(broker_url, "orders")
     url = make_url(database).set(username=role, password="x").render_as_string(hide_password=False)
     receiver = Receiver(broker_url, url, tmp_path / "log", "orders")

@@ -1,4 +1,4 @@
-"""What RabbitMQ has given up becomes a dead letter of whom it was meant for, and is replayed to there."""
+"""Messages that RabbitMQ dead-letters are stored under, and replayed to, their original job or source."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ARGUMENTS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "given_u
 
 
 def drain(intake: Intake, count: int) -> None:
-    """Read and store until so many were acknowledged."""
+    """Ingest until the given number of messages has been acknowledged."""
     done = 0
 
     def step() -> bool:
@@ -35,7 +35,7 @@ def drain(intake: Intake, count: int) -> None:
 
 
 class Given:
-    """Queues whose messages expire at once, and the receiver of what is left of them."""
+    """Queues whose messages expire immediately, and a receiver for their dead-letter queue."""
 
     def __init__(self, broker: str, database: str) -> None:
         self.state = State(database)
@@ -63,7 +63,7 @@ class Given:
         subscription.open()
 
     def expires(self, queue: str, body: Any, **more: Any) -> None:
-        """Send a message that nobody takes in time."""
+        """Send a message and let it expire."""
         with self.connection.Producer() as producer:
             producer.publish(json.dumps(body).encode(), routing_key=queue, expiration=0.001, **more)
 
@@ -92,7 +92,7 @@ def given(rabbitmq_url: str, database: str) -> Iterator[Given]:
     made.close()
 
 
-def test_jobs_messages_of_sources_and_others(given: Given) -> None:
+def test_dead_letters_belong_to_their_original_job_or_source(given: Given) -> None:
     state = given.state
     state.sql("INSERT INTO core.processed_jobs (job_id, consumer, state) VALUES ('was-done', 's/pay', 'done')")
     for job_id in ("a", "a", "was-done"):
@@ -119,8 +119,8 @@ def test_jobs_messages_of_sources_and_others(given: Given) -> None:
     assert [tuple(row) for row in rows] == [("a", "s/pay", "jobs"), ("m1", "s/receive:orders", "orders")]
 
 
-def test_what_was_taken_in_before_needs_nobody(given: Given) -> None:
-    """Its acknowledgement was lost, and the queue gave it up. The same id with other content is evidence."""
+def test_already_ingested_message_creates_no_dead_letter(given: Given) -> None:
+    """Its acknowledgement was lost. The same ID with different arguments still becomes a dead letter."""
     for job_id in ("done", "other"):
         given.expires("orders", {"points": 1}, message_id=job_id)
     with Session(given.harness.database.engine) as session, session.begin():
@@ -131,8 +131,8 @@ def test_what_was_taken_in_before_needs_nobody(given: Given) -> None:
     assert given.left() == 0
 
 
-def test_what_the_relay_had_sent_leaves_the_inbox(given: Given) -> None:
-    """A job that kills its workers: the queue's delivery limit ends it, and its row would be sent again for ever."""
+def test_dead_lettered_relay_message_removes_its_inbox_row(given: Given) -> None:
+    """Otherwise the relay would keep resending a job that exceeds the queue's delivery limit."""
     with Session(given.harness.database.engine) as session, session.begin():
         given.harness.enqueue(session, given.app.tasks["pay"], points=5, job_id="r")
     [row] = given.state.sql("UPDATE core.inbox SET dispatches = 1 RETURNING generation, consumer")
@@ -142,7 +142,7 @@ def test_what_the_relay_had_sent_leaves_the_inbox(given: Given) -> None:
     assert (given.state.letter("r").reason, given.state.inbox("r")) == ("broker", None)
 
 
-def test_a_queue_has_one_reader(given: Given) -> None:
+def test_two_sources_cannot_share_a_queue(given: Given) -> None:
     for queue in ("given_up", "orders"):
-        with pytest.raises(UsageError, match="is read by"):
+        with pytest.raises(UsageError, match="is already read by"):
             given.harness.source("again", DeadLetterQueue(queue), job=given.app.tasks["pay"])

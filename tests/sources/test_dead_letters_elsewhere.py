@@ -1,4 +1,4 @@
-"""What Pub/Sub and the consumers of Redis streams give up: one dead letter for each message, for whom it was meant."""
+"""Pub/Sub dead-letter topics and Redis dead-letter streams produce one dead letter per message."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def pay(harness: Harness, job_id: str, points: int) -> None:
         harness.enqueue(session, harness.app.tasks["pay"], points=points, job_id=job_id)
 
 
-def test_a_dead_letter_topic(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_letter_topic_is_drained(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.campaigns.sources.fake_pubsub import SUBSCRIPTION, FakePubSub
 
     server = FakePubSub()
@@ -87,8 +87,8 @@ def test_a_dead_letter_topic(database: str, monkeypatch: pytest.MonkeyPatch) -> 
     server.close()
 
 
-def test_a_dead_letter_stream(database: str, redis_url: str) -> None:
-    """What this service has copied there has its dead letter already; what others have put there gets one."""
+def test_dead_letter_stream_is_drained(database: str, redis_url: str) -> None:
+    """This service's own copies already have dead letters. Other entries get one."""
     client = Redis.from_url(redis_url)
     client.delete("orders", "dead")
     orders = RedisStream(url=redis_url, stream="orders", group="g", body="body", dead_letter_stream="dead")
@@ -124,13 +124,13 @@ def test_a_dead_letter_stream(database: str, redis_url: str) -> None:
     client.close()
 
 
-def test_what_can_hold_no_dead_letters() -> None:
+def test_invalid_dead_letter_queue_is_rejected() -> None:
     stream = RedisStream(url="redis://", stream="dead", group="g", dead_letter_stream="more")
     wrong: list[Any] = [7, "", None]
     for holder in wrong:
         with pytest.raises(UsageError, match="the name of a queue"):
             DeadLetterQueue(holder)
-    with pytest.raises(UsageError, match="dead letters already"):
+    with pytest.raises(UsageError, match="cannot have its own"):
         DeadLetterQueue(stream)
     with pytest.raises(UsageError, match="has its own address"):
         DeadLetterQueue(PubSub(ORDERS), url="amqp://")

@@ -34,7 +34,7 @@ def test_each_message_is_in_the_inbox_once(broker_url: str, database: str, tmp_p
     state.close()
 
 
-def test_it_dies_as_it_is_handed_a_message(broker_url: str, database: str, tmp_path: Path) -> None:
+def test_message_survives_a_receiver_killed_during_fetch(broker_url: str, database: str, tmp_path: Path) -> None:
     wires, state, proxy = Wires(broker_url, "orders"), State(database), Proxy(broker_url)
     first = Receiver(proxy.url, database, tmp_path / "first", "orders").start()
     second = Receiver(broker_url, database, tmp_path / "second", "orders")

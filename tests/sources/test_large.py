@@ -1,4 +1,4 @@
-"""Large messages: memory is bounded by what is in the receiver's hand, and none is lost, or tried for ever."""
+"""Large messages use bounded memory, and are neither lost nor retried forever."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from kombu import Connection
 
 from harness.brokers.messages import LARGEST
-from harness.sources.subscription import HEAVY
+from harness.sources.subscription import MAX_HELD_BYTES
 from tests.rigs.raw_messages import Wires
 from tests.rigs.workers import State, until
 from tests.sources.running import Receiver
@@ -31,7 +31,7 @@ def send(url: str, **bodies: bytes) -> None:
 
 
 def peak(receiver: Receiver) -> int:
-    """The most memory that it has used so far, in bytes."""
+    """Return the receiver's peak memory use in bytes."""
     assert receiver.process is not None
     status = Path(f"/proc/{receiver.process.pid}/status").read_text()
     found = re.search(r"VmHWM:\s+(\d+) kB", status)
@@ -39,8 +39,8 @@ def peak(receiver: Receiver) -> int:
     return int(found[1]) * 1024
 
 
-def test_large_ones(rabbitmq_url: str, database: str, tmp_path: Path) -> None:
-    """With limits, and messages, of an eighth of their size."""
+def test_large_messages_use_bounded_memory(rabbitmq_url: str, database: str, tmp_path: Path) -> None:
+    """Limits and messages are scaled down to an eighth."""
     state, wires = State(database), Wires(rabbitmq_url, "orders")
     receiver = Receiver(rabbitmq_url, database, tmp_path / "log", "orders")
     receiver.environment["TEST_LOWER_LIMITS"] = "1"
@@ -49,7 +49,7 @@ def test_large_ones(rabbitmq_url: str, database: str, tmp_path: Path) -> None:
         idle, large, too_large = peak(receiver), body(2 * MB), body(LARGEST // 8 + MB)
         send(rabbitmq_url, **{f"m{number}": large for number in range(5)})
         until(lambda: state.sql("SELECT count(*) FROM core.inbox")[0][0] == 5, 120, "each is a job")
-        assert peak(receiver) - idle < (HEAVY // 8 + len(large)) * EACH, "not for all five"
+        assert peak(receiver) - idle < (MAX_HELD_BYTES // 8 + len(large)) * EACH, "not for all five"
         send(rabbitmq_url, too_large=too_large)
         until(lambda: state.sql("SELECT 1 FROM core.dead_letters"), 120, "it is a letter")
         assert peak(receiver) - idle < len(too_large) * EACH
@@ -59,7 +59,7 @@ def test_large_ones(rabbitmq_url: str, database: str, tmp_path: Path) -> None:
             digest=hashlib.sha256(too_large).digest(),
         )
         assert (letter.reason, letter.size, letter.same) == ("undecodable", len(too_large), True)
-        assert f"up to {LARGEST // 8:,} are read" in letter.error_message
+        assert f"the limit is {LARGEST // 8:,}" in letter.error_message
         wires.empty(60)
         assert receiver.alive
     finally:
@@ -68,8 +68,8 @@ def test_large_ones(rabbitmq_url: str, database: str, tmp_path: Path) -> None:
         state.close()
 
 
-def test_one_that_is_too_large_to_be_kept(broker_url: str, database: str, tmp_path: Path) -> None:
-    """Its beginning is kept, with the length and the digest of the whole. Measured once with 300 MiB, see the docs."""
+def test_oversized_message_is_truncated(broker_url: str, database: str, tmp_path: Path) -> None:
+    """The dead letter keeps its first bytes, full length and digest."""
     state, wires = State(database), Wires(broker_url, "orders")
     receiver = Receiver(broker_url, database, tmp_path / "log", "orders")
     receiver.environment["TEST_SMALL_LIMITS"] = "1"

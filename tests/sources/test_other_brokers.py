@@ -25,7 +25,7 @@ def harness() -> Harness:
     return made
 
 
-def test_names_without_passwords_and_replays_on_the_apps_broker(harness: Harness) -> None:
+def test_source_masks_its_password_and_replays_on_the_apps_broker(harness: Harness) -> None:
     job = harness.app.tasks["pay"]
     source = harness.source("orders", job=job, queue="orders", url=PARTNER)
     assert source.place == "queue orders, amqp://me:***@partner:5672/shop"
@@ -35,20 +35,20 @@ def test_names_without_passwords_and_replays_on_the_apps_broker(harness: Harness
     assert harness.source("own", job=job, queue="orders").reads != source.reads
     harness.source("given-up", DeadLetterQueue("orders.dead", url=PARTNER), job=job)
     for twice in ({"queue": "orders", "url": PARTNER}, {"origin": DeadLetterQueue("orders", url=PARTNER)}):
-        with pytest.raises(UsageError, match="is read by the source 'orders' already"):
+        with pytest.raises(UsageError, match="is already read by the source 'orders'"):
             harness.source("again", job=job, **twice)
     assert len(chosen_sources(harness)) == 3
 
 
 @pytest.mark.parametrize("url", ["", "partner", "htp://partner", 7])
-def test_a_wrong_url_is_refused(harness: Harness, url: Any) -> None:
+def test_wrong_url_is_rejected(harness: Harness, url: Any) -> None:
     with pytest.raises(UsageError, match="Expected a broker URL"):
         harness.source("orders", job=harness.app.tasks["pay"], queue="orders", url=url)
 
 
-def test_what_can_not_be_together(harness: Harness) -> None:
+def test_incompatible_options_are_rejected(harness: Harness) -> None:
     job = harness.app.tasks["pay"]
-    with pytest.raises(UsageError, match="leave out what belongs to a queue"):
+    with pytest.raises(UsageError, match="queue options cannot be combined"):
         harness.source("orders", Http(path="/", verify=Hmac.github("x")), job=job, url=PARTNER)
     harness.source("orders", job=job, queue="o", exchange="shop", exchange_type="fanout", url="redis://partner")
     with pytest.raises(ConfigError, match="a fanout exchange on a Redis-protocol broker"):

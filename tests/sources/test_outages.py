@@ -1,4 +1,4 @@
-"""PostgreSQL and the broker go away and come back: nothing is lost, nothing is acknowledged unstored, no hot loop."""
+"""During PostgreSQL and broker outages, a receiver loses nothing and does not spin."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _rows(state: State) -> int:
     return int(state.sql("SELECT count(*) FROM core.inbox")[0][0])
 
 
-def test_database_and_broker_away(
+def test_receiver_survives_database_and_broker_outages(
     servers: Servers, broker_url: str, own_postgres: Postgres, own_database: str, tmp_path: Path
 ) -> None:
     """PostgreSQL is killed. The broker can't be reached; `tests.campaigns.restarts` kills it under receivers."""
@@ -46,7 +46,7 @@ def test_database_and_broker_away(
 
         proxy.aim("tcp://127.0.0.1:1")  # nobody answers there
         proxy.cut_all()
-        until(lambda: receiver.says("the broker can't be used now") >= 2, 60, "it has tried in vain")
+        until(lambda: receiver.says("the broker is unavailable") >= 2, 60, "it has tried in vain")
         proxy.aim(broker_url)
         until(lambda: receiver.says("receive: ready") >= 2, 90, "it has connected again")
         wires.send(message("o1"))

@@ -1,4 +1,4 @@
-"""Queues of RabbitMQ that are not classic: quorum queues are sources as any other, streams are refused."""
+"""RabbitMQ quorum queues work as sources, and streams are rejected."""
 
 from __future__ import annotations
 
@@ -46,8 +46,10 @@ def send(url: str, queue: str, names: list[str], pause: float = 0.0) -> None:
             producer.publish(raw.body, routing_key=queue, content_type=raw.content_type, message_id=name)
 
 
-def test_a_quorum_queue(receiving: Callable[..., Receiver], rabbitmq_url: str, database: str, tmp_path: Path) -> None:
-    """Each message is taken in once, also where its receiver is killed with messages in its hand."""
+def test_quorum_queue_is_ingested_once(
+    receiving: Callable[..., Receiver], rabbitmq_url: str, database: str, tmp_path: Path
+) -> None:
+    """This holds even if the receiver is killed while it holds messages."""
     state = State(database)
     make(rabbitmq_url, "quorum", "quorum")
     names = [f"q{number:03}" for number in range(200)]
@@ -66,17 +68,17 @@ def test_a_quorum_queue(receiving: Callable[..., Receiver], rabbitmq_url: str, d
 
 
 @pytest.mark.parametrize("source", ["stream", "given_stream"])
-def test_a_stream_is_refused(receiving: Callable[..., Receiver], rabbitmq_url: str, database: str, source: str) -> None:
-    """Nothing of it is stored or acknowledged, and the other sources go on."""
+def test_stream_is_rejected(receiving: Callable[..., Receiver], rabbitmq_url: str, database: str, source: str) -> None:
+    """Its messages are neither stored nor acknowledged, and the other sources continue."""
     state = State(database)
     make(rabbitmq_url, source, "stream")
     receiver = receiving(source, "orders")
     until(lambda: receiver.says("receive: ready"), 60)
     # One after the other: each comes while the broker is asked about the one before it.
     send(rabbitmq_url, source, [f"s{number}" for number in range(100)], pause=0.001)
-    said = f"source {source} gets nothing from queue {source}: a RabbitMQ stream does not track"
+    said = f"source {source} cannot consume from queue {source}: a RabbitMQ stream does not track"
     until(lambda: receiver.says(said), 60)
-    assert receiver.says("Name another queue") == 1
+    assert receiver.says("Use another queue") == 1
     send(rabbitmq_url, "orders", ["o1"])
     until(lambda: _ids(state) == ["o1"], 60)
     assert receiver.alive
@@ -84,7 +86,9 @@ def test_a_stream_is_refused(receiving: Callable[..., Receiver], rabbitmq_url: s
     state.close()
 
 
-def test_who_only_claims_to_be_a_stream(receiving: Callable[..., Receiver], rabbitmq_url: str, database: str) -> None:
+def test_receiver_ignores_stream_header_on_classic_queue(
+    receiving: Callable[..., Receiver], rabbitmq_url: str, database: str
+) -> None:
     state, wires = State(database), Wires(rabbitmq_url, "orders")
     receiver = receiving("orders")
     until(lambda: receiver.says("receive: ready"), 60)
@@ -99,7 +103,7 @@ def test_who_only_claims_to_be_a_stream(receiving: Callable[..., Receiver], rabb
     state.close()
 
 
-def test_a_stream_is_refused_where_it_is_declared() -> None:
+def test_stream_is_rejected_where_it_is_declared() -> None:
     from celery import Celery
 
     from harness import Harness

@@ -1,4 +1,4 @@
-"""How a message is read: paths, functions, CloudEvents; and what is told when a source is declared."""
+"""Message readers, and the validation of source declarations."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def delivered(body: Any = b"{}", **more: Any) -> Delivered:
     return Delivered(body=body if isinstance(body, bytes) else json.dumps(body).encode(), **more)
 
 
-def test_the_usual_fields() -> None:
+def test_fields_defaults_read_amqp_properties() -> None:
     at = datetime(2026, 1, 2, 3, tzinfo=UTC)
     read = Fields()(delivered({"a": 1}, properties={"message_id": "m", "correlation_id": "c", "timestamp": at}))
     assert read == Incoming(id="m", arguments={"a": 1}, correlation_id="c", sent_at=at)
     assert Fields()(delivered({}, properties={"timestamp": 0})).sent_at == datetime(1970, 1, 1, tzinfo=UTC)
     assert Fields()(delivered(b'{ "a": 1}')).id == "sha256:" + sha256(b'{ "a": 1}').hexdigest()
     assert Fields()(delivered({}, properties={"message_id": "x" * 300})).id.startswith("sha256:")
-    with pytest.raises(Unfit, match="no id"):
+    with pytest.raises(Unfit, match="no ID"):
         Fields(without_id="refuse")(delivered({}))
 
 
@@ -46,7 +46,7 @@ def test_the_usual_fields() -> None:
         (lambda message: message.header("X-ID") + "!", "h!"),
     ],
 )
-def test_where_something_stands(where: Any, found: str) -> None:
+def test_path_resolves_to_its_value(where: Any, found: str) -> None:
     message = delivered(
         {"a": {"b": ["one", "two"]}}, headers={"X-Id": "h"}, properties={"type": "p"}, routing_key="r.k"
     )
@@ -54,12 +54,12 @@ def test_where_something_stands(where: Any, found: str) -> None:
     assert read == Incoming(id=found, tenant=found, ordering_key=found, correlation_id=found, arguments={"x": found})
 
 
-def test_what_is_not_there_and_what_is_no_text() -> None:
+def test_fields_handles_missing_and_non_string_values() -> None:
     fields = Fields(id="body.id", tenant="body.a.9.b", arguments={"x": "body.x", "raw": "bytes", "text": "text"})
     body = b'{"id": 7}'
     assert fields(delivered(body)) == Incoming(id="7", arguments={"raw": body, "text": body.decode()})
     for wrong in ({"id": True}, {"id": [1]}, {"id": 1.5}, {"id": {"a": 1}}):
-        with pytest.raises(Unfit, match="id must be a string"):
+        with pytest.raises(Unfit, match="ID must be a string"):
             fields(delivered(wrong))
     for wrong in ("a\nb", "x" * 1001, {"a": 1}):
         with pytest.raises(Unfit, match="tenant"):
@@ -108,12 +108,12 @@ def test_binary_events(prefix: str) -> None:
 
 @pytest.mark.parametrize("name", ["id", "source", "specversion", "type"])
 @pytest.mark.parametrize("value", [None, "", 7])
-def test_events_that_lack_something(name: str, value: Any) -> None:
+def test_event_without_a_required_attribute_is_rejected(name: str, value: Any) -> None:
     with pytest.raises(Unfit):
         CloudEvents()(delivered(EVENT | {name: value, "data": {}}))
 
 
-def test_ids_of_two_sources_stay_apart() -> None:
+def test_event_ids_of_different_sources_do_not_collide() -> None:
     one = CloudEvents()(delivered(EVENT | {"source": "a|b", "id": "c", "data": {}}))
     other = CloudEvents()(delivered(EVENT | {"source": "a", "id": "b|c", "data": {}}))
     assert (one.id, other.id) == ("a%7Cb|c", "a|b|c")
@@ -134,12 +134,12 @@ def harness() -> Harness:
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"name": "a b"}, "a name has"),
+        ({"name": "a b"}, "the name must be"),
         ({"queue": ""}, "name of a queue"),
         ({"queue": 7}, "name of a queue"),
-        ({"queue": Queue("")}, "has no name"),
-        ({"queue": Queue("x"), "routing_keys": ["a"]}, "leave these out"),
-        ({"routing_keys": ["a"]}, "without exchange="),
+        ({"queue": Queue("")}, "needs a name"),
+        ({"queue": Queue("x"), "routing_keys": ["a"]}, "has its own bindings"),
+        ({"routing_keys": ["a"]}, "requires exchange="),
         ({"exchange": "e", "routing_keys": "a"}, r"Expected a list: \['a'\]"),
         ({"exchange": "e"}, "needs routing_keys="),
         ({"exchange": "e", "exchange_type": "topics"}, "Known: direct"),
@@ -149,15 +149,15 @@ def harness() -> Harness:
         ({"read": "CloudEvents"}, "Pass Fields"),
     ],
 )
-def test_a_source_that_cannot_be(harness: Any, options: dict[str, Any], words: str) -> None:
+def test_invalid_source_is_rejected(harness: Any, options: dict[str, Any], words: str) -> None:
     with pytest.raises(UsageError, match=words):
         harness.source(**({"name": "s", "job": harness.told, "queue": "q"} | options))
     assert harness.sources == {}
 
 
-def test_paths_and_arguments_that_cannot_be(harness: Any) -> None:
+def test_invalid_paths_and_arguments_are_rejected(harness: Any) -> None:
     for wrong in ("header.x", "", "headers", "headers.", 7, "attributes.id"):
-        with pytest.raises(UsageError, match="write a path"):
+        with pytest.raises(UsageError, match="or a path that begins"):
             Fields(id=wrong)  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="without_id"):
         Fields(without_id="no")  # type: ignore[arg-type]
@@ -169,7 +169,7 @@ def test_paths_and_arguments_that_cannot_be(harness: Any) -> None:
         harness.source("s", job=harness.told, queue="q", read=CloudEvents(arguments={"count": "data"}))
 
 
-def test_sources_that_stand_in_each_others_way(harness: Any) -> None:
+def test_conflicting_sources_are_rejected(harness: Any) -> None:
     harness.source("s", job=harness.told, queue="q")
     with pytest.raises(UsageError, match="a source 's' already"):
         harness.source("s", job=harness.told, queue="other")

@@ -1,4 +1,4 @@
-"""What was received is kept for some days, with what became of it, also when its job is done."""
+"""`harness_keep_received` retains received messages and their outcomes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def receive(harness: Harness, name: str, item: str = "tea") -> Received:
         return harness.receive(session, harness.app.tasks["take"], Incoming(id=name, arguments={"item": item}))
 
 
-def test_what_became_of_each(harness: Harness, state: State, database: str) -> None:
+def test_received_messages_show_their_outcomes(harness: Harness, state: State, database: str) -> None:
     for name in ("a", "b", "a"):
         receive(harness, name)
     conflict = receive(harness, "a", "coffee").job_id

@@ -1,4 +1,4 @@
-"""Real receivers on both brokers: each message once in the inbox, or with its evidence, whatever happens around."""
+"""On both brokers, a real receiver turns each message into exactly one inbox row or dead letter."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.sources.conftest import Place
 from tests.sources.running import Receiver, message
 
 
-def test_taken_in_once(place: Place) -> None:
+def test_message_is_ingested_once(place: Place) -> None:
     for name in ("a1", "a2", "a1", "a3", "a1"):
         place.wires.send(message(name))
     until(lambda: place.receiver.says("received_before job_id=a1") == 2, 60)
@@ -70,7 +70,7 @@ GARBAGE: dict[str, tuple[Raw, str, str]] = {
 }
 
 
-def test_garbage_becomes_letters_and_nothing_stops(place: Place) -> None:
+def test_garbage_becomes_dead_letters_and_the_receiver_continues(place: Place) -> None:
     state, wires = place.state, place.wires
     for raw, source, _ in GARBAGE.values():
         wires.send(raw, source)
@@ -142,7 +142,7 @@ def test_formats_and_bindings(place: Place) -> None:
     assert json.loads(bytes(row.body))[1] == {"kind": "sold", "data": {"n": 2}}
 
 
-def test_conflict_through_a_source(place: Place) -> None:
+def test_reused_id_becomes_a_conflict(place: Place) -> None:
     wires, state = place.wires, place.state
     wires.send(message("x", "tea"))
     wires.send(message("x", "coffee"))
@@ -159,7 +159,7 @@ def test_conflict_through_a_source(place: Place) -> None:
     assert place.receiver.says("reason=conflict") == 1
 
 
-def test_unreadable_with_one_id_and_two_contents(place: Place) -> None:
+def test_unreadable_messages_with_one_id_get_separate_dead_letters(place: Place) -> None:
     for body in (b"<a/>", b"<b/>", b"<a/>"):
         place.wires.send(Raw(body, properties={"message_id": "u1"}))
     sql = "SELECT job_id FROM core.dead_letters WHERE starts_with(job_id, 'u1') ORDER BY id"
@@ -169,7 +169,7 @@ def test_unreadable_with_one_id_and_two_contents(place: Place) -> None:
     assert (first, other.startswith("u1#")) == ("u1", True)
 
 
-def test_several_sources_in_several_processes(place: Place) -> None:
+def test_concurrent_receivers_ingest_each_message_once(place: Place) -> None:
     more = [
         Receiver(place.broker, place.database, place.folder / f"{n}.log", *names)
         for n, names in enumerate((["orders", "own"], ["orders"]))
@@ -197,7 +197,7 @@ def test_several_sources_in_several_processes(place: Place) -> None:
             receiver.kill()
 
 
-def test_real_webhooks(place: Place) -> None:
+def test_github_deliveries_are_deduplicated(place: Place) -> None:
     """Fifty deliveries as GitHub sends them, each of them twice."""
     lines = (ROOT / "examples/github_ledger/deliveries.ndjson").read_bytes().splitlines()
     deliveries = [json.loads(line) for line in lines]
@@ -215,14 +215,14 @@ def test_real_webhooks(place: Place) -> None:
         assert row.ordering_key == delivery["payload"]["repository"]["full_name"]
 
 
-def test_wrong_names_end_at_once(place: Place) -> None:
+def test_unknown_source_name_exits_with_1(place: Place) -> None:
     receiver = Receiver(place.broker, place.database, place.folder / "wrong.log", "order")
     assert receiver.launch().wait(60) == 1
     assert "The app has no source 'order'. Its sources: orders, strict" in receiver.text()
 
 
-def test_it_ends_in_good_order(place: Place) -> None:
-    """The last one here: the receiver of this module ends, with what it has in hand stored."""
+def test_sigterm_stores_held_messages(place: Place) -> None:
+    """This must run last, because it stops the module's receiver."""
     for number in range(50):
         place.wires.send(message(f"z{number}"))
     assert place.receiver.stop() == 0

@@ -1,4 +1,4 @@
-"""Redis-protocol brokers: which of two messages in a receiver's hand is the other one, given again."""
+"""On Redis, a receiver distinguishes a redelivery from a different message with the same delivery tag."""
 
 import json
 from pathlib import Path
@@ -12,14 +12,14 @@ from tests.sources.running import Receiver
 
 
 def envelope(message_id: str, **more: Any) -> str:
-    """As a sender writes it who gives each message the same tag."""
+    """Build a kombu envelope as a sender that reuses one delivery tag would."""
     where = {"exchange": "", "routing_key": "orders"}
     properties = {"delivery_tag": "always", "delivery_info": where, "message_id": message_id}
     return json.dumps({"body": '{"item": "tea"}', "content-type": "application/json", "properties": properties} | more)
 
 
 @pytest.mark.redis
-def test_the_same_tag_and_body_are_not_the_same_message(own_redis: Valkey, database: str, tmp_path: Path) -> None:
+def test_same_tag_and_body_are_not_the_same_message(own_redis: Valkey, database: str, tmp_path: Path) -> None:
     state = State(database)
     ids = {f"o{number}" for number in range(5)}
     own_redis.client().lpush("orders", *(envelope(one, headers={}) for one in sorted(ids)))

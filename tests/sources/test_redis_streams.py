@@ -1,4 +1,4 @@
-"""Redis Streams: what a consumer group does with entries of dead consumers, trimmed ones, and those that kill."""
+"""Redis stream sources recover from dead consumers, trimmed entries and poison entries."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Stream:
         self.job = take
 
     def receiver(self, **options: Any) -> Intake:
-        """A new process's, as it were. It takes over what is idle for no time at all."""
+        """Create a receiver, as a new process would."""
         name = f"orders{len(self.harness.sources)}"
         self.harness.sources.clear()
         origin = RedisStream(url=self.url, stream="orders", group=GROUP, **options)
@@ -53,7 +53,7 @@ class Stream:
         return Intake(self.harness, subscription, "test", 100)
 
     def step(self, intake: Intake, min_idle: float | None = None) -> list[HeldMessage]:
-        """Read once; with `min_idle` a sweep for what is idle for so long."""
+        """Read once. With `min_idle`, first claim the entries that have been idle that long."""
         subscription: Any = intake.subscription
         if min_idle is not None:
             subscription._report()
@@ -96,7 +96,7 @@ def test_entries_become_jobs_and_are_acknowledged_after_the_commit(stream: Strea
     assert stream.client.xlen("orders") == 2, "other groups still have them"
 
 
-def test_how_much_waits_and_for_how_long(stream: Stream) -> None:
+def test_backlog_reports_count_and_age(stream: Stream) -> None:
     def backlog(start: Any = "0") -> Any:
         return RedisStream(url=stream.url, stream="orders", group=GROUP, start=start).backlog(stream.harness)
 
@@ -115,7 +115,7 @@ def test_how_much_waits_and_for_how_long(stream: Stream) -> None:
     assert backlog() == (0, 0.0, False)
 
 
-def test_what_a_dead_consumer_had_is_taken_over(stream: Stream) -> None:
+def test_dead_consumers_entries_are_reclaimed(stream: Stream) -> None:
     stream.client.xadd("orders", {"item": "tea"})
     dead = stream.receiver()
     assert len(stream.step(dead)) == 1
@@ -134,7 +134,7 @@ def test_what_a_dead_consumer_had_is_taken_over(stream: Stream) -> None:
     ]
 
 
-def test_who_holds_an_entry_keeps_it_and_who_gives_it_back_is_not_counted(stream: Stream) -> None:
+def test_held_entry_is_not_reclaimed_and_requeueing_is_not_a_delivery(stream: Stream) -> None:
     name = stream.client.xadd("orders", {"item": "tea"})
     slow = stream.receiver()
     stream.step(slow)
@@ -142,7 +142,7 @@ def test_who_holds_an_entry_keeps_it_and_who_gives_it_back_is_not_counted(stream
     subscription: Any = slow.subscription
     subscription.group.keep([held.handle.id for held in slow.held])
     assert stream.step(stream.receiver(), min_idle=0.15) == []
-    slow.give_up()
+    slow.requeue_all()
     [row] = stream.client.xpending_range("orders", GROUP, "-", "+", 10)
     assert (row["message_id"], row["times_delivered"]) == (name, 0)
     assert row["time_since_delivered"] >= 60_000, "the next sweep takes it"
@@ -169,7 +169,7 @@ def test_five_deliveries_without_an_outcome_are_a_dead_letter(stream: Stream) ->
     assert (copy[b"item"], copy[b"harness_deliveries"], copy[b"harness_group"]) == (b"bomb", b"5", b"billing")
 
 
-def test_an_entry_that_was_trimmed_while_it_was_pending_leaves_evidence(stream: Stream) -> None:
+def test_trimmed_pending_entry_becomes_a_dead_letter(stream: Stream) -> None:
     name = stream.client.xadd("orders", {"item": "tea"}).decode()
     stream.step(stream.receiver())
     stream.client.xtrim("orders", maxlen=0, approximate=False)
@@ -184,7 +184,7 @@ def test_an_entry_that_was_trimmed_while_it_was_pending_leaves_evidence(stream: 
     assert "delivered 1 times" in letter.error_message
 
 
-def test_a_dead_letter_that_cannot_be_written_stays_pending_and_the_next_goes_on(
+def test_unwritable_dead_letter_stays_pending_without_blocking_others(
     stream: Stream, caplog: pytest.LogCaptureFixture
 ) -> None:
     refused = stream.client.xadd("orders", {"nothing": "fits"}).decode()
@@ -199,7 +199,7 @@ def test_a_dead_letter_that_cannot_be_written_stays_pending_and_the_next_goes_on
     assert (len(stream.state.letters()), stream.pending()) == (1, 1)
 
 
-def test_a_replay_adds_nothing_to_the_stream(stream: Stream) -> None:
+def test_replay_adds_nothing_to_the_stream(stream: Stream) -> None:
     """Twenty-two groups read it: none of them sees the entry again."""
     stream.client.xadd("orders", {"thing": "no item"})
     for number in range(21):
@@ -222,7 +222,7 @@ def test_a_replay_adds_nothing_to_the_stream(stream: Stream) -> None:
     assert (positions(), stream.client.xlen("orders")) == (before, 1)
 
 
-def test_exact_bytes_also_of_a_field_that_is_there_twice(stream: Stream) -> None:
+def test_repeated_fields_keep_their_exact_bytes(stream: Stream) -> None:
     stream.client.execute_command("XADD", "orders", "*", "a", b"\xff", "a", "2")
     intake = stream.receiver()
     [held] = stream.step(intake)
@@ -241,9 +241,7 @@ def test_one_read_is_bounded_by_bytes(stream: Stream) -> None:
     assert len(group.read(5, 1_000_000, 0.01)) == 5
 
 
-def test_consumers_of_gone_processes_are_removed_unless_something_is_pending(
-    stream: Stream, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_dead_consumers_are_removed_unless_entries_are_pending(stream: Stream, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("harness.sources.redis_streams.GONE_AFTER", timedelta(milliseconds=50))
     stream.client.xadd("orders", {"item": "tea"})
     groups = [StreamGroup(connect(stream.url), "orders", GROUP, name) for name in ("has", "idle")]
@@ -255,7 +253,7 @@ def test_consumers_of_gone_processes_are_removed_unless_something_is_pending(
     assert [one["name"] for one in stream.client.xinfo_consumers("orders", GROUP)] == [b"has"]
 
 
-def test_the_dead_letter_stream_is_trimmed_by_age(stream: Stream, caplog: pytest.LogCaptureFixture) -> None:
+def test_dead_letter_stream_is_trimmed_by_age(stream: Stream, caplog: pytest.LogCaptureFixture) -> None:
     now = int(time.time() * 1000)
     day = 86_400_000
     for number in range(300):  # whole nodes of 100 are removed
@@ -263,11 +261,11 @@ def test_the_dead_letter_stream_is_trimmed_by_age(stream: Stream, caplog: pytest
     stream.client.xadd("dead", {"n": "new"})
     with caplog.at_level("INFO", "harness"):
         assert trim(stream.client, "dead", timedelta(days=30)) == 300
-    assert "300 entries were older than 30 days" in caplog.text
+    assert "removed 300 entries older than 30 days" in caplog.text
     assert stream.client.xlen("dead") == 1
 
 
-def test_the_sweep_alone(stream: Stream) -> None:
+def test_reclaim_stale_works_standalone(stream: Stream) -> None:
     client = connect(stream.url)
     for item in ("good", "bad", "bomb", "gone"):
         client.xadd("orders", {"item": item})
@@ -296,13 +294,13 @@ def test_the_sweep_alone(stream: Stream) -> None:
     ("options", "why"),
     [
         ({"min_idle": 20}, "min_idle=20 must be longer than sweep_every=30"),
-        ({"sweep_every": 0.1}, "longer than a read waits"),
+        ({"sweep_every": 0.1}, "must exceed the read timeout"),
         ({"start": "1"}, 'Expected "0"'),
         ({"group": ""}, "group= must be"),
         ({"max_deliveries": 0}, "at least 1"),
-        ({"dead_letter_stream": "s"}, "is the stream itself"),
+        ({"dead_letter_stream": "s"}, "must differ from stream="),
     ],
 )
-def test_what_cannot_be(options: dict[str, Any], why: str) -> None:
+def test_invalid_stream_options_are_rejected(options: dict[str, Any], why: str) -> None:
     with pytest.raises(UsageError, match=why):
         RedisStream(**({"url": "redis://", "stream": "s", "group": "g"} | options))

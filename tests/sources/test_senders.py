@@ -36,7 +36,7 @@ from harness.core.message import Message
 from harness.db.errors import DatabaseUnavailable
 from harness.jobs.enqueue import run_steps
 from harness.sources.incoming import receive_steps
-from harness.sources.intake import MOST_FAILURES
+from harness.sources.intake import MAX_FAILURES
 from harness.sources.readers import FORM
 from harness.sources.subscription import read_message
 from harness.store.inbox import message_of
@@ -268,8 +268,8 @@ def test_outage_never_counts_against_a_message(service: Service, redis_url: str,
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(intake, "_write_jobs", fail)
-        patch.setattr("harness.sources.intake.pause_after", lambda failures: 0)
-        assert not any(intake.settle() for _ in range(2 * MOST_FAILURES))
+        patch.setattr("harness.sources.intake.compute_backoff", lambda failures: 0)
+        assert not any(intake.settle() for _ in range(2 * MAX_FAILURES))
     assert intake.settle()
     intake.subscription.close()
     assert ([*service.jobs().values()], service.state.letters()) == (["good"], [])

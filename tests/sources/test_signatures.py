@@ -1,4 +1,4 @@
-"""Signatures of webhooks, with examples that their senders have published, and a library that nobody here wrote."""
+"""Webhook signatures, checked against senders' published examples and an independent library."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def fits(signed: Hmac, headers: dict[str, str], body: bytes) -> bool:
     return True
 
 
-def test_examples_of_github_and_slack() -> None:
+def test_published_github_and_slack_examples_verify() -> None:
     github = Hmac.github("It's a Secret to Everybody")
     signature = "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17"
     assert fits(github, {"x-hub-signature-256": signature}, b"Hello, World!")
@@ -48,7 +48,7 @@ def test_examples_of_github_and_slack() -> None:
     assert not fits(slack, headers | {"x-slack-request-timestamp": "1531420619"}, SLACK_BODY)
 
 
-def test_standard_webhooks_as_their_own_library_signs() -> None:
+def test_standard_webhooks_library_signature_verifies() -> None:
     secret = "whsec_" + base64.b64encode(b"k" * 24).decode()
     now, body = datetime.now(UTC), b'{"a": 1}'
     headers = {
@@ -62,7 +62,7 @@ def test_standard_webhooks_as_their_own_library_signs() -> None:
 
 
 @pytest.mark.parametrize("secret", ["old", "new"])
-def test_stripe_shopify_and_one_of_ones_own_while_secrets_change(secret: str) -> None:
+def test_stripe_shopify_and_custom_signatures_verify_during_rotation(secret: str) -> None:
     body, now = b'{"id": "evt_1"}', int(time.time())
 
     def signed(content: bytes, algorithm: str = "sha256") -> Any:
@@ -79,7 +79,7 @@ def test_stripe_shopify_and_one_of_ones_own_while_secrets_change(secret: str) ->
     assert fits(own, {"x-mine": signed(b"7:" + body, "sha512").hexdigest(), "x-shop": "7"}, body)
 
 
-def test_what_is_said_names_no_secret_and_nothing_that_would_fit() -> None:
+def test_error_reveals_neither_secret_nor_valid_signature() -> None:
     github = Hmac.github("s3cret")
     made = hmac.new(b"s3cret", b"x", "sha256").hexdigest()
     for headers in ({}, {"x-hub-signature-256": "sha256=00"}, {"x-hub-signature-256": "ä"}):
@@ -89,7 +89,7 @@ def test_what_is_said_names_no_secret_and_nothing_that_would_fit() -> None:
         assert made not in str(error.value)
 
 
-def test_set_up_questions() -> None:
+def test_setup_requests_are_recognised() -> None:
     asked = json.dumps({"type": "url_verification", "challenge": "3eZbrw"}).encode()
     greeting = Hmac.slack("s").greeting
     assert greeting is not None
@@ -101,12 +101,12 @@ def test_set_up_questions() -> None:
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"secrets": ""}, "an empty secret"),
-        ({"secrets": []}, "or none"),
+        ({"secrets": ""}, "non-empty secrets"),
+        ({"secrets": []}, "one or more"),
         ({"algorithm": "rot13"}, "not known to hashlib"),
         ({"before": "{timestamp}"}, "is not set"),
     ],
 )
-def test_what_cannot_be(options: dict[str, Any], why: str) -> None:
+def test_invalid_hmac_options_are_rejected(options: dict[str, Any], why: str) -> None:
     with pytest.raises(UsageError, match=why):
         Hmac(**({"secrets": "s", "header": "X"} | options))

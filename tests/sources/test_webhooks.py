@@ -1,4 +1,4 @@
-"""Webhooks: every answer that a sender may get, and what is in the database by then."""
+"""Each webhook response, and what has been stored when it is sent."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def one(app: Webhooks, body: bytes = b"{}", headers: dict[str, str] | None = Non
     return asyncio.run(run())
 
 
-def test_real_deliveries_at_once_share_transactions(harness: Harness, state: State) -> None:
+def test_concurrent_deliveries_share_transactions(harness: Harness, state: State) -> None:
     lines = (ROOT / "examples/github_ledger/deliveries.ndjson").read_bytes().splitlines()
     deliveries = [json.loads(line) for line in lines]
 
@@ -116,17 +116,17 @@ def test_real_deliveries_at_once_share_transactions(harness: Harness, state: Sta
     assert len({row.transaction for row in rows}) < len(rows) / 2
 
 
-def test_what_is_refused_is_not_stored(harness: Harness, state: State) -> None:
+def test_rejected_request_is_not_stored(harness: Harness, state: State) -> None:
     body = b'{"a": 1}'
     good = signed(body, event="push")
     asked: list[tuple[int, str, dict[str, Any]]] = [
-        (401, "does not fit", {"headers": signed(body, "other")}),
+        (401, "does not match", {"headers": signed(body, "other")}),
         (401, "no signature", {"headers": JSON}),
         (404, "No webhook", {"path": "/gitlab"}),
         (405, "POST", {"method": "GET"}),
-        (415, "Send it as application/json", {"headers": good | {"content-type": "text/xml"}}),
-        (415, "without a Content-Encoding", {"headers": good | {"content-encoding": "gzip"}}),
-        (413, "more than", {"headers": good | {"content-length": "99999999999"}}),
+        (415, "must be application/json", {"headers": good | {"content-type": "text/xml"}}),
+        (415, "Content-Encoding is not supported", {"headers": good | {"content-encoding": "gzip"}}),
+        (413, "exceeds the limit", {"headers": good | {"content-length": "99999999999"}}),
     ]
 
     async def run() -> list[Answer]:
@@ -141,7 +141,7 @@ def test_what_is_refused_is_not_stored(harness: Harness, state: State) -> None:
     assert (state.sql("SELECT 1 FROM core.inbox"), state.letters()) == ([], [])
 
 
-def test_set_up_is_answered_and_stored_is_what_cannot_be_read(harness: Harness, state: State) -> None:
+def test_setup_request_is_answered_and_unreadable_body_is_stored(harness: Harness, state: State) -> None:
     async def run() -> list[Answer]:
         async with living(harness.webhooks("github")) as app:
             return [
@@ -164,7 +164,7 @@ def test_set_up_is_answered_and_stored_is_what_cannot_be_read(harness: Harness, 
     assert [row.job_id for row in state.sql("SELECT job_id FROM core.inbox")] == ["d2"]
 
 
-def test_a_body_is_read_no_further_than_its_limit(database: str) -> None:
+def test_body_is_read_no_further_than_its_limit(database: str) -> None:
     small = make(database, max_bytes=1000)
     chunks = [b"x" * 400] * 50
 
@@ -178,21 +178,21 @@ def test_a_body_is_read_no_further_than_its_limit(database: str) -> None:
     small.close()
 
 
-def test_pressure_and_a_database_that_is_away(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outage_returns_503_and_overload_429(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     away = make("postgresql://nobody@127.0.0.1:1/none")
     status, headers, text = one(away.webhooks())
-    assert (status, headers["retry-after"], "Send it again" in text) == (503, "10", True)
+    assert (status, headers["retry-after"], "Retry later" in text) == (503, "10", True)
     away.close()
-    monkeypatch.setattr(webhooks, "MOST_REQUESTS", 0)
+    monkeypatch.setattr(webhooks, "MAX_REQUESTS", 0)
     status, headers, _ = one(harness.webhooks())
     assert (status, headers["retry-after"]) == (429, "2")
 
 
-def test_the_server_with_curl_and_clients_that_take_their_time(
+def test_server_handles_curl_and_slow_clients(
     harness: Harness, state: State, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(server, "HEADERS_WITHIN", 0.5)
-    monkeypatch.setattr(webhooks, "ARRIVES_WITHIN", 0.5)
+    monkeypatch.setattr(server, "HEADER_TIMEOUT", 0.5)
+    monkeypatch.setattr(webhooks, "BODY_TIMEOUT", 0.5)
     listener = socket.create_server(("127.0.0.1", 0))
     address = listener.getsockname()
     running = server.make_server(harness.webhooks())
@@ -224,7 +224,7 @@ def test_the_server_with_curl_and_clients_that_take_their_time(
         thread.join()
 
 
-def test_mounted_in_an_app_of_ones_own(harness: Harness, state: State) -> None:
+def test_webhooks_can_be_mounted_in_another_app(harness: Harness, state: State) -> None:
     from fastapi import FastAPI
     from fastapi.testclient import TestClient
 
@@ -237,16 +237,27 @@ def test_mounted_in_an_app_of_ones_own(harness: Harness, state: State) -> None:
     assert state.inbox("mounted")
 
 
-def test_what_cannot_be(harness: Harness) -> None:
+def test_app_stores_requests_in_a_second_lifespan(harness: Harness, state: State) -> None:
+    from fastapi.testclient import TestClient
+
+    hooks = harness.webhooks()
+    for name in ("first", "second"):
+        with TestClient(hooks) as client:
+            response = client.post("/github", content=b"{}", headers=signed(b"{}", event="push", delivery=name))
+        assert response.status_code == 200
+        assert state.inbox(name)
+
+
+def test_invalid_http_options_are_rejected(harness: Harness) -> None:
     for options, why in (
         ({"path": "github"}, "begin with a slash"),
         ({"verify": "secret"}, "Hmac.github"),
         ({"content_types": "text/xml"}, "Expected a list"),
-        ({"max_bytes": 0}, "at most"),
+        ({"max_bytes": 0}, "from 1 to"),
     ):
         with pytest.raises(UsageError, match=why):
             Http(**({"path": "/x", "verify": None} | options))
-    with pytest.raises(UsageError, match="POST /github is read by the source 'github' already"):
+    with pytest.raises(UsageError, match="POST /github is already read by the source 'github'"):
         harness.source("again", Http(path="/github", verify=None), job=harness.app.tasks["take"])
-    with pytest.raises(UsageError, match="leave out what belongs to a queue"):
+    with pytest.raises(UsageError, match="queue options cannot be combined"):
         harness.source("both", Http(path="/x", verify=None), job=harness.app.tasks["take"], queue="q")

@@ -1,4 +1,4 @@
-"""A worker with its receiver: from a foreign message to the effect, and from a letter back through its source."""
+"""A worker and its receiver ingest, run and replay another system's messages."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class WorkerWithSources(ForkedWorker):
     app = "tests.sources.app"
 
 
-def test_from_message_to_effect_and_from_letter_to_message(place: Place, tmp_path: Path) -> None:
+def test_message_is_ingested_run_and_replayed(place: Place, tmp_path: Path) -> None:
     state, wires = place.state, place.wires
     worker = WorkerWithSources(place.broker, place.database, tmp_path / "log", harness_receive="worker")
     bad = Raw(b'{"id": {"no": "text"}, "order": {"lines": [{"item": "tea"}]}}')
@@ -63,7 +63,7 @@ def _has_queues(process: psutil.Process, worker: Worker) -> bool:
 
 
 def _conflict(here: Harness, state, wires) -> None:  # type: ignore[no-untyped-def]
-    """Other content under the id of a job that is done, through the source and straight to the worker's queue."""
+    """Reuse a completed job's ID with different arguments, through the source and directly."""
     wires.send(message("a", "coffee"))
     until(lambda: len(_conflicts(state)) == 1, 60)
     straight = Celery("client", broker=wires.connection.as_uri(include_password=True), set_as_current=False)
@@ -89,7 +89,7 @@ def _conflicts(state):  # type: ignore[no-untyped-def]
 
 
 def _replay(here: Harness, state) -> None:  # type: ignore[no-untyped-def]
-    """Still unreadable: the same letter, once more. Put right: the message becomes a job."""
+    """An unreadable replay reopens its dead letter. Once corrected, the message becomes a job."""
 
     def letter():  # type: ignore[no-untyped-def]
         return next(letter for letter in state.letters() if letter.consumer == "tests/receive:strict")

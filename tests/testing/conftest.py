@@ -28,7 +28,7 @@ def harness_database_url(database: str) -> str:
 
 @pytest.fixture
 def app() -> Iterator[Celery]:
-    """Its broker and result backend are places where nobody listens."""
+    """An app whose broker and result backend are unreachable."""
     app = Celery("bank", broker="redis://127.0.0.1:1/0", backend="redis://127.0.0.1:1/1", set_as_current=False)
     app.conf.task_default_queue = "bank"
     yield app
@@ -49,7 +49,7 @@ def harness_app(harness: Harness) -> Harness:
 
 @pytest.fixture
 def elsewhere(harness_database_url: str) -> Iterator[Session]:
-    """What others see: only what is committed."""
+    """A separate connection, which sees only committed rows."""
     engine = create_engine(with_driver(harness_database_url), poolclass=NullPool, isolation_level="AUTOCOMMIT")
     with Session(engine) as session:
         yield session

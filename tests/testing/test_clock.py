@@ -1,4 +1,4 @@
-"""What a policy draws."""
+"""The `delays` and `steady_jitter` helpers."""
 
 import pytest
 import tenacity

@@ -1,4 +1,4 @@
-"""Fail points: how they are armed, that none is lost when code moves, and that production has none."""
+"""Fail points can be armed, match the code, and are inactive in production."""
 
 import re
 from pathlib import Path
@@ -14,10 +14,10 @@ from harness.testing.failpoints import POINTS, FailPointError, Fault
 PACKAGE = Path(harness.__file__).parent
 
 
-def test_what_cannot_be_armed(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"no fail point 'nowhere'; there are .*after_commit"):
+def test_invalid_fail_point_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match=r"Unknown fail point 'nowhere'.*after_commit"):
         failpoints.arm(tmp_path, "nowhere", "kill_worker")
-    with pytest.raises(ValueError, match="raise_error is for before_handler and after_handler"):
+    with pytest.raises(ValueError, match="raise_error is supported only at before_handler, after_handler"):
         failpoints.arm(tmp_path, "after_commit", "raise_error")
     with pytest.raises(ValueError, match="no connection to PostgreSQL"):
         failpoints.arm(tmp_path, "before_ack", Fault.lose_database)
@@ -25,7 +25,7 @@ def test_what_cannot_be_armed(tmp_path: Path) -> None:
         failpoints.arm(tmp_path, "before_ack", "explode")
 
 
-def test_a_point_fires_as_often_as_it_was_armed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_point_fires_as_often_as_it_was_armed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(failpoints.VARIABLE, str(tmp_path))
     first = failpoints.arm(tmp_path, "before_handler", "raise_error", "a/b", times=2)
     other = failpoints.arm(tmp_path, "before_handler", "raise_error", "other")
@@ -41,7 +41,7 @@ def test_a_point_fires_as_often_as_it_was_armed(tmp_path: Path, monkeypatch: pyt
     assert (first.fired, other.fired) == (2, 0)
 
 
-def test_no_point_is_lost_when_code_moves() -> None:
+def test_declared_points_match_the_code() -> None:
     files = [file for file in PACKAGE.rglob("*.py") if file.relative_to(PACKAGE).parts[0] != "testing"]
     source = "".join(file.read_text() for file in files)
     passed = set(re.findall(r'\bfailpoint\("([^"]+)"', source))
@@ -57,7 +57,7 @@ def test_each_transaction_of_the_product_has_a_name() -> None:
     assert {file.parts[0] for file in unnamed} <= {"testing"}
 
 
-def test_a_transaction_says_where_it_is(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transaction_announces_its_points(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     passed: list[tuple[str, str]] = []
     monkeypatch.setattr(hooks, "watcher", lambda place, job_id: passed.append((place, job_id)))
     here = Database(database)
@@ -70,7 +70,7 @@ def test_a_transaction_says_where_it_is(database: str, monkeypatch: pytest.Monke
     here.dispose()
 
 
-def test_in_production_nobody_listens(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fail_points_are_inactive_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(failpoints.VARIABLE, raising=False)
     failpoints.install()
     assert hooks.watcher is None

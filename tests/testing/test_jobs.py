@@ -1,4 +1,4 @@
-"""Jobs in the test's own transaction: the same pipe as in a worker, and nothing of it stays."""
+"""`Jobs` runs the worker's executor in the test's transaction and commits nothing."""
 
 import math
 from typing import Any
@@ -20,7 +20,7 @@ from harness.db.database import with_driver
 from harness.testing import jobs
 from harness.testing.clock import steady_jitter
 from harness.testing.jobs import Jobs
-from harness.testing.sent import dispatched, sent_of
+from harness.testing.sent import decode_sent, dispatched
 from tests.testing.bank import jobs_of, notes
 
 
@@ -56,7 +56,7 @@ def test_each_outcome_of_one_job(harness_jobs: Jobs, bank: Any) -> None:
     assert (other.reason, other.job_id.partition("#")[0]) == (Reason.conflict, "b")
 
 
-def test_the_work_of_the_test_survives_a_failed_try(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
+def test_tests_own_writes_survive_a_failed_attempt(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
     harness_session.execute(text("INSERT INTO ledger (job_id, note) VALUES ('mine', 'before')"))
     harness_jobs.run(bank.runs, statement="INSERT INTO nowhere VALUES (1)")
     harness_jobs.assert_deferred(bank.runs, error="UndefinedTable")
@@ -75,7 +75,7 @@ def test_the_work_of_the_test_survives_a_failed_try(harness_jobs: Jobs, bank: An
         ("runs", {"statement": "SELECT 1; COMMIT"}, "may not send"),
     ],
 )
-def test_the_transaction_is_guarded_as_in_a_worker(
+def test_transaction_is_guarded_as_in_a_worker(
     harness_jobs: Jobs, bank: Any, harness_session: Session, name: str, arguments: dict[str, str], says: str
 ) -> None:
     harness_session.execute(text("INSERT INTO ledger (job_id, note) VALUES ('mine', 'before')"))
@@ -84,7 +84,7 @@ def test_the_transaction_is_guarded_as_in_a_worker(
     assert len(notes(harness_session)) == 1
 
 
-def test_a_constraint_that_waits_for_the_commit(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
+def test_deferred_constraint_fails_the_attempt(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
     harness_jobs.run(bank.runs, statement="INSERT INTO children VALUES (5)")
     harness_jobs.assert_deferred(bank.runs, error="ForeignKeyViolation")
     harness_session.execute(text("INSERT INTO parents VALUES (5)"))
@@ -93,14 +93,14 @@ def test_a_constraint_that_waits_for_the_commit(harness_jobs: Jobs, bank: Any, h
     harness_session.execute(text("INSERT INTO children VALUES (6)"))  # still put off for the test itself
 
 
-def test_the_request_is_that_of_a_worker(harness_jobs: Jobs, bank: Any) -> None:
+def test_request_is_that_of_a_worker(harness_jobs: Jobs, bank: Any) -> None:
     assert isinstance(harness_jobs.run(bank.bound.s().set(queue="special"), job_id="b"), Deferred)
     harness_jobs.assert_deferred(bank.bound, delay=3)
     [ran] = harness_jobs.drain()
     assert ran.outcome == Completed([True, 1, "special"], 2)
 
 
-def test_what_cannot_be_sent_does_not_run(harness_jobs: Jobs, bank: Any) -> None:
+def test_unsendable_job_does_not_run(harness_jobs: Jobs, bank: Any) -> None:
     with pytest.raises(EncodeError):
         harness_jobs.run(bank.credit, points=object())
     with pytest.raises(UsageError, match="not a job"):
@@ -108,13 +108,13 @@ def test_what_cannot_be_sent_does_not_run(harness_jobs: Jobs, bank: Any) -> None
     assert harness_jobs.rows() == []
 
 
-def test_always_eager_is_told(harness_jobs: Jobs, bank: Any, app: Celery) -> None:
+def test_always_eager_raises(harness_jobs: Jobs, bank: Any, app: Celery) -> None:
     app.conf.task_always_eager = True
     with pytest.raises(UsageError, match="task_always_eager"):
         harness_jobs.run(bank.credit, points=1)
 
 
-def test_time(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
+def test_advance_runs_jobs_as_they_become_due(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
     with steady_jitter(0):
         harness_jobs.run(bank.credit.s().set(countdown=100), job_id="eta")
         harness_jobs.run(bank.fails, job_id="fails")
@@ -139,13 +139,13 @@ def test_not_ready_waits_up_to_its_deadline(harness_jobs: Jobs, bank: Any) -> No
     harness_jobs.assert_dead(bank.not_ready, reason="not_ready")
 
 
-def test_expiry(harness_jobs: Jobs, bank: Any) -> None:
+def test_expired_job_becomes_a_dead_letter(harness_jobs: Jobs, bank: Any) -> None:
     harness_jobs.run(bank.credit.s().set(expires=-1), job_id="late")
     harness_jobs.assert_dead(bank.credit, reason="expired")
 
 
 @pytest.mark.filterwarnings("ignore:.* is sent from inside of a handler")
-def test_what_jobs_send_is_caught_and_drained(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
+def test_jobs_sent_by_jobs_are_captured_and_drained(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
     bank.sends.delay(levels=2)
     harness_jobs.assert_enqueued(bank.sends, kwargs={"levels": 2}, queue="bank", times=1)
     assert [ran.outcome for ran in harness_jobs.drain()] == [Completed()] * 3
@@ -155,7 +155,7 @@ def test_what_jobs_send_is_caught_and_drained(harness_jobs: Jobs, bank: Any, har
     assert harness_jobs.drain() == [], "a message runs once"
 
 
-def test_groups_and_names_are_caught(harness_jobs: Jobs, bank: Any, app: Celery) -> None:
+def test_groups_and_send_task_are_captured(harness_jobs: Jobs, bank: Any, app: Celery) -> None:
     group([bank.plain.s(1), bank.plain.s(2)]).apply_async()
     app.send_task("of.another.service", kwargs={"a": 1}, queue="theirs", countdown=5)
     harness_jobs.assert_enqueued(bank.plain, times=2)
@@ -166,7 +166,7 @@ def test_groups_and_names_are_caught(harness_jobs: Jobs, bank: Any, app: Celery)
 def test_rows_of_the_inbox_count_as_sent(
     harness_jobs: Jobs, bank: Any, harness: Harness, harness_session: Session
 ) -> None:
-    """What a transactional enqueue writes: a row of generation 0. One that is rolled back was not sent."""
+    """A transactional enqueue writes a row of generation 0. A rolled-back row does not count."""
     bank.credit.apply_async(kwargs={"points": 3}, task_id="row")
     arrival = _arrival(harness_jobs.sent[0], harness, bank.credit)
 
@@ -201,7 +201,9 @@ def _arrival(sent: Any, harness: Harness, job: Any) -> Any:
     return of
 
 
-def test_rows_of_others_are_left_alone(harness_jobs: Jobs, bank: Any, harness: Harness, elsewhere: Session) -> None:
+def test_other_transactions_rows_are_ignored(
+    harness_jobs: Jobs, bank: Any, harness: Harness, elsewhere: Session
+) -> None:
     bank.credit.apply_async(kwargs={"points": 3}, task_id="mine")
     arrival = _arrival(harness_jobs.sent[0], harness, bank.credit)
     harness.store.inbox.add(elsewhere, arrival("theirs"))
@@ -210,7 +212,7 @@ def test_rows_of_others_are_left_alone(harness_jobs: Jobs, bank: Any, harness: H
     assert counts(elsewhere)[2] == 1
 
 
-def test_gate_and_replay(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
+def test_can_replay_and_replay(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
     harness_jobs.run(bank.needs_parent, job_id="n", id=5)
     assert harness_jobs.can_replay(bank.needs_parent) is False
     harness_session.execute(text("INSERT INTO parents VALUES (5)"))
@@ -220,20 +222,20 @@ def test_gate_and_replay(harness_jobs: Jobs, bank: Any, harness_session: Session
     with pytest.raises(AssertionError, match="not a dead letter"):
         harness_jobs.assert_dead(bank.needs_parent)
     harness_jobs.run(bank.credit, points=0)
-    with pytest.raises(UsageError, match="no gate"):
+    with pytest.raises(UsageError, match="no can_replay function"):
         harness_jobs.can_replay(bank.credit)
 
 
-def test_a_real_commit_is_told(harness: Harness, bank: Any, harness_database_url: str) -> None:
+def test_real_commit_raises(harness: Harness, bank: Any, harness_database_url: str) -> None:
     engine = create_engine(with_driver(harness_database_url), poolclass=NullPool)
     with Session(engine) as session, Jobs(harness, session) as jobs:
         jobs.run(bank.credit, points=1)
         session.commit()
-        with pytest.raises(UsageError, match="a real one"):
+        with pytest.raises(UsageError, match="committed or rolled it back"):
             jobs.run(bank.credit, points=1)
 
 
-def test_a_bare_connection_and_a_stricter_level(harness: Harness, bank: Any, harness_database_url: str) -> None:
+def test_plain_connection_with_stricter_isolation_works(harness: Harness, bank: Any, harness_database_url: str) -> None:
     engine = create_engine(with_driver(harness_database_url), poolclass=NullPool, isolation_level="REPEATABLE READ")
     with engine.connect() as connection:
         with connection.begin() as transaction, Jobs(harness, connection) as jobs:
@@ -246,7 +248,7 @@ def test_a_bare_connection_and_a_stricter_level(harness: Harness, bank: Any, har
             assert counts(session) == [0, 0, 0, 0, 0]
 
 
-def test_what_cannot_be_borrowed(harness: Harness, harness_database_url: str) -> None:
+def test_unusable_connection_is_rejected(harness: Harness, harness_database_url: str) -> None:
     with create_engine("sqlite://").connect() as connection, pytest.raises(UsageError, match=r"sqlite.*psycopg2"):
         Jobs(harness, connection)
     engine = create_engine(with_driver(harness_database_url), poolclass=NullPool, isolation_level="AUTOCOMMIT")
@@ -254,7 +256,7 @@ def test_what_cannot_be_borrowed(harness: Harness, harness_database_url: str) ->
         Jobs(harness, connection)
 
 
-def test_everything_is_as_before(harness: Harness, bank: Any, harness_session: Session, app: Celery) -> None:
+def test_exit_restores_the_harness(harness: Harness, bank: Any, harness_session: Session, app: Celery) -> None:
     database, producers = harness.database, app.producer_or_acquire
     before = harness_session.execute(text("SHOW lock_timeout")).scalar()
     with Jobs(harness, harness_session) as jobs:
@@ -267,18 +269,18 @@ def test_everything_is_as_before(harness: Harness, bank: Any, harness_session: S
     assert harness_session.execute(text("SHOW lock_timeout")).scalar() == before
 
 
-def test_a_connection_that_breaks_is_told_at_once(harness: Harness, bank: Any, harness_database_url: str) -> None:
+def test_broken_connection_fails_immediately(harness: Harness, bank: Any, harness_database_url: str) -> None:
     engine = create_engine(with_driver(harness_database_url), poolclass=NullPool)
     session = Session(engine)
     with Jobs(harness, session) as jobs:
         with pytest.raises(Unrecorded, match=r"has been unavailable for 0\.1 s"):
             jobs.run(bank.runs, statement="SELECT pg_terminate_backend(pg_backend_pid())")
-        with pytest.raises(UsageError, match="the connection is gone"):
+        with pytest.raises(UsageError, match="the connection was lost"):
             jobs.rows()
     session.invalidate()
 
 
-def test_drivers_own_ways_are_the_same_transaction(harness_jobs: Jobs, harness: Harness, elsewhere: Session) -> None:
+def test_raw_driver_access_joins_the_transaction(harness_jobs: Jobs, harness: Harness, elsewhere: Session) -> None:
     """psycopg2 itself, many rows at once, and the harness's own connection are all in the test's transaction."""
 
     @harness.job(name="many", shared=False)
@@ -300,7 +302,7 @@ def test_drivers_own_ways_are_the_same_transaction(harness_jobs: Jobs, harness: 
 
 
 @pytest.mark.filterwarnings("ignore:.* is sent from inside of a handler")
-def test_without_end(harness_jobs: Jobs, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_jobs_fail_the_drain(harness_jobs: Jobs, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "MAX_RUNS", 20)
 
     @harness.job(name="again", shared=False)
@@ -308,14 +310,14 @@ def test_without_end(harness_jobs: Jobs, harness: Harness, monkeypatch: pytest.M
         again.delay()
 
     harness_jobs.run(again)
-    with pytest.raises(AssertionError, match="no end after 20 runs"):
+    with pytest.raises(AssertionError, match="still pending after 20 runs"):
         harness_jobs.advance(math.inf)
 
 
-def test_a_relays_copy(harness_jobs: Jobs, bank: Any, harness: Harness, app: Celery) -> None:
-    """The copy that runs is the one that the relay would send: marks, tries and all."""
+def test_retry_carries_the_relays_headers(harness_jobs: Jobs, bank: Any, harness: Harness, app: Celery) -> None:
+    """The message that runs is the one that the relay would publish."""
     harness_jobs.run(bank.fails, job_id="r")
     row = harness_jobs.assert_deferred(bank.fails)
-    sent = sent_of(app, dispatched(app, row), "inbox")
+    sent = decode_sent(app, dispatched(app, row), "inbox")
     assert sent.headers["retries"] == 1
     assert sent.received.marks["harness_generation"] == str(row.generation)

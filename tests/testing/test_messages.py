@@ -1,4 +1,4 @@
-"""An assertion that fails says what there is instead."""
+"""Failed assertions list the actual messages and jobs."""
 
 from pathlib import Path
 from typing import Any
@@ -17,32 +17,32 @@ def bank(harness: Harness) -> Any:
     return jobs_of(harness)
 
 
-def test_of_enqueued(harness_jobs: Jobs, bank: Any) -> None:
+def test_assert_enqueued_lists_sent_messages(harness_jobs: Jobs, bank: Any) -> None:
     with pytest.raises(AssertionError) as told:
         harness_jobs.assert_enqueued(bank.credit)
-    assert str(told.value) == "credit was not sent. Sent was nothing."
+    assert str(told.value) == "credit was not sent. Sent messages: none."
     bank.credit.apply_async(kwargs={"points": 5}, task_id="order-1")
     bank.plain.apply_async((1,), task_id="other", queue="slow")
     with pytest.raises(AssertionError) as told:
         harness_jobs.assert_enqueued(bank.credit, kwargs={"points": 6}, queue="bank")
     assert str(told.value) == (
-        "credit with kwargs={'points': 6}, queue='bank' was not sent. Sent was:\n"
+        "credit with kwargs={'points': 6}, queue='bank' was not sent. Sent messages:\n"
         "  credit(points=5) as 'order-1' to queue 'bank'\n"
         "  plain(1) as 'other' to queue 'slow'"
     )
-    with pytest.raises(AssertionError, match=r"^credit was sent once, not 2 times\. Sent was:"):
+    with pytest.raises(AssertionError, match=r"^credit was sent once, not 2 times\. Sent messages:"):
         harness_jobs.assert_enqueued(bank.credit, times=2)
-    with pytest.raises(AssertionError, match=r"^any job was sent\. Sent was:\n  credit"):
+    with pytest.raises(AssertionError, match=r"^any job was sent\. Sent messages:\n  credit"):
         harness_jobs.assert_not_enqueued()
     harness_jobs.assert_enqueued(bank.fails, times=0)
     harness_jobs.assert_not_enqueued(bank.fails)
 
 
-def test_of_deferred_and_dead(harness_jobs: Jobs, bank: Any, harness: Harness) -> None:
+def test_assert_deferred_and_assert_dead_list_stored_jobs(harness_jobs: Jobs, bank: Any, harness: Harness) -> None:
     service = harness.settings.service
     with pytest.raises(AssertionError) as told:
         harness_jobs.assert_dead(bank.fails, reason="exhausted")
-    assert str(told.value) == "fails with reason='exhausted' is not a dead letter. There is nothing."
+    assert str(told.value) == "fails with reason='exhausted' is not a dead letter. Stored jobs: none."
     with steady_jitter(0):
         harness_jobs.run(bank.fails, job_id="b")
     harness_jobs.run(bank.credit, job_id="a")
@@ -50,12 +50,15 @@ def test_of_deferred_and_dead(harness_jobs: Jobs, bank: Any, harness: Harness) -
     letter = harness_jobs.assert_dead(job_id="c")
     rows = (
         f"\n  'a' of {service}/credit: done"
-        f"\n  'b' of {service}/fails: deferred, due in 10.0 s, 1 try spent, last ValueError: try 1 failed"
-        f"\n  'c' of {service}/credit: dead (invalid_payload) after 1 try, last {letter.error_type}: "
+        f"\n  'b' of {service}/fails: deferred, due in 10.0 s, 1 attempt used, last error ValueError: try 1 failed"
+        f"\n  'c' of {service}/credit: dead (invalid_payload) after 1 attempt, last error {letter.error_type}: "
     )
     for call, text in (
         (lambda: harness_jobs.assert_dead(bank.fails, error=ValueError), "fails with error=ValueError is not a dead"),
-        (lambda: harness_jobs.assert_deferred(bank.fails, delay=11), "fails with delay=11 is not deferred. There is:"),
+        (
+            lambda: harness_jobs.assert_deferred(bank.fails, delay=11),
+            "fails with delay=11 is not deferred. Stored jobs:",
+        ),
         (lambda: harness_jobs.assert_deferred(bank.fails, error=KeyError), "with error=KeyError is not deferred"),
         (lambda: harness_jobs.assert_deferred("credit"), "credit is not deferred"),
         (lambda: harness_jobs.assert_done(job_id="c"), "any job with job_id='c' is not done"),

@@ -93,7 +93,7 @@ def run(folder: Path, *arguments: str, **environment: str) -> str:
     return done.stdout + done.stderr
 
 
-def test_a_project(tmp_path: Path, database: str, redis_url: str) -> None:
+def test_plugin_works_in_a_separate_project(tmp_path: Path, database: str, redis_url: str) -> None:
     run_sql(database, "CREATE TABLE bought (n int)")
     (tmp_path / "shop.py").write_text(SHOP)
     (tmp_path / "test_shop.py").write_text(TESTS)
@@ -103,13 +103,13 @@ def test_a_project(tmp_path: Path, database: str, redis_url: str) -> None:
     assert "FAILED test_shop.py::test_that_fails" in out
     assert "'dead' of shop/shop.buy: dead (permanent) after 1 try, last harness.core.errors.Permanent: too many" in out
     assert "harness worker's log, the last 100 lines" in out
-    assert "a real worker needs a test of its own" in out
+    assert "a test cannot also use a real worker" in out
     assert run_sql(database, "SELECT n FROM bought") == [(5,)]
     assert run_sql(database, "SELECT job_id FROM core.processed_jobs ORDER BY 1") == [("dead",), ("real",)]
 
 
 @pytest.mark.process
-def test_it_is_harmless_where_it_is_not_used(tmp_path: Path) -> None:
+def test_unconfigured_plugin_does_not_affect_other_tests(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(HARMLESS)
     (tmp_path / "pytest.ini").write_text(INI)
     out = run(tmp_path)
@@ -122,12 +122,12 @@ def unused(app: Celery) -> Servers:
     return Servers()
 
 
-def test_a_database_without_tables(unused: Servers, empty_database: str, app: Celery) -> None:
+def test_unmigrated_database_is_reported(unused: Servers, empty_database: str, app: Celery) -> None:
     with pytest.raises(ConfigError, match=r"has no schema 'core'.*harness migrate"):
         unused.database_url(Harness(app, database_url=empty_database))
     assert run_sql(empty_database, "SELECT 1 FROM pg_namespace WHERE nspname = 'core'") == []
 
 
-def test_a_database_that_is_away(unused: Servers, app: Celery) -> None:
-    with pytest.raises(ConfigError, match="does not answer"):
+def test_unavailable_database_is_reported(unused: Servers, app: Celery) -> None:
+    with pytest.raises(ConfigError, match="is unavailable"):
         unused.database_url(Harness(app, database_url="postgresql://nobody@127.0.0.1:1/nowhere"))

@@ -54,7 +54,7 @@ FAULTS = [
 ]
 
 
-def test_faults(worker: Worker, sender: Celery, state: State, broker_url: str) -> None:
+def test_worker_recovers_from_injected_faults(worker: Worker, sender: Celery, state: State, broker_url: str) -> None:
     armed = []
     for point, fault, times in FAULTS:
         job_id = uuid4().hex
@@ -72,7 +72,7 @@ def test_faults(worker: Worker, sender: Celery, state: State, broker_url: str) -
         WorkerFailed, match=rf"(?s)'{dead}' of tests/permanent: dead \(permanent\).*is not done.*log ends"
     ):
         worker.wait(dead, "done")
-    with pytest.raises(WorkerFailed, match=r"(?s)no row of it.*not within 0\.2 s"):
+    with pytest.raises(WorkerFailed, match=r"(?s)no stored rows.*timed out after 0\.2 s"):
         worker.wait("nobody's", seconds=0.2)
 
     # The whole worker, at whichever job comes first.
@@ -89,9 +89,9 @@ def test_faults(worker: Worker, sender: Celery, state: State, broker_url: str) -
     assert state.effects(job_id) == 1
 
 
-def test_a_worker_that_does_not_start(database: str, redis_url: str, tmp_path: Path) -> None:
+def test_startup_failure_raises(database: str, redis_url: str, tmp_path: Path) -> None:
     worker = worker_of(redis_url, database, tmp_path / "worker")
     worker.app = "no.such.app"
-    with pytest.raises(WorkerFailed, match=r"(?s)has ended, with status \d.*No module named 'no'"):
+    with pytest.raises(WorkerFailed, match=r"(?s)exited with status \d.*No module named 'no'"):
         worker.start()
     assert not worker.alive

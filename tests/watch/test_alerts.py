@@ -1,4 +1,4 @@
-"""Alerts: one for each cause, to each channel, whatever answers there and whoever dies on the way."""
+"""Each cause opens one alert, which reaches every channel despite outages and crashes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from harness.core.failure import Reason
 from harness.core.outcome import Events
 from harness.store.heartbeats import RELAY
 from harness.watch import alerts, channels
-from harness.watch.alerts import deliver, look, watch_alerts
+from harness.watch.alerts import deliver, evaluate, watch_alerts
 from harness.watch.audit_seals import seal
 from tests.project.docs.pages import DOCS, blocks
 from tests.rigs.alert_receivers import Answer, BetterStack, Receiver
@@ -59,13 +59,13 @@ def better_stack(receiver: Receiver) -> dict[str, Any]:
 
 
 def run(harness: Harness) -> dict[str, int]:
-    """One round, with all that is due by time alone."""
-    look(harness)
-    return deliver(harness, patience=30)
+    """Run the alert loop once, including time-based alerts."""
+    evaluate(harness)
+    return deliver(harness, timeout=30)
 
 
 def later(place: Place, seconds: float) -> None:
-    """The clock moves on: everything was so long ago."""
+    """Simulate the passage of time by backdating the stored rows."""
     ago = timedelta(seconds=seconds)
     place.run(
         "UPDATE core.alert_deliveries SET next_at = next_at - :ago, created_at = created_at - :ago, "
@@ -83,8 +83,8 @@ def close_all(place: Place) -> None:
     discard_many(place.database, place.store, SERVICE, open_, "ann", Events(), "no need")
 
 
-def test_settings() -> None:
-    """Those of the page are taken; secrets are refused, and not repeated."""
+def test_channel_settings_are_validated() -> None:
+    """The documented settings are accepted. Literal secrets are rejected without being echoed."""
     given: dict[str, Any] = {}
     for block in blocks(DOCS / "howto" / "alerts.md"):
         if block.title == "celeryconfig.py":
@@ -118,7 +118,7 @@ def test_settings() -> None:
         settings(alert_quiet={"start": "22:00", "end": "07:00", "zone": "Mars"})
 
 
-def test_a_storm_is_one_alert_that_is_updated_and_closed(place: Place, make: Make) -> None:
+def test_storm_is_one_alert_that_is_updated_and_closed(place: Place, make: Make) -> None:
     with Receiver() as hook, BetterStack() as stack:
         harness = make(webhook(hook), better_stack(stack), console_url="https://console.example.com/")
         place.dead("job-0")
@@ -174,10 +174,10 @@ def test_signatures_are_those_of_standard_webhooks(place: Place, make: Make) -> 
         ("slow", "Timeout", 5),
     ],
 )
-def test_what_does_not_arrive_is_sent_again_with_the_same_key(
+def test_failed_delivery_is_retried_with_the_same_key(
     place: Place, make: Make, monkeypatch: pytest.MonkeyPatch, answer: Answer, said: str, pause: float
 ) -> None:
-    monkeypatch.setattr(channels, "PATIENCE", 0.3)
+    monkeypatch.setattr(channels, "IO_TIMEOUT", 0.3)
     with Receiver(answers=[answer]) as hook:
         harness = make(webhook(hook))
         place.dead("a")
@@ -194,7 +194,7 @@ def test_what_does_not_arrive_is_sent_again_with_the_same_key(
         assert (first.headers["webhook-id"], first.body) == (second.headers["webhook-id"], second.body)
 
 
-def test_a_channel_that_is_down_for_an_hour_loses_nothing(place: Place, make: Make) -> None:
+def test_channel_that_is_down_for_an_hour_loses_nothing(place: Place, make: Make) -> None:
     with Receiver(answer=lambda _: 503) as hook, Receiver() as other:
         harness = make(webhook(hook, name="down"), webhook(other, name="up"))
         for number, reason in enumerate((Reason.exhausted, Reason.permanent, Reason.crashed)):
@@ -226,7 +226,7 @@ STEPS = [
 
 @pytest.mark.process
 @pytest.mark.parametrize("point", STEPS)
-def test_a_process_that_dies_at_any_step_loses_and_doubles_nothing(place: Place, make: Make, point: str) -> None:
+def test_process_that_dies_at_any_step_loses_and_doubles_nothing(place: Place, make: Make, point: str) -> None:
     with Receiver() as hook, BetterStack() as stack:
         place.dead("a")
         if (child := os.fork()) == 0:
@@ -251,7 +251,7 @@ def test_a_process_that_dies_at_any_step_loses_and_doubles_nothing(place: Place,
         assert len({request.headers["webhook-id"] for request in hook.requests}) == 1
 
 
-def test_better_stack_is_asked_before_a_post_is_repeated(place: Place, make: Make) -> None:
+def test_better_stack_is_searched_before_a_post_is_repeated(place: Place, make: Make) -> None:
     with BetterStack() as stack:
         harness = make(better_stack(stack))
         place.dead("a")
@@ -272,20 +272,20 @@ def test_better_stack_is_asked_before_a_post_is_repeated(place: Place, make: Mak
         assert run(harness) == {"sent": 1, "failed": 0}, "409: it is resolved already"
 
 
-def test_a_slow_channel_holds_up_no_other(place: Place, make: Make) -> None:
+def test_slow_channel_holds_up_no_other(place: Place, make: Make) -> None:
     with Receiver(answer=lambda _: "slow") as slow, Receiver() as hook:
         harness = make(webhook(slow, name="slow"), webhook(hook))
         place.dead("a")
-        look(harness)
-        deliver(harness, patience=0.2)
+        evaluate(harness)
+        deliver(harness, timeout=0.2)
         place.dead("b", reason=Reason.permanent)
-        look(harness)
-        deliver(harness, patience=0.2)
-        deliver(harness, patience=30)
+        evaluate(harness)
+        deliver(harness, timeout=0.2)
+        deliver(harness, timeout=30)
         until(lambda: len(hook.requests) == 2)
 
 
-def test_muted_quiet_and_off(place: Place, make: Make) -> None:
+def test_mutes_quiet_hours_and_severity_suppress_notifications(place: Place, make: Make) -> None:
     now = datetime.now(UTC)
     quiet = {"start": (now - timedelta(hours=1)).time(), "end": (now + timedelta(hours=1)).time()}
     severity = {"expired": "off", "exhausted": "normal"}
@@ -307,7 +307,7 @@ def test_muted_quiet_and_off(place: Place, make: Make) -> None:
         assert run(morning) == {"sent": 1, "failed": 0}
 
 
-def test_a_silent_relay_an_old_job_and_a_blocked_key(place: Place, make: Make) -> None:
+def test_silent_relay_old_job_and_blocked_key_open_alerts(place: Place, make: Make) -> None:
     with Receiver() as hook:
         harness = make(webhook(hook))
         with harness.database.begin() as session:
@@ -339,7 +339,7 @@ def test_a_silent_relay_an_old_job_and_a_blocked_key(place: Place, make: Make) -
         assert [request.json["data"]["text"] for request in hook.requests] == ["The process is running again."]
 
 
-def test_a_changed_audit_log(place: Place, make: Make) -> None:
+def test_modified_audit_log_opens_an_alert(place: Place, make: Make) -> None:
     with Receiver() as hook:
         harness = make(webhook(hook))
         discard_many(place.database, place.store, SERVICE, [place.dead("a")], "ann", Events(), "no need")
@@ -350,7 +350,7 @@ def test_a_changed_audit_log(place: Place, make: Make) -> None:
         place.run(change.format("DISABLE"))
         place.run("UPDATE core.audit_log SET actor = 'bob'")
         alerts.check_audit(harness)
-        look(harness)
+        evaluate(harness)
         assert deliver(harness) == {"sent": 1, "failed": 0}
         assert "The audit log was changed" in hook.requests[0].json["data"]["title"]
         place.run("UPDATE core.audit_log SET actor = 'ann'")
@@ -374,7 +374,7 @@ def test_old_alerts_are_pruned(place: Place, make: Make) -> None:
         assert place.one("SELECT count(DISTINCT alert_id) FROM core.alert_deliveries") == 1
 
 
-def test_two_processes_at_once_tell_once(place: Place, make: Make) -> None:
+def test_concurrent_processes_notify_once(place: Place, make: Make) -> None:
     with Receiver() as hook:
         several = [make(webhook(hook)) for _ in range(4)]
         for number in range(5):
@@ -389,7 +389,7 @@ def test_two_processes_at_once_tell_once(place: Place, make: Make) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:'imghdr'")  # of Apprise's own modules
-def test_apprise_and_its_secrets(place: Place, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_apprise_delivers_and_masks_secrets(place: Place, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     with Receiver() as hook:
         harness = make({"type": "apprise", "url": "$CHAT", "name": "chat"})
         place.dead("a", task="a\r\nBcc: all@example.com" + 300 * "x")  # nobody knows this task

@@ -1,4 +1,4 @@
-"""From a real worker's dead letter to somebody's webhook, and back to silence after the replay."""
+"""A real worker's dead letter reaches a webhook, and its replay closes the alert."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.rigs.workers import State, Worker, until
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
-def test_a_dead_job_is_told_and_its_replay_ends_the_alert(
+def test_dead_letter_opens_an_alert_and_replay_closes_it(
     start_worker: Callable[..., Worker], sender: Celery, state: State, database: str, tmp_path: Path
 ) -> None:
     with Receiver() as hook:
@@ -43,7 +43,7 @@ def test_a_dead_job_is_told_and_its_replay_ends_the_alert(
 
 
 @pytest.mark.process
-def test_a_short_campaign(database: str) -> None:
+def test_short_campaign(database: str) -> None:
     """`make watch-e2e` takes longer."""
     result = campaign(database, seconds=4, seed=7)
     assert result.is_good, result

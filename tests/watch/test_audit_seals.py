@@ -1,4 +1,4 @@
-"""The audit log's chain of seals: every kind of tampering is found, and late commits are no tampering."""
+"""The audit hash chain detects tampering, and tolerates late commits."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def act(place: Place, *job_ids: str, **more: Any) -> None:
 
 
 def die(place: Place, job_id: str) -> int:
-    """A dead letter with its audit row, as a verdict writes them; the id of the dead letter."""
+    """Write a dead letter and its audit row, and return the dead letter's ID."""
     letter = place.letter(place.dead(job_id))
     with place.database.begin() as session:
         place.store.dead_letters.acted(session, letter, "w1@host", Action.dead_lettered, str(letter.reason))
@@ -99,10 +99,16 @@ def fill(place: Place) -> str:
 
 #: What was done to the tables by hand, and what `verify` says first. None: only a head that was kept elsewhere tells.
 TAMPERING = {
-    "change": ("UPDATE core.audit_log SET actor = 'bob' WHERE id = 3", "row 3: it was changed"),
+    "change": ("UPDATE core.audit_log SET actor = 'bob' WHERE id = 3", "row 3: the row or its seal was changed"),
     "change a time": ("UPDATE core.audit_log SET at = at + interval '1 microsecond' WHERE id = 3", "row 3: it was c"),
-    "change a detail": ("UPDATE core.audit_log SET details = '{\"n\": 1}' WHERE id = 2", "row 2: it was changed"),
-    "empty a column": ("UPDATE core.audit_log SET reason = NULL WHERE id = 3", "row 3: it was changed"),
+    "change a detail": (
+        "UPDATE core.audit_log SET details = '{\"n\": 1}' WHERE id = 2",
+        "row 2: the row or its seal was changed",
+    ),
+    "empty a column": (
+        "UPDATE core.audit_log SET reason = NULL WHERE id = 3",
+        "row 3: the row or its seal was changed",
+    ),
     "delete": ("DELETE FROM core.audit_log WHERE id = 3", "row 3: it was deleted"),
     "delete with its seal": (
         "DELETE FROM core.audit_log WHERE id = 3; DELETE FROM core.audit_seals WHERE last_id = 3",
@@ -115,24 +121,27 @@ TAMPERING = {
     "insert": (
         "INSERT INTO core.audit_log (id, service, actor, action, letter_id, consumer, job_id) OVERRIDING SYSTEM VALUE "
         "SELECT 4, service, actor, action, letter_id, consumer, job_id FROM core.audit_log WHERE id = 1",
-        "row 4: it was put in later",
+        "row 4: it was inserted",
     ),
     "insert in front": (
         "INSERT INTO core.audit_log (id, service, actor, action, letter_id, consumer, job_id) OVERRIDING SYSTEM VALUE "
         "SELECT -4, service, actor, action, letter_id, consumer, job_id FROM core.audit_log WHERE id = 1",
-        "row -4: it was put in later",
+        "row -4: it was inserted",
     ),
     "swap": (
         "UPDATE core.audit_log a SET job_id = b.job_id FROM core.audit_log b WHERE (a.id, b.id) IN ((5, 6), (6, 5))",
-        "row 5: it was changed",
+        "row 5: the row or its seal was changed",
     ),
     "swap with their seals": (
         "UPDATE core.audit_log a SET job_id = b.job_id FROM core.audit_log b WHERE (a.id, b.id) IN ((5, 6), (6, 5)); "
         "UPDATE core.audit_seals a SET hash = b.hash, previous = b.previous FROM core.audit_seals b "
         "WHERE (a.last_id, b.last_id) IN ((5, 6), (6, 5))",
-        "row 5: it was changed",
+        "row 5: the row or its seal was changed",
     ),
-    "change a seal": ("UPDATE core.audit_seals SET hash = previous WHERE last_id = 3", "row 3: it was changed, or its"),
+    "change a seal": (
+        "UPDATE core.audit_seals SET hash = previous WHERE last_id = 3",
+        "row 3: the row or its seal was changed",
+    ),
     "truncate": ("TRUNCATE core.audit_log", "row 1: it was deleted"),
     "cut off the end": (
         "DELETE FROM core.audit_log WHERE id > 5; DELETE FROM core.audit_seals WHERE last_id > 5",
@@ -161,16 +170,16 @@ TAMPERING_WITH_MESSAGES = {
     "delete all messages": ("TRUNCATE core.audit_messages", "row 8: its message was deleted"),
     "put a message in": (
         "INSERT INTO core.audit_messages SELECT 3, body, headers, properties, about FROM core.audit_messages",
-        "row 3: a message was put in later",
+        "row 3: a message was added later",
     ),
     "put a message in without a row": (
         "INSERT INTO core.audit_messages SELECT 4, body, headers, properties, about FROM core.audit_messages",
         "row 4: there is a message, but no row",
     ),
-    "move a message": ("UPDATE core.audit_messages SET audit_id = 7 WHERE audit_id = 8", "row 7: a message was put in"),
+    "move a message": ("UPDATE core.audit_messages SET audit_id = 7 WHERE audit_id = 8", "row 7: a message was added"),
     "write another hash for a message": (
         "UPDATE core.audit_log SET message_sha256 = repeat('0', 64) WHERE id = 8",
-        "row 8: it was changed",
+        "row 8: the row or its seal was changed",
     ),
     "forget who has erased": ("DELETE FROM core.audit_log WHERE id = 10", "row 9: its message was deleted"),
 }
@@ -217,7 +226,7 @@ def test_tampering_is_found(place: Place) -> None:
     assert missed == {}
 
 
-def test_a_head_stays_in_the_chain(place: Place) -> None:
+def test_head_stays_in_the_chain(place: Place) -> None:
     head = fill(place)
     act(place, "h")
     assert verify(place, head).waiting == 1
@@ -228,9 +237,9 @@ def test_a_head_stays_in_the_chain(place: Place) -> None:
     assert found.head != head
 
 
-def test_a_late_commit_is_sealed_in_its_place(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_commit_is_sealed_in_its_place(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its id is smaller than those of rows that were committed long before."""
-    monkeypatch.setattr(audit_seals, "PATIENCE", 0.05)
+    monkeypatch.setattr(audit_seals, "WRITER_TIMEOUT", 0.05)
     act(place, "a")
     with place.database.begin() as late:
         write(place, late, "late")
@@ -245,7 +254,7 @@ def test_a_late_commit_is_sealed_in_its_place(place: Place, monkeypatch: pytest.
 
 def test_sealing_waits_for_a_short_transaction(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers write all the time: there may never be a moment without a writer. Later ones are not waited for."""
-    monkeypatch.setattr(audit_seals, "PATIENCE", 60.0)
+    monkeypatch.setattr(audit_seals, "WRITER_TIMEOUT", 60.0)
     waiting = threading.Event()
     monkeypatch.setattr(audit_seals, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: waiting.set()))
     with ThreadPoolExecutor(1) as threads, place.database.begin() as later:
@@ -260,7 +269,7 @@ def test_sealing_waits_for_a_short_transaction(place: Place, monkeypatch: pytest
     assert verify(place).differences == 0
 
 
-def test_two_beats(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_sealers_seal_each_row_once(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_seals, "BATCH", 10)
     act(place, *map(str, range(95)))
     with ThreadPoolExecutor(4) as threads:
@@ -273,14 +282,14 @@ def test_two_beats(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_one_run_is_bounded(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_seals, "BATCH", 10)
     act(place, *map(str, range(35)))
-    assert audit_seals.seal(place.database, place.store, most=20) == 20
+    assert audit_seals.seal(place.database, place.store, limit=20) == 20
     assert seal(place) == 15
 
 
-def test_the_head_goes_to_the_log(
+def test_head_goes_to_the_log(
     place: Place, shell: Shell, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
 ) -> None:
-    """Also where a worker logs warnings only, as Celery's do."""
+    """This holds at Celery's default log level, WARNING."""
     act(place, "a")
     log = logging.getLogger("harness")
     request.addfinalizer(partial(log.setLevel, log.level))
@@ -291,7 +300,7 @@ def test_the_head_goes_to_the_log(
 
 @pytest.fixture
 def workers_url(place: Place) -> Iterator[str]:
-    """The URL of a role that has what `migrate --grants` says, and nothing else."""
+    """The URL of a role with exactly the privileges from `migrate --grants`."""
     role = f"audit_{make_url(place.url).database}"
     run_sql(place.url, f"CREATE ROLE \"{role}\" LOGIN PASSWORD 'poor'")
     try:
@@ -303,8 +312,8 @@ def workers_url(place: Place) -> Iterator[str]:
         run_sql(place.url, f'DROP ROLE "{role}"')
 
 
-def test_the_workers_role_may_insert_only(place: Place, workers_url: str) -> None:
-    """It can't write a message by hand either: the database does it, when the row of a dead letter is written."""
+def test_workers_role_may_insert_only(place: Place, workers_url: str) -> None:
+    """It cannot write retained messages either: a trigger copies them from the dead letter."""
     poor = Place(workers_url)
     die(poor, "a")
     assert audit_seals.seal(poor.database, place.store) == 1
@@ -323,14 +332,14 @@ def test_the_workers_role_may_insert_only(place: Place, workers_url: str) -> Non
     assert [row[0] for row in place.run("SELECT action FROM core.audit_log")] == ["dead_lettered"]
 
 
-def test_the_owner_erases_nothing_without_a_row_that_says_so(place: Place) -> None:
+def test_erasing_a_message_requires_an_audit_row(place: Place) -> None:
     die(place, "a")
     for statement in ("DELETE FROM {}", "UPDATE {} SET body = ''", "TRUNCATE {}"):
         with pytest.raises(psycopg2.errors.RestrictViolation, match="append-only"):
             run_sql(place.url, statement.format("core.audit_messages"))
 
 
-def test_a_row_suffices_after_its_dead_letter_is_gone(place: Place, shell: Shell) -> None:
+def test_row_suffices_after_its_dead_letter_is_gone(place: Place, shell: Shell) -> None:
     letter = place.letter(die(place, "order-4711"))
     place.run("DELETE FROM core.dead_letters")
     row = shell.json("audit", "show", 1)
@@ -353,8 +362,8 @@ def test_a_row_suffices_after_its_dead_letter_is_gone(place: Place, shell: Shell
     assert "nothing differs: 4 sealed rows, 0 not sealed yet, 1 message erased" in shell("audit", "verify").stdout
 
 
-def test_every_act_has_its_row(place: Place) -> None:
-    """And none is done where the row can't be written."""
+def test_every_action_is_audited(place: Place) -> None:
+    """The action fails if its audit row cannot be written."""
     ids = [place.dead(name, tenant="acme") for name in "abcdef"]
     run = partial(place.run, "SELECT action, letter_id, actor, reason, tenant, details FROM core.audit_log ORDER BY id")
     args = (place.database, place.store, SERVICE)
@@ -399,7 +408,7 @@ def test_every_act_has_its_row(place: Place) -> None:
 
 
 class Heads(BaseHTTPRequestHandler):
-    """Takes heads, and refuses the first one."""
+    """An endpoint for chain heads that rejects the first one."""
 
     got: ClassVar[list[dict[str, Any]]] = []
 
@@ -412,7 +421,7 @@ class Heads(BaseHTTPRequestHandler):
     def log_message(self, *_: object) -> None: ...
 
 
-def test_heads_are_brought_to_a_place_of_the_users_choice(
+def test_heads_are_published_to_the_configured_destination(
     place: Place, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("no_proxy", "*")
@@ -430,7 +439,7 @@ def test_heads_are_brought_to_a_place_of_the_users_choice(
     sealer = audit_seals.Sealer()
     act(place, "b")
     assert sealer(to_server.harness) == 1
-    assert "is sent again" in caplog.text
+    assert "will retry" in caplog.text
     assert "secret" not in caplog.text
     for _ in range(2):  # again, since it was refused; then there is nothing new
         assert sealer(to_server.harness) == 0
@@ -443,7 +452,7 @@ def test_heads_are_brought_to_a_place_of_the_users_choice(
 # -- the commands ------------------------------------------------------------------------------------------------------
 
 
-def test_verify_shows_on_a_terminal_how_far_it_is(place: Place, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_shows_progress_on_a_terminal(place: Place, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_seals, "BATCH", 4)
     fill(place)
     assert shell("audit", "verify").stderr == ""
@@ -451,22 +460,22 @@ def test_verify_shows_on_a_terminal_how_far_it_is(place: Place, shell: Shell, mo
     assert shell("audit", "verify").stderr.replace("\r", "\n").split("\n") == ["4 rows read", "6 rows read", ""]
 
 
-def test_verify_says_it_by_its_exit_code(place: Place, shell: Shell) -> None:
+def test_verify_exit_code_reports_tampering(place: Place, shell: Shell) -> None:
     assert "head none" in shell("audit", "verify").stdout
     head = fill(place)
     act(place, "h")
     said = shell("audit", "verify", "--head", head).stdout
     assert said == f"nothing differs: 6 sealed rows, 1 not sealed yet\nhead {head}\n"
     assert "sealed 1 row" in shell("audit", "seal").stdout
-    assert "not in the chain" in shell("audit", "verify", "--head", "0" * 64, code=1).stdout
+    assert "not found in the chain" in shell("audit", "verify", "--head", "0" * 64, code=1).stdout
     assert "is not a chain head" in shell("audit", "verify", "--head", "abc", code=2).stderr
     place.run("ALTER TABLE core.audit_log DISABLE TRIGGER audit_log_append_only")
     place.run("UPDATE core.audit_log SET actor = 'bob'")
     found = shell.json("audit", "verify", code=1)
-    assert (found["differences"], found["named"][0]) == (7, "row 1: it was changed, or its seal")
+    assert (found["differences"], found["named"][0]) == (7, "row 1: the row or its seal was changed")
 
 
-def test_list(place: Place, shell: Shell) -> None:
+def test_audit_list_shows_and_filters_rows(place: Place, shell: Shell) -> None:
     fill(place)
     lines = shell("audit", "list").stdout.splitlines()
     assert lines[0].split() == ["id", "at", "action", "dead", "letter", "actor"]
@@ -500,7 +509,7 @@ def test_rows_become_premis_events(place: Place, shell: Shell) -> None:
     assert linked.text == "billing/pay/<a>"
 
 
-def test_an_export_is_checked_by_the_script_of_the_docs(place: Place, shell: Shell) -> None:
+def test_export_is_checked_by_the_script_of_the_docs(place: Place, shell: Shell) -> None:
     head = fill(place)
     act(place, "h")
     die(place, "x")

@@ -1,4 +1,4 @@
-"""`harness health`: what people and scripts are told."""
+"""The output of `harness health`."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from tests.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, Place
 
 
-def test_all_is_well_or_it_says_what_is_not(place: Place, empty_database: str) -> None:
+def test_health_reports_each_component(place: Place, empty_database: str) -> None:
     shell = Shell(place.url)
     try:
-        assert "FAIL  relay: none was ever seen" in shell("health", code=1).stdout
+        assert "FAIL  relay: never seen" in shell("health", code=1).stdout
         with place.database.begin("test") as session:
             place.store.heartbeats.touch(session, SERVICE, RELAY, "here")
         found = shell.json("health")
         assert found["ok"]
         assert [part["name"] for part in found["parts"]] == ["database", "tables", "relay", "broker"]
-        assert shell("health").stdout.startswith("ok    database: it answers\n")
+        assert shell("health").stdout.startswith("ok    database: reachable\n")
     finally:
         shell.close()
     away = Shell("postgresql://anna:secret@127.0.0.1:1/x")
@@ -24,5 +24,5 @@ def test_all_is_well_or_it_says_what_is_not(place: Place, empty_database: str) -
     assert ("FAIL  database: " in text, "ok    broker" in text, "secret" in text) == (True, True, False)
     away.close()
     empty = Shell(empty_database)
-    assert "FAIL  tables: there are none" in empty("health", code=1).stdout
+    assert "FAIL  tables: missing" in empty("health", code=1).stdout
     empty.close()

@@ -42,7 +42,7 @@ Make = Callable[..., ServiceMetrics]
 @pytest.fixture
 def make(monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
     """Makes the metrics of a service with one job and two sources, which are read anew at each scrape."""
-    monkeypatch.setattr(metrics, "KEPT", 0.0)
+    monkeypatch.setattr(metrics, "CACHE_TTL", 0.0)
     made: list[Harness] = []
 
     def service(url: str, broker: str = "memory://") -> ServiceMetrics:
@@ -66,7 +66,7 @@ def make(monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
 
 
 class Scrape:
-    """What one scrape says: the values of each metric by their labels."""
+    """The values of one scrape, by metric and labels."""
 
     def __init__(self, service: ServiceMetrics) -> None:
         families = list(read_text(exposition(service).decode()))
@@ -74,13 +74,13 @@ class Scrape:
         self.names = {name for name, _, _ in self.samples}
 
     def values(self, metric: str, **labels: str) -> list[float]:
-        """The values of a metric that are not 0, of those that have these labels."""
+        """Return a metric's non-zero values that have these labels."""
         found = [value for name, has, value in self.samples if name == metric and labels.items() <= has.items()]
         assert found, (metric, labels)
         return [value for value in found if value]
 
 
-def test_an_empty_service_reads_zero_for_every_job_and_reason(place: Place, make: Make) -> None:
+def test_empty_service_reads_zero_for_every_job_and_reason(place: Place, make: Make) -> None:
     place.dead("other", service="shop")
     place.wait("other-2", service="shop")
     scrape = Scrape(make(place.url))
@@ -187,7 +187,7 @@ def test_heartbeats_fences_and_the_audit_log(place: Place, make: Make) -> None:
     assert scrape.values("harness_audit_unsealed_rows", schema="core") == [2.0]
 
 
-def test_messages_that_wait(place: Place, make: Make, broker_url: str) -> None:
+def test_queue_backlogs_are_reported(place: Place, make: Make, broker_url: str) -> None:
     service = make(place.url, broker_url)
     assert Scrape(service).values("harness_queue_messages") == []
     for _ in range(3):
@@ -211,16 +211,16 @@ def test_messages_that_wait(place: Place, make: Make, broker_url: str) -> None:
     assert Scrape(service).values("harness_source_oldest_age_seconds", source="given-up") == []
 
 
-def test_a_second_scrape_is_answered_from_memory(place: Place, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_scrape_is_answered_from_memory(place: Place, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     service = make(place.url)
-    monkeypatch.setattr(metrics, "KEPT", 60.0)
+    monkeypatch.setattr(metrics, "CACHE_TTL", 60.0)
     assert Scrape(service).values("harness_dead_letters") == []
     place.dead("a")
     assert Scrape(service).values("harness_dead_letters") == []
     assert Scrape(make(place.url)).values("harness_dead_letters") == [1.0]
 
 
-def test_a_server_that_is_away_or_silent_is_left_out(
+def test_unavailable_server_is_omitted(
     place: Place, make: Make, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     no_database = make(f"postgresql://me:secret@{AWAY}/x")
@@ -234,7 +234,7 @@ def test_a_server_that_is_away_or_silent_is_left_out(
     assert "dead_letters, inbox" in line
     assert "secret" not in line
 
-    monkeypatch.setattr(metrics, "PATIENCE", 1.0)
+    monkeypatch.setattr(metrics, "SCRAPE_TIMEOUT", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         for broker in (f"redis://{AWAY}", f"amqp://127.0.0.1:{silent.getsockname()[1]}"):
             begun = time.monotonic()
@@ -245,7 +245,7 @@ def test_a_server_that_is_away_or_silent_is_left_out(
             assert scrape.values("harness_scrape_success") == [1.0] * (len(PARTS) - 1)
 
 
-def test_one_table_that_cannot_be_read_leaves_the_others(place: Place, make: Make) -> None:
+def test_unreadable_table_does_not_affect_the_others(place: Place, make: Make) -> None:
     place.run("ALTER TABLE core.inbox RENAME TO gone")
     scrape = Scrape(make(place.url))
     assert "harness_inbox_jobs" not in scrape.names
@@ -253,21 +253,21 @@ def test_one_table_that_cannot_be_read_leaves_the_others(place: Place, make: Mak
     assert scrape.values("harness_dead_letters") == []
 
 
-def test_tables_of_an_older_release(place: Place, make: Make) -> None:
+def test_older_schema_omits_unsupported_metrics(place: Place, make: Make) -> None:
     downgrade(place.url, revision="0001")
     scrape = Scrape(make(place.url))
     assert scrape.values("harness_scrape_success") == [1.0] * len(PARTS)
     assert not {"harness_heartbeat_age_seconds", "harness_blocked_keys", "harness_dead_letters"} & scrape.names
 
 
-def test_the_reference_has_what_a_scrape_has(place: Place, make: Make) -> None:
+def test_reference_lists_every_scraped_metric(place: Place, make: Make) -> None:
     page = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8").partition("## Worker metrics")[0]
     rows = re.findall(r"^\| `(\w+)` \| (.*?) \|", page, re.M)
     told = {name: set(re.findall(r"`(\w+)`", labels)) for name, labels in rows}
     assert told == {name: set(labels) for name, labels, _ in Scrape(make(place.url)).samples}
 
 
-def test_the_command_prints_them(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_prints_the_metrics(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     shell = Shell(place.url)
     place.dead("a")
     text, openmetrics = shell("metrics").stdout, shell("metrics", "--openmetrics").stdout
@@ -286,7 +286,7 @@ def test_the_command_prints_them(place: Place, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.process
-def test_the_command_answers_at_a_port_until_it_is_told_to_end(place: Place, tmp_path: Path) -> None:
+def test_command_serves_metrics_until_stopped(place: Place, tmp_path: Path) -> None:
     log, command = tmp_path / "log", ["-A", "tests.cli.app", "harness", "metrics", "--port", "0"]
     process = Forked(command, ROOT, environ | {"HARNESS_DATABASE_URL": place.url}, log)
     try:

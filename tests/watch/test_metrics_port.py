@@ -1,4 +1,4 @@
-"""What a worker counts, on its way from the pool to the port of its watch process; and the port's probes."""
+"""A worker's counters reach its metrics port, which also serves the health probes."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from harness.core.outcome import MessageReceived, Relayed, Swept, Times
 from harness.watch.counters import (
     HANDLER,
     JOBS,
-    MAY_STAND,
+    LAST_TICK,
+    MAY_BLOCK,
     RELAY_DELAY,
     RELAYED,
-    TURNED,
     Counts,
     EventCounter,
     WorkerCounts,
@@ -34,7 +34,7 @@ from tests.rigs.servers import Service
 from tests.rigs.workers import ROOT, ForkedWorker, State, Worker, until
 
 
-def test_totals_arrive_however_often_a_pipe_was_full_or_a_reader_lost() -> None:
+def test_totals_survive_a_full_pipe_and_a_restarted_reader() -> None:
     """The pipe holds a part of the lines. What did not fit goes later, and a new reader gets all."""
     counts = WorkerCounts("tests")
     for number in range(3000):
@@ -55,7 +55,7 @@ def test_totals_arrive_however_often_a_pipe_was_full_or_a_reader_lost() -> None:
     assert {*counts.numbers, *counts.histograms} == counts.unsent
 
 
-def test_what_other_processes_count_is_added_up() -> None:
+def test_counts_from_other_processes_are_summed() -> None:
     counts, watch = WorkerCounts("tests"), Counts()
     for process in [EventCounter(counts.inward), EventCounter(counts.inward)]:
         process(Relayed(2, "tests", (0.1, 0.2)))
@@ -100,7 +100,7 @@ class WorkerPort:
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
-def test_a_worker_tells_what_it_has_counted_and_how_it_is(
+def test_worker_serves_its_metrics_and_health(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:
     worker = start_worker(concurrency=1, harness_watch="worker", harness_metrics_port=0)
@@ -128,7 +128,7 @@ def test_a_worker_tells_what_it_has_counted_and_how_it_is(
     assert told == {family.name for family in read_openmetrics(port.get("/metrics")[1])}
     assert port.get("/live")[0] == 200
     until(lambda: port.get("/ready")[0] == 200, 60, "the relay beats")
-    assert json.loads(port.get("/ready")[1])["broker"] == "it answers"
+    assert json.loads(port.get("/ready")[1])["broker"] == "reachable"
 
     # Another watch process knows all that the first one did.
     assert worker.process is not None
@@ -141,24 +141,24 @@ def test_a_worker_tells_what_it_has_counted_and_how_it_is(
     assert state.effects("job 0") == 1
 
 
-def test_an_event_loop_that_stands_still_is_not_live() -> None:
+def test_stalled_event_loop_is_not_live() -> None:
     counts = WorkerCounts("tests")
     app = Celery("probed", broker="memory://", set_as_current=False)
     port = Port(Harness(app, service="tests", database_url="postgresql://nobody@127.0.0.1:1/none"), counts.outward)
 
     def live(seconds: float) -> str:
-        port.counts.numbers[TURNED,] = seconds
+        port.counts.numbers[LAST_TICK,] = seconds
         answers: list[str] = []
         port.answer({"PATH_INFO": "/live"}, lambda status, headers: answers.append(status))
         return answers[0]
 
     assert live(time.monotonic() - STUCK + 5) == "200 OK"
     assert live(time.monotonic() - STUCK - 1) == "503 Service Unavailable"
-    assert live(MAY_STAND) == "200 OK", "a broker that is away is no reason to start the worker again"
+    assert live(MAY_BLOCK) == "200 OK", "a broker that is away is no reason to start the worker again"
 
 
 @pytest.mark.parametrize("own_broker", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
-def test_a_worker_without_its_broker_is_live_and_not_ready(own_broker: Service, database: str, tmp_path: Path) -> None:
+def test_worker_without_its_broker_is_live_and_not_ready(own_broker: Service, database: str, tmp_path: Path) -> None:
     settings = {"harness_watch": "worker", "harness_metrics_port": 0}
     worker = ForkedWorker(own_broker.url, database, tmp_path / "log", concurrency=1, **settings)
     try:
@@ -169,6 +169,6 @@ def test_a_worker_without_its_broker_is_live_and_not_ready(own_broker: Service, 
         until(lambda: "connects" in port.get("/live")[1], 30)
         assert port.get("/live")[0] == 200
         own_broker.start()
-        until(lambda: port.get("/ready")[0] == 200 and "turned" in port.get("/live")[1], 60)
+        until(lambda: port.get("/ready")[0] == 200 and "last ran" in port.get("/live")[1], 60)
     finally:
         worker.end()

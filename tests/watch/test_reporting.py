@@ -45,10 +45,10 @@ def test_failing_alert_loop_fails_health_until_it_recovers(place, make):
         place.run("ALTER TABLE core.alert_deliveries ADD CONSTRAINT broken CHECK (false)")
         with pytest.raises(Exception, match="broken"):
             alerts.watch_alerts(harness)
-        assert not {part.name: part.well for part in health.look(harness)}["alerts"]
+        assert not {part.name: part.well for part in health.check_health(harness)}["alerts"]
         place.run("ALTER TABLE core.alert_deliveries DROP CONSTRAINT broken")
         assert alerts.watch_alerts(harness, 30)["sent"] == 1
-        assert {part.name: part.well for part in health.look(harness)}["alerts"]
+        assert {part.name: part.well for part in health.check_health(harness)}["alerts"]
 
 
 @pytest.mark.parametrize(("start", "end"), [(22, 7), ("22", "7:00"), ("22:00:00", 6.5)])

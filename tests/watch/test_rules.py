@@ -1,4 +1,4 @@
-"""The alerting rules fire when they should, ask for metrics that there are, and name commands that exist."""
+"""The alerting rules fire and clear, and refer only to existing metrics and commands."""
 
 import re
 import subprocess
@@ -13,11 +13,11 @@ from ruamel.yaml import YAML
 from harness.cli.main import harness as commands
 from harness.store.counts import INBOX_STATES
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY
-from harness.watch.metrics import FIGURES, KINDS, OPEN_STATUSES
+from harness.watch.metrics import KINDS, METRICS, OPEN_STATUSES
 
 FILE = Path(__file__).resolve().parents[2] / "deploy" / "prometheus" / "rules.yml"
 RULES: list[dict[str, Any]] = YAML(typ="safe").load(FILE)["groups"][0]["rules"]
-LABELS = {figure.name: figure.labels for figure in FIGURES}
+LABELS = {figure.name: figure.labels for figure in METRICS}
 VALUES = {"status": OPEN_STATUSES, "state": INBOX_STATES, "role": (RELAY, RECEIVER, BEAT), "kind": KINDS}
 #: Of each rule: a series, its value while all is well, and one that must alert.
 CASES = {
@@ -53,7 +53,9 @@ def test_each_rule_fires_and_clears(tmp_path: Path) -> None:
         rows = [{"series": full, "values": f"{well}x9 {ill}x19 {well}x30"}]
         if name == "HarnessFencesTooShort":
             rows.append({"series": 'harness_fences_kept_seconds{service="s"}', "values": "604800x60"})
-        # How many there are, at each time: promtool's own test of alerts would want every label and text.
+        if name == "HarnessBeatGone":  # a service that never ran beat must not alert
+            rows.append({"series": f'{bare}{{service="without",role="beat"}}', "values": " ".join(["Inf"] * 60)})
+        # Count the firing alerts, because promtool's own alert test would require every label and text.
         asked = f'count(ALERTS{{alertname="{name}",alertstate="firing"}}) or vector(0)'
         expected = {"9m": 0, "23m": 1, "55m": 0}
         tests.append(
@@ -74,7 +76,7 @@ def test_each_rule_fires_and_clears(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: str(rule["alert"]))
-def test_a_rule(rule: dict[str, Any]) -> None:
+def test_rule_uses_existing_metrics_and_labels(rule: dict[str, Any]) -> None:
     used = re.findall(r"\b(harness_\w+)(?:\{(.*?)\})?", rule["expr"])
     for name, chosen in used:
         for label, value in re.findall(r'(\w+)="(\w+)"', chosen):
@@ -88,7 +90,7 @@ def test_a_rule(rule: dict[str, Any]) -> None:
         assert set(re.findall(r"\$labels\.(\w+)", text)) <= set(kept)
         for line in re.findall(r"-A yourapp harness ([^,]+)", re.sub(r"\{\{.*?\}\}", "exhausted", text)):
             command: click.Command = commands
-            words = split_arg_string(line.split(" says why")[0])
+            words = split_arg_string(line)
             while isinstance(command, click.Group) and words and words[0] in command.commands:
                 command = command.commands[words.pop(0)]
             command.make_context(command.name, words)  # raises UsageError for what it does not know

@@ -13,7 +13,7 @@ def sweep(place: Place) -> int:
     return report_forgotten(place.database, place.store, SERVICE, place.events)
 
 
-def test_a_forgotten_letter_is_reported_once(place: Place) -> None:
+def test_forgotten_letter_is_reported_once(place: Place) -> None:
     letter_id = place.dead("a", tenant="t1", correlation_id="corr")
     assert (sweep(place), place.told) == (0, []), "its own process still has the time to"
     place.run(LATER)
@@ -53,7 +53,7 @@ def test_what_is_settled_old_or_another_services_is_left_alone(place: Place) -> 
     assert sweep(place) == 0
 
 
-def test_a_second_sweep_at_the_same_time_leaves_it_to_the_first(place: Place) -> None:
+def test_second_sweep_at_the_same_time_leaves_it_to_the_first(place: Place) -> None:
     place.dead("a")
     place.run(LATER)
     inner: list[int] = []

@@ -20,7 +20,7 @@ from tests.rigs.workers import ROOT, State, Worker, until
 NOTHING = "postgresql://nobody@127.0.0.1:9/none"
 
 
-def test_a_chore_that_fails_keeps_no_other_from_its_time_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_chore_is_logged_once_and_delays_no_other(caplog: pytest.LogCaptureFixture) -> None:
     done, stop = list[str](), threading.Event()
 
     def away(_: object) -> None:
@@ -42,8 +42,8 @@ def test_a_chore_that_fails_keeps_no_other_from_its_time_and_is_logged_once(capl
         watch(harness, stop, chores)
     assert min(map(done.count, ("away", "breaks", "counts"))) >= 4
     assert [record.getMessage() for record in caplog.records] == [
-        "watch: away waits, PostgreSQL is unavailable: no server",
-        "watch: breaks failed; it is tried again every 0.01 s",
+        "watch: away is postponed, PostgreSQL is unavailable: no server",
+        "watch: breaks failed; retrying every 0.01 s",
     ]
 
 
@@ -54,7 +54,7 @@ def watched(state: State) -> float | None:
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
-def test_a_worker_keeps_one_and_takes_it_along(start_worker: Callable[..., Worker], state: State) -> None:
+def test_worker_supervises_and_stops_its_watch_process(start_worker: Callable[..., Worker], state: State) -> None:
     columns = "service, consumer, job_id, letter_id, actor, action"
     state.sql(f"INSERT INTO core.audit_log ({columns}) VALUES ('tests', 'c', 'j', 1, 'anna', 'viewed')")
     worker = start_worker(concurrency=1, harness_relay="off", harness_watch="worker")
@@ -73,7 +73,7 @@ def test_a_worker_keeps_one_and_takes_it_along(start_worker: Callable[..., Worke
     assert not any(child.is_running() for child in children)
 
 
-def test_alone_it_runs_until_it_is_told_to_end(database: str, state: State, redis_url: str, tmp_path: Path) -> None:
+def test_standalone_watch_runs_until_stopped(database: str, state: State, redis_url: str, tmp_path: Path) -> None:
     environment = os.environ | {"BROKER_URL": redis_url, "HARNESS_DATABASE_URL": database}
     log = tmp_path / "log"
     process = Forked(["-A", "tests.rigs.apps.standard", "harness", "watch"], ROOT, environment, log)

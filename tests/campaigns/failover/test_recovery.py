@@ -16,34 +16,34 @@ from harness.cli.main import harness as group
 from harness.db.errors import DatabaseUnavailable
 from harness.relay import Relay
 from tests.campaigns.failover.postgresql import configure
-from tests.checks.doctor import Patient, patient
+from tests.checks.rig import CheckedApp, checked_app
 from tests.rigs.publishing import in_turn
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ForkedWorker, State, client, until
 
 
 @pytest.fixture
-def service(database: str) -> Iterator[Patient]:
-    with patient(database, "memory://") as made:
+def service(database: str) -> Iterator[CheckedApp]:
+    with checked_app(database, "memory://") as made:
         yield made
 
 
-def enqueue(service: Patient, job_id: str, **options: Any) -> None:
+def enqueue(service: CheckedApp, job_id: str, **options: Any) -> None:
     with Session(service.harness.database.engine) as session, session.begin():
         service.harness.enqueue(session, service.app.tasks["pay"], account=1, job_id=job_id, **options)
 
 
-def command(service: Patient, *words: str) -> Any:
+def command(service: CheckedApp, *words: str) -> Any:
     context = CLIContext(app=service.app, no_color=True, workdir=None)
     return json.loads(CliRunner().invoke(group, [*words, "--json"], obj=context, catch_exceptions=False).stdout)
 
 
-def build_relay(service: Patient, sent: list[Any]) -> Relay:
+def build_relay(service: CheckedApp, sent: list[Any]) -> Relay:
     harness = service.harness
     return Relay(harness.database, harness.store, "billing", in_turn(sent.append), harness.events)
 
 
-def test_reorder_advances_lagging_sequences(service: Patient, database: str) -> None:
+def test_reorder_advances_lagging_sequences(service: CheckedApp, database: str) -> None:
     enqueue(service, "copied")
     run_sql(database, "ALTER TABLE core.inbox ALTER id RESTART")
     assert command(service, "reorder")["sequences"] == ["inbox"]
@@ -54,7 +54,7 @@ def test_reorder_advances_lagging_sequences(service: Patient, database: str) -> 
 
 
 def test_check_warns_until_a_standby_is_synchronous(own_database: str) -> None:
-    with patient(own_database, "memory://") as service:
+    with checked_app(own_database, "memory://") as service:
         assert service.findings()["asynchronous-standby"]["verdict"] == "ok"
         run_sql(own_database, "SELECT pg_create_physical_replication_slot('standby')")
         finding = service.findings()["asynchronous-standby"]
@@ -64,7 +64,7 @@ def test_check_warns_until_a_standby_is_synchronous(own_database: str) -> None:
         until(lambda: service.findings()["asynchronous-standby"]["verdict"] == "ok")
 
 
-def test_resend_publishes_leased_rows_again_without_counting(service: Patient) -> None:
+def test_resend_publishes_leased_rows_again_without_counting(service: CheckedApp) -> None:
     sent: list[Any] = []
     relay = build_relay(service, sent)
     enqueue(service, "first", ordering_key="key")
@@ -76,7 +76,7 @@ def test_resend_publishes_leased_rows_again_without_counting(service: Patient) -
     assert [(row.job_id, row.dispatches, row.deliveries) for row in sent] == [("first", 1, 1)] * 2
 
 
-def test_relay_releases_a_lease_whose_commit_was_not_confirmed(service: Patient) -> None:
+def test_relay_releases_a_lease_whose_commit_was_not_confirmed(service: CheckedApp) -> None:
     def disconnect(name: str, job_id: str = "") -> None:
         if name == "lease committed":
             raise DatabaseUnavailable("connection lost")

@@ -52,11 +52,11 @@ def harness_for(url: str, hook: str = "", stack: str = "") -> Harness:
 
 
 def watcher(url: str, hook: str, stack: str) -> None:
-    """A process that watches, with all times shortened."""
+    """Run a watch process with shortened intervals."""
     os.environ["TOKEN"] = "the-token"
     alerts.WAIT, alerts.UPDATE_EVERY = backoff(base=0.1, cap=1), 0.5
     alerts.LEASE = stored.LEASE = 8  # type: ignore[attr-defined]
-    channels.PATIENCE, channels.LONGEST, channels.LONGEST_SEARCH = 1.0, 2.0, 2.0
+    channels.IO_TIMEOUT, channels.RESPONSE_TIMEOUT, channels.SEARCH_TIMEOUT = 1.0, 2.0, 2.0
     watch(harness_for(url, hook, stack), threading.Event(), (Chore("alerts", 0.2, alerts.watch_alerts),))
 
 

@@ -1,4 +1,4 @@
-"""From dead jobs to Prometheus, to somebody's webhook, and back to silence: `watch_service`, with all of it real."""
+"""Run a service with a real worker, Prometheus and an alert webhook."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PENDING = 'sum(harness_dead_letters{status="pending_review"})'
 
 @dataclass
 class Watched:
-    """What a run has seen. `opened`, `closed`: alerts that the webhook was told of; `duplicated`: once too often."""
+    """A run's results: the alerts that the webhook saw `opened`, `closed` or `duplicated`."""
 
     rounds: int
     opened: int = 0
@@ -42,7 +42,7 @@ class Watched:
         return 2 * self.rounds - self.opened - self.closed
 
     def count(self, hook: Receiver) -> None:
-        """Of each alert one opening and one end. The same message may come again, with the same key."""
+        """Count each alert's opening and closing. A repeat with the same key is allowed."""
         told = {(one.json["type"], one.json["data"]["alert"], one.headers["webhook-id"]) for one in _of_job(hook)}
         alerts = {(event, alert) for event, alert, _ in told if event != "alert.updated"}
         self.opened = sum(event == "alert.opened" for event, _ in alerts)
@@ -97,7 +97,7 @@ class Place:
         watched.seconds.append((told, time.monotonic() - began))
 
     def drain(self, watched: Watched) -> None:
-        """Replay all dead letters, and wait until nobody is told of any."""
+        """Replay all dead letters and wait for their alerts to close."""
         before, own = len(_of_job(self.hook)), Database(self.database)
         ids = [row.id for row in self.state.letters() if row.resolved_at is None]
         done = replay_many(own, Store.of("core"), "tests", ids, "ann", Events())
@@ -121,12 +121,12 @@ class Place:
 
 
 def _enough(jobs: int) -> float:
-    """Seconds within which so many jobs are done on any machine."""
+    """Return a generous timeout, in seconds, for this many jobs."""
     return 60 + jobs / 10
 
 
 def _of_job(hook: Receiver) -> list[Request]:
-    """What the webhook was told of the jobs' cause. Other alerts may open on a slow machine."""
+    """Return the notifications about the jobs' cause. Other alerts may open on a slow machine."""
     told = list(hook.requests)
     own = {one.json["data"]["alert"] for one in told if one.json["data"]["title"].startswith("last_try")}
     return [one for one in told if one.json["data"]["alert"] in own]

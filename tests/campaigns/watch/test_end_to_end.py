@@ -1,4 +1,4 @@
-"""A job dies, a gauge rises, a rule fires, somebody is told; a replay ends all of it. And what Grafana asks."""
+"""A dead letter reaches the metrics, Prometheus rules and alerts, and Grafana's queries return data."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.rigs.workers import ROOT, until
 
 
 @pytest.mark.prometheus
-def test_a_death_is_seen_everywhere_until_its_replay(servers: Servers, redis_url: str, tmp_path: Path) -> None:
+def test_dead_letter_is_reported_everywhere_until_replayed(servers: Servers, redis_url: str, tmp_path: Path) -> None:
     watched = Watched(rounds=1)
     place = Place(servers, redis_url, tmp_path)
     with place.stack:
@@ -33,7 +33,7 @@ def test_a_death_is_seen_everywhere_until_its_replay(servers: Servers, redis_url
 
 
 def take_picture(prometheus: Prometheus) -> None:
-    """Of the gauge in the last minute, for the documentation, where screenshots are wanted."""
+    """Capture the last minute of the gauge for the docs, if screenshots are enabled."""
     if SCREENSHOTS not in os.environ:
         return
     with running() as browser:
@@ -44,12 +44,12 @@ def take_picture(prometheus: Prometheus) -> None:
 
 
 def the_dashboard_asks_for_what_there_is(prometheus: Prometheus) -> None:
-    """Each query is run. What it asks for is there, but for sources, which this app has none of."""
+    """Assert that each dashboard query returns data, except those about sources, which this app lacks."""
     panels = json.loads((ROOT / "deploy/grafana/harness.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]
     assert len(queries) > 20
     until(lambda: prometheus.value("harness_job_handler_seconds_count") is not None, 30)
-    figures = {figure.name: figure.labels for figure in (*metrics.FIGURES, *metrics_port.FIGURES)}
+    figures = {figure.name: figure.labels for figure in (*metrics.METRICS, *metrics_port.METRICS)}
     for query in queries:
         found = prometheus.query(query.replace("$service", ".*").replace("$__rate_interval", "1m"))
         (name,) = set(re.findall(r"harness_\w+", query))

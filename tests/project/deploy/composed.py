@@ -39,13 +39,13 @@ def instruction(name: str) -> list[str]:
 
 
 def image_command(service: Mapping[str, Any]) -> list[str]:
-    """What the container's process 1 is."""
+    """Return the command of the container's PID 1."""
     entrypoint = service.get("entrypoint", json.loads(instruction("ENTRYPOINT")[0]))
     return [*entrypoint, *service.get("command", json.loads(instruction("CMD")[0]))]
 
 
 def make_image_folder(folder: Path) -> Path:
-    """The files that the image's last stage copies from this repository, where it copies them to."""
+    """Copy the files that the image's last stage takes from the repository."""
     folder.mkdir()
     for arguments in instruction("COPY"):
         if "--from" in arguments or arguments.split()[0] in ("pyproject.toml", "alembic", "harness"):
@@ -78,7 +78,7 @@ class Stack:
         (self.folder / "beat").mkdir()
 
     def environment(self, name: str) -> dict[str, str]:
-        """Of the service: its env_file, then its `environment`; with the test's servers instead of compose's."""
+        """Return a service's `env_file` and `environment`, pointed at the test's servers."""
         values: dict[str, str] = {}
         for path in SERVICES[name].get("env_file", ()):
             lines = (self.secrets / Path(path).name).read_text().splitlines()
@@ -106,11 +106,11 @@ class Stack:
         return words
 
     def run(self, name: str) -> subprocess.CompletedProcess[str]:
-        """A one-shot service to its end."""
+        """Run a one-shot service to completion."""
         return self._run(self.here(image_command(SERVICES[name])), name)
 
     def healthy(self, name: str) -> bool:
-        """Does its healthcheck say so? Not asked as long as nobody listens at its port."""
+        """Run the service's health check, once its port is open."""
         kind, *words = SERVICES[name]["healthcheck"]["test"]
         if port_is_free({"flower": self.port, "worker": self.worker_port}[name]):
             return False
@@ -118,7 +118,7 @@ class Stack:
         return self._run(command, name).returncode == 0
 
     def start(self, name: str) -> None:
-        """In the foreground of a session of its own; it dies with the tests."""
+        """Start a service in its own session. It exits with the test process."""
         program, *words = self.here(image_command(SERVICES[name]))
         environment = self.environment(name)
         assert program == "celery"
@@ -131,7 +131,7 @@ class Stack:
         return self.log(name).read_text(errors="replace")
 
     def stop(self, name: str, seconds: float = 120) -> int:
-        """As `docker stop` does: SIGTERM to process 1 alone. Its exit code; a process that stays is an error."""
+        """Send SIGTERM to PID 1 only, as `docker stop` does, and return its exit code. Fails if a process remains."""
         process = self.running[name]
         process.send_signal(signal.SIGTERM)
         return process.wait(seconds)

@@ -37,7 +37,7 @@ def settings_of(command: list[str]) -> dict[str, str]:
 
 @pytest.fixture
 def stack(servers: Servers, tmp_path: Path) -> Iterator[Stack]:
-    """On a PostgreSQL with compose's settings: one that it does not know keeps it from starting."""
+    """The services, on a PostgreSQL with compose's settings. An unknown setting stops it from starting."""
     # What RabbitMQ does with its only setting, tests/worker/test_outages.py shows.
     [content] = [config["content"] for config in COMPOSE["configs"].values()]
     assert re.findall(r"^(\w+) = \d+$", content, re.MULTILINE) == ["consumer_timeout"]
@@ -52,7 +52,7 @@ def stack(servers: Servers, tmp_path: Path) -> Iterator[Stack]:
 
 
 def send(stack: Stack, *job_ids: str) -> None:
-    """As the webhook's endpoint does, in a process with the app's own environment."""
+    """Send a delivery as the webhook endpoint does, in a process with the app's environment."""
     payload = {"action": "opened", "repository": {"full_name": ACCOUNT}, "sender": {"login": "ann"}}
     code = "from examples.github_ledger.app import receive\n"
     code += "".join(f"receive({job_id!r}, 'issues', {payload!r})\n" for job_id in job_ids)
@@ -66,7 +66,7 @@ def entries(stack: Stack) -> dict[Any, Any]:
 
 
 def catches_sigterm(pid: int) -> bool:
-    """Has it a handler? The kernel keeps what has none from a process 1, which would stay until SIGKILL."""
+    """Return whether the process handles SIGTERM. The kernel drops unhandled signals for PID 1."""
     status = Path(f"/proc/{pid}/status").read_text()
     caught = re.search(r"^SigCgt:\s+(\w+)", status, re.MULTILINE)
     assert caught

@@ -1,4 +1,4 @@
-"""compose.yaml, Containerfile and the units, linted; and what no linter knows: the limits fit together."""
+"""Lint compose.yaml, the Containerfile and the systemd units, and check that their timeouts agree."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def run(*command: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.process
-def test_compose_keeps_to_the_schema(tmp_path: Path) -> None:
+def test_compose_file_matches_its_schema(tmp_path: Path) -> None:
     check = [BIN / "check-jsonschema", "--builtin-schema", "vendor.compose-spec"]
     done = run(*check, ROOT / "compose.yaml")
     assert done.returncode == 0, done.stdout
@@ -46,7 +46,7 @@ def test_compose_keeps_to_the_schema(tmp_path: Path) -> None:
 
 
 @pytest.mark.process
-def test_the_workflow_keeps_to_the_schema() -> None:
+def test_workflow_matches_its_schema() -> None:
     done = run(
         BIN / "check-jsonschema", "--builtin-schema", "vendor.github-workflows", ROOT / ".github/workflows/ci.yaml"
     )
@@ -54,13 +54,13 @@ def test_the_workflow_keeps_to_the_schema() -> None:
 
 
 @pytest.mark.process
-def test_the_containerfile_has_no_finding() -> None:
+def test_containerfile_passes_hadolint() -> None:
     done = run(BIN / "hadolint", ROOT / "Containerfile")
     assert (done.returncode, done.stdout) == (0, "")
     assert run(BIN / "hadolint", "-", stdin=CONTAINERFILE.replace("3.11.13-slim-bookworm", "latest")).returncode == 1
 
 
-def test_the_image() -> None:
+def test_image_has_one_base_and_no_secrets() -> None:
     bases = [line.split()[0] for line in instruction("FROM")]
     assert len(set(bases)) == 1, "both stages have the same Python"
     assert re.fullmatch(r"docker\.io/library/python:\d+\.\d+\.\d+-slim-\w+", bases[0])
@@ -97,7 +97,7 @@ def test_the_image_gets_the_files_that_it_copies(tmp_path: Path) -> None:
 
 
 @pytest.mark.process
-def test_no_secret_stands_in_compose() -> None:
+def test_compose_file_has_no_secrets() -> None:
     for name, service in SERVICES.items():
         for key, value in service.get("environment", {}).items():
             assert not re.search(r"(?i)pass|secret|token|auth", key), (name, key)
@@ -108,7 +108,7 @@ def test_no_secret_stands_in_compose() -> None:
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_a_service(name: str) -> None:
+def test_compose_service_is_hardened(name: str) -> None:
     service = SERVICES[name]
     if name in OURS:
         assert service["cap_drop"] == ["ALL"]
@@ -128,7 +128,7 @@ def test_a_service(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["worker", "relay", "beat", "flower"])
-def test_what_a_program_waits_for(name: str) -> None:
+def test_services_wait_for_their_dependencies(name: str) -> None:
     """The tables come first, then the programs; the servers before both."""
     conditions = {other: needs["condition"] for other, needs in SERVICES[name]["depends_on"].items()}
     assert conditions == {
@@ -142,7 +142,7 @@ def test_what_a_program_waits_for(name: str) -> None:
     assert SERVICES[name]["restart"] == "unless-stopped"
 
 
-def test_the_limits_fit_together() -> None:
+def test_timeouts_exceed_the_task_time_limit() -> None:
     worker, postgres = SERVICES["worker"], SERVICES["postgres"]
     assert seconds(worker["stop_grace_period"]) > HARD_LIMIT, "a job in hand may end"
     settings = dict(word.split("=", 1) for word in postgres["command"] if "=" in word)
@@ -177,7 +177,7 @@ def parsed(unit: str) -> Mapping[str, list[str]]:
     return found
 
 
-def test_the_units_are_all_there() -> None:
+def test_every_process_has_a_unit() -> None:
     assert set(UNITS) == {
         "ledger-migrate.service", "ledger-worker.service", "ledger-relay.service", "ledger-beat.service",
         "ledger-flower.service",
@@ -185,7 +185,7 @@ def test_the_units_are_all_there() -> None:
 
 
 @pytest.mark.parametrize("name", UNITS)
-def test_a_unit(name: str) -> None:
+def test_unit_has_the_documented_settings(name: str) -> None:
     unit = parsed(UNITS[name])
     [command] = unit["Service.ExecStart"]
     assert command.startswith("/opt/ledger/.venv/bin/celery -A examples.github_ledger.app ")
@@ -208,8 +208,8 @@ def test_a_unit(name: str) -> None:
 
 
 @pytest.mark.process
-def test_systemd_takes_the_units(tmp_path: Path) -> None:
-    """Where systemd is installed its own verdict; everywhere, that no key or section is misspelt."""
+def test_systemd_accepts_the_units(tmp_path: Path) -> None:
+    """Keys and sections are always checked, and systemd verifies the units if it is installed."""
     for name, unit in UNITS.items():
         assert set(parsed(unit)) <= KEYS, name
         # verify looks for the program, the user and the folder, which only the host of the docs has.
@@ -225,7 +225,7 @@ def test_systemd_takes_the_units(tmp_path: Path) -> None:
     assert "Failed to parse kill mode" in run(systemd, "verify", "--man=no", tmp_path / "ledger-beat.service").stderr
 
 
-def test_the_workers_probes_on_kubernetes_ask_what_a_worker_answers() -> None:
+def test_kubernetes_probes_match_the_workers_endpoints() -> None:
     documents = list(YAML(typ="safe").load_all(ROOT / "deploy/kubernetes/ledger.yaml"))
     pods = {one["metadata"]["name"]: one["spec"]["template"]["spec"] for one in documents}
     programs = {pod["containers"][0]["args"][0] for pod in pods.values()}

@@ -1,4 +1,4 @@
-"""What becomes of a job when its worker is stopped, in each of the ways that docs/howto/deploy.md names."""
+"""Stop a busy worker in each of the ways that docs/howto/deploy.md lists."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def start(rabbitmq_url: str, database: str, state: State, tmp_path: Path) -> Ite
 
 
 def at_work(state: State, rabbitmq_url: str, start: Callable[[], Worker]) -> tuple[str, Worker]:
-    """A worker whose job has written its effect and takes its time."""
+    """Start a worker with a slow job that has already made its write."""
     job_id, worker = uuid4().hex, start()
     with client(rabbitmq_url) as sender:
         sender.send_task("credit", task_id=job_id, kwargs={"pause": 4})
@@ -63,7 +63,7 @@ def test_sigterm_lets_the_job_end_and_a_second_one_changes_nothing(
 
 
 @pytest.mark.parametrize("how", ["SIGQUIT to the worker", "SIGTERM to all its processes"])
-def test_a_job_that_is_broken_off_is_taken_by_another_worker(
+def test_interrupted_job_runs_on_another_worker(
     state: State, rabbitmq_url: str, start: Callable[[], Worker], how: str
 ) -> None:
     job_id, worker = at_work(state, rabbitmq_url, start)

@@ -55,7 +55,7 @@ def blocks(page: Path) -> list[Block]:
 
 
 def run_tests(file: str, environment: Mapping[str, str], folder: Path, workers: int = 0) -> CompletedProcess[str]:
-    """`pytest FILE`, in `folder`; so many workers that the tests start are forked."""
+    """Run pytest on a file in `folder`. The first `workers` workers that it starts are forked."""
     arguments = ["-q", "-p", "no:cacheprovider", *NO_OTHER_PLUGINS, "--rootdir", ".", file]
     (folder / "run_tests.py").write_text(f"import sys, pytest\nsys.exit(pytest.main({arguments}))\n")
     return celery(["run_tests.py"], environment, folder, programs=workers)
@@ -67,7 +67,7 @@ def name(page: Path) -> str:
 
 
 def alike(text: str) -> str:
-    """`text` without what differs between two runs: times, numbers, ids, widths of columns."""
+    """Remove the parts of `text` that vary between runs: times, numbers, IDs and column widths."""
     text = re.sub(r"\b[0-9a-f]{16}\b", "HEX", text)
     text = re.sub(r"\b(\d+[dhms] ?)+", "SPAN ", text)
     text = re.sub(r"\d+", "N", text)

@@ -33,7 +33,7 @@ def side(diff: str, sign: str) -> str:
     return "".join(line[1:] or line for line in diff.splitlines(keepends=True) if line[0] in (" ", "\n", sign))
 
 
-def test_the_versions() -> None:
+def test_documented_minimum_versions_match_the_package() -> None:
     """README and page name the minimum versions that the package declares."""
     asked = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     lowest = dict(re.findall(r"(\w+)>=(\d+\.\d+)", " ".join(asked["dependencies"])))
@@ -45,8 +45,8 @@ def test_the_versions() -> None:
 
 
 @pytest.mark.process
-def test_the_page(database: str, tmp_path: Path) -> None:
-    """All of it, in its order. The old tests pass once on the new shop; with the ids forgotten, each time."""
+def test_migration_guide_works_step_by_step(database: str, tmp_path: Path) -> None:
+    """The old tests pass once on the migrated shop, and repeatedly once they clear the job IDs."""
     url = make_url(database).set(drivername="postgresql+psycopg2").render_as_string(hide_password=False)
     environment = {"PATH": "", "DATABASE_URL": url, "PYTHONPATH": str(ROOT)}
 

@@ -44,12 +44,12 @@ def every_command(command: click.Command, path: str) -> Iterator[str]:
             yield from every_command(inner, f"{path} {word}")
 
 
-def test_every_command_setting_and_event_is_there() -> None:
+def test_every_command_setting_and_event_is_documented() -> None:
     paths = list(every_command(commands, "harness"))
     assert [path for path in paths if f"## {path}\n" not in page("cli.md")] == []
     settings = {f"harness_{field.alias or key}" for key, field in Settings.model_fields.items()}
     assert settings <= set(re.findall(r"^\| `(\w+)`", page("settings.md"), re.M))
-    assert [event for event in log._NAMES if f"`{event.__name__}`" not in page("events.md")] == []
+    assert [event for event in log._NAMES if f"`{event.__name__}`" not in page("metrics.md")] == []
 
 
 def test_the_api_has_every_public_name_with_its_docstring() -> None:
@@ -82,7 +82,7 @@ def anchors(file: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("file", ALL, ids=name)
-def test_every_link_leads_somewhere(file: Path) -> None:
+def test_links_resolve(file: Path) -> None:
     """Files that are made by a build, and those that git ignores, do not count."""
     wrong = []
     for link in _LINK.findall(_CODE.sub("", file.read_text(encoding="utf-8"))):

@@ -1,4 +1,4 @@
-"""The runbook, followed at night: each of its commands is run, in their order, and prints what the page shows."""
+"""Run the runbook's commands in order and compare their output with the page."""
 
 import pwd
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ LETTERS = (
 
 @pytest.fixture
 def place(database: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
-    """The night of the page."""
+    """The dead letters and waiting job that the runbook shows."""
     made = Place(database)
     for job_id, task, reason, error, text, tries, age in LETTERS:
         letter_id = made.dead(job_id, task=task, reason=reason, error=error)
@@ -45,7 +45,7 @@ def place(database: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
     made.database.dispose()
 
 
-def test_the_commands(place: Place) -> None:
+def test_commands_print_the_documented_output(place: Place) -> None:
     shell = Shell(place.url)
     todo = blocks(PAGE)
     compared = 0
@@ -76,13 +76,13 @@ def assert_in_order(shown: list[str], out: list[str]) -> None:
         assert any(other == line for other in rest), f"{line!r} is not in the output, or not there:\n" + "\n".join(out)
 
 
-def test_the_table_of_reasons_is_the_codes() -> None:
+def test_reasons_table_is_current() -> None:
     assert reasons_table.written() == reasons_table.table(), "python -m tests.project.docs.reasons_table writes it"
     assert set(ADVICE) == set(Reason)
 
 
-def test_the_messages_that_it_explains(place: Place) -> None:
-    """What "When nothing works" quotes is what the commands say."""
+def test_troubleshooting_quotes_real_messages(place: Place) -> None:
+    """The Troubleshooting table quotes the commands' errors."""
     text = PAGE.read_text(encoding="utf-8")
     shell = Shell(place.url)
     shell("dead-letters", "replay", 1)

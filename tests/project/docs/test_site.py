@@ -1,4 +1,4 @@
-"""The site is built strictly, says what the code says, and needs nothing from the network."""
+"""The site builds without warnings and loads nothing from the network."""
 
 import os
 import re
@@ -34,7 +34,7 @@ def site() -> Path:
 
 
 class Loaded(HTMLParser):
-    """What a browser fetches for a page without being asked."""
+    """Collect the resources that a browser loads automatically for a page."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -86,7 +86,7 @@ def text_of(site: Path, page: str) -> str:
 
 @pytest.mark.parametrize("picture", sorted((DOCS / "pictures").glob("*.svg")), ids=name)
 def test_picture_is_accessible_in_both_themes(picture: Path) -> None:
-    """It can be read out, and takes its colours from a light and a dark palette, of page and system."""
+    """Each picture has a text alternative, and light and dark palettes."""
     root = ET.fromstring(picture.read_text(encoding="utf-8"))
     svg = "{http://www.w3.org/2000/svg}"
     assert root.get("role") == "img"

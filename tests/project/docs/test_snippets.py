@@ -33,7 +33,7 @@ WITH_PYTHON = [page for page in PAGES if page not in NO_MODULE and python(page)]
 
 
 @pytest.mark.parametrize("page", WITH_PYTHON, ids=name)
-def test_python(page: Path, database: str, redis_url: str, tmp_path: Path) -> None:
+def test_python_snippets_run(page: Path, database: str, redis_url: str, tmp_path: Path) -> None:
     """All Python of a page, from top to bottom, as one module."""
     text = python(page)
     (tmp_path / "test_page.py").write_text(text)
@@ -75,7 +75,7 @@ def test_command_line_parses(page: str, line: str) -> None:
         command.make_context(command.name, words)  # raises UsageError for what it does not know
 
 
-def test_the_lines_are_found() -> None:
+def test_snippets_are_discovered() -> None:
     """The tests above would pass on a page that they can't read."""
     pages = {page for page, _ in command_lines()}
     assert {"README.md", "docs/tutorial.md", "docs/howto/runbook.md"} <= pages

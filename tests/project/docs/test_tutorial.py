@@ -1,4 +1,4 @@
-"""The tutorial, followed to the letter: its files, its commands, its output, on `harness dev`."""
+"""Follow the tutorial on `harness dev` and compare the output."""
 
 import os
 import re
@@ -42,7 +42,7 @@ class Reader:
         return done.stdout
 
     def follow(self, block: Block, expected: str | None) -> None:
-        """Run a block. The last command, which looks, is repeated until the worker has done what it waits for."""
+        """Run a block, repeating its last command until the worker has produced the expected output."""
         *first, last = block.lines
         before = "".join(self.run(line) for line in first)
         out = before + self.run(last)
@@ -82,7 +82,7 @@ class Reader:
 
 
 @pytest.mark.process
-def test_the_tutorial(tmp_path: Path) -> None:
+def test_tutorial_works_step_by_step(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     todo = blocks(DOCS / "tutorial.md")
     [start] = [number for number, block in enumerate(todo) if block.mark == "in the background"]

@@ -1,4 +1,4 @@
-"""The demo on real servers, and that it would notice: each tampering with its result is a difference."""
+"""The demo passes on real servers, and detects wrong results."""
 
 import os
 from collections import Counter
@@ -15,7 +15,7 @@ from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT
 
 
-def test_the_demo(empty_database: str, broker_url: str) -> None:
+def test_demo_passes_and_cleans_up(empty_database: str, broker_url: str) -> None:
     env = os.environ | {"HARNESS_DATABASE_URL": empty_database, "CELERY_BROKER_URL": broker_url}
     done = celery(["examples/demo.py"], env, ROOT, timeout=120, programs=1)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
@@ -31,7 +31,7 @@ def test_the_demo(empty_database: str, broker_url: str) -> None:
 
 
 class Perfect:
-    """What `State` would read when all is well; a test changes it."""
+    """The `State` of a correct run, for tests to corrupt."""
 
     def __init__(self, made: plan.Plan) -> None:
         self.ledger_ = made.ledger.copy()
@@ -126,11 +126,11 @@ def _unaudited(state: Perfect) -> None:
         _unaudited,
     ],
 )
-def test_what_is_wrong_is_a_difference(made: plan.Plan, tamper: Callable[[Perfect], None]) -> None:
+def test_wrong_result_is_detected(made: plan.Plan, tamper: Callable[[Perfect], None]) -> None:
     state = Perfect(made)
     tamper(state)
     assert differences(made, state) != []
 
 
-def test_a_copy_too_many_is_a_difference(made: plan.Plan) -> None:
+def test_extra_duplicate_is_detected(made: plan.Plan) -> None:
     assert differences(made, Perfect(made), copies=1) != []

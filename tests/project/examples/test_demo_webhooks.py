@@ -1,4 +1,4 @@
-"""The demo of webhooks on real servers, and that it would notice what is lost, doubled or out of order."""
+"""The webhook demo passes on real servers, and detects wrong results."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from tests.rigs.workers import ROOT
 
 
 @pytest.mark.redis
-def test_the_demo_of_webhooks(empty_database: str, redis_url: str) -> None:
+def test_demo_passes_and_cleans_up(empty_database: str, redis_url: str) -> None:
     env = os.environ | {"HARNESS_DATABASE_URL": empty_database, "CELERY_BROKER_URL": redis_url}
     done = celery(["examples/demo_webhooks.py"], env, ROOT, timeout=120, programs=2)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
@@ -22,7 +22,7 @@ def test_the_demo_of_webhooks(empty_database: str, redis_url: str) -> None:
     assert left == []
 
 
-def test_it_notices_what_is_lost_doubled_or_out_of_order() -> None:
+def test_lost_repeated_and_reordered_deliveries_are_detected() -> None:
     deliveries = [json.loads(line) for line in FILE.read_text(encoding="utf-8").splitlines()]
     noted = expected(deliveries)
     name = "Codertocat/Hello-World"

@@ -1,4 +1,4 @@
-"""An app with its settings, looked at in both ways: by `harness check`, and by a worker that starts."""
+"""An app to inspect with `harness check` and with a worker's startup checks."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ SOUND = {
 }
 
 
-class Patient:
-    """`conf` over `SOUND`; `jobs` adds jobs to the app."""
+class CheckedApp:
+    """An app configured with `SOUND` plus `conf`. The `jobs` function adds its jobs."""
 
     def __init__(
         self, database: str, broker: str, conf: dict[str, Any] | None = None, jobs: Callable[[Any], Any] | None = None
@@ -55,13 +55,13 @@ class Patient:
         return result
 
     def report(self, *words: str) -> dict[str, Any]:
-        """What `--json` says, with the `code` that the command ended with."""
+        """Return the `--json` output, with the exit status as `code`."""
         result = self.run("--json", *words)
         report: dict[str, Any] = json.loads(result.stdout)
         return report | {"code": result.exit_code}
 
     def findings(self, *words: str) -> dict[str, dict[str, Any]]:
-        """The report by name; the first of a name."""
+        """Return the first finding of each check, by name."""
         return {row["name"]: row for row in reversed(self.report(*words)["findings"])}
 
     def close(self) -> None:
@@ -70,20 +70,20 @@ class Patient:
 
 
 @contextmanager
-def patient(*arguments: Any, **more: Any) -> Iterator[Patient]:
-    made = Patient(*arguments, **more)
+def checked_app(*arguments: Any, **more: Any) -> Iterator[CheckedApp]:
+    made = CheckedApp(*arguments, **more)
     try:
         yield made
     finally:
         made.close()
 
 
-def start(sick: Patient, caplog: pytest.LogCaptureFixture) -> tuple[str, list[str]]:
-    """Start as a worker does; why it was refused ('' for not), and the lines that were logged."""
+def start(checked: CheckedApp, caplog: pytest.LogCaptureFixture) -> tuple[str, list[str]]:
+    """Run the startup checks. Return the fatal error, or '', and the logged lines."""
     caplog.clear()
     with caplog.at_level(logging.WARNING, logger="harness"):
         try:
-            at_start(sick.harness)
+            at_start(checked.harness)
         except ConfigError as error:
             return str(error), caplog.messages
     return "", caplog.messages
