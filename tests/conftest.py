@@ -1,22 +1,4 @@
-"""Fixtures: real servers, shared by the session, and fresh places on them for each test.
-
-==================  =====================================================================================
-``postgres_url``    superuser's URL of the shared server (HARNESS_TEST_DATABASE_URL wins)
-``database``        URL of a fresh, migrated database; dropped after the test
-``place``           a :class:`tests.rigs.dead_letters.Place`: jobs and dead letters of any state in ``database``
-``empty_database``  URL of a fresh database without the schema
-``redis_url``       URL of an emptied database of the shared Valkey (HARNESS_TEST_REDIS_URL wins)
-``rabbitmq_url``    URL of a fresh virtual host (RABBITMQ_URL wins)
-``broker_url``      both of these in turn: the test runs once on each
-``own_postgres``    a :class:`Postgres` for this test alone: ``.stop() .kill() .start() .restart() .url .pid``
-``own_database``    URL of a migrated database on ``own_postgres``
-``own_redis``       likewise :class:`Valkey`;  ``own_rabbitmq``: likewise :class:`RabbitMQ`
-``own_broker``      both of these in turn
-``pgbouncer``       a :class:`PgBouncer` in front of ``database``
-``servers``         the session's :class:`Servers`, for fixtures of wider scope
-``browser``         a headless :class:`tests.rigs.browser.Browser` without any page; one for all tests of a module
-==================  =====================================================================================
-"""
+"""Shared fixtures, test ordering and the report of missing servers. README.md lists the fixtures."""
 
 from __future__ import annotations
 
@@ -53,7 +35,7 @@ from tests.rigs.workers import ForkedWorker, State, Worker, client
 # On a busy machine any example may take long.
 settings.register_profile("tests", deadline=None)
 settings.load_profile("tests")
-# Hundreds of processes are started: each would compile the package again for itself.
+# Without cached bytecode, each of hundreds of subprocesses would recompile the package.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 BROKERS = [
     pytest.param("rabbitmq", marks=pytest.mark.rabbitmq),
@@ -61,9 +43,8 @@ BROKERS = [
 ]
 HERE = Path(__file__).parent
 NOT_RUN = pytest.StashKey[list[str]]()
-#: Side by side, these files go first, the longest of all before the others: begun last, one of them would keep the rest
-#: of the machine waiting.
-LONG = (
+#: The slowest files start first, so that a parallel run does not end waiting for one of them.
+SLOWEST_FIRST = (
     "tests/db/test_conformance.py",
     "tests/contrib/",
     "tests/tracking/",
@@ -120,8 +101,8 @@ LONG = (
     "tests/worker/test_races.py",
     "tests/project/examples/test_demo.py",
 )
-#: Marker: the fixtures that need it, what it is called, why it can't be had.
-NEEDED: dict[str, tuple[set[str], str, Callable[[], str | None]]] = {
+#: For each marker: the fixtures that imply it, a display name and a function that reports a missing installation.
+OPTIONAL_SERVERS: dict[str, tuple[set[str], str, Callable[[], str | None]]] = {
     "rabbitmq": ({"rabbitmq_url", "own_rabbitmq"}, "RabbitMQ", rabbitmq_missing),
     "browser": ({"browser"}, "browser", chromium_missing),
     "pgbouncer": ({"pgbouncer"}, "pgbouncer", pgbouncer_missing),
@@ -130,8 +111,8 @@ NEEDED: dict[str, tuple[set[str], str, Callable[[], str | None]]] = {
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if getattr(config.option, "dist", "no") == "no":  # else others collect
-        gc.disable()  # until all is imported and collected: a fifth of that time
+    if getattr(config.option, "dist", "no") == "no":  # otherwise xdist's workers collect
+        gc.disable()  # speeds up collection by a fifth
     config.addinivalue_line("markers", "rabbitmq: needs RabbitMQ (marked by the fixtures)")
     config.addinivalue_line("markers", "pgbouncer: needs pgbouncer (marked by the fixture)")
     config.addinivalue_line("markers", "prometheus: needs prometheus and promtool")
@@ -141,18 +122,22 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "unit: no server, no process (marked by conftest); what `make check` runs")
     given = [name for name in ("HARNESS_TEST_REDIS_URL", "RABBITMQ_URL") if name in os.environ]
     if given and getattr(config.option, "numprocesses", None):
-        raise pytest.UsageError(f"{' and '.join(given)}: one server can't serve tests side by side: make test JOBS=0")
+        raise pytest.UsageError(f"{' and '.join(given)}: parallel tests cannot share a server. Use make test JOBS=0.")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Without RabbitMQ, or a browser, the tests that need it are taken out, which the last lines say; not in CI."""
-    items.sort(key=lambda item: next((n for n, begin in enumerate(LONG) if item.nodeid.startswith(begin)), len(LONG)))
+    """Order and mark the tests. Deselect those whose server is missing, or fail in CI."""
+    items.sort(
+        key=lambda item: next(
+            (n for n, begin in enumerate(SLOWEST_FIRST) if item.nodeid.startswith(begin)), len(SLOWEST_FIRST)
+        )
+    )
     for item in items:
         needs = {"servers", "browser"} & set(getattr(item, "fixturenames", ()))
         if not needs and not item.get_closest_marker("process") and item.path.is_relative_to(HERE):
             item.add_marker("unit")
     messages = []
-    for marker, (fixtures, name, why_missing) in NEEDED.items():
+    for marker, (fixtures, name, why_missing) in OPTIONAL_SERVERS.items():
         for item in items:
             if fixtures & set(getattr(item, "fixturenames", ())):
                 item.add_marker(marker)
@@ -180,18 +165,21 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """Side by side, the tests are collected by pytest-xdist's workers; the last line is the controller's."""
+    """Pass the report of missing servers from an xdist worker to the controller."""
     node.config.stash[NOT_RUN] = getattr(node, "workeroutput", {}).get("not_run", [])
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> Iterator[None]:
+    """Name the tests that were left out, after all other summaries."""
+    yield
     for message in config.stash.get(NOT_RUN, []):
         terminalreporter.write_line(message, yellow=True)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """A test that starts a process and does not say so fails, in each lane."""
+    """Fail a unit test that starts a process."""
 
     def refuse(*_: object, **__: object) -> None:
         pytest.fail("this starts a process: mark it with @pytest.mark.process, which keeps it out of `make check`")
@@ -296,7 +284,7 @@ def own_broker(request: pytest.FixtureRequest, servers: Servers) -> Service:
 
 @pytest.fixture(scope="module")
 def _chromium() -> Iterator[Browser]:
-    # Not for the whole session: while playwright runs, this thread has an event loop that other tests can't have.
+    # Playwright's event loop occupies this thread, so session scope would break other async tests.
     with browser_running() as browser:
         yield browser
 
@@ -317,7 +305,7 @@ def state(database: str) -> Iterator[State]:
 
 @pytest.fixture
 def start_worker(broker_url: str, database: str, state: State, tmp_path: Path) -> Iterator[Callable[..., Worker]]:
-    """Starts workers on `broker_url` and `database`; ended after the test."""
+    """Return a function that starts a worker on `broker_url` and `database`. Kill the workers afterwards."""
     started: list[Worker] = []
 
     def start(**options: Any) -> Worker:
@@ -344,7 +332,7 @@ def sender(broker_url: str) -> Iterator[Celery]:
 
 @pytest.fixture
 def told_to(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
-    """The file to which the workers write what their project is told (`tests.rigs.apps.recorded_hooks`)."""
+    """Make workers record their hook calls, and return the file (see `tests.rigs.apps.recorded_hooks`)."""
     path = tmp_path / "told"
     path.touch()
     monkeypatch.setenv("TOLD", str(path))
@@ -353,5 +341,5 @@ def told_to(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 
 @pytest.fixture
 def odd_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The workers have the jobs of `tests.rigs.apps.odd_jobs`, too."""
+    """Make workers register the jobs in `tests.rigs.apps.odd_jobs`."""
     monkeypatch.setenv("ODD_JOBS", "1")

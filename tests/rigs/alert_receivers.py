@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-#: What an answer is: a status, with headers and a body if it has any. "garbage", "nothing" and "slow" are no HTTP.
+#: A status, optionally with headers and a body. "garbage", "nothing" and "slow" send no valid HTTP response.
 Answer = int | str | tuple[int, dict[str, str], bytes]
 
 
@@ -28,7 +28,7 @@ class Request:
 
 @dataclass
 class Receiver:
-    """A server on loopback. `answers` are given first, one for each request; then `answer` decides."""
+    """A loopback server that returns `answers` in order, one per request, and then calls `answer`."""
 
     answer: Callable[[Request], Answer] = lambda request: 200
     answers: list[Answer] = field(default_factory=list)
@@ -43,7 +43,7 @@ class Receiver:
                 headers = {name.lower(): value for name, value in self.headers.items()}
                 request = Request(self.command, self.path, headers, self.rfile.read(size))
                 if len(request.body) < size:
-                    return  # its sender died on the way: no server takes half of a request
+                    return  # the sender died mid-request
                 receiver.requests.append(request)
                 answer = receiver.answers.pop(0) if receiver.answers else receiver.answer(request)
                 if answer == "garbage":

@@ -1,4 +1,4 @@
-"""A database with jobs and dead letters in it, for the tests of what is done with them."""
+"""Seed a database with jobs and dead letters in any state, without a worker."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ SERVICE = "billing"
 
 
 def message(job_id: str, task: str = "pay", args: list[Any] | None = None, **kwargs: Any) -> Message:
-    """As Celery sends it."""
+    """Build a message in Celery's format."""
     body = json.dumps([args or [], kwargs, {"callbacks": None}]).encode()
     return Message(body, "application/json", "utf-8", {"id": job_id, "task": task}, {"priority": 0}, "payments")
 
 
 def arrival(job_id: str, task: str = "pay", service: str = SERVICE, **more: Any) -> Arrival:
-    """A job of the service."""
+    """Build an incoming job for the test service."""
     sent = more.pop("message", None) or message(job_id, task, account=7)
     return Arrival(service, f"{service}/{task}", task, job_id, sent, **more)
 
 
 @dataclass
 class Place:
-    """One migrated database and what stands in it."""
+    """A migrated database, with helpers to seed and inspect it."""
 
     url: str
     told: list[Event] = field(default_factory=list)
@@ -49,14 +49,14 @@ class Place:
         self.events.subscribe(self.told.append)
 
     def fence(self, job_id: str, state: FenceState, task: str = "pay", service: str = SERVICE) -> None:
-        """Put a fence there, or change the one that is."""
+        """Insert or update a job's fence."""
         key = Key(job_id, f"{service}/{task}")
         with self.database.begin() as session:
             if not self.store.fence.take(session, key, state, relayed=False):
                 self.store.fence.set_state(session, key, state)
 
     def dead(self, job_id: str, task: str = "pay", service: str = SERVICE, **more: Any) -> int:
-        """A dead job: its fence, its letter, its audit row. Returns the letter's number."""
+        """Insert a dead job's fence, dead letter and audit row. Return the dead letter's ID."""
         where = arrival(job_id, task, service, **{k: v for k, v in more.items() if k not in ("reason", "error")})
         fingerprint = "conflict" if more.get("reason") is Reason.conflict else "f1f2f3f4"
         failure = Failure(Kind.transient, more.get("error", "Timeout"), "no answer", "Traceback …", fingerprint)
@@ -74,17 +74,17 @@ class Place:
             )
 
     def done(self, job_id: str, task: str = "pay", service: str = SERVICE) -> None:
-        """The job has succeeded after all, and its letter is still open."""
+        """Mark the job as done, leaving its dead letter open."""
         self.fence(job_id, FenceState.DONE, task, service)
 
     def wait(self, job_id: str, task: str = "pay", service: str = SERVICE) -> None:
-        """A job that waits in the inbox."""
+        """Insert a job into the inbox."""
         self.fence(job_id, FenceState.WAITING, task, service)
         with self.database.begin() as session:
             assert self.store.inbox.add(session, arrival(job_id, task, service), fresh=True)
 
     def run(self, statement: str, **values: Any) -> list[Any]:
-        """SQL in a transaction of its own; the rows."""
+        """Run SQL in its own transaction and return the rows."""
         with self.database.begin() as session:
             result = session.execute(text(statement), values)
             return list(result) if result.returns_rows else []
@@ -95,7 +95,7 @@ class Place:
         return value
 
     def letter(self, letter_id: int, service: str = SERVICE) -> Any:
-        """The letter as it stands."""
+        """Return the dead letter's current row."""
         with self.database.begin() as session:
             return self.store.dead_letters.get(session, service, letter_id)
 
@@ -111,14 +111,14 @@ class Place:
             return self.store.inbox.find(session, Key(job_id, f"{service}/{task}"))
 
     def audit(self, letter_id: int) -> list[tuple[str, str, str | None]]:
-        """What was done to the letter: action, actor, reason."""
+        """Return the action, actor and reason of each of the dead letter's audit rows."""
         with self.database.begin() as session:
             rows = self.store.audit.of_letter(session, letter_id)
         return [(row["action"], row["actor"], row["reason"]) for row in rows]
 
 
 def decode(sent: Message) -> tuple[list[Any], dict[str, Any]]:
-    """As the worker layer does it for JSON."""
+    """Decode a JSON message as a worker does."""
     args, kwargs, _ = json.loads(sent.body)
     return args, kwargs
 

@@ -1,8 +1,7 @@
-"""`celery …`, `python x.py` in a process that is forked off one which has imported Celery's command, with the harness.
+"""Run `celery` or a Python script in a process forked from a preloaded fork server.
 
-Hundreds of workers are started; each would import all that for a second of a processor. What is forked runs the
-command's own entry with its own environment, in a session of its own, as after exec. Where a start is the subject, and
-in the soak, it is a whole one. A Python script is run in the same way.
+This saves a CPU-second of imports for each of the suite's hundreds of workers. The process has its own environment and
+session, as it would after exec. Use a new interpreter when startup itself is under test.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ _fork_server.set_forkserver_preload(["tests.rigs.preloaded", __name__])
 
 
 class Forked:
-    """A started process, with what of `subprocess.Popen` the tests use.
+    """A forked process that implements the part of `subprocess.Popen` that the tests use.
 
-    `arguments` are those of `celery`; if the first one ends in .py, those of `python`. `errors`: a file for stderr.
-    `programs`: so many Python programs that it starts itself are forked as well, see `spares`.
+    `arguments` go to `celery`, or to `python` if the first ends in .py. `errors` is a separate file for stderr.
+    `programs` is the number of its own Python subprocesses to fork as well (see `spares`).
     """
 
     def __init__(
@@ -43,7 +42,7 @@ class Forked:
         errors: Path | None = None,
         programs: int = 0,
     ) -> None:
-        # A daemon, so that it does not outlive the tests' process, nor keep that from its end.
+        # A daemon neither outlives pytest nor blocks its exit.
         self._process = _fork_server.Process(
             target=_run,
             args=(arguments, folder, dict(environment), log, errors or log, programs),
@@ -85,7 +84,7 @@ class Forked:
 def celery(
     arguments: list[str], environment: Mapping[str, str], folder: Path, timeout: float = 120.0, programs: int = 0
 ) -> subprocess.CompletedProcess[str]:
-    """The command until it has ended: exit code and output. TimeoutExpired when it takes longer."""
+    """Run a command and return its exit code and output. Raise TimeoutExpired after `timeout` seconds."""
     with tempfile.TemporaryDirectory() as name:
         output, errors = Path(name, "output"), Path(name, "errors")
         process = Forked(arguments, folder, environment, output, errors, programs)
@@ -111,13 +110,13 @@ def _run(
         os.dup2(opened, number)
         os.close(opened)
     os.setsid()
-    gc.freeze()  # a quarter less for a worker's start: the collector leaves alone what was imported before
-    gc.set_threshold(20_000, 20, 20)  # nor does it look often: a worker of the tests lives for seconds
+    gc.freeze()  # cuts a worker's startup time by a quarter
+    gc.set_threshold(20_000, 20, 20)  # test workers live for only seconds
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
     if action := environment.get("PYTHONWARNINGS"):
-        warnings.simplefilter(action)  # which Python has read at its start
+        warnings.simplefilter(action)  # Python reads the variable only at startup
     if programs:
         spares.keep(programs)
     try:

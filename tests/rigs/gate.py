@@ -1,4 +1,4 @@
-"""A TCP gate before a server: while it is shut, nobody gets in and whoever was in is cut off."""
+"""A TCP gate in front of a server. Shutting it drops open connections and rejects new ones."""
 
 import contextlib
 import socket
@@ -7,7 +7,7 @@ from urllib.parse import urlsplit, urlunsplit
 
 
 class Gate:
-    """`url` leads through it; shut at first."""
+    """Clients connect to `url`. The gate is initially shut."""
 
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)

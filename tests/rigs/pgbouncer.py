@@ -17,7 +17,7 @@ from harness.dev.server import Service
 
 HOW_TO_GET = "pgbouncer is not installed (apt-get install pgbouncer)"
 
-#: Three connections for whatever number of clients: each transaction goes to the one that is free.
+#: All clients share three server connections.
 _CONFIG = """\
 [databases]
 {name} = host={host} port={port} dbname={name} user={user} password='{password}'
@@ -40,7 +40,7 @@ def find_pgbouncer() -> str | None:
 
 
 class PgBouncer(Service):
-    """In front of the database of `to`, a URL with its password."""
+    """A PgBouncer in front of the database URL `to`, which must include the password."""
 
     name: ClassVar[str] = "pgbouncer"
 
@@ -50,16 +50,15 @@ class PgBouncer(Service):
 
     @property
     def database(self) -> str:
-        """Its name."""
         return self.to.path.lstrip("/")
 
     @property
     def url(self) -> str:
-        """That of the database, through here."""
+        """The database's URL through PgBouncer."""
         return urlunsplit(self.to._replace(netloc=f"{self.to.username}@127.0.0.1:{self.port}"))
 
     def show(self, what: str) -> list[dict[str, Any]]:
-        """pgbouncer's own figures: `show("stats")`."""
+        """Run a SHOW command on the admin console, such as `show("stats")`."""
         address = self.to._replace(netloc=f"harness@127.0.0.1:{self.port}", path="/pgbouncer")
         with closing(psycopg2.connect(urlunsplit(address))) as connection:
             connection.autocommit = True

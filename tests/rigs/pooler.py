@@ -1,7 +1,6 @@
-"""A pooler in transaction mode, as pgbouncer's: each transaction of a client goes to another connection of the server.
+"""A transaction-mode pooler that moves each of a client's transactions to a different server connection.
 
-What is set for a session, a LISTEN, a lock of a session: all that stays behind on a connection that somebody else gets
-next. A client's own login makes the connection that it brings into the pool.
+Session settings, LISTEN and session locks stay behind for the next client. Each login adds one connection to the pool.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from contextlib import contextmanager
 from urllib.parse import urlsplit, urlunsplit
 
 _SSL, _GSS, _CANCEL = 80877103, 80877104, 80877102
-#: Seconds that a client waits for a connection that is free.
+#: Seconds to wait for a free connection.
 _PATIENCE = 60.0
 
 
@@ -46,7 +45,7 @@ class Server:
         self._rest = b""
 
     def answer(self, client: socket.socket) -> str:
-        """Hand everything on until the server is ready; its state: I, T or E."""
+        """Forward responses until ReadyForQuery, and return its status: I, T or E."""
         while True:
             data = self.socket.recv(65536)
             if not data:
@@ -68,7 +67,7 @@ class Server:
         return state
 
     def login(self, client: socket.socket, first: bytes) -> None:
-        """What the client says to log in goes to the server word by word, until that is ready."""
+        """Relay the authentication exchange until the server is ready."""
         self.socket.sendall(first)
         while True:
             data = self.socket.recv(65536)
@@ -124,7 +123,7 @@ class Client(socketserver.BaseRequestHandler):
                     held = None
         finally:
             if held is not None:
-                held.socket.close()  # with its transaction
+                held.socket.close()  # rolls back its transaction
 
 
 @contextmanager

@@ -1,10 +1,9 @@
-"""What the processes of `forked` have imported before they are forked: Celery's command with the harness, and what a
-worker, the processes of its pool, `harness migrate` and the apps of the tests import later."""
+"""Imports and caches that the fork server prepares once for all forked workers and commands."""
 
 # ruff: noqa: E402, F401
 import gc
 
-gc.disable()  # nothing that is imported here is ever thrown away
+gc.disable()  # these imports create no garbage
 from functools import cache
 
 import celery.app.control
@@ -29,15 +28,15 @@ import harness.testing.worker
 from harness.db.database import Database
 from harness.store.store import Store
 
-# Each process of a pool looks after its death signal. For that, cffi reads a line of C, and makes a parser first.
+# Every pool process makes this call, for which cffi first builds a C parser.
 get_pdeathsig()
-# Each worker, and each command, begins with these: what they make is kept for the process.
+# Warm the per-process caches that every worker and command uses.
 Store.of("core")
 Database("postgresql://nobody@127.0.0.1:1/nowhere").dispose()
-# For its result backend, Celery reads what each installed package offers.
+# Celery scans the entry points of every installed package for result backends.
 celery.utils.imports.entry_points = cache(celery.utils.imports.entry_points)
 celery.utils.imports.load_extension_class_names("celery.result_backends")
-# Its own version, which it tells each server.
+# redis-py looks up its own version to send it to the server.
 redis.utils.get_lib_version()
 gc.freeze()
 gc.enable()

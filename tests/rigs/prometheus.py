@@ -1,4 +1,4 @@
-"""A real Prometheus that scrapes what a test names, with the alerting rules of `deploy/prometheus`."""
+"""A Prometheus server with the alerting rules from `deploy/prometheus`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ RULES = ROOT / "deploy" / "prometheus" / "rules.yml"
 
 
 class Prometheus(Service):
-    """Scrapes `targets` (host:port), and looks at the rules, each second."""
+    """Scrape `targets` (host:port) and evaluate the rules every second."""
 
     name = "prometheus"
 
@@ -51,18 +51,18 @@ class Prometheus(Service):
             return False
 
     def query(self, expression: str) -> list[dict[str, Any]]:
-        """The samples of an expression now. Raises HTTPError for one that Prometheus does not understand."""
+        """Return the samples of an instant query. Raise HTTPError if the expression is invalid."""
         answer = json.loads(self._get("/api/v1/query?" + urllib.parse.urlencode({"query": expression})))
         found: list[dict[str, Any]] = answer["data"]["result"]
         return found
 
     def value(self, expression: str) -> float | None:
-        """The sum of these samples; None if there is none."""
+        """Return the sum of a query's samples, or None if there are none."""
         found = self.query(expression)
         return sum(float(sample["value"][1]) for sample in found) if found else None
 
     def firing(self) -> set[str]:
-        """The alerts that fire now."""
+        """Return the names of the firing alerts."""
         return {sample["metric"]["alertname"] for sample in self.query('ALERTS{alertstate="firing"}')}
 
     def _get(self, path: str) -> bytes:

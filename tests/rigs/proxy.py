@@ -1,4 +1,4 @@
-"""A TCP proxy before a server: it cuts all connections, or (PostgreSQL) one at the COMMIT of a chosen transaction."""
+"""A TCP proxy that drops, stalls or truncates traffic, or disconnects at a chosen PostgreSQL COMMIT."""
 
 import contextlib
 import re
@@ -14,7 +14,7 @@ ROLLBACK = re.compile(rb"Q.{4}ROLLBACK[;\0]", re.DOTALL)
 
 @dataclass
 class Cut:
-    """Cut the first transaction that says all of `words` at its COMMIT; `forward` it before, and let it happen."""
+    """Disconnect at the COMMIT of the first transaction that contains all `words`. With `forward`, it commits first."""
 
     words: tuple[bytes, ...]
     forward: bool
@@ -22,7 +22,7 @@ class Cut:
 
 
 class Proxy:
-    """Listens on a free port; `url` leads through it. One cut at a time."""
+    """Clients connect to `url`. Only one `Cut` can be armed at a time."""
 
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)
@@ -45,14 +45,14 @@ class Proxy:
         self._accepting.start()
 
     def aim(self, url: str) -> None:
-        """Lead to another port, for a server that was started again."""
+        """Forward new connections to another port, such as that of a restarted server."""
         parts = urlsplit(url)
         self._target = (parts.hostname or "127.0.0.1", parts.port or 5432)
 
     def cut_all(self) -> int:
-        """Cut every connection; returns how many.
+        """Close every connection and return the count.
 
-        The server hears of it first, and what it has said by then still arrives.
+        The server's side closes first, so responses already sent still arrive.
         """
         with self._lock:
             servers = list(self._open)
@@ -62,36 +62,36 @@ class Proxy:
         return len(servers)
 
     def go_silent(self) -> int:
-        """Nothing passes any more, either way, over the connections that are open, which seem well; returns how many.
+        """Drop all traffic on the open connections without closing them, and return the count.
 
-        So it is when a router between the two has forgotten them.
+        This simulates an expired NAT or firewall entry.
         """
         with self._lock:
             self._silent |= self._open
             return len(self._open)
 
     def swallow(self, word: str) -> threading.Event:
-        """The answer that says `word` never arrives, nor does anything behind it; set when it has been given."""
+        """Drop the response that contains `word` and all that follow. The returned event is set when that happens."""
         self._gone = threading.Event()
         self._swallowed = word.encode()
         return self._gone
 
     def break_off(self, word: str, at: int) -> None:
-        """Of the answer that says `word`, so many bytes arrive; then its connection ends."""
+        """Truncate the response that contains `word`, then close its connection."""
         self._broken = word.encode(), at
 
     def hold(self, word: str) -> None:
-        """The request that says `word` waits, as its answer does, for `release`: its connection seems well."""
+        """Delay the request that contains `word` until `release` is called. Its connection stays open."""
         self._release.clear()
         self._held = word.encode()
 
     @property
     def holds(self) -> bool:
-        """Does a request wait?"""
+        """Whether a request is being held."""
         return self._held is None and not self._release.is_set()
 
     def release(self) -> None:
-        """Let what waits reach the server, even if who sent it is gone."""
+        """Forward held requests, even if their client has disconnected."""
         self._release.set()
 
     def cut(self, *words: str, forward: bool) -> Cut:
@@ -101,7 +101,7 @@ class Proxy:
         return made
 
     def close(self) -> None:
-        """End, with all connections."""
+        """Stop listening and close all connections."""
         self._release.set()
         _end(self._listener)
         self._accepting.join()
@@ -137,7 +137,7 @@ class Proxy:
             if self._cut is not None:
                 said += data
             if COMMIT.match(data) and (cut := self._take(said)):
-                # First the way back: the answer must not slip through.
+                # Close the client's side first, so that the response cannot slip through.
                 client.shutdown(socket.SHUT_RDWR)
                 if cut.forward:
                     server.sendall(data)

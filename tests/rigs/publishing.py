@@ -1,4 +1,4 @@
-"""For a relay without a broker: a publisher that sends row by row."""
+"""A row-by-row publisher for testing the relay without a broker."""
 
 from collections.abc import Callable, Sequence
 
@@ -7,7 +7,7 @@ from harness.store.inbox import InboxRow
 
 
 def in_turn(send: Callable[[InboxRow], object]) -> Publish:
-    """A `Publish` out of a function for one row, which raises Unroutable or whatever a broker would."""
+    """Build a `Publish` from a function that publishes one row or raises a broker error."""
 
     def publish(rows: Sequence[InboxRow]) -> Sent:
         sent = Sent()

@@ -1,11 +1,11 @@
-"""What a broker still has of a queue."""
+"""Count the messages in a broker's queue."""
 
 from kombu import Connection
 from redis import Redis
 
 
 def messages(broker_url: str, queue: str = "jobs") -> int:
-    """How many messages wait; on a Redis-protocol broker with those that a worker has not acknowledged."""
+    """Count the waiting messages. On Redis, include unacknowledged ones."""
     if broker_url.startswith("redis"):
         with Redis.from_url(broker_url) as client:
             return int(client.llen(queue)) + int(client.hlen("unacked"))

@@ -19,10 +19,10 @@ from harness.dev.server import Service
 
 HOW_TO_GET = "rabbitmq-server is not installed (apt-get install rabbitmq-server)"
 
-# Not what is on the PATH: Debian's wrapper there becomes the user of the system's broker and uses its files.
+# Avoid Debian's wrapper on the PATH, which switches to the system broker's user and files.
 _SCRIPTS = ("/usr/lib/rabbitmq/bin/rabbitmq-server", "/opt/homebrew/sbin/rabbitmq-server")
 
-# Erlang terms: RabbitMQ would read all its schemas, and compile them, to understand a rabbitmq.conf.
+# Erlang terms load faster than rabbitmq.conf, for which RabbitMQ compiles all of its schemas.
 _CONFIG = """\
 [{{rabbit, [
     {{tcp_listeners, [{{"127.0.0.1", {port}}}]}},
@@ -39,7 +39,7 @@ _CONFIG = """\
 """
 
 
-# One scheduler, few threads: the tests' processes need the processors more.
+# Limit Erlang's threads to leave CPU for the tests.
 _ERL_ARGS = "+S 1:1 +SDio 1 +A 4 -kernel inet_dist_use_interface {127,0,0,1}"
 
 
@@ -51,11 +51,10 @@ def find_server() -> str | None:
 
 
 def with_few_plugins(script: str, folder: Path) -> str:
-    """The same start script, beside no more plugins than it needs: for each module that it loads, the server looks
-    through the folders of all of them, for a third of its start."""
+    """Return a copy of the start script that sees only the required plugins, which cuts startup by a third."""
     home, lean = Path(script).resolve().parents[1], folder / "home"
     there = {path.name.rpartition("-")[0]: path for path in (home / "plugins").glob("*/")}
-    if "rabbit" not in there or lean.exists():  # as archives, or made at an earlier start
+    if "rabbit" not in there or lean.exists():  # the plugins are archives, or the copy exists
         return str(lean / "sbin" / "rabbitmq-server") if lean.exists() else script
     shutil.copytree(home / "sbin", lean / "sbin")
     (lean / "plugins").mkdir()
@@ -70,7 +69,7 @@ def with_few_plugins(script: str, folder: Path) -> str:
 
 
 class RabbitMQ(Service):
-    """A node of its own, with its own epmd, cookie and files; listens on 127.0.0.1 only."""
+    """A node with its own epmd, cookie and files that listens only on 127.0.0.1."""
 
     name: ClassVar[str] = "rabbitmq"
     start_timeout: ClassVar[float] = 120.0
@@ -145,7 +144,7 @@ class RabbitMQ(Service):
             "PATH": os.environ["PATH"],
             "LANG": "C.UTF-8",
             "HOME": str(self.folder),  # the Erlang cookie
-            "RUNNING_UNDER_SYSTEMD": "true",  # the script then becomes the server instead of watching it
+            "RUNNING_UNDER_SYSTEMD": "true",  # makes the script exec the server
             "ERL_EPMD_ADDRESS": "127.0.0.1",
             "ERL_EPMD_PORT": str(epmd_port),
             "ERL_CRASH_DUMP": str(self.folder / "erl_crash.dump"),
@@ -166,7 +165,7 @@ class RabbitMQ(Service):
         return ProcessTree([script], folder=self.folder, log=self.log, death_signal=signal.SIGKILL, env=env)
 
     def _start_epmd(self) -> int:
-        """Erlang's name server. Left to itself RabbitMQ starts one that stays for ever, on all interfaces."""
+        """Start Erlang's name server. The one that RabbitMQ starts listens on all interfaces and never exits."""
         if self._epmd is not None:
             self._epmd.kill()
             self._epmd.wait()

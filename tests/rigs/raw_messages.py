@@ -1,4 +1,4 @@
-"""Messages as they travel: sent raw, taken raw, counted."""
+"""Publish, fetch and count raw broker messages."""
 
 import base64
 import json
@@ -12,13 +12,13 @@ from harness.brokers.messages import RELAY_HEADERS
 from tests.rigs.workers import until
 
 JSON = "application/json"
-#: What a transport or the relay adds on the way.
+#: Headers that a transport or the relay adds.
 ADDED = (*RELAY_HEADERS, "retries")
 
 
 @dataclass
 class Raw:
-    """One message. `compressed` bodies carry the header that says so."""
+    """A message as it appears on the wire."""
 
     body: bytes
     headers: dict[str, Any] = field(default_factory=dict)
@@ -27,7 +27,7 @@ class Raw:
     properties: dict[str, Any] = field(default_factory=dict)
 
     def own_headers(self) -> dict[str, Any]:
-        """The headers without what the relay adds."""
+        """Return the headers without those added in transit."""
         return {key: value for key, value in self.headers.items() if key not in ADDED}
 
 
@@ -37,7 +37,7 @@ def body(args: Any = (), kwargs: Any = None) -> bytes:
 
 
 class Wires:
-    """A connection of one's own to the broker."""
+    """A direct connection to the broker."""
 
     def __init__(self, url: str, queue: str = "jobs") -> None:
         self.connection = Connection(url)
@@ -48,7 +48,7 @@ class Wires:
             self.channel.auto_decode = False
 
     def send(self, raw: Raw, queue: str | None = None) -> None:
-        """Publish exactly this; waits for the confirm where there is one."""
+        """Publish the message unchanged, and wait for the confirmation if the broker sends one."""
         name = queue or self.queue
         Producer(self.channel).publish(
             raw.body,
@@ -63,7 +63,7 @@ class Wires:
         )
 
     def take(self, queue: str | None = None) -> Raw | None:
-        """The next message as it is, bytes unchanged; it is gone from the queue then."""
+        """Remove the next message from the queue and return it undecoded."""
         name = queue or self.queue
         if self.amqp:
             got = self.channel.basic_get(name, no_ack=True)
@@ -89,7 +89,7 @@ class Wires:
         )
 
     def left(self) -> int:
-        """How many messages the queue holds: ready and, on a Redis-protocol broker, unacknowledged."""
+        """Count the ready messages. On Redis, include unacknowledged ones."""
         if self.amqp:
             return int(self.channel.queue_declare(self.queue, passive=True).message_count)
         client = self.channel.client
@@ -101,7 +101,7 @@ class Wires:
         return [queue, *(f"{queue}\x06\x16{step}" for step in (3, 6, 9))]
 
     def empty(self, seconds: float = 20.0) -> None:
-        """Wait until nothing is left."""
+        """Wait until the queue is empty."""
         until(lambda: self.left() == 0, seconds, "the queue is empty, nothing unacknowledged")
 
     def close(self) -> None:

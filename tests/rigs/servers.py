@@ -1,6 +1,6 @@
-"""The servers that the tests run on: started when first asked for, shared, ended by pid.
+"""Test servers, started on first use and shared by the session.
 
-A test that stops or kills a server takes one of its own: ``own_postgres`` and so on in conftest.
+A test that stops or kills a server must use a private one, such as the `own_postgres` fixture.
 """
 
 from __future__ import annotations
@@ -37,23 +37,23 @@ from tests.rigs.tempdir import redirect_child_tempdir
 __all__ = ["Databases", "Postgres", "RabbitMQ", "Servers", "Service", "Valkey", "run_sql"]
 
 REDIS_DATABASES = 256
-#: The database with the harness's tables that each PostgreSQL of the tests has from its start.
+#: The migrated template database on every test server.
 TEMPLATE = "harness_template"
-#: A folder in memory: there a database is made and dropped in half of the processor's time.
-MEMORY = Path("/dev/shm")
-#: So many bytes must be free in it.
-ENOUGH = 6_000_000_000
+#: Creating and dropping a database takes half the CPU time on tmpfs.
+TMPFS = Path("/dev/shm")
+#: Free bytes required to use it.
+MIN_FREE_BYTES = 6_000_000_000
 PREFIX = "harness-tests-"
 S = TypeVar("S", bound=Service)
 
 
 def rabbitmq_missing() -> str | None:
-    """Why RabbitMQ tests can't run and how to change that, or None."""
+    """Return how to install RabbitMQ, or None if it is available."""
     return None if os.environ.get("RABBITMQ_URL") or find_server() else HOW_TO_GET
 
 
 def pgbouncer_missing() -> str | None:
-    """The same of pgbouncer."""
+    """Return how to install PgBouncer, or None if it is installed."""
     return None if pgbouncer.find_pgbouncer() else pgbouncer.HOW_TO_GET
 
 
@@ -75,21 +75,21 @@ def with_database(url: str, name: str) -> str:
 
 
 def make_folder() -> tuple[Path, IO[str]]:
-    """A folder for servers, and its lock: in memory, where there is enough, else among the temporary files."""
-    if not (os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > ENOUGH):
+    """Create and lock a directory for server data, on tmpfs if there is enough space."""
+    if not (os.access(TMPFS, os.W_OK) and shutil.disk_usage(TMPFS).free > MIN_FREE_BYTES):
         folder = Path(tempfile.mkdtemp(prefix=PREFIX))
         return folder, lock_folder(folder)
-    for left in MEMORY.glob(f"{PREFIX}*"):  # by tests that were killed: memory is not given back by itself
+    for left in TMPFS.glob(f"{PREFIX}*"):  # left by killed runs
         with suppress(ServiceError, OSError):
             if time.time() - left.stat().st_mtime > 60:
                 lock_folder(left).close()
                 shutil.rmtree(left)
-    folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=MEMORY))
+    folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=TMPFS))
     return folder, lock_folder(folder)
 
 
 def run_sql(url: str, statement: str | sql.Composable, *parameters: object) -> list[tuple[object, ...]]:
-    """One statement in its own connection, outside a transaction; its rows."""
+    """Run one statement on a new autocommit connection and return its rows."""
     with closing(psycopg2.connect(url)) as connection:
         connection.autocommit = True
         with connection.cursor() as cursor:
@@ -112,7 +112,7 @@ class Databases:
         if self._template is None:
             there = run_sql(self._url, "SELECT 1 FROM pg_database WHERE datname = %s", TEMPLATE)
             self._template = TEMPLATE if there else self._migrated()
-            # The first connection to a database writes what each one needs to begin; the copies have that, too.
+            # The first connection writes the relation cache file, which the copies then inherit.
             run_sql(with_database(self._url, self._template), "SELECT 1")
         return with_database(self._url, self._create(self._template))
 
@@ -126,7 +126,7 @@ class Databases:
         return with_database(self._url, self._create("template0"))
 
     def drop(self, url: str) -> None:
-        """Remove a database, with whoever is still connected."""
+        """Drop a database and disconnect its clients."""
         name = urlsplit(url).path.lstrip("/")
         self._run(sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(name)))
 
@@ -148,11 +148,11 @@ class Databases:
             cursor.execute(command)
 
     def _copies_files(self) -> bool:
-        """PostgreSQL 15 and newer write the copy into their log, page by page, unless told otherwise."""
+        """Whether FILE_COPY must be requested: PostgreSQL 15 and newer default to the slower WAL_LOG."""
         return self._connected().server_version >= 150_000
 
     def _connected(self) -> psycopg2.extensions.connection:
-        """A connection that is kept: most tests make a database, and a new connection costs as much as that."""
+        """Return a cached connection. Connecting costs as much as creating a database."""
         if self._connection is None or self._connection.closed:
             self._connection = psycopg2.connect(self._url)
             self._connection.autocommit = True
@@ -160,10 +160,7 @@ class Databases:
 
 
 class PreparedPostgres:
-    """A stopped PostgreSQL with TEMPLATE, made once for all sessions that run side by side; `folder` is common to them.
-
-    A server that begins as a copy of it is ready a second of a processor sooner.
-    """
+    """A data directory with TEMPLATE, built once in `folder` for all parallel sessions. Copying it avoids initdb."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder / "postgres"
@@ -173,7 +170,7 @@ class PreparedPostgres:
                 self._make(folder / "postgres.new")
 
     def copy_to(self, folder: Path) -> Path:
-        """Give a new server's folder the data, and their password."""
+        """Copy the data and password into a new server's directory."""
         folder.mkdir(mode=0o700, parents=True)
         subprocess.run(["cp", "-a", str(self._folder / "data"), str(folder)], check=True)
         password = json.loads((self._folder / "state.json").read_text())["password"]
@@ -182,7 +179,7 @@ class PreparedPostgres:
 
     def _make(self, draft: Path) -> None:
         with Postgres(draft, fsync=False) as server:
-            # To prove a password, a client hashes it 4096 times: half of what a connection costs.
+            # The default of 4096 SCRAM iterations is half the cost of a connection.
             again = sql.SQL("SET scram_iterations = 1; ALTER ROLE harness PASSWORD {}")
             run_sql(server.url, again.format(sql.Literal(server.password)))
             run_sql(server.url, sql.SQL("CREATE DATABASE {}").format(sql.Identifier(TEMPLATE)))
@@ -191,9 +188,9 @@ class PreparedPostgres:
 
 
 class SharedRabbitMQ:
-    """One RabbitMQ for all sessions that run side by side: it takes seven seconds of a processor to boot.
+    """One RabbitMQ for all parallel sessions that share `folder`, because it is slow to boot.
 
-    `folder` is common to them. The first one that asks starts the server, and ends it when no other has it in use.
+    The first session to need the server starts it, and stops it once the others have finished.
     """
 
     def __init__(self, folder: Path, start: Callable[[], RabbitMQ]) -> None:
@@ -211,7 +208,7 @@ class SharedRabbitMQ:
                 self.server.port, self.server.http_port, self.server.password = json.loads(self._address.read_text())
 
     def close(self) -> None:
-        """Leave it; who has started it waits for the others, and may end it then."""
+        """Release the server. The session that started it waits for the others."""
         if self._starts:
             fcntl.flock(self._users, fcntl.LOCK_EX)
             self._address.unlink()
@@ -219,49 +216,49 @@ class SharedRabbitMQ:
 
 
 def end_on_sigterm() -> None:
-    """For a campaign: end with an exit, so that the servers and workers that it has started end as well."""
+    """Raise SystemExit on SIGTERM, so that a campaign stops its servers and workers."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
 
 
 class Servers:
-    """What one test session has started. `together`: a folder that it has in common with those side by side."""
+    """The servers of one test session. `shared_folder` is a directory shared with parallel sessions."""
 
-    def __init__(self, together: Path | None = None) -> None:
+    def __init__(self, shared_folder: Path | None = None) -> None:
         redirect_child_tempdir()
         self._folder, self._lock = make_folder()
         self._running: list[Service] = []
         self._shared: dict[str, Service] = {}
         self._databases: Databases | None = None
-        self._together = together or self._folder
+        self._shared_folder = shared_folder or self._folder
         self._rabbitmq: SharedRabbitMQ | None = None
         self._prepared: PreparedPostgres | None = None
         self._numbers = itertools.count(1)
 
     def own_postgres(self, **settings: str) -> Postgres:
-        """A started PostgreSQL for one test alone; without fsync."""
+        """Start a private PostgreSQL without fsync."""
         if self._prepared is None:
-            self._prepared = PreparedPostgres(self._together)
+            self._prepared = PreparedPostgres(self._shared_folder)
         copy_to = self._prepared.copy_to
         return self._start(lambda folder: Postgres(copy_to(folder), fsync=False, settings=settings))
 
     def own_redis(self) -> Valkey:
-        """A started Redis-protocol broker for one test alone."""
+        """Start a private Valkey."""
         return self._start(lambda folder: Valkey(folder, fsync=False, databases=REDIS_DATABASES))
 
     def own_rabbitmq(self, settings: str = "") -> RabbitMQ:
-        """A started RabbitMQ for one test alone; `settings`: its application's environment, as Erlang terms."""
+        """Start a private RabbitMQ. `settings` holds extra configuration as Erlang terms."""
         skip_if_missing(None if find_server() else HOW_TO_GET)
         return self._start(lambda folder: RabbitMQ(folder, settings))
 
     def own_pgbouncer(self, url: str) -> pgbouncer.PgBouncer:
-        """A started pgbouncer in front of the database `url`, for one test alone."""
+        """Start a private PgBouncer in front of the database `url`."""
         skip_if_missing(pgbouncer_missing())
         return self._start(lambda folder: pgbouncer.PgBouncer(folder, url))
 
     def discard(self, service: Service) -> None:
-        """End a server and remove its data."""
+        """Stop a server and remove its data."""
         if isinstance(service, RabbitMQ):
-            service.kill()  # its good order takes six seconds
+            service.kill()  # a graceful shutdown takes six seconds
         service.stop()
         self._running.remove(service)
         shutil.rmtree(service.folder)
@@ -277,7 +274,7 @@ class Servers:
         return self._databases
 
     def redis_url(self) -> str:
-        """An emptied database of the shared server: another one at each call."""
+        """Return the URL of a different empty database on the shared server at each call."""
         if url := os.environ.get("HARNESS_TEST_REDIS_URL"):
             return url
         number = next(self._numbers) % REDIS_DATABASES
@@ -287,7 +284,7 @@ class Servers:
         return url
 
     def rabbitmq_url(self) -> str:
-        """A fresh virtual host of the shared server; with RABBITMQ_URL that one, which is not emptied."""
+        """Return the URL of a new virtual host, or RABBITMQ_URL if it is set. The latter is not emptied."""
         if url := os.environ.get("RABBITMQ_URL"):
             return url
         return self.rabbitmq().add_vhost(f"test{os.getpid()}-{next(self._numbers)}")
@@ -296,23 +293,23 @@ class Servers:
         """The shared RabbitMQ. Only its virtual hosts may be changed: other sessions use it as well."""
         if self._rabbitmq is None:
             skip_if_missing(None if find_server() else HOW_TO_GET)
-            self._rabbitmq = SharedRabbitMQ(self._together, self.own_rabbitmq)
+            self._rabbitmq = SharedRabbitMQ(self._shared_folder, self.own_rabbitmq)
         return self._rabbitmq.server
 
     def rabbitmq_api(self) -> str:
-        """The URL of the management API of the shared server, with its user; of RABBITMQ_URL's at the usual port."""
+        """Return the management API's URL, with credentials. For RABBITMQ_URL, assume the default port."""
         server = self._rabbitmq.server if self._rabbitmq else None
         parts = urlsplit(server.url if server else os.environ["RABBITMQ_URL"])
         port = server.http_port if server else 15672
         return f"http://{parts.username}:{parts.password}@{parts.hostname}:{port}/api/"
 
     def close_rabbitmq_url(self, url: str) -> None:
-        """Remove what ``rabbitmq_url`` made."""
+        """Remove a virtual host that `rabbitmq_url` created."""
         if self._rabbitmq is not None:
             self._rabbitmq.server.remove_vhost(urlsplit(url).path.lstrip("/"))
 
     def close(self) -> None:
-        """End everything."""
+        """Stop all servers and remove their data."""
         if self._databases is not None and "postgres" not in self._shared:
             self._databases.close()
         if self._rabbitmq is not None:
@@ -333,7 +330,7 @@ class Servers:
             try:
                 service.start()
             except ServiceError:
-                # A port that was free a moment ago may be another test's by now.
+                # Another test may have taken the free port.
                 if attempt == 2:
                     raise
                 continue

@@ -1,8 +1,8 @@
-"""What a forked command starts itself is forked as well: the worker of `harness dev`, or of the demo.
+"""Preforked processes for the subprocesses of a forked command, such as the worker of `harness dev`.
 
-A spare is forked off before the command has begun: a direct child of it, which has imported what `preloaded` has, and
-nothing of the app. When the command starts a Python program by way of `ProcessTree`, the next spare becomes it, through
-the package's own launcher: only its last step, exec, is another. Without a spare it is a new interpreter, as ever.
+Spares are forked before the command imports its app. When it starts a Python program through `ProcessTree`, the next
+spare runs the package's launcher with only the final exec replaced. Once the spares are used up, programs start in a
+new interpreter.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from harness.dev.process import ProcessTree
 
 
 class Spare:
-    """A process that waits to be told what to become; it ends with the one that has made it."""
+    """A process that waits for a program to run. It exits with its parent."""
 
     def __init__(self) -> None:
         self._socket, other = socket.socketpair()
@@ -34,14 +34,14 @@ class Spare:
         self.pid = pid
 
     def become(self, arguments: list[str], environment: dict[str, str], files: list[int]) -> None:
-        """`arguments`: those of the launcher. `files`: of standard input and output."""
+        """Run the launcher with `arguments`. `files` holds the descriptors for stdin and stdout."""
         socket.send_fds(self._socket, [b"x"], files)
         self._socket.sendall(json.dumps([arguments, environment]).encode() + b"\n")
         self._socket.close()
 
 
 def keep(count: int) -> None:
-    """Make so many spares, for the programs that this process starts first."""
+    """Fork `count` spares for the first programs that this process starts."""
     spares = [Spare() for _ in range(count)]
     execute: Any = ProcessTree._execute_child  # type: ignore[attr-defined]
 
@@ -58,12 +58,12 @@ def keep(count: int) -> None:
     ProcessTree._execute_child = execute_child  # type: ignore[attr-defined]
 
 
-def _become(told: socket.socket) -> NoReturn:
+def _become(channel: socket.socket) -> NoReturn:
     os.setsid()
-    _, files, _, _ = socket.recv_fds(told, 1, 2)
+    _, files, _, _ = socket.recv_fds(channel, 1, 2)
     if not files:
         os._exit(0)  # it was not needed
-    arguments, environment = json.loads(told.makefile().readline())
+    arguments, environment = json.loads(channel.makefile().readline())
     for number, file in enumerate([*files, files[1]]):
         os.dup2(file, number)
     os.closerange(3, 256)
@@ -75,7 +75,7 @@ def _become(told: socket.socket) -> NoReturn:
 
 
 class _Python:
-    """What the launcher has for `os`: where it would start an interpreter, this process goes on as one."""
+    """A stand-in for the launcher's `os` module whose `execv` runs the program in this process."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(os, name)
@@ -96,7 +96,7 @@ def _celery() -> None:
 
 
 def _status(run: Callable[[], object]) -> int:
-    """Run it as an interpreter does; its exit code."""
+    """Call `run`, shut down as the interpreter would and return the exit code."""
     code: object = None
     try:
         run()

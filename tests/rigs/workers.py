@@ -1,4 +1,4 @@
-"""A real worker as a process, and what it has left behind in the database."""
+"""Run real worker processes and inspect their results in the database."""
 
 import json
 import os
@@ -19,15 +19,12 @@ from sqlalchemy.engine import Engine, make_url
 from tests.rigs.forked import Forked
 
 ROOT = Path(__file__).parents[2]
-#: For a test of what PostgreSQL alone decides.
+#: Run a test on Redis only, when the broker does not affect the result.
 on_one_broker = pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
 
 
 def until(condition: Callable[[], Any], seconds: float = 30.0, what: str = "") -> Any:
-    """Wait for `condition` to be true; AssertionError with `what` after `seconds`.
-
-    It is asked twenty times a second at first, and less often the longer it takes: most ask a database.
-    """
+    """Poll `condition` and return its first true value. After `seconds`, raise AssertionError with `what`."""
     began = time.monotonic()
     while not (value := condition()):
         waited = time.monotonic() - began
@@ -37,7 +34,7 @@ def until(condition: Callable[[], Any], seconds: float = 30.0, what: str = "") -
 
 
 class State:
-    """What stands in the database."""
+    """Queries for a job's effects, fence, inbox row and dead letter."""
 
     def __init__(self, url: str) -> None:
         self.engine: Engine = create_engine(
@@ -58,7 +55,7 @@ class State:
         return rows[0][0] if rows else None
 
     def letter(self, job_id: str) -> Any:
-        """The open letter of a job, None without one."""
+        """Return the job's open dead letter, or None."""
         rows = self.sql("SELECT * FROM core.dead_letters WHERE job_id = :id AND resolved_at IS NULL", id=job_id)
         return rows[0] if rows else None
 
@@ -103,7 +100,7 @@ class Worker:
         self.process: subprocess.Popen[bytes] | Forked | None = None
 
     def start(self, seconds: float = 0.0) -> "Worker":
-        """Start it and wait until it consumes."""
+        """Start the worker and wait until it is ready."""
         process = self.launch()
         ready = f"worker ready, see {self.log}"
         patience = max(seconds, self.patience)
@@ -116,7 +113,7 @@ class Worker:
         return self
 
     def launch(self) -> "subprocess.Popen[bytes] | Forked":
-        """Start it; it may die at once."""
+        """Start the worker without waiting."""
         command = ["-A", self.app, "worker", "-l", "INFO", "-n", f"{self.service}{id(self)}@test"]
         command += ["-c", str(self.concurrency), "--without-gossip", "--without-mingle", *self.options]
         with self.log.open("ab") as out:
@@ -172,7 +169,7 @@ class Worker:
         self.kill()
 
     def end(self) -> None:
-        """After a test: at once, for a warm shutdown takes three seconds, and nobody looks at what it does."""
+        """Kill the worker if it was started. Teardown has no need for a slow warm shutdown."""
         if self.process is not None:
             self.kill()
 
@@ -182,15 +179,14 @@ class Worker:
 
 
 class ForkedWorker(Worker):
-    """Ready a second of a processor sooner. Not where the start itself is tested, nor with variables CELERY_…, which
-    Celery reads when it is imported."""
+    """A worker that starts faster. Unsuitable for testing startup or CELERY_* variables, which are read on import."""
 
     def _process(self, arguments: list[str]) -> Forked:
         return Forked(arguments, ROOT, self.environment, self.log)
 
 
 def client(broker: str) -> Celery:
-    """An app that only sends, as a foreign producer: it knows names, not tasks."""
+    """Create a producer app that has no harness and sends tasks by name."""
     app = Celery("client", broker=broker, set_as_current=False)
     app.conf.task_default_queue = "jobs"
     return app

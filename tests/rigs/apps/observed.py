@@ -1,6 +1,6 @@
-"""What a project hangs onto its worker, and what goes wrong there: hooks, signals, result backend, Sentry.
+"""Hooks, signal receivers, a result backend and Sentry that fail on demand.
 
-A job's id says what fails for it: `on_success-…` makes the hook `on_success` raise, and so on.
+The job ID selects the failure: `on_success-…` makes the `on_success` hook raise, and so on.
 """
 
 import fcntl
@@ -21,8 +21,7 @@ from sqlalchemy.orm import Session
 from harness import Harness, Job, JobTask, Permanent
 
 HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
-#: What Sentry switches on by itself in a project that has installed these three. Left to itself, it imports each web
-#: framework that is installed here, for more than a second.
+#: Listed explicitly because Sentry's auto-detection spends over a second importing every installed web framework.
 SENTRY: dict[str, Any] = {
     "auto_enabling_integrations": False,
     "integrations": [CeleryIntegration(), RedisIntegration(), SqlalchemyIntegration()],
@@ -32,14 +31,14 @@ BACKEND = ("mark_as_started", "mark_as_done", "mark_as_failure", "mark_as_retry"
 
 
 def fail_for(name: str, *values: Any) -> None:
-    """Raise if one of the values is the id of a job that wants it."""
+    """Raise if one of the values is a job ID that selects this failure."""
     for value in values:
         if isinstance(value, str) and value.startswith(f"{name}-"):
             raise RuntimeError(f"{name} fails")
 
 
 class Failing(Backend):  # type: ignore[misc]
-    """A result backend that fails where the job's id says."""
+    """A result backend that fails in the method that the job ID selects."""
 
     def store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
         fail_for("store_result", task_id)
@@ -62,7 +61,7 @@ for _name in BACKEND[:-1]:
 
 
 class ToFile(Transport):
-    """Writes each event as a line, whole, from any process."""
+    """A Sentry transport that appends each event to a file, atomically."""
 
     def capture_envelope(self, envelope: Envelope) -> None:
         event = envelope.get_event()
@@ -73,7 +72,7 @@ class ToFile(Transport):
 
 
 def install(app: Celery, harness: Harness) -> None:
-    """Hang everything onto the app; Sentry if SENTRY_FILE or SENTRY_DSN is set."""
+    """Attach the observers to the app. Enable Sentry if SENTRY_FILE or SENTRY_DSN is set."""
     if "SENTRY_FILE" in os.environ:
         sentry_sdk.init("http://key@127.0.0.1:9/1", transport=ToFile, debug=False, **SENTRY)
     elif "SENTRY_DSN" in os.environ:

@@ -1,7 +1,4 @@
-"""Jobs that only one or two files of tests need: a worker has them with ODD_JOBS in its environment, see `odd_jobs`.
-
-Each worker of the tests binds all jobs of its app as it starts, for two milliseconds each.
-"""
+"""Rarely needed jobs, enabled by the `odd_jobs` fixture. Every registered job slows a worker's startup."""
 
 import os
 import signal
@@ -19,7 +16,7 @@ from tests.rigs.apps.standard import effect, fails_until, harness, once, quick
 
 @harness.job(name="mixed", policy=quick, time_limit=3)
 def mixed(session: Session, job: Job, what: str = "", pause: float = 0.0) -> None:
-    """Goes wrong once, in the way that it is told. Its effect names the process."""
+    """Record the process ID, and fail on the first delivery in the way that `what` selects."""
     effect(session, job, f"{os.getpid()} {job.attempt} {job.deliveries}")
     time.sleep(pause)
     if job.attempt > 1 or job.deliveries > 1:
@@ -38,7 +35,7 @@ def mixed(session: Session, job: Job, what: str = "", pause: float = 0.0) -> Non
 
 @harness.job(name="shares", policy=quick, together=40)
 def shares(session: Session, job: Job, what: str = "") -> None:
-    """Its effect names the transaction. All of them write one row of `hot`, if there is one."""
+    """Record the transaction ID. With `what="hot"`, also update a contended row."""
     effect(session, job, str(session.scalar(text("SELECT pg_current_xact_id()"))))
     if what == "hot":
         session.execute(text("UPDATE hot SET n = n + 1"))
@@ -48,7 +45,7 @@ def shares(session: Session, job: Job, what: str = "") -> None:
 
 @harness.job(name="lists", policy=quick)
 def lists(session: Session, several: Batch[str]) -> None:
-    """One statement for all. The effects say how many they were, and which deliveries."""
+    """Record the batch size, attempt and delivery of each job in one statement."""
     rows = [
         {"id": job.id, "note": f"{len(several)} {job.attempt} {job.deliveries}", "task": job.task}
         for job in several.jobs
@@ -67,7 +64,7 @@ def lists(session: Session, several: Batch[str]) -> None:
 
 @harness.job(name="kills_worker", policy=quick)
 def kills_worker(session: Session, job: Job, starts: str = "") -> None:
-    """Kills its worker each time; one byte in the file `starts` for each start."""
+    """Kill the worker on every run, after appending one byte to the file `starts`."""
     effect(session, job)
     if starts:
         with open(starts, "ab") as file:
@@ -78,7 +75,7 @@ def kills_worker(session: Session, job: Job, starts: str = "") -> None:
 
 @harness.job(name="leaves_process", policy=once)
 def leaves_process(session: Session, job: Job, seconds: float) -> None:
-    """Starts a process that goes on after it, as a handler may; the effect names it."""
+    """Fork a process that outlives the job, and record its ID."""
     pid = os.fork()
     if not pid:
         time.sleep(seconds)
@@ -173,7 +170,7 @@ def swallows(session: Session, job: Job) -> None:
 
 @harness.job(name="has_next_steps", policy=quick)
 def has_next_steps(session: Session, job: Job) -> None:
-    """Its second statement says nothing of what was wrong with the first."""
+    """Swallow a database error, so that the next statement fails without naming the cause."""
     try:
         session.execute(text("SELECT 1/0"))
     except Exception:
@@ -183,21 +180,21 @@ def has_next_steps(session: Session, job: Job) -> None:
 
 @harness.job(name="asks_elsewhere", policy=quick)
 def asks_elsewhere(session: Session, job: Job) -> None:
-    """As through postgres_fdw or dblink: that the other server is away is said over our own connection."""
+    """Raise a remote connection error over a healthy connection, as postgres_fdw and dblink do."""
     effect(session, job)
     words = "server closed the connection unexpectedly"
     session.execute(text(f"DO $$ BEGIN RAISE EXCEPTION '{words}' USING ERRCODE = '08006'; END $$"))
 
 
 def waiters(session: Session) -> int:
-    """How many other copies wait for this transaction's fence now."""
+    """Count the duplicate deliveries that are waiting for this transaction's fence."""
     query = "SELECT count(*) FROM pg_locks WHERE NOT granted AND transactionid = pg_current_xact_id()::xid"
     return int(session.execute(text(query)).scalar_one())
 
 
 @harness.job(name="race", policy=once)
 def race(session: Session, job: Job, pause: float, switch: str = "") -> None:
-    """Works for `pause` seconds and notes who waited. With `switch` (a new file) the first copy to run fails then."""
+    """Sleep, then record the number of waiters. If `switch` names a new file, the first delivery fails."""
     time.sleep(pause)
     seen = waiters(session)
     effect(session, job, str(seen))

@@ -1,7 +1,6 @@
-"""A project that writes down which of its hooks and signals are called.
+"""Record every call of the app's hooks and signal receivers in the file that $TOLD names.
 
-Each call is a line of the file TOLD. A job's id says what its hook `on_failure` does: `exits-…` calls sys.exit,
-`dies-…` kills its process.
+The job ID controls `on_failure`: `exits-…` calls sys.exit, and `dies-…` kills the process.
 """
 
 import fcntl
@@ -42,7 +41,7 @@ def install(app: Celery, harness: Harness) -> None:
 
 
 def told(file: Path, job_id: str | None = None) -> list[dict[str, Any]]:
-    """The lines, or those of one job."""
+    """Return the recorded calls, optionally for one job."""
     lines = [json.loads(line) for line in file.read_text().rpartition("\n")[0].splitlines()]
     return [line for line in lines if job_id in (None, line["id"])]
 

@@ -1,7 +1,7 @@
-"""The Celery app of the process tests: jobs that do what goes wrong in production.
+"""The default app of test workers, with jobs that reproduce production failures.
 
-Configured by the environment: BROKER_URL, HARNESS_DATABASE_URL, TEST_SETTINGS (JSON, over all else). Each effect is a
-row of `ledger`.
+It reads BROKER_URL, HARNESS_DATABASE_URL and TEST_SETTINGS (JSON overrides) from the environment. Each job records its
+effect as a row in `ledger`.
 """
 
 import json
@@ -36,7 +36,7 @@ app.conf.update(
     task_default_queue="jobs",
     worker_prefetch_multiplier=1,
     worker_send_task_events=True,
-    harness_relay_poll=0.25,  # to ask twenty times a second takes a tenth of a processor
+    harness_relay_poll=0.25,  # faster polling costs too much CPU
     harness_watch="off",
     harness_fence_wait=3.0,
     harness_recount_lease=2.0,
@@ -85,7 +85,7 @@ def fails_until(session: Session, job: Job, good: int) -> None:
 
 @harness.job(name="last_try", policy=once)
 def last_try(session: Session, job: Job, switch: str) -> None:
-    """The first copy that runs fails its last try; every other one succeeds."""
+    """Fail the only attempt of the first delivery. Later deliveries succeed."""
     effect(session, job)
     try:
         os.close(os.open(switch, os.O_CREAT | os.O_EXCL))
@@ -142,7 +142,7 @@ def later(session: Session, job: Job, delay: float = 0.2) -> None:
 
 @harness.job(name="kills_connection", policy=quick)
 def kills_connection(session: Session, job: Job, times: int = 99) -> None:
-    """Ends its own database connection, as an out-of-memory backend would."""
+    """Terminate the job's own database connection, as an out-of-memory kill would."""
     effect(session, job, f"try {job.attempt}, delivery {job.deliveries}")
     if job.deliveries <= times:
         session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
