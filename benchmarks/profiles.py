@@ -31,6 +31,7 @@ class Profile:
 PROFILES = {
     "production": Profile("**Production**", 1.5, "production"),
     "slow": Profile("Production, 20 ms job", 0.95, "production", "slow", size=0.1),
+    "sessions": Profile("Production, `sessions=`", 1.3, "production", kind="sessions", size=0.7),
     "tracked": Profile("Production, tracked task", 0.85, "production", kind="tracked", size=0.5),
     "django": Profile("Production, Django ORM", 1.3, "production", kind="django_job", baseline="django_task", size=0.7),
     "sentry": Profile("Sentry only", 1.8, "sentry"),

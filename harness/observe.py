@@ -11,7 +11,7 @@ import sys
 from contextlib import suppress
 from dataclasses import fields
 from datetime import timedelta
-from functools import lru_cache
+from operator import attrgetter
 from typing import Any
 
 from sqlalchemy.exc import DBAPIError
@@ -158,7 +158,6 @@ _NAMES: dict[type[Event], tuple[str, int]] = {
 #: Fields that may quote the payload or are too long for a log line.
 _LEFT_OUT = ("message", "traceback", "delays", "age")
 _FIRST = ("job_id", "task", "attempt", "correlation_id")
-_NEEDS_QUOTES = re.compile(r'[\s"=]')
 
 
 def log_event(event: Event) -> None:
@@ -166,21 +165,22 @@ def log_event(event: Event) -> None:
     name, level = _NAMES[type(event)]
     if not event_log.isEnabledFor(level):
         return
-    values = {field: getattr(event, field) for field in _FIELDS[type(event)]}
-    line = " ".join(f"{field}={_quoted(value)}" for field, value in values.items() if value is not None)
-    # Logger.log would search the stack for its caller, which is always this one.
-    record = event_log.makeRecord(
-        event_log.name,
-        level,
-        __file__,
-        0,
-        "%s %s",
-        (name, line + _command(event)),
-        None,
-        "write",
-        {"harness": {"event": name, **values}},
-    )
-    event_log.handle(record)
+    names, read = _FIELDS[type(event)], _READERS[type(event)]
+    values = dict(zip(names, read(event), strict=True))
+    texts = {
+        field: f"{value:.3f}" if isinstance(value, float) else str(value)
+        for field, value in values.items()
+        if value is not None
+    }
+    if _needs_quotes("".join(texts.values())):
+        texts = {field: repr(text) if _needs_quotes(text) else text for field, text in texts.items()}
+    line = " ".join(map("=".join, texts.items())) + _command(event)
+    write_log(event_log, level, "%s %s", (name, line), {"harness": {"event": name, **values}})
+
+
+def write_log(logger: logging.Logger, level: int, message: str, args: Any, extra: dict[str, Any]) -> None:
+    """Log a line that every job writes, without `Logger.log`'s search of the stack. The caller checks the level."""
+    logger.handle(logger.makeRecord(logger.name, level, __file__, 0, message, args, None, "write", extra))
 
 
 def _command(event: Event) -> str:
@@ -194,10 +194,8 @@ def _command(event: Event) -> str:
     return f" see={with_app(see)!r}"
 
 
-@lru_cache(1024, typed=True)  # most lines repeat the same values
-def _quoted(value: object) -> str:
-    text = f"{value:.3f}" if isinstance(value, float) else str(value)
-    return repr(text) if _NEEDS_QUOTES.search(text) or not text.isprintable() else text
+def _needs_quotes(text: str) -> bool:
+    return " " in text or '"' in text or "=" in text or not text.isprintable()
 
 
 def _fields_of(kind: type[Event]) -> tuple[str, ...]:
@@ -208,6 +206,7 @@ def _fields_of(kind: type[Event]) -> tuple[str, ...]:
 
 
 _FIELDS = {kind: _fields_of(kind) for kind in _NAMES}
+_READERS = {kind: attrgetter(*names) for kind, names in _FIELDS.items()}
 
 
 # -- Sentry ------------------------------------------------------------------------------------------------------------

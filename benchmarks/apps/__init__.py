@@ -8,6 +8,7 @@ KINDS = {
     "handwritten": "plain:handwritten",
     "batches": "plain:batches",
     "harness": "jobs:single",
+    "sessions": "jobs:sessions",
     "together": "jobs:together",
     "lists": "jobs:lists",
     "tracked": "jobs:tracked",

@@ -4,11 +4,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from celery import Celery
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, sessionmaker
 
 from benchmarks.apps.accidents import credit_with
 from benchmarks.apps.common import register
-from benchmarks.apps.ledger import LEDGER_ROWS, columns, write
+from benchmarks.apps.ledger import LEDGER_ROWS, columns, new_engine, write
 from benchmarks.apps.plain import unfenced
 from harness import Batch, Harness
 
@@ -23,6 +23,11 @@ class Credit:
 def single(app: Celery) -> None:
     """One transaction per job."""
     register(Harness(app).job, write, credit_with)
+
+
+def sessions(app: Celery) -> None:
+    """One transaction per job, on the application's own engine."""
+    register(Harness(app, sessions=sessionmaker(new_engine())).job, write, credit_with)
 
 
 def together(app: Celery) -> None:

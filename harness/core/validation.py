@@ -159,7 +159,9 @@ class Signature:
         values = valid.kwargs or {}
         named = {name: values[name] for name in kwargs if name in values}
         if len(named) < len(values):
-            named |= {name: value for name, value in values.items() if not self._is_default(name, value)}
+            for name, value in values.items():
+                if name not in named and not self._is_default(name, value):
+                    named[name] = value
         return valid.args, named
 
     def _is_default(self, name: str, value: Any) -> bool:

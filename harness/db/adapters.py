@@ -10,8 +10,9 @@ from harness.core.errors import ConfigError
 from harness.db.app_sessions import AppSessions, SessionSource
 from harness.db.bypass import watch_for_bypass
 from harness.db.database import Database
+from harness.db.engine_adapter import EngineTransaction
 from harness.db.sessions_adapter import SessionsTransaction
-from harness.db.transaction import EngineTransaction, JobTransaction, TransactionOptions
+from harness.db.transaction import JobTransaction, TransactionOptions
 
 
 class Adapters:

@@ -11,7 +11,7 @@ import signal
 import threading
 import types
 from collections.abc import Awaitable, Callable, Generator, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy import Connection, Engine
@@ -19,6 +19,7 @@ from sqlalchemy.pool import Pool
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from harness.core.errors import UsageError
+from harness.db.borrowed import BorrowedConnection
 from harness.db.sessions_adapter import SessionsTransaction
 from harness.db.transaction import T
 
@@ -63,8 +64,8 @@ class AsyncTransaction(SessionsTransaction):
             self._pools[self.engine] = self.engine.pool.recreate()
         return Connection(self.engine, self._pools[self.engine].connect())
 
-    def _connect(self, cleanup: ExitStack) -> Connection:
-        connection = super()._connect(cleanup)
+    def _connect(self) -> BorrowedConnection:
+        connection = super()._connect()
         self.state.exclusive = self._exclusive
         return connection
 

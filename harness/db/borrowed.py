@@ -37,7 +37,7 @@ class BorrowedConnection(CursorOwner):
         self.driver_connection = unwrap(raw)
         self.guard = Guard()
         self.begun = False
-        self.before_send: Callable[[], object] = lambda: None
+        self.before_send: Callable[[], object] | None = None
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self.raw, name)
@@ -64,7 +64,7 @@ class BorrowedConnection(CursorOwner):
 
     def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
         self.ensure_begun()
-        if get_status(self.raw) == Status.OPEN:
+        if self.before_send and get_status(self.raw) == Status.OPEN:
             self.before_send()
         return super().send(sql, parameters, execute)
 

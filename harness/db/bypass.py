@@ -6,7 +6,7 @@ from contextvars import copy_context
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Dialect, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from harness.db.cursors import CursorOwner, get_text
@@ -31,7 +31,9 @@ def watch_for_bypass() -> None:
 
 @cache
 def _watch_sqlalchemy() -> None:
-    event.listen(Engine, "before_cursor_execute", _check_sqlalchemy)
+    # Dialect events, because any listener on `Engine` slows down every connection of the application.
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        event.listen(Dialect, name, _check_sqlalchemy, insert=True)
     event.listen(Session, "after_transaction_create", _note_session)
     event.listen(Session, "after_commit", _note_commit)
 
@@ -63,11 +65,13 @@ def _note_commit(session: Session) -> None:
         transaction.uncommitted.discard(session)
 
 
-def _check_sqlalchemy(connection: Connection, cursor: Any, sql: str, *_: Any) -> None:
-    transaction = _get_running()
+def _check_sqlalchemy(cursor: Any, sql: str, *rest: Any) -> None:
+    if (context := rest[-1]) is None:
+        return
+    transaction, connection = _get_running(), context.root_connection
     if transaction is None and not isinstance(connection.connection.dbapi_connection, CursorOwner):
         _check_thread(sql, None)
-    if transaction is None or connection is transaction.connection:
+    if transaction is None or connection is transaction._connection:
         return
     if unwrap(connection.connection.dbapi_connection) is not unwrap(transaction.raw):
         url = connection.engine.url

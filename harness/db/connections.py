@@ -27,6 +27,7 @@ class OwnConnection(CursorOwner):
     """The behaviour that both drivers' connection classes share."""
 
     cursor: Any
+    autocommit: Any
     #: Reset the database session when the current transaction ends.
     reset_due = False
     #: The SQL that restores the session to its state after the engine's `connect` listeners.
@@ -58,7 +59,8 @@ class OwnConnection(CursorOwner):
     def rollback(self) -> None:
         # Not rejected: SQLAlchemy rolls back by itself after a failed flush.
         self.guard.ended = True
-        self._end("ROLLBACK")
+        if self.reset_due or self.autocommit or get_status(self) != Status.IDLE:
+            self._end("ROLLBACK")
 
     def _end(self, statement: str) -> None:
         statements = [] if get_status(self) == Status.IDLE else [statement]
@@ -90,12 +92,18 @@ class GuardedConnection(OwnConnection, PgConnection):
         self._leave_autocommit()
         return super().lobject(*args, **kwargs)
 
-    def with_begin(self, sql: str) -> str:
-        """Prefix `sql` with BEGIN if no transaction is open."""
-        if self.get_transaction_status() != Status.IDLE or self.isolation_level is not None:
-            return sql
-        self.autocommit = True
-        return f"BEGIN; {sql}"
+    def fetch_first(self, sql: str, parameters: Any) -> Any:
+        """Run `sql`, prefixed with BEGIN if no transaction is open, and return its first row."""
+        self.guard.check(sql)
+        if self.get_transaction_status() == Status.IDLE and self.isolation_level is None:
+            self.autocommit, sql = True, f"BEGIN; {sql}"
+        cursor = PgCursor(self)
+        try:
+            cursor.execute(sql, parameters)
+        except Exception as error:
+            self.guard.note_error(error)
+            raise
+        return cursor.fetchone()
 
     def _end(self, statement: str) -> None:
         (PgConnection.commit if statement == "COMMIT" else PgConnection.rollback)(self)  # if psycopg2 sent the BEGIN

@@ -1,15 +1,14 @@
 """`Database`: the one place where the harness opens connections and begins its own transactions."""
 
 import os
-import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
-from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any
+from weakref import WeakSet
 
-from sqlalchemy import Engine, create_engine, event, func, literal, select, text
-from sqlalchemy.engine import URL, Connection, ExceptionContext
+from sqlalchemy import Engine, create_engine, event, func, literal, select
+from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.orm import Session
@@ -17,7 +16,8 @@ from sqlalchemy.orm import Session
 from harness.core.failpoints import failpoint
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
-from harness.db.drivers import confirmed_commit, is_lost, unwrap
+from harness.db.direct import read_timeouts
+from harness.db.drivers import confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
 from harness.db.guard import Guard
 from harness.db.session import StoreSession
@@ -154,60 +154,6 @@ def seconds_until(session: Session, moment: datetime) -> float:
     return float(session.scalar(select(func.extract("epoch", literal(moment) - func.now()))) or 0.0)
 
 
-def first_row(connection: Connection, sql: str, parameters: dict[str, Any]) -> Any:
-    """Run statements separated by "; " and return the first row of the last one, or None.
-
-    Every job takes this path, so it bypasses SQLAlchemy where it can. Errors are still SQLAlchemy's.
-    """
-    raw: Any = connection.connection.dbapi_connection
-    dialect: Any = connection.dialect
-    if dialect.driver == "asyncpg":
-        for statement in re.sub(r"%\((\w+)\)s", r"(:\1)", sql).split("; "):
-            row = connection.execute(text(statement), parameters).first()
-        return row
-    try:
-        cursor = raw.cursor()
-        for statement in [raw.with_begin(sql)] if isinstance(raw, GuardedConnection) else sql.split("; "):
-            cursor.execute(statement, parameters)
-        return cursor.fetchone()
-    except dialect.loaded_dbapi.Error as error:
-        discard = is_lost(raw) or sqlstate(error) == READ_ONLY
-        wrapped = DBAPIError.instance(
-            sql,
-            parameters,
-            error,
-            dialect.loaded_dbapi.Error,
-            hide_parameters=connection.engine.hide_parameters,
-            connection_invalidated=discard,
-            dialect=dialect,
-        )
-        if discard:
-            connection.invalidate(error)
-        raise wrapped from error
-
-
-class SessionTimeouts(NamedTuple):
-    """The timeouts that a connection starts with: `lock_timeout` as a string, and the idle timeout in milliseconds."""
-
-    lock: str
-    idle_ms: int
-
-
-_timeouts: "WeakKeyDictionary[Any, SessionTimeouts]" = WeakKeyDictionary()
-_READ_TIMEOUTS = (
-    "SELECT current_setting('lock_timeout'), "
-    "(extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000)::int"
-)
-
-
-def get_timeouts(connection: Connection) -> SessionTimeouts:
-    """Return the connection's own timeouts, which are read once."""
-    driver = unwrap(connection.connection.dbapi_connection)
-    if (known := _timeouts.get(driver)) is None:
-        known = _timeouts[driver] = SessionTimeouts(*first_row(connection, _READ_TIMEOUTS, {}))
-    return known
-
-
 def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
     options: dict[str, Any] = {"connect_timeout": connect_timeout, **_KEEPALIVES}
     options = {name: value for name, value in options.items() if name not in url.query}
@@ -241,9 +187,7 @@ def _commit(pooled: Any) -> None:
 
 def _finish_setup(raw: Any, record: Any, proxy: Any) -> None:
     if isinstance(raw, OwnConnection) and not raw.reset_sql:
-        with raw.cursor() as cursor:
-            cursor.execute(_READ_TIMEOUTS)
-            _timeouts[raw] = SessionTimeouts(*cursor.fetchone())
+        read_timeouts(raw)
         raw.finish_setup()
 
 

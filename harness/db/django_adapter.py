@@ -11,7 +11,7 @@ from django.db import connections
 from django.db import transaction as django_transaction
 from psycopg2.extensions import cursor as PgCursor
 from psycopg2.extras import register_default_jsonb
-from sqlalchemy import Connection, Engine, create_engine
+from sqlalchemy import Engine, create_engine
 from sqlalchemy.pool import NullPool
 
 from harness.core.errors import TransactionRefused
@@ -84,6 +84,7 @@ class DjangoConnection(BorrowedConnection):
         self.rollback()  # even on a broken connection, Django has to leave the block
 
 
+_OVERRIDDEN = frozenset(("close", "close_if_unusable_or_obsolete", "commit", "create_cursor", "on_commit"))
 _MARKED = (
     "Django has marked the job's transaction for rollback: the handler caught a database error or called "
     "set_rollback(True). Wrap that code in `with transaction.atomic():`, or raise an exception to undo the whole job."
@@ -97,7 +98,8 @@ class DjangoTransaction(JobTransaction):
         super().__init__(database, options)
         self.django_alias = alias
 
-    def _connect(self, cleanup: ExitStack) -> Connection:
+    def _connect(self) -> DjangoConnection:
+        cleanup = self._cleanup = ExitStack()
         wrapper = self.wrapper = connections[self.django_alias]
         self._nested = wrapper.in_atomic_block and (self.options.eager or self.database.test_connection is not None)
         if not self._nested:
@@ -109,11 +111,26 @@ class DjangoTransaction(JobTransaction):
         self._settings = LocalSettings(borrowed.run)
         self._depth = len(wrapper.savepoint_ids)
         borrowed.before_send = lambda: self._settings.switch(self._get_inner_block())
-        cleanup.enter_context(wrapper.execute_wrapper(self._execute))
-        for name in ("close", "close_if_unusable_or_obsolete", "commit", "create_cursor", "on_commit"):
-            self._override(cleanup, name)
-        cleanup.callback(borrowed.close)
-        return cleanup.enter_context(borrowed.connect(borrowed.engine))
+        self.engine = borrowed.engine
+        previous = {name: vars(wrapper)[name] for name in _OVERRIDDEN & vars(wrapper).keys()}
+        vars(wrapper).update({name: partial(self._call_method, name, getattr(wrapper, name)) for name in _OVERRIDDEN})
+        wrapper.execute_wrappers.append(self._execute)
+        cleanup.callback(self._restore, borrowed, previous)
+        return borrowed
+
+    def _restore(self, borrowed: DjangoConnection, methods: dict[str, Any]) -> None:
+        attributes = vars(self.wrapper)
+        for name in _OVERRIDDEN:
+            attributes.pop(name, None)
+        attributes.update(methods)
+        borrowed.before_send = None
+        try:
+            borrowed.close()
+        finally:
+            self.wrapper.execute_wrappers.remove(self._execute)
+
+    def _release(self) -> None:
+        self._cleanup.close()
 
     def _take_over(self, cleanup: ExitStack) -> None:
         """Ensure that the job's block is the outermost one, so that leaving it really commits."""
@@ -136,25 +153,17 @@ class DjangoTransaction(JobTransaction):
             self.wrapper.connection.close()  # or Django's pool would reuse it
         self.wrapper.close()
 
-    def _override(self, cleanup: ExitStack, name: str) -> None:
+    def _call_method(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Replace a method of this thread's connection object while the handler runs."""
-        attributes, original = vars(self.wrapper), getattr(self.wrapper, name)
-        cleanup.callback(
-            partial(attributes.update, {name: original}) if name in attributes else partial(attributes.pop, name)
-        )
-
-        def method(*args: Any, **kwargs: Any) -> Any:
-            if not self.guard.active or self.guard.committing:
-                return original(*args, **kwargs)
-            if name == "on_commit":
-                return self._on_commit(original, *args, **kwargs)
-            if name == "create_cursor":
-                return _hold(original(*args, **kwargs))
-            if name == "commit" and not self.options.defer_commits:
-                self.guard.fail(rejection("commit"))
-            return None  # the connection stays open until the job ends
-
-        attributes[name] = method
+        if not self.guard.active or self.guard.committing:
+            return original(*args, **kwargs)
+        if name == "on_commit":
+            return self._on_commit(original, *args, **kwargs)
+        if name == "create_cursor":
+            return _hold(original(*args, **kwargs))
+        if name == "commit" and not self.options.defer_commits:
+            self.guard.fail(rejection("commit"))
+        return None  # the connection stays open until the job ends
 
     def _on_commit(self, register: Callable[..., None], func: Any, robust: bool = False) -> None:
         if not callable(func):

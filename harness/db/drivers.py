@@ -6,6 +6,8 @@ from contextlib import suppress
 from enum import IntEnum
 from typing import Any
 
+from psycopg2.extensions import connection as PgConnection
+
 from harness.db.errors import CommitRolledBack, DatabaseUnavailable
 from harness.db.guard import Guard
 
@@ -37,7 +39,9 @@ def is_asyncpg(connection: Any) -> bool:
 
 def get_status(connection: Any) -> int:
     """Return the `Status` without a round trip. asyncpg reports a failed transaction as OPEN."""
-    driver = unwrap(connection)
+    driver = getattr(connection, "driver_connection", connection)
+    if isinstance(driver, PgConnection):
+        return Status.LOST if driver.closed else driver.get_transaction_status()
     if is_asyncpg(driver):
         return Status.LOST if driver.is_closed() else Status.OPEN if driver.is_in_transaction() else Status.IDLE
     return Status.LOST if driver.closed else int(driver.info.transaction_status)
@@ -74,7 +78,7 @@ def confirmed_commit(connection: Any, guard: Guard, send: Callable[[], object]) 
     except Exception as error:
         guard.note_error(error)
         raise
-    if any(_UNREPLICATED.search(notice) for notice in notices):
+    if notices and any(_UNREPLICATED.search(notice) for notice in notices):
         connection.close()
         raise DatabaseUnavailable("COMMIT was interrupted before a synchronous standby confirmed it")
     guard.note_commit()

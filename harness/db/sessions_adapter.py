@@ -50,16 +50,22 @@ class SessionsTransaction(JobTransaction):
         #: The sessions that had uncommitted writes when the handler's body returned, and that no wrapper has ended.
         self._left_open: set[Session] = set()
 
-    def _connect(self, cleanup: ExitStack) -> Connection:
+    def _connect(self) -> BorrowedConnection:
+        cleanup = self._cleanup = ExitStack()
         cleanup.enter_context(self.source.context())
         self._set_scoped_session_aside(cleanup)
         _intercept_checkouts(self.engine)
         root = self._borrow(cleanup)
         self.state = JoinState(self, root)
-        connection = cleanup.enter_context(root.connect(self.engine))
-        cleanup.callback(self._detach_sessions)
-        cleanup.callback(setattr, self.state, "closed", True)
-        return connection
+        cleanup.callback(self._end_joined)
+        return root
+
+    def _end_joined(self) -> None:
+        self.state.closed = True
+        self._detach_sessions()
+
+    def _release(self) -> None:
+        self._cleanup.close()
 
     def _borrow(self, cleanup: ExitStack) -> BorrowedConnection:
         if isinstance(self.outer, SessionsTransaction) and self.outer.engine.pool is self.engine.pool:

@@ -6,12 +6,12 @@ import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypeVar
 
-from sqlalchemy import Connection, Executable, Row
+from sqlalchemy import Connection, Engine, Executable, Row
 from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.orm import Session
 
@@ -20,9 +20,9 @@ from harness.core.failure import is_users
 from harness.db import errors
 from harness.db.after_commit import defer_after_commit
 from harness.db.borrowed import BorrowedConnection
-from harness.db.connections import OwnConnection
 from harness.db.cursors import CursorOwner
 from harness.db.database import Database
+from harness.db.direct import DirectSql, wrap_error
 from harness.db.drivers import Status, get_status, is_lost
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
 from harness.db.guard import Guard
@@ -57,7 +57,7 @@ class Unknown:
     error: BaseException
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class TransactionOptions:
     """The job's name for messages, its `defer_commits` option, and whether it may join the caller's transaction."""
 
@@ -88,12 +88,16 @@ class JobTransaction(ABC):
     """One job's use of one connection. An adapter supplies the connection; the rules are the same for all.
 
     Attributes:
-        session: Runs the harness's own statements in this transaction.
+        raw: The DBAPI connection.
+        engine: Supplies the SQL dialect.
         guard: What has been observed on the connection.
         after_commit: Callbacks to run once the next commit is confirmed.
     """
 
-    session: Session
+    raw: Any
+    engine: Engine
+    _connection: Connection | None = None
+    _session: Session | None = None
     session_class: type[Session] = WorkSession
     #: Whether a write that bypasses the transaction fails the job. If not, it is logged.
     strict = True
@@ -122,52 +126,86 @@ class JobTransaction(ABC):
         self.discard = False
 
     @abstractmethod
-    def _connect(self, cleanup: ExitStack) -> Connection:
-        """Return a connection whose DBAPI connection is a `CursorOwner`, and register its release with `cleanup`."""
+    def _connect(self) -> CursorOwner:
+        """Set `engine` and return the DBAPI connection."""
+
+    @abstractmethod
+    def _release(self) -> None:
+        """Undo `_connect`, which may have failed halfway."""
 
     def run(self, body: Callable[[], T]) -> T:
         """Connect, call `body`, and roll back whatever it has not committed. Raises DatabaseUnavailable."""
         self.outer = current_transaction()
         if self.outer is not None and self.outer.strict:
             self.outer.flush()  # this job becomes a savepoint in it
-        token, cleanup = CURRENT.set(None), ExitStack()
+        token, self.raw = CURRENT.set(None), None
         if not self.options.eager and threading.current_thread() is threading.main_thread():
             JobTransaction.in_main_thread = self
-            cleanup.callback(setattr, JobTransaction, "in_main_thread", None)
         try:
-            self._open(cleanup)
+            self._open()
             return body()
         finally:
-            self.guard.active, self.guard.on_unlock = False, None
-            try:
-                cleanup.close()
-            except Exception as error:
-                log.debug("Could not release the job's connection cleanly: %r", error)
+            self._close()
             CURRENT.reset(token)
 
-    def _open(self, cleanup: ExitStack) -> None:
+    def _open(self) -> None:
         try:
-            self.connection = self._connect(cleanup)
+            self.raw = self._connect()
         except HarnessError:
             raise
         except Exception as error:
             raise DatabaseUnavailable(f"cannot connect: {getattr(error, 'orig', error)}") from error
-        raw: Any = self.connection.connection.dbapi_connection
-        self.raw, raw.guard, self.guard.on_unlock = raw, self.guard, self._check_unlock
-        self.session = self.session_class(self.connection, expire_on_commit=False)
-        cleanup.callback(self.rollback)
+        self.raw.guard, self.guard.on_unlock = self.guard, self._check_unlock
+
+    def _close(self) -> None:
+        self.guard.active, self.guard.on_unlock = False, None
+        if JobTransaction.in_main_thread is self:
+            JobTransaction.in_main_thread = None
+        try:
+            try:
+                if self.raw is not None:
+                    self.rollback()
+                if self._connection is not None and isinstance(self.raw, BorrowedConnection):
+                    self._connection.close()
+            finally:
+                self._release()
+        except Exception as error:
+            log.debug("Could not release the job's connection cleanly: %r", error)
+
+    @property
+    def connection(self) -> Connection:
+        """SQLAlchemy's view of `raw`."""
+        if self._connection is None:
+            self._connection = self.raw.connect(self.engine)
+        return self._connection
+
+    @property
+    def session(self) -> Session:
+        """Runs the harness's own statements. Created on demand: most jobs on an application's connection need none."""
+        if self._session is None:
+            self._session = self.session_class(self.connection, expire_on_commit=False)
+        return self._session
+
+    def begin(self) -> DirectSql:
+        """Return the means to run the harness's statements. The first one opens the transaction."""
+        if self._session is not None:
+            self._session.connection()  # SQLAlchemy's `begin` listeners precede the fence
+        return DirectSql(self.raw, self.engine, lambda: self.session)
 
     def execute(self, statement: Executable) -> Sequence[Row[Any]]:
         """Run a statement in the transaction and return its rows."""
         result = self.session.connection().execute(statement)
         return result.all() if result.returns_rows else ()
 
-    def call(self, handler: Callable[[Session, Any], T], job: Any) -> T:
-        """Call the handler under the guard, flush its changes and verify that they can be committed."""
+    def call(self, handler: Callable[[Any, Any], T], job: Any) -> T:
+        """Call `handler(session, job)` under the guard, flush its changes and verify that they can be committed.
+
+        On an application's connection `session` may be None: a handler that needs one calls `inject`.
+        """
         token = CURRENT.set(self)
         self.resume()
         try:
-            result = handler(self.session, job)
+            result = handler(self._session, job)
             self.finish()
             self._settle(implicit=True)
             self._verify()
@@ -184,7 +222,7 @@ class JobTransaction(ABC):
     def call_shared(self, handler: Callable[[Session, Any], T], job: Any) -> T:
         """Like `call`, for one of several jobs in this transaction. The job gets a session of its own."""
         main, options = self.session, self.connection.get_execution_options()
-        self.session = self.session_class(
+        self._session = self.session_class(
             self.connection, expire_on_commit=False, join_transaction_mode="rollback_only"
         )
 
@@ -198,7 +236,7 @@ class JobTransaction(ABC):
         try:
             return self.call(call_and_commit, job)
         finally:
-            self.session, self.connection._execution_options = main, options
+            self._session, self.connection._execution_options = main, options
 
     def limit_idle_time(self, seconds: float) -> None:
         """Set `idle_in_transaction_session_timeout` for this transaction."""
@@ -237,8 +275,7 @@ class JobTransaction(ABC):
         guard, token = self.guard, CURRENT.set(self)
         guard.active, guard.committing, guard.committed = True, True, False  # before_commit listeners are guarded too
         try:
-            self.session.connection()
-            Session.commit(self.session)
+            self._send_commit()
             if not guard.committed:
                 raise errors.CommitRolledBack("The job's connection was replaced before its COMMIT.")
         except Exception as error:
@@ -261,12 +298,23 @@ class JobTransaction(ABC):
                 self._report_after_commit()
         return Committed()
 
+    def _send_commit(self) -> None:
+        if self._session is not None:
+            self._session.connection()
+            Session.commit(self._session)
+            return
+        try:
+            self.raw.commit()
+        except self.engine.dialect.loaded_dbapi.Error as error:
+            raise wrap_error(self.raw, self.engine, error) from error
+
     def rollback(self) -> None:
         """Roll back whatever is open."""
         self.after_commit.clear()
         try:
-            Session.close(self.session)
-            if not self.connection.invalidated:
+            if (session := self._session) is not None and (session.in_transaction() or session.identity_map):
+                Session.close(session)
+            if self._connection is None or not self._connection.invalidated:
                 self.raw.rollback()  # SQLAlchemy does not after a failed COMMIT
         except Exception:
             self.discard = True
@@ -328,13 +376,14 @@ class JobTransaction(ABC):
 
     def flush(self) -> None:
         """Send the handler's pending ORM changes."""
-        self.session.flush()
+        if self._session is not None:
+            self._session.flush()
 
     def finish(self) -> None:
         """Make the handler's writes so far part of the next commit. Closing a session no longer discards them."""
         self.finishing = True
         self._keep_writes()
-        self.uncommitted.update(session for session in self.foreign_sessions if has_changes(session))
+        self.uncommitted.update(filter(has_changes, self.foreign_sessions))
 
     def note_session(self, session: Session) -> None:
         """Record that the handler has started to use a session of its own."""
@@ -380,10 +429,10 @@ class JobTransaction(ABC):
         return
 
     def _in_savepoint(self) -> bool:
-        return self.session.in_nested_transaction()
+        return self._session is not None and self._session.in_nested_transaction()
 
     def _has_uncommitted_writes(self) -> bool:
-        return self.guard.wrote or has_changes(self.session)
+        return self.guard.wrote or (self._session is not None and has_changes(self._session))
 
     def _check_unlock(self) -> None:
         # Nothing is raised here: in a `finally` block that would replace the handler's own exception.
@@ -435,43 +484,3 @@ def suspended() -> Iterator[None]:
         yield
     finally:
         CURRENT.reset(token)
-
-
-class EngineTransaction(JobTransaction):
-    """A job's transaction on the harness's own engine, with psycopg2 or psycopg 3."""
-
-    strict = False
-    _needs_reset = False
-
-    def _connect(self, cleanup: ExitStack) -> Connection:
-        connection = self.database.engine.connect()
-        raw = connection.connection.dbapi_connection
-        cleanup.callback(self._release, connection, raw)
-        if isinstance(raw, CursorOwner):
-            return connection
-        return cleanup.enter_context(BorrowedConnection(raw).connect(self.database.engine))
-
-    def resume(self) -> None:
-        super().resume()
-        self._needs_reset = True
-
-    def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
-        if final:
-            self._request_reset()
-        return super().commit(final=final)
-
-    def rollback(self) -> None:
-        self._request_reset()
-        super().rollback()
-
-    def _request_reset(self) -> None:
-        if self._needs_reset and isinstance(self.raw, OwnConnection):
-            self.raw.reset_due, self._needs_reset = True, False
-
-    def _release(self, connection: Connection, raw: Any) -> None:
-        if isinstance(raw, CursorOwner):
-            raw.guard = Guard()
-        if self.discard or self.guard.session_changed:
-            with suppress(Exception):
-                connection.invalidate()
-        connection.close()

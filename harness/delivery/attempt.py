@@ -119,18 +119,18 @@ class FencedAttempt(Attempt):
             return explain_error(self.context, self.transaction, error)
 
     def _take_fence(self) -> Result | None:
-        context, session = self.context, self.transaction.session
+        context, sql = self.context, self.transaction.begin()
         # Most handlers return None. Inserting that result with the fence saves an UPDATE.
         expected = self.call.keep(None) if self.call.keep else None
-        held = take_ownership(context, session, FenceState.DONE, self.call.time_limit, expected)
+        held = take_ownership(context, sql, FenceState.DONE, self.call.time_limit, expected)
         failpoint("after_fence", self.key.job_id)
         if not isinstance(held, Held):
             # The fence of an eager job may be in its caller's transaction, which no other connection can see.
-            return settle_in(context, session) if self.call.eager else held
+            return settle_in(context, sql.get_session()) if self.call.eager else held
         self.row = held.row
         self._stored = None if held.checkpoint is None else bytes(held.checkpoint)
         if self._stored in (None, expected):
-            return check_age(context, session, held.row)
+            return check_age(context, sql, held.row)
         stored = Checkpoint.decode(held.checkpoint)
         if self.progress.number not in (0, stored.number):
             return NotOwner()  # another delivery took over between two checkpoints
@@ -142,7 +142,7 @@ class FencedAttempt(Attempt):
             return None
         wait = 0.0 if self.call.eager else min(MAX_LOCK_WAIT, (self.spec.shortest_limit or 60.0) / 20)
         try:
-            taken = take_lock(self.transaction.session, f"{self.spec.service}/{self._lock}", wait)
+            taken = take_lock(self.transaction.begin(), f"{self.spec.service}/{self._lock}", wait)
         except UsageError as error:
             return Failed(classify(error), error)
         return None if taken else Locked()
@@ -184,12 +184,12 @@ class FencedAttempt(Attempt):
         )
 
     def _write_done(self, result: bytes | None) -> None:
-        session, store = self.transaction.session, self.context.store
+        store = self.context.store
         if result != self._stored:
-            store.fence.keep_result(session, self.key, result)
+            store.fence.keep_result(self.transaction.begin(), self.key, result)
             self._stored = result
         if self.row is not None and self.row.letter_id is not None:
-            store.dead_letters.resolve(session, self.key, self.context.delivery.worker)
+            store.dead_letters.resolve(self.transaction.session, self.key, self.context.delivery.worker)
 
     def _commit(self, name: str, write: partial[None], *, final: bool = False) -> Failed | Lost | None:
         try:
@@ -264,7 +264,7 @@ class FencedAttempt(Attempt):
             store.fence.forget(session, self.key)
             return
         store.fence.set_state(session, self.key, FenceState.WAITING)
-        store.fence.keep_result(session, self.key, encoded)
+        store.fence.keep_result(self.transaction.begin(), self.key, encoded)
         if self.row is None:
             evict_other_content(session, store, context.delivery.arrival)
         # A job that makes progress between crashes is not poison.

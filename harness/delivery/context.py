@@ -73,7 +73,7 @@ class Call:
     eager: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Held:
     """The current transaction holds the job's fence and, if it has one, its inbox row."""
 

@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, classify
 from harness.core.outcome import Outcome, Stale
+from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout
 from harness.db.transaction import Committed
 from harness.delivery.attempt import Attempt
@@ -72,13 +73,13 @@ class ExternalAttempt(Attempt):
 
     def _write_claim(self, session: Session) -> Result | None:
         context, inbox, arrival = self.context, self.context.store.inbox, self.context.delivery.arrival
-        held = take_ownership(context, session, FenceState.CLAIMED)
+        held = take_ownership(context, DirectSql.of(session), FenceState.CLAIMED)
         if not isinstance(held, Held):
             # This delivery may have claimed the job already, and lost the reply to its COMMIT.
             fence = context.store.fence.look(session, self.key)
             self.row = inbox.lock(session, self.key, self.claim.number)
             return None if self.row and fence and fence.state is FenceState.CLAIMED else held
-        if late := check_age(context, session, held.row):
+        if late := check_age(context, DirectSql.of(session), held.row):
             return late
         self.row = held.row
         # A producer's transaction, or a delivery that found the fence busy, may have inserted a row.
@@ -152,7 +153,7 @@ class ExternalAttempt(Attempt):
         if not isinstance(held, Held):
             return False
         if self.call.keep is not None:
-            store.fence.keep_result(session, self.key, self.call.keep(self.result))
+            store.fence.keep_result(DirectSql.of(session), self.key, self.call.keep(self.result))
         if held.row is not None and held.row.letter_id is not None:
             store.dead_letters.resolve(session, self.key, self.context.delivery.worker)
         return True

@@ -3,6 +3,7 @@
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Failure, Kind
+from harness.db.direct import DirectSql
 from harness.delivery.conflicts import evict_other_content, find_conflict, utc_now
 from harness.delivery.context import Context, Held, NotOwner, Rollback
 from harness.delivery.protocol import take_ownership
@@ -15,7 +16,7 @@ def count_delivery(context: Context) -> int | NotOwner:
     generation = None
     with context.begin("redelivery") as session:
         if not delivery.relayed:
-            if isinstance(take_ownership(context, session, FenceState.WAITING), Held):
+            if isinstance(take_ownership(context, DirectSql.of(session), FenceState.WAITING), Held):
                 generation = _move_to_inbox(context, session)
             elif _find_waiting_fence(context, session) is None:
                 return NotOwner()

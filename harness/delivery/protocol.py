@@ -1,8 +1,8 @@
 """Read and lock the fence and inbox row of a delivery, and apply the admission decision to them."""
 
 import math
+import time
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 
 from sqlalchemy import func, literal, select
 from sqlalchemy.orm import Session
@@ -12,6 +12,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind
 from harness.core.outcome import Deferred, Duplicate, Stale
 from harness.db.database import seconds_until
+from harness.db.direct import DirectSql
 from harness.delivery.conflicts import find_conflict, is_other_content, reject_row
 from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, UnknownRow
 from harness.delivery.types import Delivery, parse_claim_number, with_row
@@ -21,7 +22,7 @@ from harness.store.ordering import Turn
 
 
 def take_ownership(
-    context: Context, session: Session, state: FenceState, time_limit: float | None = None, result: bytes | None = None
+    context: Context, sql: DirectSql, state: FenceState, time_limit: float | None = None, result: bytes | None = None
 ) -> Held | NotOwner | OutOfTurn:
     """Take the fence as `state`, then the ordering key and the inbox row. Unless that succeeds, roll back.
 
@@ -29,14 +30,15 @@ def take_ownership(
     """
     store, delivery, limits = context.store, context.delivery, context.limits
     key, generation, ticket = delivery.key, delivery.generation, delivery.get_ticket()
-    timeouts = limits.get_timeouts(session, time_limit)
+    timeouts = limits.get_timeouts(sql, time_limit)
     request = FenceRequest(key, state, delivery.relayed, delivery.arrival.digest, limits.remember, timeouts, result)
     ordered = delivery.ordered is not None and state is not FenceState.WAITING
     removes = state is FenceState.DONE and removes_row(ticket)
     row, turn = None, Turn.ours
     if generation is not None and removes and not ordered:
-        taken, row = store.inbox.claim_with_fence(session, store.fence, request, generation)
-    elif (taken := store.fence.acquire(session, request)) and generation is not None:
+        taken, row = store.inbox.claim_with_fence(sql, store.fence, request, generation)
+    elif (taken := store.fence.acquire(sql, request)) and generation is not None:
+        session = sql.get_session()
         # The relay sent the row in its turn, but it may since have lost it to a replay or an expired lease.
         if ordered and (turn := store.order.take_turn(session, key, generation)) is Turn.ours:
             failpoint("turn_taken", key.job_id)
@@ -61,21 +63,20 @@ def take_claim(context: Context, session: Session, state: FenceState, claim: int
     return NotOwner() if row is None else Held(row)
 
 
-def check_age(context: Context, session: Session, row: InboxRow | None) -> Failed | None:
+def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed | None:
     """Fail a job that has expired, or is so old that the fence of an earlier run may have been pruned.
 
     The database's clock is queried only if the message gives cause.
     """
     expires, sent_at, too_old = context.delivery.expires, context.delivery.sent_at, context.limits.too_old
-    if expires is not None and session.scalar(select(func.now() >= literal(expires))):
+    if expires is not None and sql.get_session().scalar(select(func.now() >= literal(expires))):
         return Failed(Failure(Kind.expired, "Expired", f"expired at {expires.isoformat()} before it could run"))
     if sent_at is None or too_old == math.inf or (row is not None and row.letter_id is not None):
         return None  # a replay is an operator's decision
-    limit = timedelta(seconds=too_old)
     if row is not None:
-        late = row.created_at - sent_at > limit  # time spent in the inbox does not count
+        late = (row.created_at - sent_at).total_seconds() > too_old  # time spent in the inbox does not count
     else:
-        late = datetime.now(UTC) - sent_at > limit / 2 and -seconds_until(session, sent_at) > too_old
+        late = time.time() - sent_at.timestamp() > too_old / 2 and -seconds_until(sql.get_session(), sent_at) > too_old
     if not late:
         return None
     text = f"sent at {sent_at.isoformat()}: its fence may have been pruned, so it may already have run"
@@ -155,7 +156,7 @@ def _move_row(context: Context, session: Session, row: InboxRow, key: Key, check
         reject_row(session, store, row, existing.arrival, actor)
         return
     if checkpoint and store.fence.take(session, key, FenceState.WAITING, relayed=False, digest=arrival.digest):
-        store.fence.keep_result(session, key, checkpoint)
+        store.fence.keep_result(DirectSql.of(session), key, checkpoint)
     if row.letter_id is not None:
         store.dead_letters.rekey(session, row.letter_id, key.consumer, actor)
     added = store.inbox.add(session, arrival, attempts=row.attempts, failures=row.failures, letter_id=row.letter_id)

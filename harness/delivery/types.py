@@ -20,8 +20,10 @@ from harness.core.outcome import Outcome
 from harness.core.policy import LONGEST_DELAY, Policy
 from harness.core.text import idempotency_key
 from harness.core.validation import Signature
-from harness.db.database import Database, get_timeouts
-from harness.db.transaction import MAX_TIMEOUT_MS, EngineTransaction, JobTransaction, TransactionOptions, suspended
+from harness.db.database import Database
+from harness.db.direct import DirectSql
+from harness.db.engine_adapter import EngineTransaction
+from harness.db.transaction import MAX_TIMEOUT_MS, JobTransaction, TransactionOptions, suspended
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import Key, Timeouts
 from harness.store.inbox import Arrival, InboxRow
@@ -30,9 +32,9 @@ from harness.store.inbox import Arrival, InboxRow
 LOCK_WAIT_SHARE = 0.4
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Delivery:
-    """One arrival of a job at a worker.
+    """One arrival of a job at a worker. Treat it as immutable: it is not frozen only because that is slow.
 
     Attributes:
         generation: That of the inbox row when the relay sent it; None for a message from a producer.
@@ -61,10 +63,10 @@ class Delivery:
     paused: bool = False
     lost: Failure | None = None
     relay_consumer: str | None = None
+    key: Key = field(init=False)
 
-    @property
-    def key(self) -> Key:
-        return Key(self.arrival.job_id, self.arrival.consumer)
+    def __post_init__(self) -> None:
+        self.key = Key(self.arrival.job_id, self.arrival.consumer)
 
     @property
     def relayed(self) -> bool:
@@ -132,12 +134,13 @@ class Limits:
     def fence_wait_ms(self) -> int:
         return max(1, round(self.fence_wait * 1000))
 
-    def get_timeouts(self, session: Session, time_limit: float | None) -> Timeouts:
+    def get_timeouts(self, sql: DirectSql, time_limit: float | None) -> Timeouts:
         """Return the timeouts of a job's transaction. The idle timeout releases the locks of a frozen worker."""
-        own = get_timeouts(session.connection())
+        own = sql.get_timeouts()
         idle_ms = (time_limit + 1) * 1000 if time_limit else max(self.idle_timeout * 1000, own.idle_ms)
         lock_ms = time_limit * LOCK_WAIT_SHARE * 1000 if time_limit and own.lock == "0" else 0
-        return Timeouts(self.fence_wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)), int(min(lock_ms, MAX_TIMEOUT_MS)))
+        handler_lock = int(min(lock_ms, MAX_TIMEOUT_MS)) or own.lock
+        return Timeouts(self.fence_wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)), handler_lock)
 
 
 class RunningAttempt(Protocol):

@@ -11,6 +11,7 @@ from harness.core.message import jsonable
 from harness.core.outcome import Dead, Deferred
 from harness.core.policy import GiveUp, Retry, decide
 from harness.db.database import seconds_until
+from harness.db.direct import DirectSql
 from harness.delivery.conflicts import evict_other_content, utc_now
 from harness.delivery.context import Context, Failed, Held, NotOwner, Rollback
 from harness.delivery.protocol import take_claim, take_ownership
@@ -29,7 +30,7 @@ def record_failure(context: Context, failed: Failed) -> Deferred | Dead | NotOwn
     """Take the fence and commit the retry decision."""
     with context.begin("verdict") as session:
         if failed.claim is None:
-            held = take_ownership(context, session, FenceState.WAITING)
+            held = take_ownership(context, DirectSql.of(session), FenceState.WAITING)
         else:
             held = take_claim(context, session, FenceState.WAITING, failed.claim)
         if not isinstance(held, Held):

@@ -10,6 +10,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind
 from harness.core.outcome import Deferred, Stale
 from harness.db.database import seconds_until
+from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.delivery.conflicts import is_other_content
 from harness.delivery.context import Context, Held, NotOwner, Rollback
@@ -49,7 +50,7 @@ def wait_for_lock(context: Context) -> Deferred | NotOwner:
 
 
 def _park(context: Context, session: Session, delay: float, reason: Failure) -> Deferred:
-    held = take_ownership(context, session, FenceState.WAITING)
+    held = take_ownership(context, DirectSql.of(session), FenceState.WAITING)
     if not isinstance(held, Held):
         raise Rollback
     row = held.row

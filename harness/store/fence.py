@@ -13,10 +13,10 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any, NamedTuple, cast
 
-from sqlalchemy import Connection, CursorResult, Result, Table, delete, select, text, tuple_, update
+from sqlalchemy import CursorResult, Result, Table, delete, select, text, tuple_, update
 from sqlalchemy.orm import Session
 
-from harness.db.database import first_row, get_timeouts
+from harness.db.direct import DirectSql, first_row
 from harness.store.tables import PRUNED_BY
 
 #: The resolution of PostgreSQL's timestamps.
@@ -61,12 +61,12 @@ class FenceRow:
 class Timeouts(NamedTuple):
     """Milliseconds that a transaction may wait for a fence, be idle, and wait for a lock in the handler.
 
-    None keeps the session's setting.
+    The last one may be a string with a unit, such as "5s".
     """
 
     lock_ms: int
-    idle_ms: int | None = None
-    handler_lock_ms: int | None = None
+    idle_ms: int
+    handler_lock: int | str
 
 
 class FenceRequest(NamedTuple):
@@ -155,29 +155,30 @@ class Fence:
         remember: float = 0.0,
     ) -> bool:
         """Like `acquire`, for the harness's own transactions. Return whether the fence was taken."""
-        return bool(self.acquire(session, FenceRequest(key, state, relayed, digest, remember, Timeouts(wait_ms))))
+        sql = DirectSql.of(session)
+        own = sql.get_timeouts()
+        timeouts = Timeouts(wait_ms, own.idle_ms, own.lock)
+        return bool(self.acquire(sql, FenceRequest(key, state, relayed, digest, remember, timeouts)))
 
-    def acquire(self, session: Session, request: FenceRequest) -> Taken | None:
+    def acquire(self, sql: DirectSql, request: FenceRequest) -> Taken | None:
         """Take the fence until the transaction ends, or return None.
 
         Raises `lock_not_available` (55P03) if another delivery's uncommitted fence outlasts the lock timeout.
         """
-        connection = session.connection()
-        row = first_row(connection, *self.build_statement(connection, request))
+        row = sql.first_row(*self.build_statement(request))
         return None if row is None else Taken(row[0])
 
-    def build_statement(self, connection: Connection, request: FenceRequest) -> tuple[str, dict[str, Any]]:
+    def build_statement(self, request: FenceRequest) -> tuple[str, dict[str, Any]]:
         """Return the SQL and parameters of `acquire`."""
-        own = get_timeouts(connection)
         return self._sql[request.relayed, request.remember > 0], {
             "job_id": request.key.job_id,
             "consumer": request.key.consumer,
-            "state": request.state.value,
+            "state": str(request.state),
             "digest": request.digest,
             "result": request.result,
             "wait": str(request.timeouts.lock_ms),
-            "idle": str(request.timeouts.idle_ms or own.idle_ms),
-            "usual": str(request.timeouts.handler_lock_ms or own.lock),
+            "idle": str(request.timeouts.idle_ms),
+            "usual": str(request.timeouts.handler_lock),
             "remember": request.remember,
         }
 
@@ -203,7 +204,7 @@ class Fence:
             "ids": ids,
             "digests": [digests[job_id] for job_id in ids],
             "wait": str(timeouts.lock_ms),
-            "idle": str(timeouts.idle_ms or 0),
+            "idle": str(timeouts.idle_ms),
             "remember": remember,
         }
         return set(first_row(session.connection(), sql, parameters)[0] or ())
@@ -259,13 +260,13 @@ class Fence:
         t = self.table
         session.execute(delete(t).where(tuple_(t.c.job_id, t.c.consumer).in_(keys)))
 
-    def keep_result(self, session: Session, key: Key, result: bytes | None) -> None:
+    def keep_result(self, sql: DirectSql, key: Key, result: bytes | None) -> None:
         """Store the handler's result, which a duplicate returns, or the checkpoint of an unfinished job."""
-        sql = (
+        statement = (
             f"UPDATE {self.table.fullname} SET result = %(result)s "
             "WHERE job_id = %(job_id)s AND consumer = %(consumer)s RETURNING 1"
         )
-        first_row(session.connection(), sql, {"result": result, **key._asdict()})
+        sql.first_row(statement, {"result": result, **key._asdict()})
 
     def has(self, session: Session, column: str) -> bool:
         """Return whether the schema has the column."""

@@ -35,7 +35,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
 from harness.core.message import Message, MessageChanges
-from harness.db.database import first_row
+from harness.db.direct import DirectSql
 from harness.store.fence import Fence, FenceRequest, Key, Taken
 from harness.store.key_locks import KeyLocks
 from harness.store.leases import Caps, Cursor, Dispatch
@@ -209,17 +209,17 @@ class Inbox:
         return None if row is None else self._row(row)
 
     def claim_with_fence(
-        self, session: Session, fence: Fence, request: FenceRequest, generation: int
+        self, direct: DirectSql, fence: Fence, request: FenceRequest, generation: int
     ) -> tuple[Taken | None, InboxRow | None]:
         """`Fence.acquire` and then `claim`, in one round trip."""
-        connection, names = session.connection(), [column.name for column in self._columns]
-        take, parameters = fence.build_statement(connection, request)
+        names = [column.name for column in self._columns]
+        take, parameters = fence.build_statement(request)
         sql = (
             f"WITH taken AS ({take}), claimed AS (DELETE FROM {self.table.fullname} WHERE consumer = %(consumer)s "
             "AND job_id = %(job_id)s AND generation = %(generation)s AND EXISTS (SELECT FROM taken) "
             f"RETURNING {', '.join(names)}) SELECT taken.result, claimed.* FROM taken LEFT JOIN claimed ON true"
         )
-        found = first_row(connection, sql, parameters | {"generation": generation})
+        found = direct.first_row(sql, parameters | {"generation": generation})
         if found is None:
             return None, None
         row: Any = SimpleNamespace(**dict(zip(names, found[1:], strict=True)))

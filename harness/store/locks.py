@@ -4,10 +4,9 @@ import hashlib
 import math
 
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
-from harness.db.database import first_row
+from harness.db.direct import DirectSql
 from harness.db.errors import is_lock_timeout
 
 _TAKE = (
@@ -17,16 +16,15 @@ _TAKE = (
 )
 
 
-def take_lock(session: Session, name: str, timeout: float) -> bool:
+def take_lock(sql: DirectSql, name: str, timeout: float) -> bool:
     """Lock `name` until the transaction ends, waiting at most `timeout` seconds (0: indefinitely).
 
     Returns False after a timeout, which aborts the transaction. Raises UsageError under REPEATABLE READ.
     """
-    connection = session.connection()
     key = int.from_bytes(hashlib.sha256(name.encode(errors="surrogatepass")).digest()[:8], signed=True)
     parameters = {"key": key, "wait": str(math.ceil(timeout * 1000))}
     try:
-        isolation = first_row(connection, _TAKE, parameters)[0]
+        isolation = sql.first_row(_TAKE, parameters)[0]
     except DBAPIError as error:
         if is_lock_timeout(error):
             return False

@@ -15,7 +15,8 @@ from sqlalchemy import Table, literal_column, select, text
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
-from harness.db.database import Database, first_row
+from harness.db.database import Database
+from harness.db.direct import first_row
 from harness.store.fence import Key
 from harness.store.tables import DUE, EVERY_ROW, PRIORITY_CLASS, PageCursor, Tenants, of_row
 

@@ -25,6 +25,7 @@ from harness.brokers.connection import acknowledged_together
 from harness.brokers.messages import TENANT, text_of
 from harness.core.failpoints import failpoint
 from harness.runtime import Runtime
+from harness.worker.child import Reply
 from harness.worker.child_bundles import START_WINDOW, run_bundle
 from harness.worker.progress import Progress
 from harness.worker.request import JobRequest, drop_late_soft_limit, has_slots, is_requested, kill
@@ -282,7 +283,7 @@ class Bundle:
             with contextlib.suppress(pickle.UnpicklingError, EOFError, KeyError):
                 position, job_id, reply, seconds = pickle.loads(data)
                 if self.requests[position].id == job_id:
-                    finished.append((self.requests.pop(position), reply, seconds))
+                    finished.append((self.requests.pop(position), Reply.unpack(*reply), seconds))
         self._acknowledge([request for request, reply, _ in finished if reply.outcome != "unrecorded"])
         for request, reply, seconds in finished:
             request.on_terminate = None

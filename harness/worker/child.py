@@ -11,6 +11,7 @@ import logging
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from billiard import current_process
@@ -43,6 +44,9 @@ log = logging.getLogger("harness")
 
 #: The arguments of `trace_job`: task name, task ID, Celery's request, the message, and its body if already decoded.
 JobCall = tuple[str, str, dict[str, Any], BrokerMessage, Any]
+#: The keys of a request that Celery does not count as custom headers.
+_CANDIDATES = dict.fromkeys((*vars(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"))
+_CELERY_FIELDS = _CANDIDATES.keys() - (Context()._get_custom_headers(_CANDIDATES) or ())
 
 
 class Reply(NamedTuple):
@@ -63,21 +67,35 @@ class Reply(NamedTuple):
     delay: float | None = None
     held: bool = False
 
+    def pack(self) -> tuple[Any, ...]:
+        """Return the reply as built-in types, which are much faster to pickle."""
+        return self.outcome, self.text, self.event and tuple(self.event), *self[3:]
+
+    @classmethod
+    def unpack(cls, outcome: str, text: str, event: Any, *rest: Any) -> Reply:
+        """Rebuild a reply from the values that `pack` returned."""
+        return cls(outcome, text, event and monitoring.MonitorEvent(*event), *rest)
+
 
 def trace_job(
     name: str, uuid: str, request: dict[str, Any], received: BrokerMessage, decoded: Any
 ) -> tuple[int, Reply, float]:
     """Run one delivery. Return `(0, reply, seconds)`, the shape Celery's pool expects."""
     started = time.monotonic()
-    current = load_job(name, uuid, request, received, decoded)
+    reply = run_job(load_job(name, uuid, request, received, decoded), name, received)
+    return 0, reply, time.monotonic() - started
+
+
+def run_job(current: CurrentDelivery | Failure, name: str, received: BrokerMessage) -> Reply:
+    """Bring the result of `load_job` to its outcome."""
     if isinstance(current, Failure):
-        return record_message(received, current, name)
+        return record_message(received, current, name)[1]
     harness, delivery = current.harness, current.delivery
     early = delivery.paused or delivery.eta is not None
     if early and (waits := wait_if_early(harness.build_context(delivery, current.task.spec))):
         harness.report(event_of(delivery.arrival, waits))
-        return 0, _reply(waits, None, 0.0), time.monotonic() - started
-    return 0, current.trace(), time.monotonic() - started
+        return _reply(waits, None, 0.0)
+    return current.trace()
 
 
 def load_job(
@@ -98,6 +116,8 @@ def load_job(
     ask_result = asks_result(task, request, embed)
     request.update(embed, id=uuid, args=args, kwargs=kwargs, hostname=received.worker, is_eager=False)
     _restore_request(request, received)
+    if request.get("headers") is None:  # as Celery's `Context` would, which takes ten times as long
+        request["headers"] = {key: request[key] for key in filterfalse(_CELERY_FIELDS.__contains__, request)} or None
     return CurrentDelivery(harness, task, delivery, ask_result, request)
 
 
@@ -187,7 +207,7 @@ class CurrentDelivery:
                 self.call_hooks(Context(request), None, traced=False)
             if self.outcome is None or self.unrecorded is not None:
                 return Reply("unrecorded", str(self.unrecorded), held=self.held)
-            return _reply(self.outcome, self.error, time.monotonic() - started)._replace(delay=delay, held=self.held)
+            return _reply(self.outcome, self.error, time.monotonic() - started, delay, self.held)
         finally:
             CURRENT_DELIVERY.reset(token)
 
@@ -268,7 +288,7 @@ class CurrentDelivery:
 
     def prepare_result(self, result: Any) -> Any:
         """Convert a handler's return value to JSON types if a result backend or a callback needs that."""
-        as_json = self.ask_result and self.harness.app.conf.result_serializer == "json"
+        as_json = self.ask_result and result is not None and self.harness.app.conf.result_serializer == "json"
         return self.task.signature_of_handler.write_result(result) if as_json else result
 
     def invoke(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Any, job: Any) -> Any:
@@ -320,7 +340,9 @@ def _run_in_celery(task: Any, uuid: str, args: Any, kwargs: Any, request: dict[s
         log.warning("Celery raised %s around job %s; its outcome stands", type(error).__name__, uuid)
 
 
-def _reply(outcome: Outcome, error: BaseException | None, seconds: float) -> Reply:
+def _reply(
+    outcome: Outcome, error: BaseException | None, seconds: float, delay: float | None = None, held: bool = False
+) -> Reply:
     result, cause, times = "", "", None
     match outcome:
         case Completed(value):
@@ -333,4 +355,4 @@ def _reply(outcome: Outcome, error: BaseException | None, seconds: float) -> Rep
         case Dead(reason):
             cause = str(reason)
     event = monitoring.monitor_event(outcome, error, result, seconds)
-    return Reply(type(outcome).__name__.lower(), event=event, cause=cause, times=times)
+    return Reply(type(outcome).__name__.lower(), "", event, cause, times, delay, held)

@@ -1,4 +1,4 @@
-"""Run a bundle in a pool process: a loop over `trace_job`, the function that runs a single delivery."""
+"""Run a bundle in a pool process: each job takes the same steps as a single delivery."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pickle
 import time
 from collections.abc import Sequence
 
-from harness.worker.child import JobCall, Reply, trace_job
+from harness.worker.child import JobCall, Reply, load_job, run_job
 from harness.worker.progress import Progress
 from harness.worker.recycling import QUOTA
 from harness.worker.shared import run_shared
@@ -25,7 +25,8 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
 
     Returns:
         `(0, replies, seconds)`, the shape Celery's pool expects.
-        Each reply is a pickled `(position, job ID, Reply, seconds)`. The parent reschedules the jobs that have none.
+        Each reply is a pickled `(position, job ID, packed Reply, seconds)`. The parent reschedules the jobs that have
+        none.
     """
     started, progress = time.monotonic(), Progress(slot)
     calls, deadline = calls[: QUOTA.remaining + 1], started + START_WINDOW
@@ -33,19 +34,23 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
 
     def publish(position: int, reply: Reply, seconds: float) -> bool:
         """Return False if the parent can only learn of this reply from the bundle's result."""
-        replies[position] = pickle.dumps((position, calls[position][1], reply, seconds))
+        replies[position] = pickle.dumps((position, calls[position][1], reply.pack(), seconds))
         return reply.outcome != "unrecorded" and progress.publish(replies[position])
 
     published = True
     for result in run_shared(calls, progress, deadline) if shared else ():
         published &= publish(*result)
-    for position, call in enumerate(calls):
-        if position in replies:
-            continue
-        if not published or time.monotonic() > deadline or not progress.claim(position + 1):
+    # Loading has no side effects, and is several times faster in one loop than between database calls.
+    loading = time.monotonic()
+    jobs = {position: load_job(*call) for position, call in enumerate(calls) if position not in replies}
+    began = time.monotonic()
+    load_seconds = (began - loading) / max(1, len(jobs))
+    for position in [*jobs]:
+        if not published or began > deadline or not progress.claim(position + 1):
             break
         progress.set_running(position)
-        _, reply, seconds = trace_job(*call)
-        published = publish(position, reply, seconds)
+        reply = run_job(jobs.pop(position), calls[position][0], calls[position][3])
+        ended = time.monotonic()
+        published, began = publish(position, reply, ended - began + load_seconds), ended
     QUOTA.remaining -= max(0, len(replies) - 1)
     return 0, [*replies.values()], time.monotonic() - started

@@ -29,6 +29,7 @@ from harness.brokers.quorum import Renewer
 from harness.brokers.redis import Refusals
 from harness.canvas import map as canvas
 from harness.core.failure import Failure, Kind
+from harness.observe import write_log
 from harness.runtime import Runtime
 from harness.watch.counters import OTHERS
 from harness.worker import backports, monitoring
@@ -349,7 +350,7 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
 def _log_received(job_id: str, name: str) -> None:
     if strategy_log.isEnabledFor(logging.INFO):
         context = {"id": job_id, "name": name, "args": "", "kwargs": "", "eta": None}
-        strategy_log.info(celery_trace.LOG_RECEIVED, context, extra={"data": context})
+        write_log(strategy_log, logging.INFO, celery_trace.LOG_RECEIVED, (context,), {"data": context})
 
 
 def map_strategy(consumer: Any, usual: Callable[..., None]) -> Callable[..., None]:

@@ -8,6 +8,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from harness.admin.replay import replay
+from harness.db.direct import DirectSql
 from harness.store.locks import take_lock
 from tests.rigs.dead_letters import Place, arrival, message
 from tests.rigs.workers import State, Worker, client, until
@@ -135,7 +136,7 @@ class Conformance:
 
     def test_locked_increments_lose_nothing_and_waiting_costs_no_attempt(self, site):
         with site.place.database.engine.connect() as connection, Session(connection) as session:
-            assert take_lock(session, "tests/counter:", 0)
+            assert take_lock(DirectSql.of(session), "tests/counter:", 0)
             jobs = [site.send("increments")]
             assert until(lambda: site.state.inbox(jobs[0])).attempts == 0
         for job_id in jobs + [site.send("increments") for _ in range(199)]:

@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 from harness import Harness
 from harness.core.outcome import Completed, Deferred, Duplicate
 from harness.db.database import Database
+from harness.db.direct import DirectSql
 from harness.delivery.types import Delivery, Limits
 from harness.relay import WakeUp
 from harness.store.locks import take_lock
@@ -154,5 +155,5 @@ def test_job_blocked_by_another_transaction_consumes_no_attempt(connect, databas
 def test_lock_option_restores_the_lock_timeout(connect, database):
     with connect(database).begin() as session:
         session.execute(text("SET LOCAL lock_timeout = '7s'"))
-        assert take_lock(session, "a", 1)
+        assert take_lock(DirectSql.of(session), "a", 1)
         assert session.scalar(text("SHOW lock_timeout")) == "7s"

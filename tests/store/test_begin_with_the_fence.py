@@ -12,7 +12,8 @@ from sqlalchemy.orm import Session
 
 from harness.core.message import Message
 from harness.core.outcome import Completed, Duplicate
-from harness.db.database import Database, first_row
+from harness.db.database import Database
+from harness.db.direct import first_row
 from harness.delivery.context import Failed
 from harness.delivery.types import Delivery, Limits
 from harness.store.inbox import Arrival

@@ -1,0 +1,100 @@
+"""Send the statements that every job needs straight to the driver. Errors are still SQLAlchemy's."""
+
+import re
+from collections.abc import Callable
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Engine, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.db.connections import GuardedConnection
+from harness.db.drivers import is_lost, unwrap
+from harness.db.errors import READ_ONLY, sqlstate
+
+
+class SessionTimeouts(NamedTuple):
+    """The timeouts that a connection starts with: `lock_timeout` as a string, and the idle timeout in milliseconds."""
+
+    lock: str
+    idle_ms: int
+
+
+_timeouts: "WeakKeyDictionary[Any, SessionTimeouts]" = WeakKeyDictionary()
+_READ_TIMEOUTS = (
+    "SELECT current_setting('lock_timeout'), "
+    "(extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000)::int"
+)
+
+
+class DirectSql:
+    """A transaction on the DBAPI connection `raw`. Its SQLAlchemy session is only requested when one is needed."""
+
+    __slots__ = ("engine", "get_session", "raw")
+
+    def __init__(self, raw: Any, engine: Engine, get_session: Callable[[], Session]) -> None:
+        self.raw, self.engine, self.get_session = raw, engine, get_session
+
+    @classmethod
+    def of(cls, session: Session) -> "DirectSql":
+        """Use a session's transaction, beginning it if necessary."""
+        connection = session.connection()
+        return cls(connection.connection.dbapi_connection, connection.engine, lambda: session)
+
+    def first_row(self, sql: str, parameters: dict[str, Any]) -> Any:
+        """Run statements separated by "; " and return the first row of the last one, or None."""
+        return _first_row(self.raw, self.engine, lambda: self.get_session().connection(), sql, parameters)
+
+    def get_timeouts(self) -> SessionTimeouts:
+        """Return the connection's own timeouts, which are read once."""
+        driver = unwrap(self.raw)
+        if (known := _timeouts.get(driver)) is None:
+            known = _timeouts[driver] = SessionTimeouts(*self.first_row(_READ_TIMEOUTS, {}))
+        return known
+
+
+def read_timeouts(raw: Any) -> None:
+    """Read a new connection's timeouts, so that its first job does not have to."""
+    with raw.cursor() as cursor:
+        cursor.execute(_READ_TIMEOUTS)
+        _timeouts[raw] = SessionTimeouts(*cursor.fetchone())
+
+
+def first_row(connection: Connection, sql: str, parameters: dict[str, Any]) -> Any:
+    """Like `DirectSql.first_row`, on a SQLAlchemy connection."""
+    return _first_row(connection.connection.dbapi_connection, connection.engine, lambda: connection, sql, parameters)
+
+
+def _first_row(
+    raw: Any, engine: Engine, get_connection: Callable[[], Connection], sql: str, parameters: dict[str, Any]
+) -> Any:
+    try:
+        if isinstance(raw, GuardedConnection):
+            return raw.fetch_first(sql, parameters)
+        if engine.dialect.driver == "asyncpg":
+            for statement in re.sub(r"%\((\w+)\)s", r"(:\1)", sql).split("; "):
+                row = get_connection().execute(text(statement), parameters).first()
+            return row
+        cursor = raw.cursor()
+        for statement in sql.split("; "):
+            cursor.execute(statement, parameters)
+        return cursor.fetchone()
+    except engine.dialect.loaded_dbapi.Error as error:
+        wrapped = wrap_error(raw, engine, error, sql, parameters)
+        if wrapped.connection_invalidated:
+            get_connection().invalidate(error)
+        raise wrapped from error
+
+
+def wrap_error(raw: Any, engine: Engine, error: Exception, sql: str | None = None, parameters: Any = None) -> Any:
+    """Return the exception that SQLAlchemy would raise for a driver's error."""
+    return DBAPIError.instance(
+        sql,
+        parameters,
+        error,
+        engine.dialect.loaded_dbapi.Error,
+        hide_parameters=engine.hide_parameters,
+        connection_invalidated=is_lost(raw) or sqlstate(error) == READ_ONLY,
+        dialect=engine.dialect,
+    )

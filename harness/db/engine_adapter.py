@@ -1,0 +1,56 @@
+"""A job's transaction on the harness's own engine."""
+
+from contextlib import suppress
+
+from sqlalchemy import Connection
+
+from harness.db.borrowed import BorrowedConnection
+from harness.db.connections import OwnConnection
+from harness.db.cursors import CursorOwner
+from harness.db.guard import Guard
+from harness.db.transaction import Committed, JobTransaction, RolledBack, Unknown
+
+
+class EngineTransaction(JobTransaction):
+    """A job's transaction on the harness's own engine, with psycopg2 or psycopg 3."""
+
+    strict = False
+    _needs_reset = False
+    _pooled: Connection | None = None
+
+    def _connect(self) -> CursorOwner:
+        self.engine = self.database.engine
+        self._pooled = self._connection = self.engine.connect()
+        raw: object = self._pooled.connection.dbapi_connection
+        if not isinstance(raw, CursorOwner):  # opened by a do_connect listener
+            raw = BorrowedConnection(raw)
+            self._connection = raw.connect(self.engine)
+        self._session = self.session_class(self._connection, expire_on_commit=False)
+        return raw
+
+    def resume(self) -> None:
+        super().resume()
+        self._needs_reset = True
+
+    def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
+        if final:
+            self._request_reset()
+        return super().commit(final=final)
+
+    def rollback(self) -> None:
+        self._request_reset()
+        super().rollback()
+
+    def _request_reset(self) -> None:
+        if self._needs_reset and isinstance(self.raw, OwnConnection):
+            self.raw.reset_due, self._needs_reset = True, False
+
+    def _release(self) -> None:
+        if self._pooled is None:
+            return
+        if self.raw is not None:
+            self.raw.guard = Guard()
+        if self.discard or self.guard.session_changed:
+            with suppress(Exception):
+                self._pooled.invalidate()
+        self._pooled.close()
