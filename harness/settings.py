@@ -220,7 +220,7 @@ class Settings(BaseModel):
     )
     keep_received_messages: bool = Field(False, description="Include message bodies in those records.")
     max_decoded_bytes: PositiveInt = Field(
-        32 * 1024 * 1024, description="Bytes that a compressed message may expand to. Larger ones become dead letters."
+        128 * 1024 * 1024, description="Bytes that a compressed message may expand to. Larger ones become dead letters."
     )
     attach_store: str | None = Field(
         None, description="The fsspec URL of the store for `Attached` arguments, such as `s3://bucket/attached`."

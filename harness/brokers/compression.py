@@ -10,8 +10,10 @@ from kombu import compression as kombu_compression
 
 #: The default limit in bytes. `Runtime` sets it from `harness_max_decoded_bytes`. It is process-wide because kombu
 #: builds messages without a reference to the app.
-max_decoded_bytes = 32 * 1024 * 1024
+max_decoded_bytes = 128 * 1024 * 1024
 _LZMA_MEMORY = 128 * 1024 * 1024
+#: A body is a decompression bomb if it exceeds both: parsed JSON takes up to 80 bytes of memory per value.
+_MAX_RATIO, _MAX_VALUES = 200, 16 * 1024 * 1024
 
 
 class TooLarge(ValueError):
@@ -25,10 +27,22 @@ def unpack(body: bytes, compression: str, limit: int | None = None) -> bytes:
     be checked afterwards.
 
     Raises:
-        TooLarge: The result exceeds the limit.
+        TooLarge: The result exceeds the limit, or a tiny body expands to millions of values.
         Exception: The decoder's own error for a corrupt body.
     """
     limit = limit or max_decoded_bytes
+    unpacked = _decompress(body, compression, limit)
+    if len(unpacked) > _MAX_RATIO * len(body):
+        values = sum(map(unpacked.count, b",[{"))
+        if values > max(_MAX_VALUES, limit // 8):
+            raise TooLarge(
+                f"{len(body)} bytes of {compression} expand to about {values} values. To accept such messages, "
+                f"set harness_max_decoded_bytes to at least {8 * values}."
+            )
+    return unpacked
+
+
+def _decompress(body: bytes, compression: str, limit: int) -> bytes:
     decoder = kombu_compression.get_decoder(compression)
     make_stream = _streams().get(decoder)
     if make_stream is None:

@@ -3,6 +3,7 @@
 import bz2
 import lzma
 import os
+import random
 import zlib
 from pathlib import Path
 
@@ -93,7 +94,7 @@ def test_a_format_that_nobody_knows() -> None:
 @pytest.mark.parametrize("name", FORMATS)
 def test_a_bomb_takes_no_more_memory_than_the_bound(name: str, tmp_path: Path) -> None:
     """In a process of its own, whose memory is measured."""
-    bound = module.max_decoded_bytes
+    bound = 32 << 20
     code = f"""
 import bz2, lzma, resource, zlib
 import brotli
@@ -106,7 +107,7 @@ pack = getattr(packer, "compress", None) or packer.process
 bomb = b"".join([*(pack(zeros) for _ in range(100)), (packer.finish if {name!r} == "brotli" else packer.flush)()])
 used = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 try:
-    unpack(bomb, {name!r})
+    unpack(bomb, {name!r}, {bound})
 except TooLarge:
     print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 - used)
 """
@@ -114,3 +115,20 @@ except TooLarge:
     run = celery(["bomb.py"], os.environ, tmp_path)
     assert run.returncode == 0, run.stderr
     assert int(run.stdout) < bound * 4  # all of it takes six times the bound
+
+
+@pytest.mark.parametrize(
+    "item",
+    [b"x", b",".join(b"%d" % (digit % 10) for digit in random.Random(1).randbytes(40_000))],
+    ids=["string", "numbers"],
+)
+def test_large_body_is_accepted_by_default(item):
+    body = item * (36_000_000 // len(item))
+    assert len(unpack(zlib.compress(body, 1), "zlib")) == len(body)
+
+
+def test_tiny_body_with_millions_of_values_needs_a_higher_limit():
+    bomb = zlib.compress(b"[]," * 10_000_000)
+    with pytest.raises(TooLarge, match="at least 160000000"):
+        unpack(bomb, "zlib")
+    assert len(unpack(bomb, "zlib", 160_000_000)) == 30_000_000
