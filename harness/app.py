@@ -111,12 +111,17 @@ class Harness(Enqueues, Receives):
             ConfigError: No store is configured.
             ContentNotStored: The upload failed.
         """
-        attached = Attached.of(content_of(content))
-        attached.url = self.attachments.put(content_of(content), keep=keep)
+        data = content_of(content)
+        attached = Attached.of(data)
+        attached.url = self.attachments.put(data, keep=keep)
         return attached
 
     def migrate(self) -> None:
-        """Create or upgrade the tables in the configured database."""
-        from harness.store.migrations import upgrade  # Alembic: a worker has no need of it
+        """Create or upgrade the tables in the configured database.
+
+        Raises:
+            MigrationBlocked: Another session held a lock for too long. Earlier migrations remain applied.
+        """
+        from harness.store.migrations import upgrade  # imported lazily, because workers do not need Alembic
 
         upgrade(self.database, self.settings.schema_name)

@@ -50,7 +50,7 @@ class Attachments:
         """Store the content and return its URL. Raises ConfigError without a store, or ContentNotStored."""
         if self.url is None:
             raise ConfigError(
-                "There is no store for attached contents: set harness_attach_store, for example to s3://bucket/attached."
+                "No attachment store is configured. Set harness_attach_store, for example to s3://bucket/attached."
             )
         url = f"{self.own}/{'kept' if keep else datetime.now(UTC).date()}/{uuid4().hex}.attached"
         files, path = _files(url)
@@ -64,7 +64,7 @@ class Attachments:
                     os.fsync(file.fileno())
         except Exception as error:  # each file system has its own errors
             why = (str(error).splitlines() or [""])[0][:200]
-            raise ContentNotStored(f"{self.url} does not take a content now: {type(error).__name__}: {why}") from error
+            raise ContentNotStored(f"Could not upload to {self.url}: {type(error).__name__}: {why}") from error
         return url
 
     def get(self, url: str, sha256: str, size: int) -> bytes:
@@ -72,21 +72,21 @@ class Attachments:
         with self.open(url) as file:
             content: bytes = file.read(size + 1)
         if len(content) != size or hashlib.sha256(content).hexdigest() != sha256:
-            raise Permanent(f"The attached content {url} is not the one that was sent: its sha256 or its size differs.")
+            raise Permanent(f"Attachment {url} has changed since it was sent: its SHA-256 or size differs.")
         return content
 
     def open(self, url: str) -> Any:
         """Open an attachment for reading. Raises Permanent if it is missing or outside the allowed locations."""
         if not url.startswith(self.readable) or "/../" in url:
             raise Permanent(
-                f"The attached content {url} is in no place that may be read. If the sender is right, add the place to "
+                f"Attachment {url} is outside the allowed locations. If you trust this location, add it to "
                 "harness_attach_read."
             )
         files, path = _files(url)
         try:
             return files.open(path, "rb")
         except FileNotFoundError:
-            raise Permanent(f"The attached content {url} is gone, and the job cannot run without it.") from None
+            raise Permanent(f"Attachment {url} no longer exists, and the job cannot run without it.") from None
 
     def sweep(
         self, database: Database, store: Store, service: str, ttl: float, unpacked: Callable[[Message], bytes]
@@ -111,7 +111,7 @@ class Attachments:
             if name.rpartition("/")[2].encode() not in named:
                 files.rm_file(name)
                 removed += 1
-        log.info("attached contents: %d were old and not needed any more, and are removed", removed)
+        log.info("deleted %d expired attachments", removed)
         return removed
 
 
@@ -145,9 +145,7 @@ def _files(url: str) -> tuple[Any, str]:
     try:
         from fsspec.core import url_to_fs  # optional dependency
     except ImportError as error:
-        raise ConfigError(
-            "Attached contents need fsspec. It comes with an extra: pip install 'celery-job-harness[attachments]'"
-        ) from error
+        raise ConfigError("Attachments require fsspec: pip install 'celery-job-harness[attachments]'") from error
     found: Iterable[Any] = url_to_fs(url)
     files, path = found
     files.invalidate_cache()  # fsspec caches listings indefinitely, but other processes write here too

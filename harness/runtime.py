@@ -40,7 +40,7 @@ class Runtime:
 
     def __init__(self, app: Celery, **settings: Any) -> None:
         if app in _by_app:
-            raise ConfigError(f"{app!r} has a Harness already. Use that one: Harness.of(app).")
+            raise ConfigError(f"{app!r} already has a Harness. Get it with Harness.of(app).")
         self.app = app
         self.overrides = settings
         #: The app's `Source`s by name.
@@ -52,7 +52,14 @@ class Runtime:
 
     @classmethod
     def of(cls, app: Celery) -> Self:
-        """Return the harness of `app`, creating it from the app's configuration if needed."""
+        """Get an app's harness, creating it from the app's configuration if needed.
+
+        Args:
+            app: The Celery app, or a proxy such as `current_app`.
+
+        Returns:
+            The app's harness.
+        """
         app = app._get_current_object() if hasattr(app, "_get_current_object") else app
         if (found := _by_app.get(app)) is None:
             with _making:

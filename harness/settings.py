@@ -1,4 +1,4 @@
-"""The settings: `harness_…` in `celeryconfig.py`, keywords of `Harness(…)`, and the environment."""
+"""Read settings from the Celery configuration, the keyword arguments of `Harness()` and the environment."""
 
 import difflib
 import logging
@@ -129,7 +129,7 @@ class QuietHours(BaseModel):
 
 @with_old_fields
 class Settings(BaseModel):
-    """Times are in seconds. Every field `x` is read from the Celery setting `harness_x`."""
+    """The harness's settings. Field `x` comes from the Celery setting `harness_x`. Durations default to seconds."""
 
     model_config = ConfigDict(extra="forbid", arbitrary_types_allowed=True, frozen=True)
 
@@ -169,12 +169,12 @@ class Settings(BaseModel):
     track_timeout: float = Field(
         60.0, ge=1, le=DAY, description="Seconds of silence after which a worker's tracked tasks are presumed lost."
     )
-    fence_wait: PositiveFloat = Field(10.0, description="Seconds that a delivery waits for a concurrent one.")
+    fence_wait: PositiveFloat = Field(10.0, description="Seconds to wait for another delivery of the same job.")
     outage_hold: PositiveFloat = Field(
         900.0, description="Seconds to hold a message during a PostgreSQL outage before requeueing it."
     )
     max_deliveries: PositiveInt = Field(
-        5, description="Deliveries without an outcome before a job is dead (`crashed`)."
+        5, description="Maximum deliveries without an outcome before a job is dead-lettered as `crashed`."
     )
     policies: Mapping[str, Policy] = Field({}, description="A retry policy per queue.")
     retry_bugs: bool = Field(
@@ -197,7 +197,7 @@ class Settings(BaseModel):
     passive_receivers: tuple[str, ...] = Field(
         (),
         description="Modules or dotted names of `task_prerun` and `task_postrun` receivers and task hooks that only "
-        "observe. Any other keeps `together=` and `Batch` jobs from sharing a transaction.",
+        "observe. Other receivers prevent `together=` and `Batch` jobs from sharing a transaction.",
     )
     lease: PositiveFloat = Field(
         300.0, description="Seconds before a published row is published again. Doubles each time."
@@ -213,12 +213,12 @@ class Settings(BaseModel):
         le=65_535,
         description="The port for a worker's metrics and health probes. 0 picks a free port, and None disables it.",
     )
-    metrics_host: str = Field("127.0.0.1", description="The bind address for that port. It has no authentication.")
+    metrics_host: str = Field("127.0.0.1", description="The bind address of the unauthenticated metrics port.")
     receive_batch: PositiveInt = Field(100, description="Maximum messages that a source ingests per transaction.")
     keep_received: PositiveFloat | None = Field(
         None, description="Days to retain records of received messages. None disables retention."
     )
-    keep_received_messages: bool = Field(False, description="Include message bodies in those records.")
+    keep_received_messages: bool = Field(False, description="Also retain the bodies of received messages.")
     max_decoded_bytes: PositiveInt = Field(
         128 * 1024 * 1024, description="Bytes that a compressed message may expand to. Larger ones become dead letters."
     )
@@ -226,7 +226,7 @@ class Settings(BaseModel):
         None, description="The fsspec URL of the store for `Attached` arguments, such as `s3://bucket/attached`."
     )
     attach_above: int = Field(
-        100_000, ge=0, description="The size in bytes at which an `Attached` argument moves to the store."
+        100_000, ge=0, description="The size in bytes above which an `Attached` argument moves to the store."
     )
     attach_read: tuple[str, ...] = Field((), description="Additional URL prefixes from which attachments may be read.")
     attach_ttl: float = Field(
@@ -265,8 +265,8 @@ class Settings(BaseModel):
     )
     on_begin: Callable[..., Any] | None = Field(
         None,
-        description="`on_begin(session, tenant)` is called before a handler, a gate or `levels`, in their transaction: "
-        "for `SET LOCAL search_path`, or row-level security.",
+        description="`on_begin(session, tenant)` is called before a handler, `can_replay` or `levels`, in the same "
+        "transaction. Use it for `SET LOCAL search_path` or row-level security.",
     )
     levels: Callable[..., Any] | None = Field(
         None,
@@ -327,7 +327,7 @@ class Settings(BaseModel):
     def _have_names(cls, channels: tuple[AlertChannel, ...]) -> tuple[AlertChannel, ...]:
         labels = [channel.label for channel in channels]
         if twice := {label for label in labels if labels.count(label) > 1}:
-            raise ValueError(f"two channels are called {', '.join(sorted(twice))}: give each a name of its own")
+            raise ValueError(f"two channels are called {', '.join(sorted(twice))}: give each a unique name")
         return channels
 
     @field_validator("database_url", mode="before")
@@ -342,16 +342,16 @@ class Settings(BaseModel):
     @classmethod
     def _is_postgresql(cls, url: str) -> str:
         password, driver = None, "?"
-        with suppress(ArgumentError, ValueError):  # a port that is no number may be a part of the password
+        with suppress(ArgumentError, ValueError):  # the error for an invalid port may quote part of the password
             made = with_driver(url)
             password, driver = made.password, made.drivername
         if password == "***":
             raise ValueError(
-                "its password is ***, which str(url) writes in place of the real one. Give the URL object itself, or "
+                "its password is ***, the mask that str(url) substitutes. Pass the URL object itself, or "
                 "url.render_as_string(hide_password=False)"
             )
         if driver not in DRIVERS:
-            # The text must not repeat the URL, which holds a password.
+            # The message must not include the URL, which contains a password.
             raise ValueError(_driver_text(driver))
         return url
 
@@ -471,7 +471,7 @@ def _unknown_text(unknown: list[str], names: list[str]) -> str:
         bare = text.lower().removeprefix("harness(…, ").removesuffix("=…)").rpartition("harness_")[2]
         close = difflib.get_close_matches(bare, names, n=1)
         named.append(f"{text} (did you mean harness_{close[0]}?)" if close else text)
-    return f"Unknown settings: {', '.join(named)}. Known ones: {', '.join('harness_' + n for n in names)}."
+    return f"Unknown settings: {', '.join(named)}. Valid settings: {', '.join('harness_' + n for n in names)}."
 
 
 def _warn_ignored_variables(given: Mapping[str, Any], names: list[str]) -> None:
@@ -503,15 +503,15 @@ def _refuse_unread(conf: Any, given: Mapping[str, Any], names: list[str]) -> Non
         unread.remove("HARNESS_DATABASE_URL")
     if unread:
         raise ConfigError(
-            f"Settings that are not read, because the app's namespace is {prefix.rstrip('_')!r}: {', '.join(unread)}. "
-            f"Call them {', '.join(prefix + name for name in unread)}."
+            f"These settings are ignored because the app's namespace is {prefix.rstrip('_')!r}: {', '.join(unread)}. "
+            f"Rename them to {', '.join(prefix + name for name in unread)}."
         )
 
 
 def _no_database_text() -> str:
     text = (
         "No database: set harness_database_url in celeryconfig.py, or HARNESS_DATABASE_URL in the environment, to "
-        "your PostgreSQL, for example postgresql://user:password@host:5432/billing. To use the application's own "
+        "a PostgreSQL URL such as postgresql://user:password@host:5432/billing. To use the application's own "
         'connection, pass database="django" or sessions=... to Harness().'
     )
     if os.path.isfile(".harness/env"):

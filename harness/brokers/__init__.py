@@ -1,1 +1,1 @@
-"""RabbitMQ and Redis through kombu: raw messages, consuming without loss, publishing with confirms."""
+"""Extensions of kombu's transports: raw message access, lossless consuming and confirmed publishing."""

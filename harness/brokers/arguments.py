@@ -1,6 +1,6 @@
-"""The arguments of jobs in a message that leaves: as pydantic writes what the jobs' handlers declare.
+"""Serialize the job arguments in an outgoing message according to their handlers' type hints.
 
-Begin with `written`. It sees every message of an app, however it is sent, and the callbacks embedded in one.
+`serialize_body` handles every message that an app sends, including the callbacks embedded in it.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -17,10 +17,10 @@ from harness.core.serialization import is_json
 from harness.deprecated.digests import ORIGINAL_DIGEST, link_digests
 
 
-def written(app: Celery, task: str, body: Any) -> Any:
-    """The body of a message of `task`, in either of Celery's protocols, with the arguments of jobs in JSON.
+def serialize_body(app: Celery, task: str, body: Any) -> Any:
+    """Return a protocol 1 or 2 message body with its job arguments converted to JSON types.
 
-    What is no argument of a job stays, and what has no such form: the message's serialiser may know it.
+    Arguments of plain tasks, and values that cannot be converted, are left to the message's serializer.
     """
     if is_json(body):
         return body
@@ -43,12 +43,12 @@ def build_original_header(original: Any, sent: Any) -> dict[str, str]:
         return {}
 
 
-#: Celery's tasks that call another one for each item, and how an item is called.
+#: Celery's map tasks, each with a function that converts one item to positional arguments.
 CALLS: Mapping[str, Callable[[Any], Iterable[Any]]] = {"celery.map": lambda item: (item,), "celery.starmap": tuple}
 
 
 def _arguments(app: Celery, task: Any, args: Any, kwargs: Any, *first: int) -> tuple[Any, Any]:
-    """Arguments of `task`, whose first positional one has one of the places `first`: the first where it fits."""
+    """Serialize the arguments of `task`. `first` lists the positions to try for `args[0]`, in order."""
     if task in CALLS and isinstance(kwargs, Mapping) and {"task", "it"} <= kwargs.keys():
         return args, {**kwargs, "it": _items(app, task, kwargs["task"], kwargs["it"])}
     signature = signature_of(app, task)
@@ -59,7 +59,7 @@ def _arguments(app: Celery, task: Any, args: Any, kwargs: Any, *first: int) -> t
 
 
 def _items(app: Celery, caller: str, mapped: Any, items: Any) -> Any:
-    """The items of a `map` or `starmap` of the signature `mapped`."""
+    """Serialize the items of a `map` or `starmap` over the signature `mapped`."""
     signature = signature_of(app, mapped.get("task")) if isinstance(mapped, Mapping) else None
     if signature is None:
         return items
@@ -68,9 +68,9 @@ def _items(app: Celery, caller: str, mapped: Any, items: Any) -> Any:
 
 
 def _with_steps(app: Celery, value: Any) -> Any:
-    """`value` with the arguments of each signature in it written, too; the signatures themselves are not changed."""
+    """Return a copy of `value` with the arguments of every nested signature serialized."""
     if isinstance(value, Signature):
-        # A result, or the id of a failed job, is put before the arguments, unless the signature is immutable.
+        # Unless the signature is immutable, Celery prepends the parent's result or the failed task's ID.
         first = (0,) if value.get("immutable") else (1, 0)
         args, kwargs = _arguments(app, value.get("task"), value.get("args"), value.get("kwargs"), *first)
         value = {**value, "args": args, "kwargs": kwargs}
@@ -82,15 +82,15 @@ def _with_steps(app: Celery, value: Any) -> Any:
 
 
 def signature_of(app: Celery, task: Any) -> validation.Signature | None:
-    """That of the job's handler; None for what is no job of the app."""
+    """Return the signature of the task's handler, or None if the task is not one of the app's jobs."""
     known = app._tasks.get(task)
     return known.signature_of_handler if getattr(known, "is_job", False) else None
 
 
 def no_form(task: str, error: EncodeError) -> EncodeError:
-    """The error for an argument that the message's serialiser does not know, either."""
+    """Build the error for a job argument that neither pydantic nor the message's serializer can encode."""
     return EncodeError(
-        f"{task}: an argument has no form in a message ({error}). Annotate the parameter of the handler with the type "
-        "that is given, one that pydantic writes as JSON and reads back as an equal value. A secret, a field that is "
-        "excluded, and a subclass of the annotated class do not come back."
+        f"{task}: an argument cannot be serialized ({error}). Annotate the handler's parameter with the argument's "
+        "type, which must survive a JSON round trip through pydantic. Secrets, excluded fields and subclasses of the "
+        "annotated class do not."
     )

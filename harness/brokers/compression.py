@@ -59,9 +59,9 @@ def _decompress(body: bytes, compression: str, limit: int) -> bytes:
         if room < 0:
             raise _too_large(len(body), compression, limit)
         if not stream.eof:
-            raise ValueError(f"the compressed body is cut off ({compression})")
+            raise ValueError(f"the compressed body is truncated ({compression})")
         parts.append(part)
-        # Several streams may follow one another; kombu's zlib takes only the first.
+        # Streams may be concatenated, but kombu's zlib decoder reads only the first.
         body = b"" if decoder is zlib.decompress else stream.unused_data
     return b"".join(parts)
 
@@ -71,7 +71,7 @@ def _too_large(size: int, compression: str, limit: int) -> TooLarge:
 
 
 def _streams() -> dict[Any, Callable[[], Any]]:
-    """The incremental form of each of kombu's decoders that has one."""
+    """Map kombu's decoders to their incremental equivalents."""
     streams: dict[Any, Callable[[], Any]] = {
         zlib.decompress: zlib.decompressobj,
         bz2.decompress: bz2.BZ2Decompressor,
@@ -85,7 +85,7 @@ def _streams() -> dict[Any, Callable[[], Any]]:
 
 
 class _Brotli:
-    """brotli's decompressor with the interface of the others."""
+    """Adapt brotli's decompressor to the interface of the standard library's."""
 
     unused_data = b""
 
@@ -99,10 +99,10 @@ class _Brotli:
             except TypeError:
                 return self._in_small_pieces(body, most)
         except self._error as error:
-            raise ValueError(f"no brotli: {error}") from error
+            raise ValueError(f"invalid brotli data: {error}") from error
 
     def _in_small_pieces(self, body: bytes, most: int) -> bytes:
-        """Before brotli 1.2 there is no limit: a few bytes at a time, as each may stand for megabytes."""
+        """Feed a few bytes at a time: brotli before 1.2 has no output limit, and each may expand to megabytes."""
         parts: list[bytes] = []
         for start in range(0, len(body), 8):
             parts.append(self._stream.process(body[start : start + 8]))

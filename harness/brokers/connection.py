@@ -38,7 +38,7 @@ class Connection(kombu.Connection):  # type: ignore[misc]
         try:
             self.release()
         except Exception as error:
-            log.warning("the broken connection to the broker was not closed in good order: %r", error)
+            log.warning("could not close the broker connection cleanly: %r", error)
 
 
 def to_consume(connection: Any) -> Connection:

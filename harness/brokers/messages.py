@@ -38,7 +38,7 @@ JOB_ID = "harness_job_id"
 REPLAY = "harness_replay"
 #: The ordering key, if the job has a position in its order.
 ORDERED = "harness_ordered"
-#: The job has a `max_in_flight` limit, so its end frees capacity.
+#: The job has a `max_in_flight` limit, so finishing it frees a slot.
 CAPPED = "harness_capped"
 #: The original, elapsed ETA, which handlers may still read.
 ETA = "harness_eta"
@@ -94,7 +94,7 @@ class BrokerMessage:
         try:
             text = bounded(repr((message.headers, message.properties)), 10_000)
         except Exception as error:
-            text = f"headers can't be shown: {error!r}"
+            text = f"headers could not be formatted: {error!r}"
         return replace(self, head={}, message=replace(message, headers={**headers, "harness_raw": text}, properties={}))
 
 
@@ -180,7 +180,7 @@ def delivery_of(
 
 
 def id_of(received: BrokerMessage) -> str:
-    """Return the job ID: the relay's, else the message's, else the digest of the body."""
+    """Return the job ID from the relay's header or the message's ID, falling back to a hash of the body."""
     relays = received.marks.get(JOB_ID) if GENERATION in received.marks else None
     return job_key(relays or received.header("id"), received.message.body)
 

@@ -66,7 +66,7 @@ class Connection(pyamqp.Connection):  # type: ignore[misc]
 
 
 class Transport(pyamqp.Transport):  # type: ignore[misc]
-    """The transport that uses these classes."""
+    """The AMQP transport that uses this module's connection and channel."""
 
     Connection = Connection
 
@@ -86,7 +86,7 @@ def patient_frame_handler(connection: Any, callback: Callable[..., Any]) -> Call
             kind, channel, data = frame
             if kind != HEADER_FRAME or _can_be_read(data):
                 raise
-            log.warning("a message has properties that can't be read: %s", type(error).__name__)
+            log.warning("could not parse the properties of a message: %s", type(error).__name__)
         # py-amqp has read only the size, and still expects this frame.
         return usual((kind, channel, _with_plain_properties(data)))
 

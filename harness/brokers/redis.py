@@ -1,7 +1,6 @@
-"""The Redis transport for consumers, which loses no message between its list and its outcome.
+"""The Redis transport for consumers. A message stays in Redis until it is acknowledged.
 
-A "note" is a message's entry in kombu's `unacked` hash. See `redis_fetch` for atomic fetching and `redis_heartbeats`
-for recovery from dead workers.
+See `redis_fetch` for atomic fetching and `redis_heartbeats` for recovery from dead workers.
 """
 
 import contextlib
@@ -29,8 +28,8 @@ log = logging.getLogger("harness")
 SAME_ROW = 10.0
 #: The maximum backoff in seconds.
 LONGEST_WAIT = 5.0
-#: Restore a message if its note still exists. KEYS: the unacked hash and index, then the lists. ARGV: tag, message,
-#: LPUSH or RPUSH. It starts with a no-op delete, because at maxmemory Redis rejects a script whose first write
+#: Restore a message if it is still in the unacked hash. KEYS: the unacked hash and index, then the lists. ARGV: tag,
+#: message, LPUSH or RPUSH. It starts with a no-op delete, because at maxmemory Redis rejects a script whose first write
 #: allocates.
 GIVE_BACK = """
 redis.call('HDEL', KEYS[1], '')
@@ -43,7 +42,7 @@ redis.call('ZREM', KEYS[2], ARGV[1])
 
 
 class Message(ExactMessage, virtual.Message):  # type: ignore[misc]
-    """A message that is acknowledged by its fetch's tag rather than its sender's."""
+    """A message whose delivery tag comes from the fetch instead of the producer."""
 
     def __init__(self, payload: Any, channel: Any = None, **kwargs: Any) -> None:
         super().__init__(payload, channel=channel, **kwargs)
@@ -57,9 +56,9 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
     waiting: list[Any] | None = None
 
     def append(self, message: Any, delivery_tag: Any) -> None:
-        """Write the message's note, unless the fetch already has.
+        """Record the message as unacknowledged, unless the fetch script already has.
 
-        kombu drops a popped message if that fails. Here it is pushed back or, failing that, processed without a note.
+        kombu drops a popped message if that fails. Here it is pushed back or, failing that, processed anyway.
         """
         if self.channel.fetch is not None and self.channel.fetch.has_noted(delivery_tag):
             virtual.QoS.append(self, message, delivery_tag)
@@ -72,22 +71,22 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
         if self.channel.put_back(message):
             raise failed
         log.error(
-            "the broker took no note of message %s (%r), nor takes it back: it is worked on here, and is lost if this "
-            "worker dies before it ends",
+            "could not record message %s as unacknowledged (%r) or return it to its queue. It will be processed, but "
+            "is lost if this worker dies first",
             delivery_tag,
             failed,
         )
         virtual.QoS.append(self, message, delivery_tag)
 
     def _remove_from_indices(self, delivery_tag: Any, pipe: Any = None) -> Any:
-        """Remove a note without MULTI, whose commands Redis 7.0 rejects at maxmemory."""
+        """Remove an unacked entry without MULTI, whose commands Redis 7.0 rejects at maxmemory."""
         if pipe is not None:
             return super()._remove_from_indices(delivery_tag, pipe)
         return self._remove(delivery_tag)
 
     def _remove(self, *tags: Any) -> Any:
         with self.channel.conn_or_acquire() as client:
-            # Notes first: an orphaned index entry is harmless, and the next restore removes it.
+            # Delete from the hash first: an orphaned index entry is harmless, and the next restore removes it.
             plain = client.pipeline(transaction=False)
             return plain.hdel(self.unacked_key, *tags).zrem(self.unacked_index_key, *tags)
 
@@ -113,7 +112,7 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
     def restore_by_tag(self, tag: Any, client: Any = None, leftmost: bool = False) -> None:
         """Move an unacknowledged message back to its list.
 
-        kombu crashes on an unreadable note. It also retries whenever the hash changes, which never ends for a large
+        kombu crashes on an unreadable entry. It also retries whenever the hash changes, which never ends for a large
         message under load.
         """
         with self.channel.conn_or_acquire(client) as connected:
@@ -255,7 +254,7 @@ class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
         """Return the target lists and the message marked as redelivered. Raise where kombu would drop it."""
         queues = self._lookup(exchange, routing_key)
         if not queues:
-            raise LookupError(f"no queue is bound to exchange {exchange!r} by {routing_key!r} any more")
+            raise LookupError(f"no queue is bound to exchange {exchange!r} with routing key {routing_key!r}")
         for table in (payload.get("headers"), payload["properties"].get("delivery_info")):
             if isinstance(table, dict):
                 table["redelivered"] = True
@@ -263,7 +262,7 @@ class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
         return [self._q_for_pri(queue, priority) for queue in queues], dumps(payload)
 
     def put_back(self, message: Any) -> bool:
-        """Push a message without a note back to the front of its list. Return whether that worked."""
+        """Push a message that has no unacked entry back to the front of its list. Return whether that worked."""
         info = message.delivery_info
         with contextlib.suppress(Exception):
             payload = message.serializable()
@@ -313,7 +312,7 @@ class Poller(redis_backports.Poller):  # type: ignore[misc]
 
 
 class Transport(redis_backports.Transport):  # type: ignore[misc]
-    """The transport that uses these classes."""
+    """The Redis transport that uses this module's channel and poller."""
 
     Channel = Channel
 
@@ -338,8 +337,8 @@ class Refusals:
         self._count = self._count + 1 if time.monotonic() - self._last < SAME_ROW else 0
         if self._count > 1:
             log.error(
-                "the broker keeps denying a command (%s): `celery -A yourapp harness check` names a "
-                "right that is missing; the worker keeps trying",
+                "the broker keeps denying a command (%s); retrying. Run `celery -A yourapp harness check` to find "
+                "the missing permission",
                 error,
             )
         time.sleep(min(0.1 * 2**self._count, LONGEST_WAIT))

@@ -1,7 +1,7 @@
 """Pop messages from Redis and record them as unacknowledged in one atomic script.
 
-kombu uses two commands, so a process that dies between them loses the message. The script writes the same entry (a
-"note") in kombu's `unacked` hash, under a tag that identifies the holder for `redis_heartbeats`.
+kombu uses two commands, so a process that dies between them loses the message. The script writes the same entry to
+kombu's `unacked` hash, under a tag that identifies the consumer for `redis_heartbeats`.
 """
 
 import base64
@@ -26,10 +26,10 @@ from harness.brokers.redis_heartbeats import Heartbeat
 log = logging.getLogger("harness")
 
 #: Pop a batch from the first non-empty list. KEYS: the unacked hash and index, then the lists. ARGV: tag, time, each
-#: list's note suffix, batch size. Returns nil, or (list number, 1, items) noted under `tag`, `tag.2` and so on, or
-#: (list number, 0, item) for a malformed item that was left in place. The pop comes first, because at maxmemory Redis
-#: rejects a script whose first write allocates. EXISTS registers the keys for client tracking, in chunks that fit Lua's
-#: stack.
+#: list's `entry_suffix`, batch size. Returns nil, or (list number, 1, items) recorded under `tag`, `tag.2` and so on,
+#: or (list number, 0, item) for a malformed item that was left in place. The pop comes first, because at maxmemory
+#: Redis rejects a script whose first write allocates. EXISTS registers the keys for client tracking, in chunks that fit
+#: Lua's stack.
 FETCH = """
 local found = {}
 for n = 3, #KEYS do
@@ -57,8 +57,8 @@ for n = 3, #KEYS, 1000 do redis.call('EXISTS', unpack(KEYS, n, math.min(n + 999,
 return false
 """
 SHA = hashlib.sha1(FETCH.encode(), usedforsecurity=False).hexdigest()
-#: Take the item that FETCH left. KEYS: hash, index, list. ARGV: tag, time, item, note. Returns 0 if another consumer
-#: was faster.
+#: Pop the malformed item that FETCH left. KEYS: hash, index, list. ARGV: tag, time, item, unacked entry. Returns 0 if
+#: another consumer took it first.
 TAKE = """
 if redis.call('LINDEX', KEYS[3], -1) ~= ARGV[3] then return 0 end
 redis.call('RPUSH', KEYS[3], redis.call('RPOP', KEYS[3]))
@@ -133,7 +133,7 @@ class Fetch:
         except Empty:
             raise
         except ResponseError:
-            # A command after the fetch failed, so its messages are noted but undelivered.
+            # A command after the fetch failed, so its messages are in the unacked hash but were not delivered.
             self.lost.add(*self._tags(self._most))
             raise
         except BaseException:
@@ -188,14 +188,14 @@ class Fetch:
         return self._delivering[1] if self._delivering is not None and self._delivering[0] is payload else None
 
     def has_noted(self, delivery_tag: Any) -> bool:
-        """Return whether this fetch wrote the message's note. Call it once per message."""
+        """Return whether this fetch already recorded the message as unacknowledged. Call it once per message."""
         if self._delivering is None or self._delivering[1] != delivery_tag:
             return False
         self._delivering = None
         return True
 
     def _read_answer(self, connection: Any) -> tuple[str, list[bytes]]:
-        """Return the queue and its fetched messages, all readable and noted. Raises Empty."""
+        """Return the queue and its fetched messages, all readable and recorded as unacknowledged. Raises Empty."""
         try:
             if self._delay:
                 self.tracker.read_delay(connection)
@@ -231,7 +231,7 @@ class Fetch:
         return queue, [message]
 
     def _readable(self, connection: Any, tag: str, item: bytes, queue: str) -> bytes:
-        """Return the item, wrapping it and updating its note if it is unreadable."""
+        """Return the item. If it is unreadable, wrap it and update its unacked entry."""
         if is_readable(item):
             return item
         message = wrapped(item, queue)
@@ -246,9 +246,9 @@ class Fetch:
 
     def _leave_to_kombu(self, error: ResponseError) -> None:
         log.warning(
-            "the broker does not run the script of a fetch (%s): a message is taken off its list and noted in two "
-            "steps, and is lost where its worker is killed between them. Allow its user the commands: ACL SETUSER ... "
-            "+eval +evalsha +rpop +rpush +lpush +hget +hset +hdel +hexists +zadd +zrem +exists",
+            "the broker rejected the fetch script (%s). Messages are now popped and recorded in two steps, and are "
+            "lost if the worker is killed in between. Grant these commands to the broker's user: ACL SETUSER ... "
+            "+eval +evalsha +rpop +rpush +lpush +lindex +hget +hset +hdel +hexists +zadd +zrem +exists",
             error,
         )
         self.channel.fetch = None
@@ -257,7 +257,7 @@ class Fetch:
 class ListTracker:
     """Decide when to fetch and from which lists, since Redis has no blocking peek.
 
-    With RESP3, client tracking reports changes. Otherwise each fetch is delayed by a BRPOP on the empty list `nothing`.
+    With RESP3, client tracking reports changes. Otherwise a BRPOP on the unused `empty_key` delays each fetch.
     """
 
     def __init__(self, nothing: str) -> None:
@@ -299,7 +299,7 @@ class ListTracker:
         return self._changed != set() if self._reports else self._can_delay or not self._found_nothing
 
     def pause(self) -> None:
-        """Send no fetch for a while."""
+        """Suspend fetching for one polling interval."""
         self._paused_until = monotonic() + FETCH_ALL_AFTER
 
     def choose(self, lists: list[tuple[str, str]]) -> list[tuple[str, str]]:
@@ -463,12 +463,12 @@ def note(message: bytes, queue: str) -> bytes:
 
 @lru_cache(maxsize=100_000)
 def end_of_note(queue: str) -> str:
-    """Return the note suffix that routes to `queue` through the default exchange."""
+    """Return the end of an unacked entry, which routes its message to `queue` through the default exchange."""
     return f', "", {json.dumps(queue)}]'
 
 
 def noted_item(held: bytes | str) -> tuple[bytes, str] | None:
-    """Return a note's item and queue, or None if `FETCH` did not write it."""
+    """Return the item and queue of an unacked entry, or None if `FETCH` did not write it."""
     data, begin = as_bytes(held), b', "", '
     at = data.rfind(begin)
     with suppress(ValueError):

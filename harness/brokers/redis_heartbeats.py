@@ -96,7 +96,7 @@ class Heartbeat:
         try:
             was_known, silent = send(self.channel, self.name, self.timeout)
             if self._is_known and not was_known:
-                raise ConnectionResetError("no heartbeat for too long: what was held here was given to others")
+                raise ConnectionResetError("heartbeat timed out: this worker's unacknowledged messages were requeued")
             self._is_known = True
             self._silent = {name: self._silent.get(name, 0) + 1 for name in silent}
             if lost := {name for name, beats in self._silent.items() if beats >= SILENT_BEATS}:
@@ -117,16 +117,15 @@ class Heartbeat:
             except self.channel.connection_errors as error:
                 self.lost = error  # raised by check()
             except Exception as error:
-                log.debug("a heartbeat has failed: %r", error)  # the channel may be closing
+                log.debug("could not send a heartbeat: %r", error)  # the channel may be closing
             sleep(min(1.0, self.timeout / BEATS))
 
     def _log_refusal(self, error: str) -> None:
         if error != self._refused:
             self._refused = error
             log.warning(
-                "the broker rejected a heartbeat or a restore (%s): while this lasts, the "
-                "jobs of a killed worker wait for the visibility timeout. `celery -A yourapp harness check` says what "
-                "to do",
+                "the broker rejected a heartbeat or a restore (%s). Until this is fixed, the jobs of a killed worker "
+                "wait for the visibility timeout. Run `celery -A yourapp harness check` for details",
                 error,
             )
 

@@ -25,7 +25,7 @@ from kombu.utils.collections import HashedSeq
 from kombu.utils.imports import symbol_by_name
 
 from harness.brokers import sentinel
-from harness.brokers.arguments import build_original_header, no_form, signature_of, written
+from harness.brokers.arguments import build_original_header, no_form, signature_of, serialize_body
 from harness.brokers.capture import CapturingProducer, Sink, task_name
 from harness.brokers.messages import TENANT
 from harness.core.errors import NoRoute
@@ -252,7 +252,7 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
             if (options.get("serializer") or self.app.conf.task_serializer) != "pickle":  # which keeps all objects
-                body = written(self.app, name, message.body)
+                body = serialize_body(self.app, name, message.body)
                 if body is not message.body and signature_of(self.app, name) is not None:
                     message.headers.update(build_original_header(message.body, body))
                 message = message._replace(body=body)

@@ -1,7 +1,7 @@
-"""Leave a Redis master as soon as Sentinel has replaced it.
+"""Disconnect from a Redis master as soon as Sentinel has replaced it.
 
-redis-py asks Sentinel only when it connects. A frozen master closes no connections, so each of them would wait for its
-own socket timeout, one after another.
+redis-py queries Sentinel only when it connects. A frozen master closes no connections, so each of them would wait for
+its own socket timeout, one after another.
 """
 
 from time import monotonic
@@ -16,7 +16,7 @@ CHECK_INTERVAL = 1.0
 
 
 class FollowsMaster:
-    """Mixin for redis-py's Sentinel connections."""
+    """Mixin for redis-py's Sentinel connections that checks for a failover while waiting for a reply."""
 
     _next_check = 0.0
 

@@ -77,7 +77,7 @@ class NextSteps:
         except SoftTimeLimitExceeded as late:
             raise Unpublished(f"sending the callbacks of job {self.request.id} hit the soft time limit") from late
         except Exception as wrong:
-            log.error("the callbacks of job %s failed: %s", self.request.id, type(wrong).__name__)
+            log.error("could not send the callbacks of job %s: %s", self.request.id, type(wrong).__name__)
             self._write_all_unsent(outcome, wrong)
         finally:
             self._clear_request()
@@ -111,7 +111,7 @@ class NextSteps:
                 limit = harness.settings.limits.too_old
                 letter = harness.store.dead_letters.open_of(session, self.delivery.key, younger=limit)
         except DatabaseUnavailable as error:
-            raise Unpublished(f"the dead letter of job {request.id} can't be read") from error
+            raise Unpublished(f"could not read the dead letter of job {request.id}") from error
         if letter is not None:
             failure = Failure(Kind.permanent, letter.error_type, letter.error_message)
             known = self.job.stored_error() or error_of(letter.reason, failure)

@@ -65,7 +65,7 @@ def return_part(job: FinishedJob, result: Any, again: bool, store: Callable[[], 
 
 
 def name_bodies(request: Any) -> None:
-    """Give stable ids to the errbacks of every chord that this job's failure could fail."""
+    """Assign deterministic IDs to the errbacks of every chord that would fail with this job."""
     chain = request.chain if isinstance(request.chain, (list, tuple)) else ()
     bodies = [request.chord, *(step.get("options", {}).get("chord") for step in chain if isinstance(step, dict))]
     for body in bodies:
@@ -109,8 +109,9 @@ def _held_body(job: FinishedJob) -> Any:
     return body
 
 
-# Sends the body for backends without native chord support. It is acknowledged early and never redelivered, so a body
-# that is a job is retried in place, then dead-lettered.
+# For result backends without native chord support, Celery's `chord_unlock` task sends the body. That task is
+# acknowledged early and never redelivered, so if the body is a job, publishing is retried in place and the body is
+# dead-lettered if that fails.
 
 
 TASK = "celery.chord_unlock"
@@ -121,7 +122,7 @@ class BodyUnsent(Exception):
 
 
 def install_chord_unlock(harness: Runtime) -> None:
-    """Wrap the app's `celery.chord_unlock` when the app is finalized, before a worker makes its tracers."""
+    """Wrap `celery.chord_unlock` when the app is finalized, before a worker builds its tracers."""
 
     def wrap(sender: Any = None, **_: Any) -> None:
         task = harness.app.tasks.get(TASK)
@@ -145,8 +146,8 @@ def _unlock(
 
 def _send(harness: Runtime, request: Any, group: Any, body: Any, *args: Any) -> None:
     seconds = harness.settings.limits.outage_hold
-    unsent = UnsentStep(harness, _delivery(harness, request), seconds, f"the body of chord {group}")
     what = f"the body of chord {group}"
+    unsent = UnsentStep(harness, _delivery(harness, request), seconds, what)
     try:
         with held_producer(harness.app, seconds, what, unsent.record_message) as producer:
             hold(lambda: body.apply_async(args), seconds, what)

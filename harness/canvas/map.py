@@ -78,7 +78,7 @@ def install_map(harness: Runtime, base: type) -> None:
 
     @app.task(name=MAP, base=base, shared=False, ignore_result=True, store_errors_even_if_ignored=True)  # type: ignore[untyped-decorator]
     def map_job(task: str, items: list[Any], joined: bool) -> None:
-        """Do nothing but trigger the items. `joined` means that a later step needs all their results."""
+        """Do no work: this job's callback sends the items. `joined` means that a later step needs their results."""
         if joined and not _supports_chords(app.backend):
             raise Permanent(
                 f"The step after the map of {task} needs its results: set result_backend, then replay this job."

@@ -151,7 +151,7 @@ class _GeneratedId(str):
 
 
 def _options_with_generated_id(step: Any) -> Iterator[dict[str, Any]]:
-    """Search a signature, its members, its body and its links."""
+    """Yield the options that hold a generated ID, from a signature and its members, body and links."""
     if isinstance(step, (list, tuple)):
         for member in step:
             yield from _options_with_generated_id(member)

@@ -69,7 +69,9 @@ class FinishedJob:
             if again and unsent.is_dead(
                 name_steps(_as_signature(signature), key.consumer, key.job_id, *parse_position(which))
             ):
-                return self._given_up(CantBeSent(f"{which} of job {key.job_id} could not be sent before"))
+                return self._given_up(
+                    CantBeSent(f"{which} of job {key.job_id} was dead-lettered by an earlier delivery")
+                )
             with held_producer(self.harness.app, self.seconds, what, unsent.record_message) as producer:
                 failpoint("before_send", self.request.id)
                 hold(send, self.seconds, what)

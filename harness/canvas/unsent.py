@@ -13,12 +13,11 @@ from celery.utils.saferepr import saferepr
 from kombu import compression
 from kombu.serialization import dumps
 
-from harness.brokers.messages import CORRELATION, NO_TASK, ORDERING_KEY, TENANT, arguments_of
+from harness.brokers.messages import CORRELATION, NO_TASK, ORDERING_KEY, TENANT, arguments_of, text_of
 from harness.canvas.publishing import Incomplete, format_error, hold, unwrapped
 from harness.core.digest import conflict_id, digest_of_json, same_content
 from harness.core.failure import Failure, Kind, Reason, classify
-from harness.core.message import Message, job_key, jsonable
-from harness.core.message import digest as digest_of
+from harness.core.message import Message, digest, job_key, jsonable
 from harness.core.outcome import Dead
 from harness.core.policy import GiveUp, Policy, decide
 from harness.core.text import bounded
@@ -140,11 +139,11 @@ class UnsentStep:
         return job.spec if getattr(job, "is_job", False) else None
 
     def _matches(self, task: str, message: Message) -> Callable[[bytes], bool]:
-        spec, digest = self._spec(task), _digest(self.harness.app, message)
+        spec, own_digest = self._spec(task), _digest(self.harness.app, message)
 
         def matches(stored: bytes) -> bool:
-            if spec is None or digest is None or stored == digest:
-                return stored == digest
+            if spec is None or own_digest is None or stored == own_digest:
+                return stored == own_digest
             return same_content(stored, spec.signature, *arguments_of(self.harness.app, message))
 
         return matches
@@ -209,9 +208,9 @@ class UnsentStep:
             message=message,
             digest=_digest(self.harness.app, message),
             priority=_to_smallint(message.properties.get("priority")),
-            tenant=_text(headers.get(TENANT)),
-            ordering_key=_text(headers.get(ORDERING_KEY)),
-            correlation_id=_text(headers.get(CORRELATION)) or own.correlation_id,
+            tenant=text_of(headers.get(TENANT)),
+            ordering_key=text_of(headers.get(ORDERING_KEY)),
+            correlation_id=text_of(headers.get(CORRELATION)) or own.correlation_id,
             matches=self._matches(task, message),
             view=view,
             parent={"job_id": own.job_id, "task": own.task, "consumer": own.consumer},
@@ -245,17 +244,13 @@ def _storable(values: dict[str, Any]) -> dict[str, Any]:
 def _digest(app: Any, message: Message) -> bytes | None:
     """Compute the digest that a worker would compute, or return None if the message cannot be decoded."""
     try:
-        return digest_of(*arguments_of(app, message))
+        return digest(*arguments_of(app, message))
     except Exception:
         return None
 
 
 def _to_smallint(value: object) -> int:
     return value if type(value) is int and -32_768 <= value <= 32_767 else 0
-
-
-def _text(value: object) -> str | None:
-    return bounded(value, 1000) if isinstance(value, str) else None
 
 
 def write_unsent(

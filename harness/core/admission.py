@@ -23,7 +23,7 @@ class Step(Enum):
     STALE = auto()
     """A newer inbox row or a dead letter owns the job."""
     CONFLICT = auto()
-    """The job ID is known with different arguments."""
+    """The job ID was already used with different arguments."""
     UNKNOWN_ROW = auto()
     """The message has a relay's headers, but this database has no trace of the job."""
     ABANDONED = auto()
@@ -31,7 +31,7 @@ class Step(Enum):
 
 
 class Ticket(NamedTuple):
-    """The facts that are known without the database. `generation` is None for a message from a producer."""
+    """The facts about a delivery that are known without a query. `generation` is None unless the relay sent it."""
 
     generation: int | None = None
     has_callbacks: bool = False
@@ -43,7 +43,7 @@ class Ticket(NamedTuple):
 
 
 class Stored(NamedTuple):
-    """The committed state of the job: its fence's state and its inbox row's generation, None where there is none."""
+    """A job's committed state. `fence` and `row_generation` are None if it has no fence or no inbox row."""
 
     fence: str | None = None
     row_generation: int | None = None
@@ -62,7 +62,7 @@ class Admission(NamedTuple):
 def admit(ticket: Ticket, stored: Stored | None = None) -> Admission:
     """Return the next step for a delivery.
 
-    Without `stored`, only the message is judged, and RUN means "take the fence and ask again".
+    Without `stored`, only the message is considered, and RUN means "take the fence and call this again".
     """
     if stored is None:
         return Admission(_screen(ticket))

@@ -54,11 +54,21 @@ class Attached(Generic[T]):
 
     @classmethod
     def of(cls, content: bytes) -> Attached[Any]:
-        """Wrap content that has not been stored yet."""
+        """Create an attachment from content that has not been stored yet.
+
+        Args:
+            content: The bytes to attach.
+
+        Returns:
+            An attachment that holds the content in memory.
+        """
         return cls(hashlib.sha256(content).hexdigest(), len(content), content=content)
 
     def read(self) -> T:
-        """Fetch and return the content. Errors from an unavailable store propagate.
+        """Fetch the content. Errors from an unavailable store propagate.
+
+        Returns:
+            The content, converted to the declared type.
 
         Raises:
             Permanent: The content is missing or has changed.
@@ -67,7 +77,7 @@ class Attached(Generic[T]):
         content = self._content
         if content is None:
             if self._store is None or self.url is None:
-                raise UsageError(f"{self!r} can be read in a job only.")
+                raise UsageError(f"{self!r} can only be read inside a job.")
             content = self._store().get(self.url, self.sha256, self.size)
         found: Any = content if self._adapter is None else self._adapter.validate_json(content)
         return found  # type: ignore[no-any-return]

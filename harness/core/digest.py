@@ -22,10 +22,10 @@ from harness.core.text import safe_repr
 from harness.core.validation import Signature
 from harness.deprecated.digests import ORIGINAL_DIGEST, former_spellings, link_digests
 
-#: Header of a scheduled run, which several beat processes may send.
+#: The header that marks a scheduled run, which several beat processes may send.
 FIRING = "harness_firing"
 _PARAMETER = inspect.Parameter
-#: Types with the same `repr` in every process. That of other types may contain an address.
+#: Types whose `repr` is the same in every process. Other reprs may contain a memory address.
 _STABLE = (str, bytes, int, float, type(None), date, time, timedelta, Decimal, UUID)
 #: Maximum number of argument forms to try. A handler with many defaults has more.
 _MAX_FORMS = 512
@@ -89,13 +89,13 @@ def same_content(known: bytes, signature: Signature, args: Sequence[Any], kwargs
         (signature.written, (tuple(args), dict(kwargs))),
         (signature.written, signature.each(args, kwargs, rewrite)),
         (signature.written, signature.each(args, kwargs, rewrite_briefly)),
-        # Earlier releases sent a time or a UUID as kombu marks it, and it came as such.
+        # Earlier releases sent datetimes and UUIDs with kombu's type markers, so they arrived as Python objects.
         (signature.sent, signature.each(args, kwargs, _as_marked)),
     ):
         try:
             if any(digest(*form) == known for form in _forms(sent, *given)):
                 return True
-        except (TypeError, ValueError):  # they do not fit the handler: there is one way to write them
+        except (TypeError, ValueError):  # the arguments do not match the signature, so there are no other forms
             return digest(args, kwargs) == known
     forms = (form for given in _former_arguments(signature, args, kwargs) for form in _forms(signature.sent, *given))
     return any(digest(*form) == known for form in islice(forms, _search_limit(args, kwargs)))
@@ -118,7 +118,7 @@ def _search_limit(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
 def _as_marked(adapter: Adapter, value: Any) -> Any:
     given = typed(adapter, value)
     if isinstance(given, datetime):
-        given = datetime.fromisoformat(given.isoformat())  # pydantic's time zones have another `repr`
+        given = datetime.fromisoformat(given.isoformat())  # pydantic's time zones have a different repr
     return given if _is_stable(given) else value
 
 
@@ -173,7 +173,14 @@ def conflict_id(job_id: str, other: bytes) -> str:
 
 
 class _Named(NamedTuple):
-    """Arguments by name, defaults filled in. `optional`: equal to their default. `more`: those of `**kwargs`."""
+    """A call's arguments by name.
+
+    Attributes:
+        parameters: The handler's parameters, without `*args` and `**kwargs`.
+        full: The value of each parameter, including defaults.
+        optional: The names of the arguments that equal their default.
+        extra: The arguments collected by `**kwargs`.
+    """
 
     parameters: list[inspect.Parameter]
     full: dict[str, Any]

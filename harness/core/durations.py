@@ -1,4 +1,4 @@
-"""Parse durations and times as people type them and as the harness prints them, for settings, CLI and API alike."""
+"""Parse the durations and timestamps used in settings, commands and the HTTP API."""
 
 import re
 import time

@@ -2,32 +2,34 @@
 
     HarnessError
      ├ JobError              raised by a handler to control retries
-     │  ├ Permanent          dead now, no further attempt
-     │  ├ RetryLater         try again after this delay; spends an attempt
-     │  ├ NotReady           wait without spending an attempt, up to the policy's deadline
-     │  └ OutcomeUnknown     the call may have taken effect: a person decides
-     ├ InvalidPayload        the arguments do not fit the handler's signature
+     │  ├ Permanent          dead-letter the job without a retry
+     │  ├ RetryLater         retry after a given delay; uses an attempt
+     │  ├ NotReady           wait without using an attempt, up to the policy's deadline
+     │  └ OutcomeUnknown     an external call may have taken effect; an operator decides
+     ├ InvalidPayload        the arguments do not match the handler's signature
      ├ UsageError            a programming error; a retry cannot help
      │  ├ SignatureError     the handler's signature cannot be used
      │  ├ ConflictingJob     the job ID was already used with different arguments
      │  ├ TransactionRefused the handler tried to end the harness's transaction
-     │  └ NotInAJob          something that only works inside a job was used outside
-     ├ ConfigError           a setting or a policy is wrong
+     │  └ NotInAJob          a job-only API was used outside a job
+     ├ ConfigError           a setting or policy is invalid
      │  └ TablesUnusable     the tables are missing, outdated or not accessible
      ├ NoRoute               a task was not sent: no queue is bound to its route
      ├ ContentNotStored      the attachment store is unavailable: nothing was sent
      ├ Unrecorded            the outcome could not be committed; the message must not be acknowledged
-     └ Refused               a dead letter was not replayed or discarded; nothing was changed
-        ├ NoSuchDeadLetter   the service has no dead letter of that number
+     └ Refused               an operator action was rejected; nothing was changed
+        ├ NoSuchDeadLetter   the service has no dead letter with that ID
         ├ DeadLetterClosed   it has been resolved or discarded already
         ├ DeadLetterChanged  it was modified concurrently
         ├ AlreadyReplayed    its job is in the inbox, on its way to a worker
         ├ JobBusy            a transaction has held the job's fence for too long
+        ├ IdTaken            the target task has already used the job ID
+        ├ NothingToErase     the audit log entry has no message
         ├ NoMessage          it records a callback that could not be serialized
         ├ NotWaiting         the job is running or finished, so it cannot be cancelled
         └ ReasonMissing      a discard without a reason
 
-All of them survive pickling: they may travel from a pool child to its parent.
+All of them can be pickled, so that a pool process can pass them to its parent.
 """
 
 import math
@@ -56,7 +58,7 @@ class JobError(HarnessError):
 
 
 class Permanent(JobError):
-    """The job can never succeed: it is dead-lettered now, with no further attempt."""
+    """Raise from a handler to dead-letter the job immediately, without further retries."""
 
 
 class RetryLater(JobError):
@@ -74,8 +76,8 @@ class RetryLater(JobError):
         seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
             raise UsageError(
-                f"RetryLater got the delay {delay!r}. The job waits exactly that long, so it must be a finite number "
-                "of seconds or a timedelta. Pass such a value, or raise another exception to wait as the policy says."
+                f"RetryLater: delay must be a finite number of seconds or a timedelta, got {delay!r}. "
+                "To use the retry policy's delay, raise any other exception."
             )
         self.delay = max(0.0, float(seconds))
         self.message = message
@@ -135,11 +137,11 @@ class ConflictingJob(UsageError):
 
 
 class TransactionRefused(UsageError):
-    """A handler tried to commit, roll back or close the session; the transaction is the harness's."""
+    """A handler tried to commit, roll back or close the job's transaction, which the harness manages."""
 
 
 class NotInAJob(UsageError):
-    """Something that only works inside a job was used outside of one."""
+    """An API that requires a running job was used outside one."""
 
 
 class ConfigError(HarnessError):
@@ -203,7 +205,7 @@ class ReasonMissing(Refused):
 
 
 class DualWrite(UserWarning):
-    """A handler sent a job outside its transaction, so a rollback does not recall it."""
+    """A handler sent a job outside its transaction, so that job runs even if the transaction rolls back."""
 
 
 class NothingToErase(Refused):

@@ -35,7 +35,10 @@ _MAX_CAUSES = 1000
 #: Maximum number of application frames to show, innermost last.
 MOST_FRAMES = 5
 #: Frames of libraries, of Python itself and of the harness.
-_FOREIGN = re.compile(r"site-packages|dist-packages|/lib/python\d|<frozen |/harness/(?:delivery|jobs|worker|core)/")
+_FOREIGN = re.compile(
+    r"site-packages|dist-packages|/lib/python\d|<frozen "
+    r"|/harness/(?:brokers|canvas|core|db|delivery|jobs|store|tracking|worker)/"
+)
 #: Python's messages for a call with wrong arguments, including those of C functions.
 _BAD_CALL = re.compile(
     r"\S+ (missing .*required |takes .*\bargument|too many positional |(got )?multiple values for "
@@ -71,20 +74,20 @@ class Kind(StrEnum):
 
 
 class Reason(StrEnum):
-    """Why a job is dead. The values are stored: never rename one."""
+    """The reason a job was dead-lettered. The values are stored in the database and must not be renamed."""
 
     invalid_payload = "invalid_payload"
-    """The arguments do not fit the handler's signature."""
+    """The arguments do not match the handler's signature."""
     undecodable = "undecodable"
-    """The message's body or shape could not be read."""
+    """The message is malformed, or its body could not be decoded."""
     unknown_task = "unknown_task"
-    """No worker that received the message knows its task."""
+    """The task is not registered on any worker that received the message."""
     permanent = "permanent"
     """The handler or a job option marked the error as permanent, or it is a programming error."""
     exhausted = "exhausted"
-    """The last attempt failed as well."""
+    """Every attempt failed."""
     crashed = "crashed"
-    """Its process died, on the last attempt or too often."""
+    """The job's process died on the last attempt, or the job exceeded its delivery limit."""
     timed_out = "timed_out"
     """The last attempt ran past its time limit."""
     not_ready = "not_ready"
@@ -94,9 +97,9 @@ class Reason(StrEnum):
     conflict = "conflict"
     """The job ID was already used with different arguments."""
     expired = "expired"
-    """Its `expires` had passed when it arrived."""
+    """The job's `expires` time passed before it ran."""
     revoked = "revoked"
-    """It was revoked."""
+    """The job was revoked or cancelled."""
     outcome_unknown = "outcome_unknown"
     """The external call may or may not have taken effect."""
     broker = "broker"
@@ -370,7 +373,7 @@ def _format(exc: BaseException) -> str:
     try:
         return "".join(traceback.format_exception(exc))
     except BaseException:
-        return f"{type_name(exc)}: the traceback could not be written"
+        return f"{type_name(exc)}: the traceback could not be formatted"
 
 
 def own_frames(text: str) -> str:

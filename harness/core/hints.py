@@ -1,4 +1,4 @@
-"""Resolve a handler's type hints and adapt them to what their author means."""
+"""Resolve a handler's type hints and adapt them for validation with pydantic."""
 
 import ast
 import functools

@@ -77,7 +77,7 @@ def _sha256(data: bytes) -> str:
     return "sha256:" + hashlib.sha256(data).hexdigest()
 
 
-# -- the digest --------------------------------------------------------------------------------------------------------
+# Argument digests
 
 
 def digest(args: object, kwargs: object) -> bytes:
@@ -202,7 +202,7 @@ class _Leave:
         self.key = id(container)
 
 
-# -- a view for people -------------------------------------------------------------------------------------------------
+# Views for display
 
 
 def view_of(message: Message) -> Any:

@@ -26,7 +26,7 @@ class Times(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The handler's work and the fence are committed. `result` is what the handler returned on this `attempt`."""
+    """The handler's writes and the fence were committed. `result` is the handler's return value."""
 
     result: object = None
     attempt: int = 1
@@ -98,12 +98,16 @@ class Events:
             self._subscribers = (*self._subscribers, fn)
 
     def emit(self, event: Event) -> None:
-        """Call every subscriber. An exception is logged and affects neither the other subscribers nor the job."""
+        """Call every subscriber. An exception is logged and affects neither the other subscribers nor the job.
+
+        Args:
+            event: The event to pass to each subscriber.
+        """
         for fn in self._subscribers:
             try:
                 fn(event)
             except Exception:
-                _log.exception("a subscriber failed on %s; the event's outcome stands", type(event).__name__)
+                _log.exception("a subscriber failed on %s; the job is unaffected", type(event).__name__)
 
 
 @dataclass(frozen=True)
@@ -113,7 +117,7 @@ class Event:
 
 @dataclass(frozen=True, kw_only=True)
 class JobEvent(Event):
-    """A delivery of a job ended. `attempt` counts from 1; `task` is Celery's name, if it is known."""
+    """Base class of events about one job. `attempt` counts from 1, and `task` is the Celery task name, if known."""
 
     service: str
     consumer: str
@@ -142,7 +146,7 @@ class JobStale(JobEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class JobDeferred(JobEvent):
-    """The job waits `delay` seconds in the inbox, because of an error of this type."""
+    """The job was rescheduled to run in `delay` seconds because of an error of type `error_type`."""
 
     delay: float
     error_type: str
@@ -171,7 +175,7 @@ class MessageReceived(JobEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class MessageDuplicate(JobEvent):
-    """A source received a message again. `state` is that of its job: waiting, done or dead."""
+    """A source received a duplicate message. `state` is the existing job's state: waiting, done or dead."""
 
     source: str
     state: str
@@ -196,7 +200,7 @@ class Reclaimed(Event):
 @with_old_fields
 @dataclass(frozen=True)
 class Replayed(Event):
-    """`actor` sent the dead letter's job again."""
+    """A dead letter was replayed by `actor`."""
 
     dead_letter_id: int
     actor: str
@@ -206,7 +210,7 @@ class Replayed(Event):
 @with_old_fields
 @dataclass(frozen=True)
 class Discarded(Event):
-    """`actor` closed the dead letter without a replay."""
+    """A dead letter was discarded by `actor`."""
 
     dead_letter_id: int
     actor: str
@@ -233,7 +237,7 @@ class AlertSent(Event):
 
 @dataclass(frozen=True)
 class Swept(Event):
-    """Automatic replay checked the dead letters. The fields count each result."""
+    """An automatic replay sweep finished. The fields count its dead letters by result."""
 
     replayed: int
     not_yet: int

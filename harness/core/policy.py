@@ -51,7 +51,14 @@ class backoff(wait_base):
         self.cap = float(cap)
 
     def window(self, n: int) -> tuple[float, float]:
-        """Return the minimum and maximum delay in seconds after attempt `n`, counted from 1."""
+        """Return the range from which a delay is drawn.
+
+        Args:
+            n: The number of the failed attempt, counted from 1.
+
+        Returns:
+            The minimum and maximum delay, in seconds.
+        """
         upper = min(self.cap, 2 * self.base * 2.0 ** min(max(n, 1) - 1, 500))
         return upper / 2, upper
 
@@ -93,13 +100,13 @@ class Policy:
         for name in ("stop", "wait", "not_ready_wait"):
             value = getattr(self, name)
             if not callable(value):
-                raise ConfigError(f"Policy: {name}={value!r} must be one of tenacity's, or a function.")
+                raise ConfigError(f"Policy: {name}={value!r} must be a tenacity strategy or a function.")
         if math.isnan(self.not_ready_deadline) or self.not_ready_deadline < 0:
             raise ConfigError(f"Policy: not_ready_deadline={self.not_ready_deadline!r} must not be negative.")
         if not (self.reason.strip() or (_same(self.stop, _STOP) and _same(self.wait, _WAIT))):
             raise ConfigError(
                 "Policy: stop or wait is overridden without a reason. Explain why "
-                'this job differs: Policy(stop=…, reason="its provider sleeps at night").'
+                'this job differs: Policy(stop=…, reason="the provider is offline at night").'
             )
 
     @property
@@ -132,7 +139,7 @@ class Retry:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """No further attempt: the job is dead for this reason."""
+    """Stop retrying and dead-letter the job with `reason`."""
 
     reason: Reason
 
@@ -209,7 +216,7 @@ def _state(attempt: int, waited: float, failure: Failure | None = None) -> Retry
     state = RetryCallState(retry_object=cast(Any, None), fn=None, args=(), kwargs={})
     state.attempt_number = max(1, attempt)
     state.start_time, state.outcome_timestamp = 0.0, waited
-    # A wait may read the exception. The real one is gone by now; this one has its type and message.
+    # A wait strategy may inspect the exception. The original is gone, so pass a substitute that describes it.
     error = JobError(f"{failure.error_type}: {failure.message}" if failure else "")
     state.outcome = Future.construct(state.attempt_number, error, has_exception=True)
     return state

@@ -84,8 +84,8 @@ ADVICE = {
         "reuse an ID with different arguments",
         "Both jobs would take effect",
         "Find the producer that reused the ID.",
-        "Two producers use the same id, or one of them changed what it had sent. The id of this job is the first one's "
-        "with a # and a digest. The first job is not touched.",
+        "Either two producers used the same ID, or one resent it with different arguments. This job's ID is the "
+        "original ID followed by # and a digest. The original job is unaffected.",
     ),
     Reason.outcome_unknown: Advice(
         "Its call to another service may have taken effect",
@@ -170,7 +170,7 @@ def means(reason: Reason, count: int, consumer: str = "") -> str:
     if reason in LOOK_FIRST:
         return f"It is unknown whether {'it' if count == 1 else 'they'} took effect. It does no harm to wait."
     if reason is Reason.conflict:
-        return "The first job with the id is not touched. This one has not run."
+        return "The original job with this ID is unaffected. This one has not run."
     if count == 1:
         return "It has not taken effect. It is kept, and does not run until it is replayed."
     return "None of them has taken effect. They are kept, and do not run until they are replayed."

@@ -33,7 +33,7 @@ def is_json(value: object) -> bool:
     """Return whether `json.dumps` accepts the value."""
     try:
         json.dumps(value)
-    except Exception:  # another type, a cycle, too deep, too long a number
+    except Exception:  # an unsupported type, a cycle, deep nesting or a huge integer
         return False
     return True
 

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
-#: In bits. A longer integer is written in hexadecimal.
+#: Integers with at least this many bits are formatted in hexadecimal.
 LONGEST_DECIMAL = 10_000
 _UNSTORABLE = re.compile("[\x00\ud800-\udfff]")
 _CUT = "…"
@@ -89,7 +89,7 @@ def masked(text: str) -> str:
     return _IN_QUERY.sub(r"\1***", _BEFORE_HOST.sub(r"\1:***@", text))
 
 
-# -- commands in texts -------------------------------------------------------------------------------------------------
+# Commands in messages
 
 _APP = re.compile(r"-A yourapp(?![\w.:])")
 #: Set by another front end to the app's name and the command that replaces `celery -A app`.
@@ -115,7 +115,7 @@ def _app_name() -> str:
     return os.environ.get("CELERY_APP") or "yourapp"
 
 
-# -- ids ---------------------------------------------------------------------------------------------------------------
+# IDs
 
 
 def idempotency_key(consumer: str, job_id: str) -> str:

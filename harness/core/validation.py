@@ -261,7 +261,7 @@ class Signature:
 
     @cached_property
     def written(self) -> inspect.Signature:
-        """`sent` with serialized defaults."""
+        """The `sent` signature with its default values serialized."""
         parameters = self.sent.parameters.values()
         defaults = self.each((), {p.name: p.default for p in parameters if p.default is not p.empty}, rewrite)[1]
         return self.sent.replace(parameters=[p.replace(default=defaults.get(p.name, p.default)) for p in parameters])
@@ -321,7 +321,7 @@ def without_injected(handler: Handler, injected: Mapping[type, str]) -> inspect.
     return whole.replace(parameters=sent)
 
 
-# -- reading a handler -------------------------------------------------------------------------------------------------
+# Inspecting handlers
 
 
 def _name(handler: object) -> str:
@@ -355,7 +355,7 @@ def _reject_lazy_function(handler: Handler) -> None:
         (inspect.isgeneratorfunction, "a generator"),
     ):
         if is_kind(plain):
-            raise SignatureError(f"{_name(handler)} is {what}: a call would run nothing. Use a function.")
+            raise SignatureError(f"{_name(handler)} is {what}, so calling it runs no code. Use a regular function.")
 
 
 def _hint(handler: Handler, parameter: inspect.Parameter, required: bool) -> Any:
@@ -459,7 +459,7 @@ def _build_adapter(handler: Handler | None, what: str, annotation: Any) -> Adapt
         ) from error
 
 
-# -- describing invalid arguments --------------------------------------------------------------------------------------
+# Describing invalid arguments
 
 
 def wrong_shape(args: object, kwargs: object, injected: Iterable[str]) -> InvalidPayload | None:

@@ -33,7 +33,7 @@ _BOOKKEEPING = (
 
 @dataclass
 class _Firing:
-    """One time that an entry was due. `id` is None until it is first sent."""
+    """One scheduled run of an entry. `id` is None until it is first sent."""
 
     at: datetime
     id: str | None = None
@@ -51,7 +51,7 @@ def install_ids(app: Any, scheduler: Any) -> None:
     }
 
     class VariantSender(Scheduler):  # type: ignore[misc]
-        """Comes after the scheduler's own classes in the MRO, to see each message that they send."""
+        """Follows the scheduler's own classes in the MRO, so that it sees each message they send."""
 
         def apply_async(self, entry: Any, *args: Any, **options: Any) -> Any:
             firing, task_id = firings.get(entry.name), entry.options.get("task_id") or ""

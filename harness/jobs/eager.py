@@ -1,4 +1,4 @@
-"""Run a job in its caller, for `apply()` and `task_always_eager`."""
+"""Run a job in the calling process, for `apply()` and `task_always_eager`."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -21,9 +21,9 @@ from harness.store.server import explain
 
 
 def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Run the job's transaction and return its result; for a duplicate, that of the first run.
+    """Run the job's transaction and return its result. A duplicate returns the first run's result.
 
-    No broker would deliver the job again, so an error is raised to the caller instead of being recorded.
+    No broker would redeliver the job, so an error is raised to the caller instead of being recorded.
     """
     harness, spec = task.harness, task.spec
     args, kwargs = spec.signature.write(args, kwargs)

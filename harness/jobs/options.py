@@ -82,7 +82,7 @@ def _check_retention(seconds: float | None) -> float | None:
 _DAY, _CENTURY = 86_400.0, 100 * 366 * 86_400.0
 _REMEMBER = 'a number of seconds or a timedelta, from a day to a hundred years; or "forever"'
 _NAME = "a printable string of 1 to 255 bytes, or None for the task's name"
-_POLICY = "a harness.Policy or None. The setting harness_policies names the policy of a queue"
+_POLICY = "a harness.Policy or None. To set a policy per queue, use harness_policies"
 _ERRORS = "exception types or predicates, singly or in a tuple"
 _LIMIT = "a number of seconds, or None"
 
@@ -223,22 +223,21 @@ def _check_soft_limit(job: type[Task]) -> None:
         job.soft_time_limit = None
         return
     raise ConfigError(
-        f"Job {job.name}: its soft time limit ({soft:g} s: soft_time_limit=, task_soft_time_limit) is above its hard "
-        f"one ({hard:g} s: time_limit=, task_time_limit). "
-        "Celery sends no such job. Lower the first, or raise the second."
+        f"Job {job.name}: the soft time limit ({soft:g} s) exceeds the hard time limit ({hard:g} s), so Celery would "
+        "not send it. Lower soft_time_limit= or task_soft_time_limit, or raise time_limit= or task_time_limit."
     )
 
 
 def _check_effects(job: type[Task]) -> None:
     if job.effects not in ("database", "external", "none"):
-        raise ConfigError(f'Job {job.name}: effects={job.effects!r} is none of "database", "external" and "none".')
+        raise ConfigError(f'Job {job.name}: effects must be "database", "external" or "none", got {job.effects!r}.')
     if job.effects != "external":
         if job.unknown:
             raise ConfigError(f'Job {job.name}: unknown= is for jobs with effects="external" only.')
         return
     if job.together is not None:
         raise ConfigError(
-            f"Job {job.name} has external effects, and can't share a transaction: leave out together={job.together!r}."
+            f"Job {job.name} has external effects and cannot share a transaction. Remove together={job.together!r}."
         )
     if not _is_positive(job.time_limit):
         raise ConfigError(
@@ -287,7 +286,7 @@ def check_names(job: type[Task], root: type[Task]) -> None:
     for name, value in _own_attributes(job, root):
         if name in _MESSAGE_OPTIONS:
             raise UsageError(
-                f"{job.name}: {name}= belongs to one message and not to the job: "
+                f"{job.name}: {name}= is a per-message option. Pass it when enqueueing: "
                 f"harness.enqueue(session, job.s(…), {_MESSAGE_OPTIONS[name]}=…)."
             )
         if name in options:
@@ -353,21 +352,21 @@ def check_function(function: Any) -> None:
     """Raise `UsageError` if `@harness.job` decorates something other than a named function."""
     _reject_task(function)
     if isinstance(function, str):
-        raise UsageError(f"harness.job({function!r}): a job's name is an option, @harness.job(name={function!r}).")
+        raise UsageError(f"harness.job({function!r}): pass the name as a keyword: @harness.job(name={function!r}).")
     if isinstance(function, functools.partial):
         raise UsageError(
-            f"harness.job of {function!r}: a partial has no name of its own. Write a function that calls it."
+            f"@harness.job cannot decorate {function!r}: a partial has no name. Write a function that calls it."
         )
     if inspect.isclass(function):
         raise UsageError(
-            f"harness.job of the class {function.__qualname__}: a job is a function. Write one that makes and calls "
-            "the object."
+            f"@harness.job cannot decorate the class {function.__qualname__}. Write a function that instantiates and "
+            "calls it."
         )
     if not callable(function) or isinstance(function, staticmethod) or not hasattr(function, "__name__"):
-        raise UsageError(f"harness.job of {function!r}, which is not a function. Use a module-level function.")
+        raise UsageError(f"@harness.job must decorate a module-level function, got {function!r}.")
     if function.__name__ == "<lambda>":
         raise UsageError(
-            f"harness.job of a lambda in {function.__module__}: Celery needs a function with a name. Use def."
+            f"@harness.job cannot decorate a lambda (in {function.__module__}): Celery needs a name. Use def."
         )
 
 
@@ -381,8 +380,8 @@ def check_handler(job: type[Task], function: Any, bound: bool) -> None:
     is_self = first is not None and first.name in ("self", "cls") and first.annotation is first.empty
     if first is not None and is_self and not bound and "run" in job.__dict__:
         raise UsageError(
-            f"{job.name}: the first parameter is {first.name!r}, which no message carries. For the task itself write "
-            "bind=True; a method can't be a job: use a module-level function."
+            f"{job.name}: the first parameter is {first.name!r}, but the job is not bound. Set bind=True to receive "
+            "the task. If this is a method, use a module-level function instead."
         )
 
 
@@ -393,10 +392,10 @@ def _reject_task(function: Any) -> None:
         return
     try:
         name = str(function.__name__)
-    except Exception:  # a proxy whose task can't be made
+    except Exception:  # a proxy whose task cannot be created
         name = "This"
     raise UsageError(
-        f"`{name}` is a task already: put @harness.job in place of @app.task, or write @app.task(base=JobTask)."
+        f"`{name}` is already a task. Replace @app.task with @harness.job, or use @app.task(base=JobTask)."
     )
 
 
@@ -417,6 +416,6 @@ def refuse_taken_name(made: Any, function: Any) -> None:
     """Raise `UsageError` if Celery returned an existing plain task with the same name."""
     if not getattr(made, "is_job", False):
         raise UsageError(
-            f"{getattr(function, '__qualname__', function)!s} can't be the job {made.name!r}: a plain task of "
-            f"{type(made).__module__} has this name already. Give one of the two another name."
+            f"Cannot register {getattr(function, '__qualname__', function)!s} as job {made.name!r}: a plain task in "
+            f"{type(made).__module__} already has that name. Rename one of them."
         )

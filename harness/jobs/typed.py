@@ -37,8 +37,7 @@ One = TypeVar("One")
 F = TypeVar("F", bound=Callable[..., Any])
 F_co = TypeVar("F_co", bound=Callable[..., Any], covariant=True)
 
-# Handler shapes, by injected parameters. In `Late` and `Later` the session is second or third.
-# `Several` is a batch handler.
+# Handler types, by the injected parameters that they take.
 Several: TypeAlias = Callable[[Session, Batch[One]], Any]
 Both: TypeAlias = Callable[Concatenate[Session, Job, P], Any]
 WithSession: TypeAlias = Callable[Concatenate[Session, P], Any]
@@ -70,7 +69,7 @@ class TypedCall:
     options: dict[str, Any]
 
     def set(self, immutable: bool | None = None, **options: Any) -> Self:
-        """Set options of this one job, such as `task_id` and `priority`."""
+        """Set options for this call, such as `task_id` and `priority`."""
         raise NotImplementedError
 
     def __or__(self, other: Any) -> Any:
@@ -151,12 +150,12 @@ class TypedJob(Generic[F_co]):
 
 
 class Decorator(Protocol):
-    """`@harness.job(name=…)`."""
+    """The type of `@harness.job(name=…)`."""
 
     def __call__(self, function: F, /) -> "TypedJob[F]": ...
 
 
 class BoundDecorator(Protocol):
-    """`@harness.job(bind=True)`: the handler's `self` is not part of the message."""
+    """The type of `@harness.job(bind=True)`, whose handler's `self` is not part of the message."""
 
     def __call__(self, function: Callable[Concatenate[Any, P], R], /) -> "TypedJob[Callable[P, R]]": ...

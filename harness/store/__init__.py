@@ -1,4 +1,4 @@
-"""All SQL, one module per table. Functions take a session and never commit. Begin with `store/fence.py`."""
+"""All SQL, one module per table. Functions take a session and never commit. `fence` is the central module."""
 
 from functools import partial
 from typing import TYPE_CHECKING

@@ -48,7 +48,7 @@ _EXISTS = "SELECT coalesce(has_table_privilege(to_regclass(:name), 'UPDATE'), fa
 
 
 class Alerts:
-    """The SQL of `alerts`, `alert_deliveries` and `alert_mutes`."""
+    """Queries on `alerts`, `alert_deliveries` and `alert_mutes`."""
 
     def __init__(self, tables: Tables) -> None:
         self.alerts, self.deliveries = tables.alerts.fullname, tables.alert_deliveries.fullname
@@ -71,12 +71,12 @@ class Alerts:
     # Alerts
 
     def open(self, session: Session, service: str) -> dict[str, RowMapping]:
-        """The open alerts by their subject."""
+        """Return the open alerts by subject."""
         query = f"SELECT * FROM {self.alerts} WHERE service = :service AND closed_at IS NULL"
         return {row["subject"]: row for row in session.execute(text(query), {"service": service}).mappings()}
 
     def begin(self, session: Session, service: str, subject: str, severity: str, title: str, count: int) -> int:
-        """Open an alert; returns its id."""
+        """Open an alert and return its ID."""
         new = f"""
             INSERT INTO {self.alerts} (service, subject, severity, title, count)
             VALUES (:service, :subject, :severity, :title, :count) RETURNING id"""
@@ -213,7 +213,7 @@ class Alerts:
         return len(session.execute(text(change), values).all())
 
     def undelivered(self, session: Session, service: str) -> Sequence[Row[Any]]:
-        """By `channel`: how many `messages` have failed and are not sent, the `age` of the oldest, the last `error`."""
+        """Return each channel's number of failed `messages`, the `age` of the oldest and the latest `error`."""
         query = f"""
             SELECT channel, count(*) AS messages, max(extract(epoch FROM now() - created_at))::float8 AS age,
                 (array_agg(error ORDER BY id DESC))[1] AS error

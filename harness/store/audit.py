@@ -18,13 +18,13 @@ class Action(StrEnum):
     """The values of the `action` column."""
 
     dead_lettered = "dead_lettered"
-    """A job is dead. The row has its message and its failures."""
+    """A job was dead-lettered. Its message and failures are stored with the row."""
     replayed = "replayed"
-    """Its job is in the inbox again."""
+    """A dead letter's job was returned to the inbox."""
     resolved = "resolved"
-    """Its job has succeeded."""
+    """A dead letter's job succeeded."""
     superseded = "superseded"
-    """Another dead letter has taken its place."""
+    """A dead letter was replaced by another."""
     surfaced = "surfaced"
     """The dead letter is excluded from automatic replay and needs an operator."""
     discarded = "discarded"
@@ -32,7 +32,7 @@ class Action(StrEnum):
     viewed = "viewed"
     """An operator viewed the details."""
     revealed = "revealed"
-    """Its masked values were shown."""
+    """An operator viewed a dead letter's masked values."""
     bulk_stopped = "bulk_stopped"
     """An operator stopped a bulk operation."""
     edited = "edited"
@@ -40,7 +40,7 @@ class Action(StrEnum):
     bulk = "bulk"
     """A bulk operation. Each of its dead letters also gets a row."""
     muted = "muted"
-    """Its cause raises no alerts for a while."""
+    """Alerts for a cause were muted."""
     purged = "purged"
     """Old closed dead letters of a tenant were deleted."""
     paused = "paused"
@@ -48,9 +48,9 @@ class Action(StrEnum):
     resumed = "resumed"
     """Paused jobs were resumed."""
     postponed = "postponed"
-    """A waiting job runs later."""
+    """A waiting job was postponed."""
     run_now = "run_now"
-    """A waiting job runs now."""
+    """A waiting job was made due immediately."""
     cancelled = "cancelled"
     """A waiting job was cancelled, and becomes a dead letter."""
     token_created = "token_created"
@@ -71,7 +71,7 @@ class Kept(NamedTuple):
 
 
 class AuditLog:
-    """The SQL of `audit_log` and `audit_messages`. Triggers keep both append-only."""
+    """Queries on `audit_log` and `audit_messages`. Triggers keep both tables append-only."""
 
     def __init__(self, table: Table, messages: Table) -> None:
         self.table, self.messages = table, messages
@@ -130,7 +130,7 @@ class AuditLog:
         return [dict(row) for row in session.execute(query).mappings()]
 
     def of_letter(self, session: Session, letter_id: int) -> list[dict[str, Any]]:
-        """Everything that was done to a dead letter, oldest first."""
+        """Return a dead letter's audit rows, oldest first."""
         t = self.table
         rows = session.execute(select(*self._columns(session)).where(t.c.letter_id == letter_id).order_by(t.c.id))
         return [dict(row) for row in rows.mappings()]

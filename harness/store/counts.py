@@ -27,7 +27,7 @@ def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
 
 
 def inbox(session: Session, schema: str, service: str) -> Sequence[Row[Any]]:
-    """By consumer and state: `jobs`, and the age of the `oldest`, which is below 0 before its first attempt is due."""
+    """Count inbox rows by consumer and state. The `oldest` age is negative until a first attempt is due."""
     # The time at which an ordered job got its turn is unknown, so it is overdue only after a publishing error.
     query = f"""
         SELECT consumer, state, count(*) AS jobs, max(age)::float8 AS oldest FROM (

@@ -16,7 +16,7 @@ log = logging.getLogger("harness")
 RELAY, BEAT, RECEIVER, WATCH = "relay", "beat", "receiver", "watch"
 #: Minimum seconds between a process's heartbeats.
 EVERY = 15.0
-#: An older heartbeat is pruned.
+#: Heartbeats older than this are pruned.
 KEPT = timedelta(days=7)
 
 
@@ -33,7 +33,7 @@ class Heartbeat:
 
 
 class Heartbeats:
-    """The SQL of `presence`."""
+    """Queries on `presence`, the table of heartbeats."""
 
     def __init__(self, table: Table) -> None:
         self.table = table
@@ -44,7 +44,7 @@ class Heartbeats:
         return bool(found)
 
     def touch(self, session: Session, service: str, role: str, name: str) -> bool:
-        """Write a heartbeat. False where the schema has no such table yet."""
+        """Write a heartbeat. Return False if the table does not exist yet."""
         if not self.exists(session):
             return False
         row = insert(self.table).values(service=service, role=role, name=name)
@@ -54,14 +54,14 @@ class Heartbeats:
         return True
 
     def seen(self, session: Session, service: str) -> list[Heartbeat]:
-        """The heartbeats of a service, the newest first. The table must exist."""
+        """Return a service's heartbeats, newest first. The table must exist."""
         t = self.table
         age = func.extract("epoch", func.now() - t.c.seen_at)
         rows = session.execute(select(t.c.role, t.c.name, age).where(t.c.service == service).order_by(age))
         return [Heartbeat(role, name, float(seconds)) for role, name, seconds in rows]
 
     def prune(self, session: Session, service: str) -> int:
-        """Delete old heartbeats; returns how many. 0 where the schema has no such table yet."""
+        """Delete old heartbeats and return their number."""
         if not self.exists(session):
             return 0
         t = self.table
@@ -70,14 +70,14 @@ class Heartbeats:
 
 
 class HeartbeatSender:
-    """Writes the heartbeats of `names` of `role`, in a transaction of its own."""
+    """Write one process's heartbeats for `role`, one per name, in a separate transaction."""
 
     def __init__(self, database: Database, heartbeats: Heartbeats, service: str, role: str, *names: str) -> None:
         self.database, self.heartbeats, self.service, self.role, self.names = database, heartbeats, service, role, names
         self._next = 0.0
 
     def send(self) -> None:
-        """Send a heartbeat if one is due. Never raises: after an error the next one is tried when it is due."""
+        """Send a heartbeat if one is due. Errors are logged, not raised."""
         now = time.monotonic()
         if now < self._next:
             return
@@ -85,14 +85,14 @@ class HeartbeatSender:
         try:
             with self.database.begin("heartbeat") as session:
                 session.execute(text("SET LOCAL lock_timeout = '1s'"))
-                for name in sorted(self.names):  # in one order everywhere, or two processes could deadlock
+                for name in sorted(self.names):  # a consistent lock order prevents deadlocks
                     self.heartbeats.touch(session, self.service, self.role, name)
         except Exception as error:
-            log.debug("no heartbeat of %s %s: %s", self.role, self.names, error)
+            log.debug("could not write the heartbeat of %s %s: %s", self.role, self.names, error)
 
 
 def receiver_name(source: str, host: str) -> str:
-    """The name of a receiver's heartbeat. It has one for each source."""
+    """Return the heartbeat name for a receiver, which has one per source."""
     return f"{source}@{host}"
 
 

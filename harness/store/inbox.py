@@ -1,7 +1,7 @@
-"""The inbox: jobs that wait for a retry, a replay, their turn or the relay, each with its exact message.
+"""The inbox: jobs that wait for a retry, a replay, their turn or the relay, each with its original message.
 
-A row belongs to the delivery that carries its `generation`. Every deferral draws a new one, so that a late delivery of
-an earlier dispatch can neither run the job nor decide anything about it.
+A row belongs to the delivery that carries its `generation`. Rescheduling a job assigns a new generation, so a late
+delivery of an earlier dispatch can neither run the job nor change its state.
 """
 
 import base64
@@ -46,7 +46,7 @@ from harness.store.tables import DUE, EVERY_ROW, PageCursor, Tenants
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """A job that goes into the inbox."""
+    """A job's identity and message, as written to the inbox or a dead letter."""
 
     service: str
     consumer: str
@@ -115,7 +115,7 @@ class InboxRow:
 
     @property
     def position(self) -> Position | None:
-        """Its position in the order of its key; None for a job without order."""
+        """The job's position within its ordering key, or None if it is unordered."""
         if self.ordering_key is None or self.sequence is None:
             return None
         return Position(self.service, self.ordering_key, self.sequence)
@@ -130,7 +130,7 @@ NO_CAPS = Caps()
 
 
 class Inbox:
-    """The SQL of `inbox`."""
+    """Queries on `inbox`."""
 
     def __init__(self, table: Table, fences: Table, order: Order, locks: KeyLocks, pauses: Pauses) -> None:
         self.table = table
@@ -138,7 +138,7 @@ class Inbox:
         self.dispatch = Dispatch(table, order, locks, pauses)
         self._fresh = table.info["generation"].next_value()
         self._due: Any = literal_column(DUE)
-        # A query for each row, not a join: for a join the planner may read all fences.
+        # Use a correlated subquery, because a join could make the planner scan all fences.
         fence = select(fences.c.state).where(fences.c.job_id == table.c.job_id, fences.c.consumer == table.c.consumer)
         self._is_claimed: Any = (fence.correlate(table).scalar_subquery() == "claimed").is_(True)
         self._columns = [column for column in table.c if column.name != "expires_at"]
@@ -201,7 +201,7 @@ class Inbox:
         session.execute(insert(t).from_select([*values], rows.where(chosen).order_by(d.c.id)))
 
     def claim(self, session: Session, key: Key, generation: int) -> InboxRow | None:
-        """Delete the row of the job that this transaction runs; None when it is gone or belongs to another delivery."""
+        """Delete and return the row of the job about to run. Return None if it is gone or has another generation."""
         t = self.table
         row = session.execute(
             delete(t).where(*self._is(key), t.c.generation == generation).returning(*self._columns)
@@ -235,18 +235,18 @@ class Inbox:
         session.execute(new.on_conflict_do_update(index_elements=["consumer", "job_id"], set_=running))
 
     def remove(self, session: Session, key: Key, *, digest: bytes | None = None) -> bool:
-        """Delete the row of a job that has ended; with `digest`, only a row with the same one."""
+        """Delete a finished job's row and return whether it existed. If `digest` is given, the row must match it."""
         t = self.table
         same = () if digest is None else (t.c.digest == digest,)
         return session.execute(delete(t).where(*self._is(key), *same).returning(t.c.id)).first() is not None
 
     def find(self, session: Session, key: Key) -> InboxRow | None:
-        """The committed row, even while its job is running."""
+        """Return a job's committed row, or None. A running job's row is still visible."""
         row = session.execute(select(*self._columns).where(*self._is(key))).first()
         return None if row is None else self._row(row)
 
     def lock(self, session: Session, key: Key, generation: int) -> InboxRow | None:
-        """The row, held until this transaction ends; None when it is gone or belongs to another delivery."""
+        """Lock and return a job's row. Return None if it is gone or has another generation."""
         t = self.table
         row = session.execute(
             select(*self._columns).where(*self._is(key), t.c.generation == generation).with_for_update()
@@ -321,7 +321,7 @@ class Inbox:
             .values(
                 generation=claim,
                 available_at=func.clock_timestamp() + seconds(seconds_left),
-                leased_until=func.clock_timestamp() + seconds(seconds_left),  # in flight: its ordering key is not free
+                leased_until=func.clock_timestamp() + seconds(seconds_left),  # the lease holds its ordering key
                 dispatches=0,
                 relay_error=None,
             )
@@ -363,11 +363,11 @@ class Inbox:
         caps: Caps = NO_CAPS,
         cursor: Cursor | None = None,
     ) -> list[InboxRow]:
-        """Lease up to `limit` rows that are due: by priority, fairly, each in its turn; see `dispatch`.
+        """Lease up to `limit` due rows, skipping locked ones, and advance `cursor`. See `leases` for the order.
 
-        `highest_first`: priority 9 is the most urgent one, as in RabbitMQ; otherwise 0. The lease is `lease` seconds
-        long and doubles with every dispatch up to `longest`, so that a backlog in the broker does not multiply
-        deliveries. `cursor` is moved. Locked rows are left out.
+        With `highest_first`, priority 9 is the most urgent, as in RabbitMQ. Otherwise 0 is. The lease lasts `lease`
+        seconds and doubles with every dispatch up to `longest`, so that a backlog in the broker does not multiply
+        deliveries.
         """
         rows = self.dispatch.lease(
             session,
@@ -404,7 +404,7 @@ class Inbox:
         return session.execute(select(func.count()).select_from(t).where(t.c.service == service)).scalar_one()
 
     def rows_of(self, session: Session, service: str, job_id: str, tenants: Tenants = EVERY_ROW) -> list[InboxRow]:
-        """The rows of a job id, one for each consumer."""
+        """Return the rows with this job ID, one per consumer."""
         t = self.table
         mine = (t.c.service == service, t.c.job_id == job_id, *tenants.terms(t.c.tenant))
         query = select(*self._columns).where(*mine).order_by(t.c.id)
@@ -531,7 +531,7 @@ class Inbox:
         return list(session.execute(change.returning(t.c.job_id, t.c.consumer, t.c.tenant)))
 
     def seconds_until_due(self, session: Session, service: str) -> float | None:
-        """Seconds until the next row is due (0 or less: now), None when the inbox is empty."""
+        """Return the seconds until the next row is due (negative if overdue), or None if the inbox is empty."""
         t = self.table
         soonest = session.execute(
             select(func.extract("epoch", func.min(self._due) - func.clock_timestamp())).where(t.c.service == service)
@@ -552,17 +552,17 @@ class Inbox:
 
 #: The columns of a message that only `message_of` reads.
 _OF_MESSAGE = ("body", "content_type", "content_encoding", "headers", "properties")
-#: The fields that are read from the column of the same name, as it is.
+#: The `InboxRow` fields that are copied unchanged from the column of the same name.
 _PLAIN = [name for name in InboxRow.__dataclass_fields__ if name not in ("message", "digest", "capped")]
 
 
 def seconds(value: float) -> Any:
-    """An SQL interval."""
+    """Return an SQL interval of `value` seconds."""
     return literal(timedelta(seconds=value), INTERVAL)
 
 
 def message_columns(message: Message) -> dict[str, Any]:
-    """The exact message as columns."""
+    """Return the column values that store a message."""
     return {
         "body": message.body,
         "content_type": message.content_type,
@@ -574,7 +574,7 @@ def message_columns(message: Message) -> dict[str, Any]:
 
 
 def message_of(row: Any) -> Message:
-    """The exact message of a row."""
+    """Rebuild the message stored in a row."""
     return Message(
         body=bytes(row.body),
         content_type=row.content_type,
@@ -586,17 +586,17 @@ def message_of(row: Any) -> Message:
 
 
 def dumps(value: dict[str, Any]) -> bytes:
-    """Headers or properties as JSON text. A value of an unknown type is kept as its `repr`.
+    """Encode headers or properties as JSON. Values of unknown types are stored as their `repr`.
 
-    AMQP headers hold bytes, decimals and times. A dict with the single key "$…" stands for a value that JSON lacks.
+    AMQP headers can hold bytes, decimals and datetimes. These are encoded as objects such as `{"$bytes": ...}`.
     """
     return json.dumps(_wrap(value), separators=(",", ":")).encode("ascii")
 
 
 def loads(data: bytes) -> dict[str, Any]:
-    """The value that `dumps` encoded."""
+    """Decode the output of `dumps`."""
     value = json.loads(data)
-    # Inside a JSON string the quote is escaped, so that only such a dict begins like this.
+    # Quotes inside JSON strings are escaped, so data without this sequence has no encoded values.
     if b'{"$' in data:
         value = _unwrap(value)
     assert isinstance(value, dict)

@@ -21,7 +21,7 @@ from harness.store.ordering import MOST_COUNTED
 _MOST = "current_setting('max_locks_per_transaction')::int"
 #: The mask for `since`. It wraps around, so half of the range counts as lower.
 _SINCE = 2**40 - 1
-#: Every lock of this kind that is held in this database.
+#: Selects the shared advisory locks held in this database.
 _LOCKS = """
     FROM pg_locks l WHERE l.locktype = 'advisory' AND l.mode = 'ShareLock' AND l.objsubid = 1 AND l.granted
     AND l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())"""
@@ -29,18 +29,18 @@ _NUMBER = "(l.classid::bigint << 32 | l.objid::bigint)"
 
 
 class KeyLocks:
-    """The SQL of these locks. `sequence`: the one that numbers the jobs."""
+    """SQL for taking and inspecting key locks. `sequence` names the sequence that orders jobs."""
 
     def __init__(self, inbox: str, sequence: str) -> None:
         self.inbox, self.sequence = inbox, sequence
 
     def key(self, service: str, ordering_key: str = "''") -> str:
-        """SQL: the number of a key, from 1 to 2^23; without a key, that of all keys of the service."""
+        """Return SQL for a key's lock number, from 1 to 2^23. The default key covers the whole service."""
         hashed = f"hashtextextended('{self.inbox}:' || {service} || '/' || {ordering_key}, 0)"
         return f"(({hashed} >> 41 & 8388607) + 1)"
 
     def take(self, jobs: str, service: str) -> str:
-        """SQL for WITH: `locked` has one row once the transaction has the locks of the keys in `jobs.key`."""
+        """Return CTEs that lock the keys in `jobs.key`. The `locked` CTE yields one row once all are held."""
         every = self.key(service)
         return f"""before AS MATERIALIZED (
                 SELECT coalesce(nullif(current_setting('harness.key_locks', true), ''), '{{}}')::bigint[] AS keys
@@ -48,7 +48,7 @@ class KeyLocks:
                 SELECT array_agg(DISTINCT j.key) AS keys FROM {jobs} j, before b
                 WHERE j.key IS NOT NULL AND NOT b.keys && ARRAY[j.key, {every}]
             ), locked AS MATERIALIZED (
-                -- A savepoint that is rolled back gives back its locks, and what it has noted of them.
+                -- Rolling back a savepoint releases its locks and also reverts this setting.
                 SELECT count(pg_try_advisory_xact_lock_shared(m.key << 40 | (nextval('{self.sequence}') & {_SINCE}))),
                     set_config('harness.key_locks', ((SELECT keys FROM before) || array_agg(m.key))::text, true)
                 FROM unnest((
@@ -59,7 +59,7 @@ class KeyLocks:
             )"""
 
     def look(self, service: str) -> str:
-        """SQL that draws a sequence value and then reads the locks, if the service has any ordered job."""
+        """Return SQL that draws a sequence value and then reads the locks, if the service has ordered jobs."""
         return f"""
         SELECT set_config('harness.drawn', CASE WHEN EXISTS (
             SELECT FROM {self.inbox} i WHERE i.service = {service} AND i.sequence IS NOT NULL
@@ -69,8 +69,11 @@ class KeyLocks:
         ) END, true);"""
 
     def is_held(self, row: str) -> str:
-        """SQL condition: an open transaction may commit an earlier job. Needs `look`, and `seen_locks` in WITH."""
-        # OFFSET 0 has the keys computed once for the row, not once for each lock.
+        """Return the condition that an open transaction may still commit a job ordered before `row`.
+
+        The statement must follow `look` and define the `seen_locks` CTE.
+        """
+        # OFFSET 0 makes PostgreSQL compute the keys once per row instead of once per lock.
         return (
             f"({row}.sequence > current_setting('harness.drawn')::bigint OR EXISTS ("
             f"SELECT FROM (SELECT {self.keys(row)} AS keys OFFSET 0) k JOIN seen_locks s "
@@ -78,12 +81,12 @@ class KeyLocks:
         )
 
     def keys(self, row: str) -> str:
-        """SQL: the keys whose locks hold this row."""
+        """Return SQL for the lock numbers that can block `row`: its key's and its service's."""
         return f"ARRAY[{self.key(f'{row}.service', f'{row}.ordering_key')}, {self.key(f'{row}.service')}]"
 
     @staticmethod
     def holds(number: str, keys: str, row: str) -> str:
-        """SQL condition: this lock's transaction may commit a job before the row with these `keys`."""
+        """Return the condition that the holder of lock `number` may commit a job ordered before `row`."""
         # The highest key makes the lock's number negative, so mask each part before comparing it.
         return (
             f"({number} >> 40 & 16777215 = ANY({keys}) "
@@ -91,7 +94,7 @@ class KeyLocks:
         )
 
     def held(self, session: Session, service: str, limit: int | None = None) -> list["HeldKey"]:
-        """The keys whose next job waits for a transaction, the longest first. Reads one row of each key."""
+        """Return the keys whose next job waits for an open transaction, longest wait first. Reads one row per key."""
         if not session.scalar(text(f"SELECT EXISTS (SELECT {_LOCKS})")):
             return []
         query = f"""
@@ -133,15 +136,15 @@ class Transaction:
     """An open transaction. Fields that this role may not read are None."""
 
     pid: int | None
-    """None for a prepared one."""
+    """None for a prepared transaction."""
     prepared: str | None
     user: str | None
     application_name: str | None
     state: str | None
     open_for: float | None
-    """In seconds."""
+    """Seconds since the transaction began."""
     query_start: str | None
-    """When its last statement began, ISO 8601."""
+    """The start of its latest statement, in ISO 8601."""
 
     def __str__(self) -> str:
         who = f"prepared transaction {self.prepared}" if self.pid is None else f"pid {self.pid}"
@@ -153,14 +156,14 @@ class Transaction:
 
 @dataclass(frozen=True, slots=True)
 class HeldKey:
-    """An ordering key whose next job waits for open transactions. `task`, `job_id`: that job's."""
+    """An ordering key whose next job, identified by `task` and `job_id`, waits for open transactions."""
 
     ordering_key: str
     task: str
     job_id: str
     since: datetime
     waits: float
-    """Seconds since then."""
+    """Seconds for which that job has waited."""
     waiting: int
-    """Jobs of the key."""
+    """The number of jobs waiting on the key."""
     transactions: tuple[Transaction, ...]

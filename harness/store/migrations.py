@@ -1,7 +1,7 @@
-"""Creates and upgrades the tables in a user's database, and writes the GRANTs for the roles that use them.
+"""Create and upgrade the harness's tables, and generate the GRANT statements for the roles that use them.
 
-Each migration is a transaction of its own, so that its locks end with it. It never waits long for a lock, because all
-later statements on the table, the workers' too, would wait behind it. Instead it tries again (see `Patience`).
+Each migration runs in its own transaction, which releases its locks. A migration waits only briefly for a lock and then
+retries, because every later statement on the table, including the workers', would queue behind it.
 """
 
 import io
@@ -59,10 +59,11 @@ _USUAL = Patience()
 
 
 def upgrade(url: str | Database, schema: str = "core", revision: str = "head", patience: Patience = _USUAL) -> None:
-    """Bring the schema of the database at `url` up to `revision`. Does nothing when it is there or beyond.
+    """Upgrade the schema to `revision`, unless it is already at or beyond it.
 
-    Raises MigrationBlocked when another session held a lock for too long; the migrations before that one stay. Raises
-    Alembic's CommandError for an unknown revision.
+    Raises:
+        MigrationBlocked: Another session held a lock for too long. Earlier migrations remain applied.
+        CommandError: The revision is unknown.
     """
     config, known = _config(schema), revisions()
     script = _script(config)
@@ -80,9 +81,9 @@ def upgrade(url: str | Database, schema: str = "core", revision: str = "head", p
 
 
 def downgrade(url: str | Database, schema: str = "core", revision: str = "base", patience: Patience = _USUAL) -> None:
-    """Undo migrations, in one transaction. `base` drops every table of the harness, with its data.
+    """Revert migrations in one transaction. `base` drops all of the harness's tables and their data.
 
-    Raises as `upgrade` does.
+    Raises the same errors as `upgrade`.
     """
     config = _config(schema)
     with _engine(url) as engine:
@@ -91,7 +92,7 @@ def downgrade(url: str | Database, schema: str = "core", revision: str = "base",
 
 
 def current_revision(url: str | Database, schema: str = "core") -> str | None:
-    """The schema's revision, None without tables."""
+    """Return the schema's revision, or None if it has no tables."""
     with _engine(url) as engine, engine.connect() as connection:
         return _revision(connection, schema)
 
@@ -99,7 +100,7 @@ def current_revision(url: str | Database, schema: str = "core") -> str | None:
 def migration_sql(
     schema: str = "core", since: str | None = None, revision: str = "head", patience: Patience = _USUAL
 ) -> str:
-    """The statements that `upgrade` would send to a schema at `since` (None: without tables), for psql.
+    """Return the SQL script that upgrades a schema from revision `since`, or from scratch if that is None.
 
     Raises CommandError for an unknown revision.
     """
@@ -115,7 +116,7 @@ def migration_sql(
 
 
 _ALL = "SELECT, INSERT, UPDATE, DELETE"
-#: Tables in which rows are never changed. A trigger writes the messages, with the rights of the tables' owner.
+#: Privileges on append-only tables. A trigger writes `audit_messages` with the table owner's privileges.
 _APPEND_ONLY = {
     "audit_log": "SELECT, INSERT",
     "audit_seals": "SELECT, INSERT",
@@ -125,9 +126,9 @@ _APPEND_ONLY = {
 
 
 def grants(schema: str, role: str) -> list[str]:
-    """The GRANT statements with which `role` can run workers, relays, beat and commands, without semicolons.
+    """Return the GRANT statements that let `role` run workers, relays, beat and commands.
 
-    The owner of the tables runs them.
+    They have no trailing semicolons, and must be run by the tables' owner.
     """
     to = postgresql.dialect().identifier_preparer.quote_identifier(role)  # type: ignore[no-untyped-call]
     tables = tables_of(check_schema_name(schema))
@@ -154,7 +155,7 @@ class Blocker:
     def __str__(self) -> str:
         who = f"pid {self.pid}, application {self.application_name or '(no name)'!r}, user {self.user}"
         if self.state is None:
-            return f"{who} (what it does is shown to roles with pg_read_all_stats)"
+            return f"{who} (seeing its activity requires pg_read_all_stats)"
         return (
             f"{who}, {self.state}, transaction since {_time(self.transaction_start)}, "
             f"last query since {_time(self.query_start)}"
@@ -162,16 +163,15 @@ class Blocker:
 
 
 class MigrationBlocked(HarnessError):
-    """Other sessions, the `blockers`, held a lock for too long. The migration under way was rolled back."""
+    """A migration was rolled back because the sessions in `blockers` held a lock for too long."""
 
     def __init__(self, what: str, patience: Patience, blockers: list[Blocker]) -> None:
         who = "".join(f"\n  {blocker}" for blocker in blockers) or "\n  no visible session"
         pids = ", ".join(f"pg_terminate_backend({blocker.pid})" for blocker in blockers)
-        ending = f", or end it, which rolls its transaction back: SELECT {pids}" if pids else ""
+        ending = f", or terminate it, which rolls its transaction back: SELECT {pids}" if pids else ""
         super().__init__(
-            f"{what} is not done: it needs a lock that others held, in each of {patience.tries} tries. Nothing of it "
-            f"is left in the database. In its way:{who}\nMigrate again when that session has ended its "
-            f"transaction{ending}."
+            f"{what} was rolled back: it could not acquire a lock in {patience.tries} tries. Blocked by:{who}\n"
+            f"Migrate again after the blocking session has finished its transaction{ending}."
         )
         self.blockers = blockers
 
@@ -206,12 +206,12 @@ def _run(engine: Engine, what: str, patience: Patience, migrate: Callable[[Conne
             raise MigrationBlocked(what, patience, watch.blockers) from error
 
 
-#: The advisory lock by which two deploys migrate one after the other. Every release must use the same number.
+#: The advisory lock that serializes concurrent migrations. Every release must use the same number.
 _LOCK = 7_061_995_114
 
 
 def _take_turn(connection: Connection, patience: Patience) -> None:
-    """Wait for another deploy's migration to end, then bound the waits for all other locks of this transaction."""
+    """Wait for any concurrent migration to finish, then set this transaction's lock timeout."""
     set_local = text("SELECT set_config(:name, :value, true)")
     connection.execute(set_local, {"name": "application_name", "value": "harness migrate"})
     connection.execute(set_local, {"name": "lock_timeout", "value": str(round(patience.turn * 1000))})
@@ -291,7 +291,7 @@ def _revision(connection: Connection, schema: str) -> str | None:
 
 
 def _position(script: ScriptDirectory, known: list[str], connection: Connection, schema: str) -> int:
-    """The index of the schema's revision in `known`; -1 without tables."""
+    """Return the index of the schema's revision in `known`, or -1 if it has no tables."""
     revision = _revision(connection, schema)
     return -1 if revision is None else known.index(script.get_revision(revision).revision)
 

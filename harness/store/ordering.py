@@ -23,17 +23,17 @@ from harness.store.tables import DUE, EVERY_ROW, PRIORITY_CLASS, PageCursor, Ten
 log = logging.getLogger("harness")
 #: The `relay_error` of a row that waits for its turn. `Wake` makes it due when the job before it has ended.
 WAITS_ITS_TURN = "waits for its turn"
-#: The `relay_error` of a row that is the next of its key, while a transaction is open that may commit an older one.
+#: The `relay_error` of a key's next row while an open transaction may still commit an earlier one.
 HELD_BY_TRANSACTION = "held by a transaction that is still open"
 #: Maximum blocked jobs to count per key.
 MOST_COUNTED = 10_000
-#: How many rows of a priority class are read to see whether one is due.
+#: The number of rows per priority class to read when checking for a due one.
 A_FEW = 20
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """The position of a job in the order of its key."""
+    """A job's position within its ordering key."""
 
     service: str
     ordering_key: str
@@ -44,19 +44,19 @@ class Turn(StrEnum):
     """Whether a delivery may run its job now."""
 
     ours = "ours"
-    """Yes: no job is before it, and the key is locked until this transaction ends."""
+    """The job is first, and its key is locked until this transaction ends."""
     behind = "behind"
-    """No: an older job of the key is in the inbox, or its dead letter blocks the key."""
+    """An earlier job with the same key is in the inbox, or its dead letter blocks the key."""
     taken = "taken"
-    """No: another job of the key is running, in its transaction or under a claim."""
+    """Another job with the same key is running, either in its transaction or under a claim."""
     gone = "gone"
-    """No: the row belongs to another delivery by now."""
+    """The row now belongs to another delivery."""
 
 
 class Order:
-    """The SQL of turns, and of `order_places`, the positions of dead jobs.
+    """Queries that enforce ordering. `order_places` stores the positions of dead-lettered jobs.
 
-    That table came with revision 0004: on an older schema no dead letter blocks a key.
+    That table was added in revision 0004. On an older schema, dead letters never block a key.
     """
 
     def __init__(self, inbox: Table, letters: Table, places: Table, fences: Table) -> None:
@@ -89,21 +89,21 @@ class Order:
         return Turn.ours if is_first else Turn.behind
 
     def keep_position(self, session: Session, letter_id: int, position: Position, *, blocks: bool) -> None:
-        """Keep the position of a dead job for its replay; `blocks`: its key waits until the dead letter is closed."""
+        """Store a dead job's position for its replay. With `blocks`, its key waits until the dead letter is closed."""
         if not self.has_places(session):
             return
         row = insert(self.places).values(
             letter_id=letter_id,
             service=position.service,
             ordering_key=position.ordering_key,
-            xid=literal_column("'3'"),  # before all: relays of releases before 0006 compare it
+            xid=literal_column("'3'"),  # the lowest normal ID; relays older than revision 0006 compare it
             sequence=position.sequence,
             blocks=blocks,
         )
         session.execute(row.on_conflict_do_update(index_elements=["letter_id"], set_={"blocks": row.excluded.blocks}))
 
     def sequence_of(self, session: Session, letter_id: int) -> int | None:
-        """The position of a dead job; None where it has none, or died before the table was there."""
+        """Return a dead job's position, or None if it is unordered or predates `order_places`."""
         if not self.has_places(session):
             return None
         t = self.places
@@ -127,7 +127,7 @@ class Order:
         """
         if not self.has_places(session):
             return None
-        # A query for each row, not a join: for a join the planner may read all dead letters.
+        # Use a correlated subquery, because a join could make the planner scan all dead letters.
         statement = text(f"""
             WITH part AS MATERIALIZED (
                 SELECT letter_id FROM {self.places.fullname} WHERE service = :service AND letter_id > :after
@@ -152,9 +152,9 @@ class Order:
         tenants: Tenants = EVERY_ROW,
         after: PageCursor | None = None,
     ) -> list[dict[str, Any]]:
-        """The keys that wait for a dead letter, the longest blocked first, and how many jobs wait for each.
+        """Return the keys that a dead letter blocks, longest blocked first, with their numbers of waiting jobs.
 
-        `after`: only those after the one with this `since` and `letter_id`.
+        `after` is the `since` and `letter_id` of the previous page's last row.
         """
         if not self.has_places(session):
             return []
@@ -214,7 +214,7 @@ class Order:
     def renumber(self, session: Session, service: str) -> int:
         """Renumber positions copied from another server to precede new ones, in order. Return the number changed."""
         tables = {self.inbox: "id", self.places: "letter_id"} if self.has_places(session) else {self.inbox: "id"}
-        # Jobs that were enqueued since the copy stay as they are: their positions are higher than the new ones.
+        # Jobs enqueued after the copy keep their positions, which are higher than the renumbered ones.
         since = f"(SELECT max(created_at) FROM {self.inbox.fullname} WHERE service = :service AND {self._ahead})"
         every = (
             f"SELECT 'inbox' AS of, id, sequence FROM {self.inbox.fullname} WHERE service = :service "
@@ -244,11 +244,11 @@ class Order:
         return bool(info["order_places"])
 
     def lock(self, row: str) -> str:
-        """SQL: the number of the key's advisory lock, for a row of the inbox called `row`."""
+        """Return SQL for the advisory lock number of the inbox row aliased `row`."""
         return f"hashtextextended('{self.inbox.fullname}:' || {row}.service || '/' || {row}.ordering_key, 0)"
 
     def is_first(self, row: str, blocks: bool) -> str:
-        """SQL: no older job of the key is in the inbox, and (with `blocks`) no older dead letter blocks the key."""
+        """Return the condition that no earlier job or, with `blocks`, blocking dead letter precedes `row`."""
         # Finding the oldest row takes one index probe, whereas EXISTS would scan the table.
         sql = (
             f"{row}.id = (SELECT oldest.id FROM {self.inbox.fullname} oldest WHERE oldest.service = {row}.service "
@@ -265,25 +265,25 @@ class Order:
         return sql
 
     def is_free(self, row: str) -> str:
-        """SQL: no other job of the key is published, running or claimed, as one can be when a replay arrives."""
+        """Return the condition that no other job with this key is in flight. A replay can arrive while one is."""
         return f"NOT EXISTS (SELECT 1 FROM {self._in_flight(row)} AND other.leased_until > now())"
 
     def is_claimed(self, row: str) -> str:
-        """SQL: another job of the key is claimed, and the claim's time is not over."""
+        """Return the condition that another job with this key has an unexpired claim."""
         return (
             f"EXISTS (SELECT 1 FROM {self._in_flight(row)} AND other.available_at > now() AND {self.is_claim('other')})"
         )
 
     def is_claim(self, row: str) -> str:
-        """SQL: the job of this row is claimed."""
-        # Not EXISTS: for that the planner may read all fences into memory.
+        """Return the condition that the job of `row` is claimed."""
+        # Avoid EXISTS, for which the planner may load all fences into memory.
         return (
             f"(SELECT fence.state FROM {self.fences.fullname} fence WHERE fence.job_id = {row}.job_id "
             f"AND fence.consumer = {row}.consumer) = 'claimed'"
         )
 
     def _in_flight(self, row: str) -> str:
-        """SQL after FROM: the other rows of the key that are leased. They are few, and have an index of their own."""
+        """Return a FROM clause for the other leased rows with this key, which a small partial index covers."""
         return (
             f"{self.inbox.fullname} other WHERE other.service = {row}.service "
             f"AND other.ordering_key = {row}.ordering_key AND other.sequence IS NOT NULL "
@@ -317,7 +317,7 @@ class Wake:
             SELECT pg_notify('{self.channel}', %(service)s) FROM head
             WHERE EXISTS (SELECT 1 FROM due) OR (head.relay_error IS NULL AND head.leased_until IS NULL)
         """
-        # Reads a few index entries per priority class. Where there are more, one of them is probably due.
+        # Read only a few index entries per priority class. If there are more, assume that one is due.
         self._waiting = f"""SELECT pg_notify('{self.channel}', %(service)s) WHERE EXISTS (
                 SELECT 1 FROM generate_series(0, 9) c CROSS JOIN LATERAL (
                     SELECT bool_or(few.due <= now()) OR count(*) = {A_FEW} AS likely FROM (
@@ -332,16 +332,16 @@ class Wake:
         self._mend = {blocks: text(self._mend_statement(blocks)) for blocks in (False, True)}
 
     def next_of(self, database: Database, service: str, ordering_key: str) -> None:
-        """Make the oldest job of a key due if it waits for its turn, and notify the relays.
+        """Make a key's oldest job due if it is waiting for its turn, and notify the relays.
 
-        To be called after the job before it has committed. One round trip; never raises.
+        Call this after the previous job has committed. It takes one round trip and never raises.
         """
         self._send(database, self._next, {"service": service, "key": ordering_key})
 
     def room_for(self, database: Database, service: str, consumer: str) -> None:
-        """A job of a limited consumer has ended: notify the relays if another one may be due.
+        """Notify the relays if another job may be due now that one with a `max_in_flight` limit has finished.
 
-        One round trip; never raises.
+        This takes one round trip and never raises.
         """
         self._send(database, self._waiting, {"service": service, "consumer": consumer})
 
@@ -350,7 +350,7 @@ class Wake:
         try:
             database.execute_autocommit(sql, parameters)
         except Exception as error:
-            log.debug("the relay was not notified (%s): its next poll finds the job", error)
+            log.debug("could not notify the relay, which will poll instead: %s", error)
 
     def mend(self, session: Session, service: str, after: str, most: int) -> tuple[str, int]:
         """Repair missed wake-ups in up to `most` keys after `after`, with one index probe per key.

@@ -34,7 +34,7 @@ class What(StrEnum):
     key = "key"
 
 
-#: The column of the inbox that has the name.
+#: The inbox column that each kind of target is matched against.
 COLUMNS = {What.job: "task", What.queue: "queue", What.tenant: "tenant", What.key: "ordering_key"}
 
 
@@ -62,7 +62,7 @@ class Pause:
 
 
 class Pauses:
-    """The SQL of `pauses`."""
+    """Queries on `pauses`."""
 
     def __init__(self, table: Table, inbox: Table) -> None:
         self.table, self.inbox = table, inbox
@@ -108,7 +108,7 @@ class Pauses:
         return self._pause(found)
 
     def in_force(self, session: Session, service: str) -> list[Pause]:
-        """The pauses of a service, the oldest first."""
+        """Return a service's active pauses, oldest first."""
         if not self.exists(session):
             return []
         t = self.table
@@ -152,7 +152,7 @@ class Pauses:
         return len(session.execute(due.values(leased_until=None, relay_error=GOES_ON).returning(i.c.id)).all())
 
     def of_service(self) -> str:
-        """SQL: the pauses of `:service` that are in force."""
+        """Return a query for the active pauses of `:service`."""
         return (
             f"SELECT what, name, rate FROM {self.table.fullname} "
             "WHERE service = :service AND (until IS NULL OR until > now())"
@@ -160,7 +160,7 @@ class Pauses:
 
     @staticmethod
     def match(pause: str, row: str) -> str:
-        """SQL: `pause` applies to the inbox row `row`."""
+        """Return the condition that `pause` applies to the inbox row `row`."""
         names = ", ".join(f"('{what}', {row}.{column})" for what, column in COLUMNS.items())
         return f"({pause}.what, {pause}.name) IN ({names})"
 

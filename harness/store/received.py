@@ -15,7 +15,7 @@ from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import Key
 from harness.store.inbox import dumps
 
-#: Source, the job's key, task and digest, and the message if it is kept.
+#: The source, job key, task, digest and, if bodies are retained, the message.
 ReceivedRow = tuple[str, Key, str, bytes | None, Message | None]
 
 
@@ -34,7 +34,7 @@ class ReceivedMessage:
 
 
 class ReceivedMessages:
-    """The SQL of `received`."""
+    """Queries on `received`."""
 
     def __init__(self, table: Table, inbox: Table, fences: Table) -> None:
         self.table = table
@@ -96,7 +96,7 @@ class ReceivedMessages:
         return bool(session.execute(statement.sql, statement.values).scalar())
 
     def insert(self, service: str, rows: Sequence[ReceivedRow]) -> Statement:
-        """Write these rows."""
+        """Build the statement that inserts `rows`."""
         made = [
             {
                 "source": source,
@@ -114,7 +114,7 @@ class ReceivedMessages:
     def find(
         self, session: Session, service: str, *, source: str | None, since: timedelta, limit: int
     ) -> list[ReceivedMessage]:
-        """The messages that were received in this time, the newest first. The table must exist."""
+        """Return the messages received within the last `since`, newest first. The table must exist."""
         values: dict[str, Any] = {"service": service, "source": source, "since": since, "limit": limit}
         return [ReceivedMessage(**row._mapping) for row in session.execute(text(self._list), values)]
 
@@ -127,7 +127,7 @@ class ReceivedMessages:
         return cast(int | None, session.scalar(text(self._settle), values))
 
     def prune(self, session: Session, service: str, kept: timedelta, limit: int) -> int:
-        """Delete the oldest rows that are older than `kept`; returns how many."""
+        """Delete up to `limit` rows older than `kept`, oldest first, and return their number."""
         values = {"service": service, "kept": kept, "limit": limit}
         return cast(CursorResult[Any], session.execute(text(self._prune), values)).rowcount
 

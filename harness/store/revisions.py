@@ -1,4 +1,4 @@
-"""The schema revisions that this release knows.
+"""The schema revisions included in this release.
 
 They are read from file names, so that a starting worker need not import Alembic.
 """
@@ -38,12 +38,12 @@ def status_of(revision: str | None) -> SchemaStatus:
 
 
 def revisions() -> list[str]:
-    """Every revision that this release knows, the oldest first. There are no branches."""
+    """Return all revisions, oldest first. The history is linear."""
     return sorted(file.name[:4] for file in (scripts() / "versions").glob("[0-9][0-9][0-9][0-9]_*.py"))
 
 
 def newest_revision() -> str:
-    """The revision that this release brings."""
+    """Return this release's latest revision."""
     return revisions()[-1]
 
 

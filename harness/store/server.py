@@ -10,6 +10,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.db.database import Database
+from harness.db.errors import sqlstate
 from harness.store.heartbeats import Heartbeat
 from harness.store.key_locks import HeldKey
 from harness.store.outbox import WITH_OUTBOX
@@ -22,7 +23,7 @@ from harness.store.tables import tables_of
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """`value`: in the setting's base unit. `source`: as in pg_settings, e.g. "default" or "configuration file"."""
+    """A row of `pg_settings`: the `value` in its base unit, and a `source` such as "configuration file"."""
 
     value: str
     source: str
@@ -67,7 +68,7 @@ class Server:
     no_right_to_alert: tuple[str, ...] = ()
 
     def setting(self, name: str) -> str:
-        """The value, '' where this version has no such setting."""
+        """Return a setting's value, or an empty string if this PostgreSQL version lacks it."""
         found = self.settings.get(name)
         return found.value if found else ""
 
@@ -110,7 +111,7 @@ SETTINGS = (
     "synchronous_standby_names",
     "transaction_timeout",
 )
-#: The rights that the code needs on each table.
+#: The privileges required on each table.
 RIGHTS = {
     "processed_jobs": ("SELECT", "INSERT", "UPDATE", "DELETE"),
     "inbox": ("SELECT", "INSERT", "UPDATE", "DELETE"),
@@ -121,7 +122,7 @@ RIGHTS = {
     "order_places": ("SELECT", "INSERT", "UPDATE", "DELETE"),
     "harness_version": ("SELECT",),
 }
-#: Additional privileges for alerting. A worker starts without them.
+#: The tables that alerting needs. A worker can start without privileges on them.
 RIGHTS_OF_ALERTS = (
     "causes", "cause_tenants", "cause_deaths", "dead_letter_changes", "alerts", "alert_deliveries", "alert_mutes",
 )  # fmt: skip
@@ -187,7 +188,7 @@ def _read(connection: Connection, schema: str, service: str, clock: Callable[[],
 
 
 def _skew(connection: Connection, clock: Callable[[], float]) -> tuple[float, float]:
-    """The difference of the clocks and its possible error: the most exact of three measurements."""
+    """Return the clock skew and its error bound, from the most precise of three measurements."""
     measured = []
     for _ in range(3):
         before = clock()
@@ -199,7 +200,7 @@ def _skew(connection: Connection, clock: Callable[[], float]) -> tuple[float, fl
 
 
 def _tables(connection: Connection, schema: str, service: str, thorough: bool) -> dict[str, Any]:
-    """The fields of `Server` that are about the tables."""
+    """Return the `Server` fields that describe the tables."""
     names, unlogged, missing, silent = set(), set(), set(), set()
     for table, persistence, verb in connection.execute(text(_TABLES), {"schema": schema}):
         names.add(table)
@@ -234,7 +235,7 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
     return found
 
 
-#: undefined_table, invalid_schema_name, undefined_column, undefined_function: tables are missing or older.
+#: SQLSTATEs for a missing table, schema, column or function, which indicate missing migrations.
 NOT_MIGRATED = ("42P01", "3F000", "42703", "42883")
 NO_RIGHT = "42501"
 
@@ -244,7 +245,7 @@ def explain(error: DBAPIError, where: str, role: str = "ROLE") -> str | None:
 
     `where` names the schema and the URL, without its password.
     """
-    code = code_of(error)
+    code = sqlstate(error)
     if code in NOT_MIGRATED:
         return (
             f"The tables of the harness are not in {where}, or they are older than this release ({first_line(error)}). "
@@ -253,17 +254,11 @@ def explain(error: DBAPIError, where: str, role: str = "ROLE") -> str | None:
     if code == NO_RIGHT:
         return (
             f"The role of this connection may not use the tables of the harness in {where}: {first_line(error)}. "
-            f"`celery -A yourapp harness migrate --grants {role}` has the GRANTs that it needs; their owner runs them"
+            f"As the tables' owner, run the GRANTs printed by `celery -A yourapp harness migrate --grants {role}`"
         )
     return None
 
 
-def code_of(error: DBAPIError) -> str:
-    """The SQLSTATE from any driver, or ''."""
-    orig: Any = error.orig
-    return str(getattr(orig, "pgcode", None) or getattr(orig, "sqlstate", None) or "")
-
-
 def first_line(error: DBAPIError) -> str:
-    """The server's message, without its details."""
+    """Return the first line of the server's error message."""
     return (str(error.orig).strip().splitlines() or [type(error.orig).__name__])[0]

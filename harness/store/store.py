@@ -1,4 +1,4 @@
-"""All SQL of one PostgreSQL schema, in one object."""
+"""`Store`, which groups the queries for one PostgreSQL schema."""
 
 from collections.abc import Callable
 from copy import copy
@@ -25,7 +25,7 @@ from harness.store.tracked import TrackedTasks
 
 
 class Store:
-    """All SQL of one PostgreSQL schema. Everywhere rows are locked in this order: fence, inbox, dead letter, audit."""
+    """The queries for one schema. Always lock in this order: fence, ordering key, inbox, dead letter, audit log."""
 
     def __init__(self, schema: str) -> None:
         self.schema, self.forms = schema, Forms()
@@ -57,7 +57,7 @@ class Store:
     @staticmethod
     @lru_cache
     def of(schema: str) -> "Store":
-        """The store of a schema. Its statements are built once per process."""
+        """Return the cached store for a schema, so that its statements are built once per process."""
         return Store(schema)
 
     def with_forms(self, forms: Forms, remember: Callable[[str], float] = lambda task: 0.0) -> "Store":

@@ -44,7 +44,7 @@ NAMING = {
 }
 FENCE_STATES = ("done", "waiting", "dead", "claimed")
 DEAD_LETTER_STATUSES = ("pending_review", "replayed", "discarded")
-#: Dead letters with the same values here have the same cause.
+#: The columns by which dead letters are grouped into causes.
 CAUSE = ("service", "consumer", "reason", "fingerprint")
 #: The counters of a cause. `pending` includes `failed_again` and `surfaced`.
 CAUSE_COUNTS = ("pending", "failed_again", "surfaced", "replaying", "resolved", "discarded")
@@ -54,10 +54,9 @@ ACT_OF_PEOPLE = "action NOT IN ('dead_lettered', 'resolved', 'viewed')"
 PRIORITY_CLASS = "least(greatest(priority, 0), 9)"
 #: The time at which the relay next considers a row.
 DUE = "coalesce(leased_until, available_at)"
-#: A row with a `relay_error` was not sent: the relay only leaves it alone until `leased_until`.
+#: Matches published rows. A row with a `relay_error` was not published, only postponed until `leased_until`.
 IN_FLIGHT = "leased_until IS NOT NULL AND relay_error IS NULL"
-#: The service of a fence that prune may delete in time. NULL for a job with an open dead letter: prune reads none of
-#: these.
+#: The service of a prunable fence. It is NULL while the job has an open dead letter, so that pruning skips it.
 PRUNED_BY = "CASE WHEN state <> 'dead' OR closed THEN split_part(consumer, '/', 1) END"
 
 
@@ -76,7 +75,7 @@ class Tenants:
         return (or_(named, tenant.is_(None)) if self.unowned else named,)
 
     def sql(self, tenant: str) -> str:
-        """The same as SQL that begins with AND, with the parameter `:tenants`."""
+        """Return `terms` as an SQL fragment that starts with AND and uses the parameter `:tenants`."""
         if self.names is None:
             return "" if self.unowned else f"AND {tenant} IS NOT NULL"
         return f"AND ({tenant} = ANY(:tenants)" + (f" OR {tenant} IS NULL)" if self.unowned else ")")
@@ -478,7 +477,7 @@ def pauses(metadata: MetaData) -> Table:
 
 
 def order_places(metadata: MetaData) -> Table:
-    """The positions of dead jobs in the order of their keys."""
+    """The positions of dead-lettered jobs within their ordering keys."""
     table = Table(
         "order_places",
         metadata,
@@ -550,7 +549,7 @@ def cause_deaths(metadata: MetaData) -> Table:
 
 
 def dead_letter_changes(metadata: MetaData) -> Table:
-    """Changes of dead letters that are not added to the counts of their causes yet. A trigger writes them."""
+    """Dead letter changes, written by a trigger, that have not yet been added to the counts per cause."""
     table = Table(
         "dead_letter_changes",
         metadata,
@@ -648,7 +647,7 @@ def console_tokens(metadata: MetaData) -> Table:
 
 
 def console_requests(metadata: MetaData) -> Table:
-    """Requests with an `Idempotency-Key`, each with its answer."""
+    """Stored responses to requests with an `Idempotency-Key`."""
     return Table(
         "console_requests",
         metadata,
@@ -688,7 +687,7 @@ def received(metadata: MetaData) -> Table:
 
 
 def bulk_acts(metadata: MetaData) -> Table:
-    """Replays and discards of many dead letters."""
+    """Bulk replays and discards."""
     table = Table(
         "bulk_acts",
         metadata,
@@ -739,7 +738,7 @@ def bulk_dead_letters(metadata: MetaData) -> Table:
 
 
 def message_columns() -> list[Column[object]]:
-    """The exact message, which a replay sends again byte for byte. Not as `jsonb`: that keeps neither NUL nor NaN."""
+    """Build the columns that store a message byte for byte. `jsonb` would preserve neither NUL nor NaN."""
     return [
         Column("body", LargeBinary, nullable=False),
         Column("content_type", Text),
@@ -761,7 +760,7 @@ def time_column(name: str) -> Column[object]:
 
 
 def one_of(column: str, values: tuple[str, ...] | type[Reason]) -> str:
-    """The condition of a CHECK: `column` has one of these values."""
+    """Return a CHECK condition that restricts `column` to `values`."""
     return f"{column} IN ({', '.join(repr(str(value)) for value in values)})"
 
 
@@ -774,7 +773,7 @@ class XID8(UserDefinedType[int]):
         return "xid8"
 
     def bind_processor(self, dialect: Any) -> Any:
-        # As text: PostgreSQL has no cast from its integers.
+        # Bind as text, because PostgreSQL has no cast from integer to xid8.
         return lambda value: None if value is None else str(value)
 
     def result_processor(self, dialect: Any, coltype: object) -> Any:
@@ -782,7 +781,7 @@ class XID8(UserDefinedType[int]):
 
 
 def check_schema_name(schema: str) -> str:
-    """Return `schema`. Raises ConfigError unless it is a plain lower-case name: it is written into SQL unquoted."""
+    """Validate and return `schema`, which is used unquoted in SQL. Raises ConfigError for an unsafe name."""
     if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", schema):
         raise ConfigError(
             f"harness_schema = {schema!r} is not a plain PostgreSQL name. "

@@ -16,7 +16,7 @@ from harness.tracking.writer import Entry, Writer, log_unrecorded
 
 log = logging.getLogger("harness")
 
-#: Seconds that an acknowledgement waits for PostgreSQL. After a timeout none waits until a write has succeeded.
+#: Seconds that an acknowledgement waits for PostgreSQL. After a timeout, waiting is disabled until a write succeeds.
 WRITE_TIMEOUT = 2.0
 #: Seconds between passes of the thread: after activity, when idle and during an outage.
 BUSY_INTERVAL, IDLE_INTERVAL, RETRY_INTERVAL = 0.01, 0.5, 1.0

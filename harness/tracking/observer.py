@@ -39,7 +39,7 @@ class Observation:
         self._dirty: set[int] = set()
 
     def executed(self, connection: object, database: str, statement: object, *, autocommit: bool) -> bool:
-        """Note a successful statement. Return whether it left a write uncommitted."""
+        """Record a successful statement. Return whether it left a write uncommitted."""
         sql = _COMMENT.sub(" ", str(statement)[:_PREFIX_LENGTH])
         if _RESULT_TABLES.search(sql):
             return False
@@ -54,7 +54,7 @@ class Observation:
         return not autocommit
 
     def end_transaction(self, connection: object, *, committed: bool) -> None:
-        """Note a commit or rollback."""
+        """Record a commit or rollback."""
         if id(connection) in self._dirty:
             self._dirty.discard(id(connection))
             self.profile.commits += committed

@@ -18,7 +18,7 @@ class Reaper:
         self._next_pass = 0.0
 
     def __call__(self, harness: Runtime) -> None:
-        """Make a pass if one is due."""
+        """Check for expired runs if a check is due."""
         if time.monotonic() < self._next_pass:
             return
         settings, tracked = harness.settings, harness.store.tracked
