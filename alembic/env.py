@@ -1,4 +1,4 @@
-"""Runs the migrations, for `harness.store.migrations` and for the `alembic` command of developers.
+"""The Alembic environment, used by `harness.store.migrations` and by the `alembic` command during development.
 
 The command reads the database from HARNESS_DATABASE_URL and the schema from HARNESS_SCHEMA (default `core`).
 """
@@ -15,7 +15,7 @@ schema = check_schema_name(config.attributes.get("schema") or os.environ.get("HA
 
 
 def run(connection: Connection) -> None:
-    # IF NOT EXISTS alone asks for the right to create schemas even where it is there.
+    # CREATE SCHEMA IF NOT EXISTS requires the CREATE privilege even if the schema exists.
     if connection.execute(text("SELECT to_regnamespace(:name) IS NULL"), {"name": schema}).scalar_one():
         connection.execute(text(f'CREATE SCHEMA IF NOT EXISTS "{schema}"'))
     context.configure(
@@ -31,10 +31,10 @@ def run(connection: Connection) -> None:
 
 
 def write() -> None:
-    """For people who run the statements by hand. The waits for locks are bounded, as online."""
+    """Emit the migrations as an SQL script, with the same lock timeout as an online run."""
     context.configure(
         dialect_name="postgresql",
-        dialect_opts={"paramstyle": "named"},  # psycopg2's own would double each % of a function's text
+        dialect_opts={"paramstyle": "named"},  # psycopg2's style would double each % in a function body
         version_table="harness_version",
         version_table_schema=schema,
         literal_binds=True,

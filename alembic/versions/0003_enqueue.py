@@ -2,7 +2,7 @@
 
 Locks: inbox SHARE, which blocks its writers while CREATE INDEX reads it.
 
-Releases before this one work with it unchanged.
+Earlier releases work with it unchanged.
 """
 
 import sqlalchemy as sa
@@ -23,7 +23,7 @@ ARGUMENTS = """
 """
 TYPES = "text, text, text, json, json, text, interval, timestamptz, timestamptz, integer, text, text, text, text"
 
-# UUIDv7: 48 bits of milliseconds, the version, the rest random; PostgreSQL has a function for it from 18 on only.
+# UUIDv7: a 48-bit millisecond timestamp, the version and random bits. uuidv7() requires PostgreSQL 18.
 UUID7 = """
 CREATE FUNCTION {schema}.new_job_id() RETURNS text LANGUAGE sql VOLATILE AS $$
     SELECT encode(set_byte(bytes, 6, (get_byte(bytes, 6) & 15) | 112), 'hex')::uuid::text
@@ -34,7 +34,7 @@ CREATE FUNCTION {schema}.new_job_id() RETURNS text LANGUAGE sql VOLATILE AS $$
 $$
 """
 
-# As UTC, in the form that Celery writes.
+# Format a timestamp in UTC, as Celery does.
 ISO = """
 CREATE FUNCTION {schema}.celery_time(moment timestamptz) RETURNS text LANGUAGE sql STABLE AS $$
     SELECT to_char(moment AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"+00:00"')

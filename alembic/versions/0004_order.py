@@ -3,7 +3,7 @@
 Locks: inbox SHARE, which blocks its writers while CREATE INDEX reads it; inbox ACCESS EXCLUSIVE briefly, to drop two
 indexes.
 
-Releases before this one work with it unchanged; what they send is in no order.
+Earlier releases work with it unchanged, but do not publish jobs in order.
 """
 
 import sqlalchemy as sa

@@ -2,7 +2,7 @@
 
 Locks: none on tables. The function is replaced; running calls continue with the old one.
 
-Releases before this one work with it unchanged.
+Earlier releases work with it unchanged.
 """
 
 from pathlib import Path
@@ -19,8 +19,8 @@ depends_on = None
 
 ENQUEUE_BEFORE = "0003_enqueue.py"
 
-# What Python reads as a float is written in its shortest form. From 1e15 on PostgreSQL may choose other digits than
-# Python does, and writes an exponent where Python does not: NULL.
+# Format a number as Python does, with floats in their shortest form. Return NULL from 1e15 up, where PostgreSQL may
+# choose different digits or use an exponent.
 NUMBER = """
 CREATE FUNCTION {schema}.canonical_number(literal text) RETURNS text
 LANGUAGE plpgsql IMMUTABLE STRICT SET extra_float_digits = 1 AS $$
@@ -38,7 +38,7 @@ BEGIN
 END $$
 """
 
-# In ASCII: a character beyond the first 65,536 is a pair of escapes.
+# Encode a JSON string in ASCII. Characters above U+FFFF become surrogate pairs.
 TEXT = """
 CREATE FUNCTION {schema}.canonical_text(value text) RETURNS text LANGUAGE sql IMMUTABLE STRICT AS $$
     SELECT '"' || coalesce(string_agg(
@@ -56,8 +56,8 @@ CREATE FUNCTION {schema}.canonical_text(value text) RETURNS text LANGUAGE sql IM
 $$
 """
 
-# Without blanks, keys sorted, of a key that is there twice the last value; NULL where any part of it is. OFFSET 0 has
-# each part computed once; else each level would double the work.
+# Canonical JSON: no whitespace, sorted keys, and the last value of a repeated key. Return NULL if any part is NULL.
+# OFFSET 0 computes each part once; otherwise the work would double at each level.
 JSON = """
 CREATE FUNCTION {schema}.canonical_json(value json, levels integer) RETURNS text LANGUAGE plpgsql IMMUTABLE STRICT AS $$
 DECLARE
@@ -94,8 +94,8 @@ BEGIN
 END $$
 """
 
-# The digest under which fence and inbox know a job. NULL where it can't be told in SQL: a value that a worker reads as
-# something else than JSON's own types, a text with NUL, a number that is too long or too large, or very deep nesting.
+# The argument digest stored in fences and inbox rows. Return NULL if SQL cannot reproduce it: for kombu's type markers,
+# strings with NUL, very long or large numbers, and very deep nesting.
 DIGEST = """
 CREATE FUNCTION {schema}.arguments_digest(args json, kwargs json) RETURNS bytea
 LANGUAGE plpgsql STABLE STRICT AS $$
@@ -158,8 +158,8 @@ KNOWN = """        IF known.id IS NOT NULL OR fence.state IN ('done', 'dead') TH
         END IF;
 """
 
-# `known` is the digest of the job's arguments, `body` its message where the inbox has one. True also where nothing of
-# them is kept; NULL where it can't be told.
+# Compare arguments with an existing job's. `known` is its digest, and `body` its message if it is in the inbox. Return
+# true if neither is stored, and NULL if they cannot be compared.
 SAME = """
 CREATE FUNCTION {schema}.same_arguments(known bytea, body bytea, content_type text, args json, kwargs json)
 RETURNS boolean LANGUAGE plpgsql STABLE AS $$

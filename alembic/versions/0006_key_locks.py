@@ -3,7 +3,7 @@
 Locks: inbox SHARE, which blocks its writers while CREATE INDEX reads it; inbox ACCESS EXCLUSIVE briefly, to drop an
 index.
 
-Releases before this one work with it unchanged; what they send is in no order.
+Earlier releases work with it unchanged, but do not publish jobs in order.
 """
 
 from pathlib import Path
@@ -20,7 +20,7 @@ depends_on = None
 
 ENQUEUE_BEFORE = "0005_same_arguments.py"
 
-# What harness/store/key_locks.py does in one statement, and why.
+# The PL/pgSQL equivalent of `KeyLocks.take`. See harness/store/key_locks.py.
 LOCK = """
 CREATE FUNCTION "{schema}".lock_key(service text, ordering_key text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -40,7 +40,7 @@ BEGIN
 END $$
 """
 
-# The position was (xid, sequence). Where sequence alone gives another order, the whole key gets new numbers.
+# Positions used to be (xid, sequence). Renumber each key whose order would differ by sequence alone.
 RENUMBER = """
 WITH positions AS MATERIALIZED (
     SELECT service, ordering_key, xid, sequence FROM "{schema}".inbox WHERE sequence IS NOT NULL

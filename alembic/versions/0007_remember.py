@@ -2,7 +2,7 @@
 
 Locks: processed_jobs ACCESS EXCLUSIVE, briefly, to add a column; processed_jobs SHARE ROW EXCLUSIVE, to add a trigger.
 
-Releases before this one work with it unchanged. They don't know the column: the trigger keeps what they would prune.
+Earlier releases work with it unchanged. They ignore the column, so a trigger stops them from pruning too early.
 """
 
 from alembic import op
@@ -12,7 +12,7 @@ down_revision = "0006"
 branch_labels = None
 depends_on = None
 
-# A waiting fence may go at any time: its job moves to another consumer, or turns out to be none.
+# A waiting fence can always be deleted: its job may move to another consumer, or turn out to be a plain task.
 KEEP = """
 CREATE TRIGGER keep_remembered BEFORE DELETE ON {schema}.processed_jobs FOR EACH ROW
 WHEN (OLD.remember > 0 AND OLD.state IN ('done', 'dead') AND CASE

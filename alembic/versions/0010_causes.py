@@ -1,7 +1,7 @@
 """Add causes and their dead letter counts.
 
-A trigger notes each change of a dead letter in a row of `dead_letter_changes`; `harness.store.causes` adds these up.
-So releases before this one are counted, too, and need no new rights.
+A trigger records each change of a dead letter in `dead_letter_changes`, which `harness.store.causes` aggregates. Dead
+letters written by earlier releases are therefore counted too, and their roles need no new privileges.
 
 Locks: dead_letters SHARE ROW EXCLUSIVE, which blocks new dead letters while existing ones are counted.
 """
@@ -29,16 +29,16 @@ SELECT {row}.service, {row}.consumer, {row}.task, {row}.reason, {row}.fingerprin
         WHEN {row}.status = 'replayed' THEN 'replaying' WHEN {row}.replays > 0 THEN 'failed_again' ELSE 'pending' END,
     {row}.surfaced IS NOT NULL
 """
-# One change: +1 for what a dead letter is now, -1 for what it was.
+# Record one change: +1 for a dead letter's new state, or -1 for its old one.
 NOTE = INTO + WHAT + ", {change}, {row}.id, {died}, now()"
-# Those that are there, counted: a row for each of a million would take ten times as long.
+# Backfill existing dead letters in aggregate. With a million of them, one row each would take ten times as long.
 LAST = "CASE WHEN d.status = 'pending_review' AND d.replays > 0 THEN d.updated_at ELSE d.created_at END"
 COUNT = f"""{INTO}{WHAT.format(row="d")}, count(*), max(d.id), true, min({LAST})
 FROM {{schema}}.dead_letters d
 GROUP BY 1, 2, 3, 4, 5, 6, 7, 8, 9, date_bin('5 min', {LAST}, timestamptz '2000-01-01 00:00+00')
 """
 
-# With its owner's rights: a role that writes dead letters may know nothing of this table.
+# SECURITY DEFINER, because a role that writes dead letters may have no privileges on this table.
 FUNCTION = """
 CREATE FUNCTION {schema}.note_dead_letter() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
@@ -133,7 +133,7 @@ def upgrade() -> None:
         f"CREATE TRIGGER note_dead_letter_truncate AFTER TRUNCATE ON {schema}.dead_letters "
         f"FOR EACH STATEMENT EXECUTE FUNCTION {schema}.note_dead_letter()"
     )
-    # The planner would sort all of them, which takes four times as long as to count them.
+    # The planner would sort all dead letters, which takes four times as long as a hash aggregate.
     op.execute("SET LOCAL enable_sort = off")
     op.execute(COUNT.format(schema=schema))
     op.execute("SET LOCAL enable_sort = on")

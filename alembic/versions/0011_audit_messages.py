@@ -2,7 +2,7 @@
 
 Locks: audit_log ACCESS EXCLUSIVE, briefly, to add columns; audit_log SHARE ROW EXCLUSIVE, to add a trigger.
 
-Releases before this one work with it unchanged, and their dead letters are kept as well: the trigger does it.
+Earlier releases work with it unchanged, and the trigger copies their dead letters too.
 """
 
 import sqlalchemy as sa
@@ -14,8 +14,8 @@ down_revision = "0010"
 branch_labels = None
 depends_on = None
 
-# With the rights of the tables' owner: who writes to the log need not be able to write messages, and a role that has
-# not got this release's GRANTs yet goes on. The dead letter is written first, in the same transaction.
+# SECURITY DEFINER, so that writing to the audit log needs no privileges on audit_messages, and roles without this
+# release's GRANTs keep working. The dead letter is written first, in the same transaction.
 KEEP = """
 CREATE FUNCTION {schema}.keep_dead_letter() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp AS $$
@@ -45,7 +45,7 @@ BEGIN
     RETURN NEW;
 END $$
 """
-# Whoever erases a message has written down before that, and why.
+# A message can be deleted only after its erasure has been recorded in the audit log.
 REFUSE = """
 CREATE FUNCTION {schema}.audit_messages_are_kept() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -95,7 +95,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Rows of acts on other things than dead letters go: the older tables have no place for them."""
+    """Also delete the audit rows that are not about a dead letter, which the older schema cannot hold."""
     schema = op.get_context().version_table_schema
     quoted = f'"{schema}"'
     op.execute(f"DROP TRIGGER keep_dead_letter ON {quoted}.audit_log")

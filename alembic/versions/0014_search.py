@@ -2,7 +2,7 @@
 
 Locks: dead_letters SHARE, which blocks its writers while each CREATE INDEX reads it.
 
-Releases before this one work with it unchanged.
+Earlier releases work with it unchanged.
 """
 
 from alembic import op

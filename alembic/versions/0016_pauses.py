@@ -2,7 +2,7 @@
 
 Locks: inbox SHARE, which blocks its writers while CREATE INDEX reads it.
 
-Releases before this one work with it unchanged, and know of no pause.
+Earlier releases work with it unchanged, but ignore pauses.
 """
 
 import sqlalchemy as sa

@@ -3,7 +3,7 @@
 Locks: dead_letters SHARE and audit_log SHARE, which block their writers while each CREATE INDEX reads the table;
 bulk_acts ACCESS EXCLUSIVE, briefly, to add a column.
 
-Releases before this one work with it unchanged.
+Earlier releases work with it unchanged.
 """
 
 import sqlalchemy as sa

@@ -2,7 +2,7 @@
 
 Locks: processed_jobs ACCESS EXCLUSIVE, briefly, to add a column; dead_letters SHARE ROW EXCLUSIVE, to add a trigger.
 
-Releases before this one work with it unchanged: the trigger writes the column, whoever closes the dead letter.
+Earlier releases work with it unchanged, because a trigger maintains the column.
 """
 
 from alembic import op
@@ -12,7 +12,7 @@ down_revision = "0017"
 branch_labels = None
 depends_on = None
 
-# Whoever closes a dead letter holds its fence. A job that has succeeded is `done`, and needs no mark.
+# The transaction that closes a dead letter holds its fence. A job that succeeded is `done` and needs no mark.
 CLOSE = """
 CREATE FUNCTION {schema}.close_fence() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN

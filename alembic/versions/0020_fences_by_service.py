@@ -2,7 +2,7 @@
 
 Locks: processed_jobs SHARE, which blocks its writers while CREATE INDEX reads it.
 
-Releases before this one work with it unchanged.
+Earlier releases work with it unchanged.
 """
 
 import sqlalchemy as sa

@@ -3,7 +3,7 @@
 Locks: received SHARE, order_places SHARE and audit_log SHARE, which block their writers while each CREATE INDEX reads
 the table.
 
-Releases before this one work with it unchanged.
+Earlier releases work with it unchanged.
 """
 
 import sqlalchemy as sa
@@ -20,7 +20,7 @@ def upgrade() -> None:
     schema = op.get_context().version_table_schema
     not_done = sa.text("state IS DISTINCT FROM 'done'")
     op.create_index("received_open_idx", "received", ["service", "id"], schema=schema, postgresql_where=not_done)
-    # The audit log last: so does everybody who writes to both.
+    # Lock the audit log last, as every other transaction does.
     op.create_index("order_places_service_idx", "order_places", ["service", "letter_id"], schema=schema)
     op.create_index("audit_log_service_idx", "audit_log", ["service", "id"], schema=schema)
     op.create_index("audit_log_job_idx", "audit_log", ["service", "job_id"], schema=schema)

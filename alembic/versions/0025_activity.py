@@ -1,4 +1,4 @@
-"""Activity: worker status and job counters for the console, search by ID prefix, and the peak of each alert.
+"""Add worker status and job counters for the console, search by ID prefix, and the peak of each alert.
 
 Locks: dead_letters SHARE and cause_deaths SHARE, which block their writers while the indexes are built; alerts ACCESS
 EXCLUSIVE, briefly, to add columns; dead_letters ACCESS EXCLUSIVE, briefly, to drop an index.
