@@ -1,4 +1,4 @@
-"""Channels that fetch from a Redis-protocol broker, and what the broker says of it."""
+"""Helpers for consuming from Redis and inspecting the server."""
 
 import json
 import threading
@@ -17,7 +17,7 @@ from tests.rigs.workers import until
 
 @contextmanager
 def consuming(url: str, *names: str, kombus: bool = False, no_ack: bool = False, **options: Any) -> Iterator[Any]:
-    """A channel that consumes the queues `names`; what it was given is in `channel.found`."""
+    """Yield a channel that consumes from the queues `names` into `channel.found`."""
     made = kombu.Connection if kombus else Connection
     with made(url, transport_options={"visibility_timeout": 1, **options}) as connection:
         channel = connection.channel()
@@ -30,13 +30,13 @@ def consuming(url: str, *names: str, kombus: bool = False, no_ack: bool = False,
 
 
 def drain(channel: Any, count: int = 1, seconds: float = 10.0) -> list[Any]:
-    """Wait until `channel` was given so many messages."""
+    """Wait until `channel` has received `count` messages, and return them."""
     until(lambda: drained(channel, count), seconds, f"{count} messages, not {len(channel.found)}")
     return list(channel.found)
 
 
 def drained(channel: Any, count: int) -> bool:
-    """Wait a moment; was `channel` given so many messages?"""
+    """Poll briefly, and return whether `channel` has received `count` messages."""
     try:
         channel.connection.client.drain_events(timeout=0.1)
     except TimeoutError:
@@ -45,9 +45,9 @@ def drained(channel: Any, count: int) -> bool:
 
 
 def breaks(channel: Any, handed: threading.Event, cut: Callable[[], object]) -> None:
-    """Fetch; once an answer was `handed` over, and swallowed, `cut` the connection, which `channel` notices.
+    """Call `cut` once the proxy has swallowed a reply, and expect a connection error.
 
-    From another thread: of what the server has sent, a part may have arrived, and `channel` wait for the rest.
+    `cut` runs in another thread, because the channel may be blocked on a partial reply.
     """
     cutting = threading.Thread(target=lambda: handed.wait(30) and cut())
     cutting.start()
@@ -70,11 +70,11 @@ def calls(server: Valkey, command: str) -> int:
 
 
 def looks(server: Valkey) -> int:
-    """Fetches that found nothing."""
+    """Return the number of fetches that found nothing."""
     return calls(server, "exists")
 
 
 def restricted(server: Valkey, rules: str) -> str:
-    """URL for a user without some rights."""
+    """Return the URL of a user restricted by the ACL `rules`."""
     server.client().execute_command("ACL", "SETUSER", "limited", "on", ">limited", "~*", "&*", "+@all", *rules.split())
     return server.url.replace(f":{server.password}@", "limited:limited@")

@@ -1,4 +1,4 @@
-"""Compressed bodies: unpacked as kombu does, but never to more than a bound."""
+"""Decompression matches kombu's, up to a size limit."""
 
 import bz2
 import lzma
@@ -26,14 +26,14 @@ BODY = b'[[], {"x": "' + b"y" * 5000 + b'"}, {}]'
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_what_kombu_packs_is_unpacked(name: str) -> None:
+def test_unpack_reverses_kombu_compression(name: str) -> None:
     packed, kind = compression.compress(BODY, name)
     assert unpack(packed, name) == unpack(packed, kind) == BODY
     assert unpack(compression.compress(b"", name)[0], name) == b""
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_the_bound_is_exact(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_size_limit_is_exact(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     packed = FORMATS[name](BODY)
     monkeypatch.setattr(module, "max_decoded_bytes", len(BODY) if "xz" not in name else 1 << 27)
     assert unpack(packed, name) == BODY
@@ -44,16 +44,16 @@ def test_the_bound_is_exact(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_a_body_that_is_cut_off(name: str) -> None:
+def test_truncated_body_raises(name: str) -> None:
     with pytest.raises(ValueError, match="cut off"):
         unpack(FORMATS[name](BODY)[: -6 if name != "brotli" else -2], name)
 
 
-def test_a_brotli_without_limits_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limit_applies_to_brotli_without_output_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     make = brotli.Decompressor
 
     class Old:
-        """As before brotli 1.2."""
+        """The decompressor interface before brotli 1.2."""
 
         def __init__(self) -> None:
             self.usual = make()
@@ -73,7 +73,7 @@ def test_a_brotli_without_limits_of_its_own(monkeypatch: pytest.MonkeyPatch) -> 
         unpack(packed, "brotli")
 
 
-def test_a_decoder_of_the_projects_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limit_applies_to_custom_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
     compression.register(lambda body: body, lambda body: body * 2, "application/x-twice", aliases=["twice"])
     assert unpack(b"ab", "twice") == b"abab"
     monkeypatch.setattr(module, "max_decoded_bytes", 3)
@@ -81,11 +81,11 @@ def test_a_decoder_of_the_projects_own(monkeypatch: pytest.MonkeyPatch) -> None:
         unpack(b"ab", "twice")
 
 
-def test_streams_one_after_the_other() -> None:
+def test_concatenated_streams_are_decompressed() -> None:
     assert unpack(bz2.compress(b"a") + bz2.compress(b"b"), "bzip2") == b"ab"
 
 
-def test_a_format_that_nobody_knows() -> None:
+def test_unknown_format_raises() -> None:
     with pytest.raises(KeyError):
         unpack(b"", "application/x-rar")
 

@@ -1,4 +1,4 @@
-"""Which classes a connection has that is consumed over, by the kind of its URL."""
+"""The transport classes and options of consumer connections."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from harness.brokers.connection import Connection, consuming, to_consume
         (pyamqp.SSLTransport, rabbitmq.Channel, pyamqp.Channel),
     ],
 )
-def test_each_kind(usual: Any, own: Any, kombus: Any) -> None:
+def test_consumer_transport_extends_kombu_transport(usual: Any, own: Any, kombus: Any) -> None:
     made = consuming(usual)
     assert issubclass(made, usual)
     assert made.default_port == usual.default_port
@@ -35,7 +35,7 @@ def test_each_kind(usual: Any, own: Any, kombus: Any) -> None:
     assert consuming(usual) is made
 
 
-def test_another_kind_keeps_the_bytes_and_the_queue_too() -> None:
+def test_other_virtual_transport_preserves_bytes_and_queue() -> None:
     found: list[Any] = []
     with Connection("memory://") as connection:
         Consumer(connection.default_channel, [Queue("one", routing_key="two")], on_message=found.append).consume()
@@ -47,14 +47,14 @@ def test_another_kind_keeps_the_bytes_and_the_queue_too() -> None:
     assert message.harness_queue == "one"
 
 
-def test_it_has_the_settings_of_the_apps() -> None:
+def test_consumer_connection_inherits_app_settings() -> None:
     urls = ["amqp://one:secret@127.0.0.1:1/shop", "amqp://two@127.0.0.1:2//"]
     app = Celery("shop", broker=urls, set_as_current=False)
     app.conf.broker_transport_options = {"read_timeout": 7}
     usual = app.connection_for_read(heartbeat=30)
     made = to_consume(usual)
-    assert type(usual) is kombu.Connection, "whoever only sends has kombu's"
-    options = {"read_timeout": 7, "confirm_publish": False}  # nothing of ours is sent there
+    assert type(usual) is kombu.Connection, "the app's own connection class is unchanged"
+    options = {"read_timeout": 7, "confirm_publish": False}  # the harness does not publish on this connection
     assert made.info() == {**usual.info(), "transport_options": options}
     usual.maybe_switch_next()
     made.maybe_switch_next()

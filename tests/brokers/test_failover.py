@@ -1,4 +1,4 @@
-"""Two URLs of a broker, of which the first one dies: kombu takes the transport's class from the URL again then."""
+"""Failover to a second broker URL, for which kombu derives the transport class again."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.rigs.workers import ForkedWorker, State, client, until
 
 @dataclass
 class Two:
-    """`end` ends the first; `server` is the second, of the Redis protocol."""
+    """Two broker URLs. `end` kills the first, and `server` is the second if it is Redis."""
 
     first: str
     second: str
@@ -45,7 +45,7 @@ def two(request: pytest.FixtureRequest, servers: Servers) -> Iterator[Two]:
         servers.discard(first)
         servers.discard(second)
         return
-    # A second RabbitMQ takes half a minute: here only the first way to the server dies.
+    # A second RabbitMQ takes half a minute to start, so kill a proxy to the same server instead.
     url = servers.rabbitmq_url()
     proxy = Proxy(url)
     yield Two(proxy.url, url, lambda: (proxy.cut_all(), proxy.close())[1])
@@ -53,7 +53,7 @@ def two(request: pytest.FixtureRequest, servers: Servers) -> Iterator[Two]:
     servers.close_rabbitmq_url(url)
 
 
-def test_a_connection_keeps_its_classes(two: Two) -> None:
+def test_connection_keeps_transport_after_failover(two: Two) -> None:
     with Connection(two.url) as connection:
         queue = Queue("jobs", routing_key="jobs")
         before = type(connection.ensure_connection().default_channel)
@@ -78,7 +78,7 @@ def test_a_connection_keeps_its_classes(two: Two) -> None:
         found[0].ack()
 
 
-def test_a_worker_fetches_in_one_step_and_acknowledges_on_proof(two: Two, database: str, tmp_path: Path) -> None:
+def test_worker_keeps_atomic_fetch_and_late_ack_after_failover(two: Two, database: str, tmp_path: Path) -> None:
     state = State(database)
     worker = ForkedWorker(two.url, database, tmp_path / "worker.log", concurrency=1, harness_relay="off")
     first, second = client(two.first), client(two.second)
@@ -92,7 +92,7 @@ def test_a_worker_fetches_in_one_step_and_acknowledges_on_proof(two: Two, databa
         until(lambda: state.settled(after), 60, f"done over the second, see {worker.log}")
         until(lambda: messages(two.second) == 0, 10, "acknowledged")
         if two.server:
-            assert calls(two.server, "brpop") == 0, "kombu's own fetch"
+            assert calls(two.server, "brpop") == 0, "fell back to kombu's fetch"
         else:
             _send_unreadable_properties(two.second)
             until(lambda: state.letters(), 30, "py-amqp's own reader ends the worker over it")

@@ -1,4 +1,4 @@
-"""A batch of rows on real brokers: what was confirmed, what was refused, and what nobody knows."""
+"""Publishing batches to real brokers, with confirmed, rejected and unknown results."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def ids(queue: Any) -> list[str]:
     return found
 
 
-def test_a_batch_in_its_order(publisher: Publisher, queue: Any) -> None:
+def test_batch_is_published_in_order(publisher: Publisher, queue: Any) -> None:
     rows = [row(number) for number in range(300)]
     for _ in range(2):
         sent = publisher(rows)
@@ -64,7 +64,7 @@ def test_a_batch_in_its_order(publisher: Publisher, queue: Any) -> None:
         assert ids(queue) == [one.job_id for one in rows]
 
 
-def test_what_has_no_form_is_refused_and_the_others_go(publisher: Publisher, queue: Any, broker_url: str) -> None:
+def test_unencodable_rows_do_not_block_batch(publisher: Publisher, queue: Any, broker_url: str) -> None:
     rows = [row(0), row(1, bad=object()), row(2), row(3, bad={"deep": object()}), row(4)]
     sent = publisher(rows)
     assert sent.error is None
@@ -73,14 +73,14 @@ def test_what_has_no_form_is_refused_and_the_others_go(publisher: Publisher, que
     assert ids(queue) == ["job-0", "job-2", "job-4"]
 
 
-def test_a_broker_that_is_away(publisher: Publisher) -> None:
+def test_unavailable_broker_confirms_nothing(publisher: Publisher) -> None:
     nowhere = publisher_of("amqp://guest:guest@127.0.0.1:1//")
     sent = nowhere([row(1), row(2)])
     assert sent.error is not None
     assert (sent.confirmed, sent.refused) == (set(), {})
 
 
-def test_a_queue_that_does_not_exist_and_one_that_is_full(rabbitmq_url: str) -> None:
+def test_missing_or_full_queue_rejects_only_its_rows(rabbitmq_url: str) -> None:
     publisher = publisher_of(rabbitmq_url)
     with Connection(rabbitmq_url) as connection:
         full = {"x-max-length": 2, "x-overflow": "reject-publish"}
@@ -93,12 +93,12 @@ def test_a_queue_that_does_not_exist_and_one_that_is_full(rabbitmq_url: str) -> 
         assert {number for number, error in sent.refused.items() if "no queue 'missing'" in str(error)} == {0, 3, 6, 9}
         assert all("Start a worker with -Q missing, or correct" in str(sent.refused[n]) for n in (0, 3, 6, 9))
         assert {number for number, error in sent.refused.items() if "refuses more" in str(error)} == {7, 10}
-        assert publisher(rows[2::3]).confirmed == {2, 5, 8, 11}, "the connection goes on"
+        assert publisher(rows[2::3]).confirmed == {2, 5, 8, 11}, "the connection remains usable"
     publisher.close()
 
 
-def test_a_connection_that_breaks_in_a_batch(rabbitmq_url: str) -> None:
-    """What was confirmed before is known, of the rest nobody knows; the next batch opens a new connection."""
+def test_publisher_reconnects_after_broken_connection(rabbitmq_url: str) -> None:
+    """Unconfirmed rows have an unknown result and do not count as rejected."""
     proxy = Proxy(rabbitmq_url)
     publisher = publisher_of(proxy.url)
     with Connection(rabbitmq_url) as connection:

@@ -1,4 +1,4 @@
-"""A user of a Redis-protocol server that may do what a worker needs, and one that lacks a right."""
+"""Workers whose Redis user has a restrictive ACL."""
 
 from pathlib import Path
 
@@ -13,9 +13,7 @@ def limited(server: Valkey, rules: str) -> str:
     return server.url.replace(f":{server.password}@", "shop:shop@")
 
 
-def test_the_rights_that_the_docs_name_are_enough(
-    own_redis: Valkey, database: str, state: State, tmp_path: Path
-) -> None:
+def test_documented_acl_is_sufficient(own_redis: Valkey, database: str, state: State, tmp_path: Path) -> None:
     url = limited(own_redis, RIGHTS.replace("~billing*", "~jobs*"))
     worker, sender = ForkedWorker(url, database, tmp_path / "log").start(), client(url)
     try:
@@ -36,8 +34,8 @@ def test_the_rights_that_the_docs_name_are_enough(
         sender.close()
 
 
-def test_a_right_that_is_missing_is_told_and_no_storm(own_redis: Valkey, database: str, tmp_path: Path) -> None:
-    """The worker goes on when it has been given."""
+def test_missing_permission_is_logged_with_backoff(own_redis: Valkey, database: str, tmp_path: Path) -> None:
+    """The worker recovers once the permission is granted."""
     url = limited(own_redis, f"{RIGHTS.replace('~billing*', '~jobs*')} -evalsha -eval")
     worker, sender = ForkedWorker(url, database, tmp_path / "log"), client(own_redis.url)
     worker.launch()

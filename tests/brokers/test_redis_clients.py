@@ -1,4 +1,4 @@
-"""One Redis client serves a channel for as long as its pool of connections is the same."""
+"""A channel reuses its Redis client until its connection pool changes."""
 
 from harness.brokers.connection import Connection
 

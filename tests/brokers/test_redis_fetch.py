@@ -1,4 +1,4 @@
-"""On Redis-protocol brokers a message leaves its list and is noted as unacknowledged in one step, on the server."""
+"""The Redis fetch pops a message and records it as unacknowledged atomically."""
 
 import json
 import threading
@@ -18,7 +18,7 @@ from tests.rigs.proxy import Proxy
 from tests.rigs.workers import ForkedWorker, State, client, until
 
 
-def test_a_message_is_noted_by_the_fetch(own_redis: Valkey) -> None:
+def test_fetch_records_message_as_unacked(own_redis: Valkey) -> None:
     with consuming(own_redis.url) as channel:
         drained(channel, 1)
         heartbeats = calls(own_redis, "zadd")
@@ -29,13 +29,15 @@ def test_a_message_is_noted_by_the_fetch(own_redis: Valkey) -> None:
         assert own_redis.client().hget("unacked", message.delivery_tag) == b"[" + sent + b', "", "jobs"]'
         assert own_redis.client().zscore("unacked_index", message.delivery_tag)
         assert calls(own_redis, "brpop") == 0
-        assert calls(own_redis, "hset") == calls(own_redis, "zadd") - heartbeats == 1, "the script's"
+        assert calls(own_redis, "hset") == calls(own_redis, "zadd") - heartbeats == 1, (
+            "only the script writes the entry"
+        )
         message.ack()
         assert not own_redis.client().exists("jobs", "unacked", "unacked_index")
 
 
-def test_two_copies_have_two_notes(own_redis: Valkey) -> None:
-    """Under their sender's tag, the first acknowledgement would remove the note of both."""
+def test_duplicate_messages_get_separate_unacked_entries(own_redis: Valkey) -> None:
+    """With the producer's tag, the first acknowledgement would remove both."""
     publish(own_redis.url, {"n": 1})
     own_redis.client().lpush("jobs", own_redis.client().lindex("jobs", 0) or b"")
     with consuming(own_redis.url) as channel:
@@ -47,8 +49,8 @@ def test_two_copies_have_two_notes(own_redis: Valkey) -> None:
 
 
 @pytest.mark.parametrize("kombus", [False, True], ids=["harness", "kombu"])
-def test_an_answer_that_never_comes(own_redis: Valkey, kombus: bool) -> None:
-    """Its connection breaks, its process goes on: the message is back at once, without any visibility time-out."""
+def test_message_is_restored_after_lost_reply(own_redis: Valkey, kombus: bool) -> None:
+    """The process survives the broken connection, so it need not wait for the visibility timeout."""
     proxy = Proxy(own_redis.url)
     try:
         with consuming(proxy.url, kombus=kombus, visibility_timeout=3600) as channel:
@@ -65,7 +67,7 @@ def test_an_answer_that_never_comes(own_redis: Valkey, kombus: bool) -> None:
         proxy.close()
 
 
-def test_a_server_that_is_away_is_asked_when_it_is_back(own_redis: Valkey) -> None:
+def test_lost_fetch_is_restored_after_server_restart(own_redis: Valkey) -> None:
     proxy = Proxy(own_redis.url)
     try:
         with consuming(proxy.url, visibility_timeout=3600) as channel:
@@ -76,7 +78,7 @@ def test_a_server_that_is_away_is_asked_when_it_is_back(own_redis: Valkey) -> No
         own_redis.start()
         assert not own_redis.client().llen("jobs")
         with consuming(proxy.url, "others", visibility_timeout=3600, unacked_key="another"):
-            assert not own_redis.client().llen("jobs"), "one that notes elsewhere has nothing to give back"
+            assert not own_redis.client().llen("jobs"), "a consumer with another unacked key restores nothing"
         with consuming(proxy.url, visibility_timeout=3600) as channel:
             assert [message.payload for message in drain(channel)] == [{"n": 1}]
     finally:
@@ -84,7 +86,7 @@ def test_a_server_that_is_away_is_asked_when_it_is_back(own_redis: Valkey) -> No
 
 
 @pytest.mark.parametrize("kombus", [False, True], ids=["harness", "kombu"])
-def test_a_worker_that_dies_as_it_is_handed_a_message(
+def test_message_survives_worker_killed_during_fetch(
     own_redis: Valkey, database: str, state: State, tmp_path: Path, kombus: bool
 ) -> None:
     environment = {"TEST_KOMBUS_FETCH": "1"} if kombus else {}
@@ -110,8 +112,8 @@ def test_a_worker_that_dies_as_it_is_handed_a_message(
         proxy.close()
 
 
-def test_each_queue_and_priority_wakes(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By what the server tells: without, this fetch would be the last for an hour."""
+def test_any_queue_or_priority_wakes_consumer(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Polling is effectively disabled, so only client tracking can trigger the fetch."""
     monkeypatch.setattr(redis_fetch, "FETCH_ALL_AFTER", 3600.0)
     with consuming(own_redis.url, "one", "two") as channel:
         drained(channel, 1)
@@ -120,8 +122,10 @@ def test_each_queue_and_priority_wakes(own_redis: Valkey, monkeypatch: pytest.Mo
             assert drain(channel, n)[-1].payload == {"n": n}
 
 
-def test_what_comes_with_the_answer_wakes(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A message that arrives right behind a fetch that found nothing, before its answer is read."""
+def test_message_published_during_empty_fetch_wakes_consumer(
+    own_redis: Valkey, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The message arrives before the empty fetch's reply is read."""
     monkeypatch.setattr(redis_fetch, "FETCH_ALL_AFTER", 3600.0)
     with consuming(own_redis.url) as channel:
         for n in range(1, 50):
@@ -130,7 +134,7 @@ def test_what_comes_with_the_answer_wakes(own_redis: Valkey, monkeypatch: pytest
             assert drain(channel, n)[-1].payload == {"n": n}
 
 
-def test_an_idle_consumer_asks_once_a_second(own_redis: Valkey) -> None:
+def test_idle_consumer_polls_once_a_second(own_redis: Valkey) -> None:
     with consuming(own_redis.url) as channel:
         drained(channel, 1)
         begin = looks(own_redis)
@@ -141,8 +145,10 @@ def test_an_idle_consumer_asks_once_a_second(own_redis: Valkey) -> None:
 
 
 @pytest.mark.parametrize("refused", ["-client", "-client -brpop"])
-def test_a_server_that_does_not_tell(own_redis: Valkey, refused: str, caplog: pytest.LogCaptureFixture) -> None:
-    """It is made to answer later; where it refuses that as well, it is asked once a second."""
+def test_consumer_polls_without_client_tracking(
+    own_redis: Valkey, refused: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """BRPOP paces the polling. If that is denied too, the consumer polls once a second."""
     url = restricted(own_redis, refused)
     with consuming(url, "one", "two", visibility_timeout=3600) as channel:
         for n, queue in enumerate(("two", "one", "two"), 1):
@@ -158,8 +164,8 @@ def test_a_server_that_does_not_tell(own_redis: Valkey, refused: str, caplog: py
     assert ("rejected BRPOP" in caplog.text) == ("brpop" in refused)
 
 
-def test_a_client_library_that_speaks_the_older_protocol(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
-    """redis-py before 8: the server can't tell."""
+def test_consumer_works_with_resp2(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
+    """redis-py before 8 defaults to RESP2, which has no push messages."""
     params = Channel._connparams
     two = {"protocol": 2}
     monkeypatch.setattr(Channel, "_connparams", lambda self, asynchronous=False: params(self, asynchronous) | two)
@@ -171,7 +177,7 @@ def test_a_client_library_that_speaks_the_older_protocol(own_redis: Valkey, monk
         assert calls(own_redis, "client|tracking") == 0
 
 
-def test_a_server_that_refuses_scripts(own_redis: Valkey, caplog: pytest.LogCaptureFixture) -> None:
+def test_fetch_falls_back_to_kombu_when_scripts_are_denied(own_redis: Valkey, caplog: pytest.LogCaptureFixture) -> None:
     publish(own_redis.url, {"n": 1})
     with consuming(restricted(own_redis, "-eval -evalsha")) as channel:
         (message,) = drain(channel)
@@ -180,7 +186,7 @@ def test_a_server_that_refuses_scripts(own_redis: Valkey, caplog: pytest.LogCapt
     assert caplog.text.count("does not run the script") == 1
 
 
-def test_a_server_that_forgot_the_script(own_redis: Valkey) -> None:
+def test_script_is_reloaded_after_flush_or_restart(own_redis: Valkey) -> None:
     with consuming(own_redis.url) as channel:
         for n in range(1, 4):
             own_redis.client().script_flush()
@@ -194,8 +200,7 @@ def test_a_server_that_forgot_the_script(own_redis: Valkey) -> None:
         assert calls(own_redis, "eval") == 1
 
 
-def test_a_memory_that_is_full(own_redis: Valkey) -> None:
-    """Nothing needs more of it: the message is noted, and acknowledged."""
+def test_fetch_and_ack_work_at_maxmemory(own_redis: Valkey) -> None:
     with consuming(own_redis.url) as channel:
         publish(own_redis.url, {"n": 1})
         own_redis.client().config_set("maxmemory", "1")
@@ -206,7 +211,7 @@ def test_a_memory_that_is_full(own_redis: Valkey) -> None:
         own_redis.client().config_set("maxmemory", "0")
 
 
-def test_a_note_that_can_not_be_written(own_redis: Valkey) -> None:
+def test_message_stays_queued_if_unacked_entry_cannot_be_written(own_redis: Valkey) -> None:
     publish(own_redis.url, {"n": 1})
     for key in ("unacked", "unacked_index"):
         own_redis.client().set(key, "no hash, no sorted set")
@@ -217,7 +222,7 @@ def test_a_note_that_can_not_be_written(own_redis: Valkey) -> None:
         assert not own_redis.client().exists("unacked")
 
 
-#: kombu's reader raises what the type does, here no ValueError.
+#: kombu propagates the type's own exception, which here is not a ValueError.
 NO_DECIMAL = {
     "body": "",
     "headers": {"x": {"__type__": "decimal", "__value__": "abc"}},
@@ -237,8 +242,8 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("garbage", GARBAGE.values(), ids=GARBAGE)
-def test_what_is_no_message(own_redis: Valkey, garbage: bytes) -> None:
-    """It is noted as well, in a form that any worker can give back."""
+def test_malformed_item_is_delivered_and_can_be_requeued(own_redis: Valkey, garbage: bytes) -> None:
+    """Its unacked entry is wrapped so that any worker can restore it."""
     own_redis.client().lpush("jobs", garbage)
     with consuming(own_redis.url) as channel:
         (message,) = drain(channel)
@@ -252,8 +257,8 @@ def test_what_is_no_message(own_redis: Valkey, garbage: bytes) -> None:
 
 
 @pytest.mark.parametrize("garbage", [one for name, one in GARBAGE.items() if "…" in name or "looks" in name])
-def test_a_worker_dies_before_it_has_seen_that_it_is_none(own_redis: Valkey, garbage: bytes) -> None:
-    """The server takes it for one. kombu, giving it back, would end its worker over the note."""
+def test_malformed_item_of_dead_worker_is_restored(own_redis: Valkey, garbage: bytes) -> None:
+    """The worker died before wrapping the item. kombu would crash while restoring this entry."""
     own_redis.client().lpush("jobs", garbage)
     own_redis.client().hset("unacked", "left", b"[" + garbage + b', "", "jobs"]')
     own_redis.client().zadd("unacked_index", {"left": 1.0})
@@ -261,8 +266,8 @@ def test_a_worker_dies_before_it_has_seen_that_it_is_none(own_redis: Valkey, gar
         assert [message.raw_body for message in drain(channel, 2)] == [garbage] * 2
 
 
-def test_it_is_given_back_whatever_its_headers_are(own_redis: Valkey) -> None:
-    """kombu drops a message into whose headers it can't write."""
+def test_message_with_null_headers_can_be_requeued(own_redis: Valkey) -> None:
+    """kombu drops a message whose headers it cannot modify."""
     publish(own_redis.url, {"n": 1})
     envelope = json.loads(own_redis.client().rpop("jobs") or b"")
     own_redis.client().lpush("jobs", json.dumps(envelope | {"headers": None}))
@@ -271,7 +276,7 @@ def test_it_is_given_back_whatever_its_headers_are(own_redis: Valkey) -> None:
         assert drain(channel, 2)[1].body == channel.found[0].body
 
 
-def test_a_note_that_leads_nowhere_stays(own_redis: Valkey, caplog: pytest.LogCaptureFixture) -> None:
+def test_unroutable_unacked_entry_is_kept(own_redis: Valkey, caplog: pytest.LogCaptureFixture) -> None:
     """kombu drops the message where no queue is bound to its exchange any more."""
     publish(own_redis.url, {"n": 1})
     envelope = json.loads(own_redis.client().rpop("jobs") or b"")
@@ -280,20 +285,20 @@ def test_a_note_that_leads_nowhere_stays(own_redis: Valkey, caplog: pytest.LogCa
         own_redis.client().hset("unacked", tag, note)
         own_redis.client().zadd("unacked_index", {tag: 1.0})
     with consuming(own_redis.url) as channel:
-        assert [message.payload for message in drain(channel)] == [{"n": 1}], "the others are given back"
+        assert [message.payload for message in drain(channel)] == [{"n": 1}], "other messages are still restored"
         assert {b"a", b"b"} < {*own_redis.client().hkeys("unacked")}
     assert "gone" in caplog.text
     assert "b" in caplog.text
 
 
-def test_what_nobody_acknowledges_is_not_noted(own_redis: Valkey) -> None:
+def test_no_ack_consumer_leaves_no_unacked_entry(own_redis: Valkey) -> None:
     publish(own_redis.url, {"n": 1})
     with consuming(own_redis.url, no_ack=True) as channel:
         drain(channel)
         assert not own_redis.client().exists("unacked", "unacked_index")
 
 
-def test_what_comes_for_a_consumer_that_has_left_goes_back(own_redis: Valkey) -> None:
+def test_message_for_cancelled_consumer_is_restored(own_redis: Valkey) -> None:
     with consuming(own_redis.url) as channel:
         drained(channel, 1)
         publish(own_redis.url, {"n": 1})
@@ -304,7 +309,7 @@ def test_what_comes_for_a_consumer_that_has_left_goes_back(own_redis: Valkey) ->
     assert not own_redis.client().exists("unacked", "unacked_index")
 
 
-def test_a_prefix_of_all_keys(own_redis: Valkey) -> None:
+def test_fetch_honours_global_keyprefix(own_redis: Valkey) -> None:
     prefix = {"global_keyprefix": "shop:"}
     publish(own_redis.url, {"n": 1}, transport=prefix)
     own_redis.client().lpush("shop:jobs", b"garbage")
@@ -318,7 +323,7 @@ def test_a_prefix_of_all_keys(own_redis: Valkey) -> None:
         assert not own_redis.client().exists("shop:unacked")
 
 
-def test_a_busy_queue_does_not_block_another(own_redis: Valkey) -> None:
+def test_busy_queue_does_not_block_another(own_redis: Valkey) -> None:
     for n in range(100):
         publish(own_redis.url, {"n": n}, "busy")
     publish(own_redis.url, {"n": 1000}, "other")
@@ -328,8 +333,7 @@ def test_a_busy_queue_does_not_block_another(own_redis: Valkey) -> None:
     assert found[: share + 2] == [*range(share), 1000, share]
 
 
-def test_no_acknowledgements_wanted(own_redis: Valkey) -> None:
-    """With ack_emulation off nothing is noted: kombu's own fetch."""
+def test_kombu_fetch_is_used_without_ack_emulation(own_redis: Valkey) -> None:
     publish(own_redis.url, {"n": 1})
     with consuming(own_redis.url, ack_emulation=False) as channel:
         drain(channel)
@@ -337,7 +341,7 @@ def test_no_acknowledgements_wanted(own_redis: Valkey) -> None:
         assert not own_redis.client().exists("unacked")
 
 
-def test_consumers_side_by_side_take_each_message_once(own_redis: Valkey) -> None:
+def test_concurrent_consumers_receive_each_message_once(own_redis: Valkey) -> None:
     taken: list[int] = []
 
     def take() -> None:

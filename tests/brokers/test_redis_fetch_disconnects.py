@@ -1,4 +1,4 @@
-"""On Redis-protocol brokers: fetches over connections that break half-way, and servers that say odd things."""
+"""Redis fetches under broken connections and unusual server replies."""
 
 import threading
 import time
@@ -16,7 +16,7 @@ from tests.rigs.proxy import Proxy
 from tests.rigs.workers import until
 
 
-def test_an_answer_breaks_off_anywhere(own_redis: Valkey) -> None:
+def test_reply_truncated_at_any_offset_loses_nothing(own_redis: Valkey) -> None:
     proxy = Proxy(own_redis.url)
     places = (*range(0, 60, 3), *range(60, 340, 40))
     try:
@@ -34,7 +34,7 @@ def test_an_answer_breaks_off_anywhere(own_redis: Valkey) -> None:
         proxy.close()
 
 
-def test_an_answer_arrives_in_single_bytes(own_redis: Valkey) -> None:
+def test_reply_can_arrive_byte_by_byte(own_redis: Valkey) -> None:
     proxy = Proxy(own_redis.url)
     proxy.in_crumbs = True
     try:
@@ -47,10 +47,8 @@ def test_an_answer_arrives_in_single_bytes(own_redis: Valkey) -> None:
         proxy.close()
 
 
-def test_a_fetch_that_reaches_the_server_when_it_was_given_up(
-    own_redis: Valkey, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its connection was half-open: the network sends it once more after a cut, or the server stood still."""
+def test_message_taken_by_abandoned_fetch_is_restored(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server runs the fetch late, as it may after a network partition or a stall."""
     monkeypatch.setattr(redis_fetch, "SEARCH_EVERY", 0.5)
     proxy = Proxy(own_redis.url)
     try:
@@ -73,8 +71,8 @@ def test_a_fetch_that_reaches_the_server_when_it_was_given_up(
         proxy.close()
 
 
-def test_a_fetch_that_is_broken_into(own_redis: Valkey) -> None:
-    """By a signal's handler, say: half an answer would be taken for the next one's."""
+def test_interrupted_fetch_restores_message(own_redis: Valkey) -> None:
+    """A signal handler can interrupt the read. The partial reply must not be mistaken for the next one."""
     with consuming(own_redis.url, visibility_timeout=3600) as channel:
         drained(channel, 1)
         publish(own_redis.url, {"n": 1})
@@ -90,7 +88,7 @@ def test_a_fetch_that_is_broken_into(own_redis: Valkey) -> None:
         connection.read_response = read_response
         with pytest.raises(SystemExit):
             drain(channel)
-        assert own_redis.client().llen("jobs") == 1, "it is back at once"
+        assert own_redis.client().llen("jobs") == 1, "the message is restored immediately"
         publish(own_redis.url, {"n": 2})
         assert sorted(message.payload["n"] for message in drain(channel, 2)) == [1, 2]
         for message in channel.found:
@@ -98,7 +96,7 @@ def test_a_fetch_that_is_broken_into(own_redis: Valkey) -> None:
         assert not own_redis.client().exists("jobs", "unacked", "unacked_index")
 
 
-def test_a_channel_that_may_take_no_more_is_told_and_stays_connected(own_redis: Valkey) -> None:
+def test_channel_at_prefetch_limit_survives_invalidations(own_redis: Valkey) -> None:
     with consuming(own_redis.url, "one", "two") as channel:
         channel.qos.prefetch_count = 1
         drained(channel, 1)
@@ -114,7 +112,7 @@ def test_a_channel_that_may_take_no_more_is_told_and_stays_connected(own_redis: 
         assert channel.client.connection._sock is connected
 
 
-def test_its_connection_is_ended_meanwhile(own_redis: Valkey) -> None:
+def test_channel_at_prefetch_limit_reconnects(own_redis: Valkey) -> None:
     with consuming(own_redis.url) as channel:
         channel.qos.prefetch_count = 1
         publish(own_redis.url, {"n": 1})
@@ -127,7 +125,7 @@ def test_its_connection_is_ended_meanwhile(own_redis: Valkey) -> None:
         assert drain(channel, 2)[1].payload == {"n": 2}
 
 
-def test_only_lists_that_changed_are_looked_at(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_changed_lists_are_polled(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redis_fetch, "FETCH_ALL_AFTER", 3600.0)
     with consuming(own_redis.url, *(f"queue{n}" for n in range(50))) as channel:
         drained(channel, 1)
@@ -139,7 +137,7 @@ def test_only_lists_that_changed_are_looked_at(own_redis: Valkey, monkeypatch: p
         assert calls(own_redis, "rpop") - before <= 5 * 3
 
 
-def test_a_queue_that_is_added_is_looked_at_at_once(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_added_queue_is_polled_immediately(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redis_fetch, "FETCH_ALL_AFTER", 3600.0)
     with consuming(own_redis.url) as channel:
         drained(channel, 1)
@@ -149,8 +147,8 @@ def test_a_queue_that_is_added_is_looked_at_at_once(own_redis: Valkey, monkeypat
         assert drain(channel)[0].payload == {"n": 1}
 
 
-def test_a_table_of_who_is_to_be_told_that_is_too_small(own_redis: Valkey) -> None:
-    """What the server must forget it tells as a change: that alone must not make a consumer ask on and on."""
+def test_small_tracking_table_causes_no_busy_loop(own_redis: Valkey) -> None:
+    """The server reports each key that it evicts from the tracking table as changed."""
     own_redis.client().config_set("tracking-table-max-keys", 1)
     with consuming(own_redis.url, "one", "two") as channel:
         drained(channel, 1)
@@ -163,7 +161,7 @@ def test_a_table_of_who_is_to_be_told_that_is_too_small(own_redis: Valkey) -> No
         assert drain(channel)[0].payload == {"n": 1}
 
 
-def test_a_server_that_is_busy_with_a_script(own_redis: Valkey) -> None:
+def test_consumer_backs_off_while_server_is_busy(own_redis: Valkey) -> None:
     own_redis.client().config_set("busy-reply-threshold", 50)
 
     def busy() -> None:
@@ -196,13 +194,13 @@ def _is_busy(server: Valkey) -> bool:
 
 
 @pytest.mark.parametrize("refused", ["-rpop", "-exists", "-zadd"])
-def test_a_user_that_may_run_scripts_but_not_what_is_in_this_one(
+def test_fetch_falls_back_to_kombu_when_scripted_command_is_denied(
     own_redis: Valkey, refused: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with consuming(restricted(own_redis, refused), visibility_timeout=3600) as channel:
         drained(channel, 1)
         publish(own_redis.url, {"n": 1})
-        if refused == "-zadd":  # nor can kombu do without
+        if refused == "-zadd":  # kombu needs ZADD too
             with suppress(ResponseError):
                 drained(channel, 1)
         else:
@@ -212,7 +210,7 @@ def test_a_user_that_may_run_scripts_but_not_what_is_in_this_one(
     assert not own_redis.client().exists("unacked")
 
 
-def test_what_is_no_message_while_the_memory_is_full(own_redis: Valkey) -> None:
+def test_malformed_item_is_delivered_at_maxmemory(own_redis: Valkey) -> None:
     with consuming(own_redis.url) as channel:
         drained(channel, 1)
         own_redis.client().lpush("jobs", b"no message")

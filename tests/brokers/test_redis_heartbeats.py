@@ -1,7 +1,4 @@
-"""What a dead worker held comes back within seconds, and who is alive keeps what it holds.
-
-On Redis-protocol brokers that is done by heartbeats, long before the visibility time-out.
-"""
+"""Heartbeats restore a dead worker's messages long before the visibility timeout, and leave live workers alone."""
 
 import os
 import signal
@@ -22,27 +19,27 @@ from tests.rigs.proxy import Proxy
 from tests.rigs.queues import messages
 from tests.rigs.workers import ForkedWorker, State, Worker, client, until
 
-#: A dead worker is noticed after some five seconds. The visibility time-out is an hour, as by default.
+#: Detects a dead worker in about five seconds, with the default visibility timeout of an hour.
 QUICK = {"visibility_timeout": 3600, "heartbeat_timeout": 2}
 
 
-def at_work(state: State) -> int:
+def count_running(state: State) -> int:
     return len(state.sql("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"))
 
 
-# -- workers -----------------------------------------------------------------------------------------------------------
+# Workers
 
 
-def test_a_worker_is_killed_and_started_again(
+def test_killed_worker_gets_its_messages_back_after_restart(
     start_worker: Callable[..., Worker], sender: Celery, state: State, broker_url: str
 ) -> None:
-    """Under the same node name, as systemd does it. A plain task comes back as well."""
+    """The worker restarts under the same node name, as with systemd. Plain tasks are restored too."""
     settings = {"broker_transport_options": QUICK} if broker_url.startswith("redis") else {}
     worker, jobs = start_worker(concurrency=1, worker_prefetch_multiplier=3, **settings), [uuid4().hex, uuid4().hex]
     for job_id in jobs:
         sender.send_task("credit", kwargs={"pause": 1}, task_id=job_id)
     sender.send_task("plain", args=(1,), task_id="plain")
-    until(lambda: at_work(state) and worker.has_logged("[plain] received"), 30)
+    until(lambda: count_running(state) and worker.has_logged("[plain] received"), 30)
     worker.kill()
     worker.start()
     until(lambda: all(map(state.settled, jobs)) and worker.has_logged("[plain] succeeded"), 20, "all come again")
@@ -50,15 +47,15 @@ def test_a_worker_is_killed_and_started_again(
     until(lambda: messages(broker_url) == 0, 10, "all are acknowledged")
 
 
-def test_what_was_in_hand_when_the_server_restarted(
+def test_running_job_is_deduplicated_after_server_restart(
     own_redis: Valkey, database: str, state: State, tmp_path: Path
 ) -> None:
-    """A new connection can't acknowledge what the old one was given: it comes again, and is a duplicate."""
+    """A new connection cannot acknowledge the old one's messages, so they are redelivered."""
     worker = ForkedWorker(own_redis.url, database, tmp_path / "log", broker_transport_options=QUICK).start()
     sender, job_id = client(own_redis.url), uuid4().hex
     try:
         sender.send_task("credit", kwargs={"pause": 2}, task_id=job_id)
-        until(lambda: at_work(state), 30)
+        until(lambda: count_running(state), 30)
         own_redis.restart()
         until(lambda: state.settled(job_id) and messages(own_redis.url) == 0, 30, "it is acknowledged")
         assert state.effects(job_id) == 1
@@ -67,14 +64,14 @@ def test_what_was_in_hand_when_the_server_restarted(
         sender.close()
 
 
-def test_a_worker_that_is_cut_off_goes_on(own_redis: Valkey, database: str, state: State, tmp_path: Path) -> None:
-    """Its connections seem well, but nothing passes. What it held comes again over new ones."""
+def test_worker_recovers_from_silent_connection(own_redis: Valkey, database: str, state: State, tmp_path: Path) -> None:
+    """The connections stay open but carry no data. The worker's messages are redelivered over new ones."""
     proxy, sender, job_id = Proxy(own_redis.url), client(own_redis.url), uuid4().hex
     options = QUICK | {"socket_timeout": 1}
     worker = ForkedWorker(proxy.url, database, tmp_path / "log", broker_transport_options=options).start()
     try:
         sender.send_task("credit", kwargs={"pause": 1}, task_id=job_id)
-        until(lambda: at_work(state), 30)
+        until(lambda: count_running(state), 30)
         assert proxy.go_silent()
         until(lambda: state.settled(job_id) and messages(own_redis.url) == 0, 20, "it is acknowledged")
         assert state.effects(job_id) == 1
@@ -84,8 +81,10 @@ def test_a_worker_that_is_cut_off_goes_on(own_redis: Valkey, database: str, stat
         proxy.close()
 
 
-def test_a_worker_that_stood_still_does_no_harm(redis_url: str, database: str, state: State, tmp_path: Path) -> None:
-    """What it held is given to another one meanwhile. It ends what it has begun, and begins nothing of the rest."""
+def test_stalled_worker_drops_its_prefetched_messages(
+    redis_url: str, database: str, state: State, tmp_path: Path
+) -> None:
+    """Another worker has received them in the meantime. The stalled one only finishes its running job."""
     settings: dict[str, Any] = {"worker_prefetch_multiplier": 2, "broker_transport_options": QUICK}
     workers = [
         ForkedWorker(redis_url, database, tmp_path / name, concurrency=1, **settings)
@@ -97,7 +96,7 @@ def test_a_worker_that_stood_still_does_no_harm(redis_url: str, database: str, s
         still.start()
         sender.send_task("credit", kwargs={"pause": 2}, task_id=job_id)
         sender.send_task("plain", args=(1,), task_id="plain")
-        until(lambda: at_work(state) and still.has_logged("[plain] received"), 30)
+        until(lambda: count_running(state) and still.has_logged("[plain] received"), 30)
         assert still.process is not None
         os.killpg(still.process.pid, signal.SIGSTOP)
         other.start()
@@ -116,8 +115,8 @@ def test_a_worker_that_stood_still_does_no_harm(redis_url: str, database: str, s
         sender.close()
 
 
-def test_a_worker_that_ends_keeps_its_job(redis_url: str, database: str, state: State, tmp_path: Path) -> None:
-    """Whatever its pool: the event loop stands still then, and in the solo pool while any job runs."""
+def test_worker_keeps_its_job_during_warm_shutdown(redis_url: str, database: str, state: State, tmp_path: Path) -> None:
+    """The event loop is blocked during shutdown in every pool, and during any job in the solo pool."""
     workers = [
         ForkedWorker(
             redis_url,
@@ -137,12 +136,12 @@ def test_a_worker_that_ends_keeps_its_job(redis_url: str, database: str, state: 
             worker.start()
         for job_id in jobs:
             sender.send_task("credit", kwargs={"pause": 8}, task_id=job_id)
-        until(lambda: at_work(state) == len(jobs), 30, "each has a job")
+        until(lambda: count_running(state) == len(jobs), 30, "each has a job")
         watcher.start()
         for worker in workers:
             worker.terminate()
         until(lambda: all(map(state.settled, jobs)), 30)
-        assert not watcher.has_logged("received"), "no job was given back"
+        assert not watcher.has_logged("received"), "no job was redelivered"
         assert [state.effects(job_id) for job_id in jobs] == [1] * len(jobs)
     finally:
         for worker in (*workers, watcher):
@@ -150,11 +149,11 @@ def test_a_worker_that_ends_keeps_its_job(redis_url: str, database: str, state: 
         sender.close()
 
 
-# -- channels ----------------------------------------------------------------------------------------------------------
+# Channels
 
 
 @pytest.mark.parametrize("prefix", ["", "shop:"])
-def test_who_is_late_does_not_touch_the_new_copy(own_redis: Valkey, prefix: str) -> None:
+def test_late_ack_or_reject_does_not_affect_redelivered_message(own_redis: Valkey, prefix: str) -> None:
     both: dict[str, Any] = QUICK | {"global_keyprefix": prefix}
     for n in range(3):
         publish(own_redis.url, {"n": n}, transport=both)
@@ -162,12 +161,12 @@ def test_who_is_late_does_not_touch_the_new_copy(own_redis: Valkey, prefix: str)
     with consuming(own_redis.url, **both) as late:
         first, second, _ = drain(late, 3)
         with consuming(own_redis.url, **both) as other:
-            new = drain(other, 3, 20)  # `late` is not served meanwhile, so that it sends no heartbeats
+            new = drain(other, 3, 20)  # `late` is not polled, so it sends no heartbeats
             assert sorted(message.payload["n"] for message in new) == [0, 1, 2]
             assert all(message.delivery_info["redelivered"] for message in new)
             first.ack()
             second.reject(requeue=True)
-            late.close()  # gives back all that it holds
+            late.close()  # restores all its messages
             assert (server.hlen(unacked), server.llen(f"{prefix}jobs")) == (3, 0)
             for message in new:
                 message.ack()
@@ -175,8 +174,8 @@ def test_who_is_late_does_not_touch_the_new_copy(own_redis: Valkey, prefix: str)
             until(lambda: drained(other, 4) or server.zcard(f"{unacked}_heartbeats") == 1, 10, "it is forgotten")
 
 
-def test_who_is_alive_or_has_no_name_keeps_what_it_holds(own_redis: Valkey) -> None:
-    """Also when the server has stood still, and nobody's heartbeats were heard."""
+def test_live_and_plain_kombu_consumers_keep_their_messages(own_redis: Valkey) -> None:
+    """Simulates a server stall, after which every heartbeat has expired."""
     for n in range(3):
         publish(own_redis.url, {"n": n}, f"queue{n}")
     server = own_redis.client()
@@ -198,7 +197,7 @@ def test_who_is_alive_or_has_no_name_keeps_what_it_holds(own_redis: Valkey) -> N
         assert not server.exists("queue0", "queue1", "queue2")
 
 
-def test_a_full_memory_takes_heartbeats(own_redis: Valkey, caplog: pytest.LogCaptureFixture) -> None:
+def test_heartbeats_work_at_maxmemory(own_redis: Valkey, caplog: pytest.LogCaptureFixture) -> None:
     server = own_redis.client()
     with consuming(own_redis.url, **QUICK) as channel:
         drained(channel, 1)
@@ -209,8 +208,8 @@ def test_a_full_memory_takes_heartbeats(own_redis: Valkey, caplog: pytest.LogCap
     assert "heartbeat" not in caplog.text
 
 
-def test_a_large_message_is_given_back_under_load(own_redis: Valkey) -> None:
-    """kombu begins anew whenever somebody takes or acknowledges a message meanwhile."""
+def test_large_message_is_restored_under_load(own_redis: Valkey) -> None:
+    """kombu restarts the restore whenever another message is fetched or acknowledged."""
     stop, end = threading.Event(), time.monotonic() + 10
 
     def load() -> None:
@@ -225,13 +224,13 @@ def test_a_large_message_is_given_back_under_load(own_redis: Valkey) -> None:
         thread = threading.Thread(target=load)
         thread.start()
         other.qos.restore_by_tag(message.delivery_tag)
-        assert time.monotonic() < end, "only when the load had ended"
+        assert time.monotonic() < end, "the restore finished only after the load stopped"
         stop.set()
         thread.join()
         assert drain(other)[0].body == message.body
 
 
-def test_a_full_memory_lets_a_message_be_given_back(own_redis: Valkey) -> None:
+def test_requeue_works_at_maxmemory(own_redis: Valkey) -> None:
     publish(own_redis.url, {"n": 1})
     with consuming(own_redis.url, **QUICK) as channel:
         (message,) = drain(channel)
@@ -242,8 +241,9 @@ def test_a_full_memory_lets_a_message_be_given_back(own_redis: Valkey) -> None:
         own_redis.client().config_set("maxmemory", "0")
 
 
-def test_a_server_that_refuses_heartbeats(own_redis: Valkey, caplog: pytest.LogCaptureFixture) -> None:
-    """Work goes on, and the log says what is missing."""
+def test_denied_heartbeat_is_logged_and_consuming_continues(
+    own_redis: Valkey, caplog: pytest.LogCaptureFixture
+) -> None:
     url = restricted(own_redis, "resetkeys ~jobs ~unacked ~unacked_index ~unacked_mutex ~_kombu*")
     publish(own_redis.url, {"n": 1})
     with consuming(url, priority_steps=[0], **QUICK) as channel:
@@ -252,8 +252,8 @@ def test_a_server_that_refuses_heartbeats(own_redis: Valkey, caplog: pytest.LogC
     assert caplog.text.count("rejected a heartbeat") == 1
 
 
-def test_who_reads_is_told_what_the_thread_has_noticed() -> None:
-    """A worker that works itself, with threads for instance, must forget what was given to others meanwhile."""
+def test_check_raises_error_from_heartbeat_thread() -> None:
+    """A worker that runs jobs in its main process must also drop messages that were requeued."""
     heartbeat = Heartbeat.__new__(Heartbeat)
     heartbeat.lost, heartbeat._next = ConnectionResetError("given to others"), float("inf")
     with pytest.raises(ConnectionResetError, match="given to others"):

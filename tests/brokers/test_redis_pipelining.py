@@ -1,4 +1,4 @@
-"""Many rows in one round trip, on a real server of the Redis protocol: cut in the middle, refused, out of memory."""
+"""Pipelined publishing to Redis under broken connections, errors and a full memory."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ __all__ = ["lane"]
 
 
 class HalfWay(Proxy):
-    """Lets `left` more messages pass and half of the next one, then cuts; `deaf`: just these, cut before the answer."""
+    """A proxy that disconnects midway through the message after the next `left`.
+
+    With `deaf`, it forwards exactly `left` messages and disconnects before the reply.
+    """
 
     left: int | None = None
     deaf = False
@@ -86,7 +89,7 @@ def half_way(redis_url: str) -> Iterator[HalfWay]:
 
 
 def waiting(url: str, **options: Any) -> list[str]:
-    """The ids in the queue as a worker takes them, the urgent ones first; it is empty then."""
+    """Drain the queue and return the IDs in the order that a worker would receive them."""
     with Connection(url, transport_options=options) as connection:
         return ids(Queue(QUEUE, routing_key=QUEUE)(connection.default_channel))
 
@@ -97,7 +100,7 @@ def length(url: str, queue: str = QUEUE) -> int:
 
 
 def of_inbox(url: str) -> list[str]:
-    """The jobs in the queue of the lane, whose messages have no id of their own."""
+    """Drain the lane's queue and return the job IDs from the relay's header."""
     found = []
     with Connection(url) as connection:
         queue = Queue("q", routing_key="q")(connection.default_channel)
@@ -117,7 +120,7 @@ def names(*numbers: int) -> list[str]:
 
 @pytest.mark.parametrize("limit", [("MOST", 20), ("MOST_BYTES", 20 * len(row(0).message.body))], ids=lambda one: one[0])
 @pytest.mark.parametrize("passes", [0, 7, 25, 49])
-def test_cut_in_the_middle_of_a_batch(
+def test_disconnect_mid_batch_confirms_only_answered_rows(
     publish: Callable[..., Publisher],
     half_way: HalfWay,
     redis_url: str,
@@ -125,15 +128,15 @@ def test_cut_in_the_middle_of_a_batch(
     limit: tuple[str, int],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Whoever counts as confirmed is there; of the others nobody knows, and sent again they are there in order."""
+    """Every confirmed row is in the queue, and the others arrive in order when resent."""
     monkeypatch.setattr(pipelined, *limit)
     publisher = publish(half_way.url)
     assert publisher([row(1000)]).confirmed == {1000}
     half_way.left = passes
     sent = publisher(rows := [row(number) for number in range(50)])
-    assert isinstance(sent.error, redis.exceptions.ConnectionError), "the word of the connection itself"
+    assert isinstance(sent.error, redis.exceptions.ConnectionError), "the original error is reported"
     assert sent.refused == {}
-    assert sent.confirmed == set(range(passes // 20 * 20)), "a round trip that was answered, and nothing else"
+    assert sent.confirmed == set(range(passes // 20 * 20)), "only completed round trips count"
     until(lambda: length(redis_url) == 1 + passes, 60, "what has passed is there")
     assert waiting(redis_url) == names(1000, *range(passes))
     half_way.left = None
@@ -142,7 +145,9 @@ def test_cut_in_the_middle_of_a_batch(
     assert waiting(redis_url) == [one.job_id for one in again]
 
 
-def test_taken_but_never_answered(publish: Callable[..., Publisher], half_way: HalfWay, redis_url: str) -> None:
+def test_rows_without_reply_are_not_confirmed(
+    publish: Callable[..., Publisher], half_way: HalfWay, redis_url: str
+) -> None:
     publisher = publish(half_way.url)
     assert publisher([row(1000)]).confirmed == {1000}
     half_way.left, half_way.deaf = 50, True
@@ -151,14 +156,14 @@ def test_taken_but_never_answered(publish: Callable[..., Publisher], half_way: H
     assert sent.error is not None
     until(lambda: length(redis_url) == 51, 60, "the server has all of them")
     half_way.left, half_way.deaf = None, False
-    assert publisher([row(0)]).confirmed == {0}, "a connection of its own for what is sent next"
+    assert publisher([row(0)]).confirmed == {0}, "the next batch uses a new connection"
     assert waiting(redis_url) == names(1000, *range(50), 0)
 
 
-def test_a_relay_loses_none_when_it_is_cut(
+def test_relay_loses_no_rows_after_disconnect(
     publish: Callable[..., Publisher], half_way: HalfWay, redis_url: str, lane: Lane
 ) -> None:
-    """Through the inbox: what nobody knows of is released and sent again, at once and in its order."""
+    """Unconfirmed rows are released immediately and resent in order."""
     jobs = [f"job {number:02}" for number in range(30)]
     lane.put(*jobs, key=None)
     relay = lane.make_relay()
@@ -174,10 +179,8 @@ def test_a_relay_loses_none_when_it_is_cut(
     assert lane.one("SELECT count(*) FROM core.inbox WHERE leased_until > now() AND dispatches = 1") == 30
 
 
-def test_a_queue_that_the_server_refuses_keeps_nobody_else(
-    publish: Callable[..., Publisher], redis_url: str, lane: Lane
-) -> None:
-    """Its name is that of something else. The others go, once; it waits, and says what the server says."""
+def test_failing_queue_does_not_block_other_rows(publish: Callable[..., Publisher], redis_url: str, lane: Lane) -> None:
+    """The queue's key has the wrong type. Its row waits and records the server's error."""
     lane.put("one", "two", key=None)
     lane.put("bad", key=None)
     lane.put("three", "four", key=None)
@@ -192,11 +195,11 @@ def test_a_queue_that_the_server_refuses_keeps_nobody_else(
     assert Counter(of_inbox(redis_url)) == {"one": 1, "two": 1, "three": 1, "four": 1}
     said = lane.error("bad") or ""
     assert "WRONGTYPE" in said
-    assert "LPUSH" not in said, "the message would be quoted"
+    assert "LPUSH" not in said, "the error must not quote the message"
     assert lane.one("SELECT count(*) FROM core.inbox WHERE relay_error IS NULL AND leased_until > now()") == 4
 
 
-def test_a_server_without_memory(publish: Callable[..., Publisher], own_redis: Valkey) -> None:
+def test_nothing_is_confirmed_at_maxmemory(publish: Callable[..., Publisher], own_redis: Valkey) -> None:
     publisher, rows = publish(own_redis.url), [row(number) for number in range(5)]
     with own_redis.client() as client:
         client.config_set("maxmemory", 1)
@@ -208,17 +211,16 @@ def test_a_server_without_memory(publish: Callable[..., Publisher], own_redis: V
     assert waiting(own_redis.url) == names(*range(5))
 
 
-def test_a_server_that_hangs(
+def test_publisher_times_out_on_frozen_server(
     publish: Callable[..., Publisher], own_redis: Valkey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It takes the commands and says nothing, as a machine does that is gone: the relay must not wait for ever."""
     monkeypatch.setattr(publisher_module, "ANSWERED_WITHIN", 1.0)
     publisher = publish(own_redis.url)
     assert publisher([row(1000)]).confirmed == {1000}
     assert own_redis.pid is not None
     os.kill(own_redis.pid, signal.SIGSTOP)
     try:
-        for _ in range(2):  # on a connection that was open, then on one that is to be opened
+        for _ in range(2):  # first on an open connection, then on a new one
             sent = publisher([row(number) for number in range(50)])
             assert (sent.confirmed, sent.refused) == (set(), {})
             assert sent.error is not None
@@ -228,8 +230,10 @@ def test_a_server_that_hangs(
     assert set(waiting(own_redis.url)) >= {"job-1000", "job-50"}
 
 
-def test_a_server_that_is_killed_under_load(publish: Callable[..., Publisher], own_redis: Valkey, lane: Lane) -> None:
-    """Three times, while a relay sends 3,000 rows: each message is there in the end, whatever was in the middle."""
+def test_relay_loses_no_rows_when_server_is_killed(
+    publish: Callable[..., Publisher], own_redis: Valkey, lane: Lane
+) -> None:
+    """The server is killed three times while the relay publishes 3,000 rows."""
     jobs = [f"job {number:04}" for number in range(3000)]
     lane.put(*jobs, key=None)
     relay, stop = lane.make_relay(poll=0.05), threading.Event()
@@ -248,7 +252,7 @@ def test_a_server_that_is_killed_under_load(publish: Callable[..., Publisher], o
     assert set(of_inbox(own_redis.url)) == set(jobs)
 
 
-def test_priorities_and_the_prefix_of_all_keys(publish: Callable[..., Publisher], redis_url: str) -> None:
+def test_pipeline_honours_priorities_and_global_keyprefix(publish: Callable[..., Publisher], redis_url: str) -> None:
     options = {"global_keyprefix": "acme-", "queue_order_strategy": "priority"}
     publisher = publish(redis_url, **options)
     rows = [prioritised(0, 9), prioritised(1, 3), prioritised(2, 0), prioritised(3, 3)]
@@ -258,8 +262,8 @@ def test_priorities_and_the_prefix_of_all_keys(publish: Callable[..., Publisher]
     assert waiting(redis_url, **options) == names(2, 1, 3, 0)
 
 
-def test_where_a_batch_may_be_sent_twice_each_goes_alone(publish: Callable[..., Publisher], redis_url: str) -> None:
-    """kombu does not batch for a client that repeats what it has sent by itself."""
+def test_pipelining_is_disabled_for_retrying_client(publish: Callable[..., Publisher], redis_url: str) -> None:
+    """Such a client could resend a whole batch."""
     alone, together = publish(redis_url, retry_on_timeout=True), publish(redis_url)
     for publisher, kind in ((alone, OneByOne), (together, Pipelined)):
         assert publisher([row(number) for number in range(20)]).confirmed == set(range(20))

@@ -1,4 +1,4 @@
-"""A Redis-protocol server that refuses writes, or breaks the connection, between the pop of a message and its note."""
+"""Without the fetch script, Redis can fail between popping a message and recording it as unacknowledged."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -21,7 +21,7 @@ from tests.rigs.workers import ForkedWorker, State, client, until
 
 @pytest.fixture(autouse=True)
 def _in_two_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As with a server that refuses scripts."""
+    """Use kombu's two-step fetch, as when scripts are denied."""
     monkeypatch.setattr(redis.Channel, "in_one_step", False)
 
 
@@ -32,7 +32,7 @@ def channel(own_redis: Valkey) -> Iterator[Any]:
 
 
 def popped(channel: Any) -> list[Any]:
-    """Pop the next message as a worker does, and what was delivered of it."""
+    """Pop the next message as a worker does, and return the delivered messages."""
     found: list[Any] = []
     queue = Queue("jobs", channel=channel)
     consumer = Consumer(channel, [queue], on_message=found.append, accept=["json"])
@@ -46,24 +46,24 @@ def publish(channel: Any) -> None:
         other.Producer().publish({"n": 1}, routing_key="jobs", declare=[Queue("jobs")], priority=5)
 
 
-def test_a_server_that_is_full_and_takes_nothing(channel: Any, own_redis: Valkey) -> None:
+def test_unrecorded_message_is_still_delivered_at_maxmemory(channel: Any, own_redis: Valkey) -> None:
     publish(channel)
     own_redis.client().config_set("maxmemory", "1")
     found = popped(channel)
-    assert [message.payload for message in found] == [{"n": 1}], "it is worked on"
+    assert [message.payload for message in found] == [{"n": 1}]
     own_redis.client().config_set("maxmemory", "0")
     found[0].ack()
     assert not own_redis.client().exists("unacked", channel._q_for_pri("jobs", 5))
 
 
-def test_a_connection_that_breaks_there_puts_it_back(channel: Any, own_redis: Valkey) -> None:
+def test_message_is_pushed_back_after_connection_error(channel: Any, own_redis: Valkey) -> None:
     publish(channel)
     pipe = channel.qos.pipe_or_acquire
     channel.qos.pipe_or_acquire = _raising(Broken("gone"))
     with pytest.raises(Broken):
         popped(channel)
     channel.qos.pipe_or_acquire = pipe
-    assert [message.payload for message in popped(channel)] == [{"n": 1}], "it comes again"
+    assert [message.payload for message in popped(channel)] == [{"n": 1}], "the message is redelivered"
     assert own_redis.client().hlen("unacked") == 1
 
 
@@ -74,12 +74,14 @@ def _raising(error: Exception) -> Callable[..., Any]:
     return fail
 
 
-def test_other_transports_are_left_alone() -> None:
+def test_other_transports_keep_kombu_qos() -> None:
     with Connection("memory://") as connection:
         assert type(connection.channel().qos) is QoS
 
 
-def test_a_worker_lives_through_it(own_redis: Valkey, database: str, state: State, tmp_path: Path) -> None:
+def test_worker_survives_full_and_read_only_server(
+    own_redis: Valkey, database: str, state: State, tmp_path: Path
+) -> None:
     worker = ForkedWorker(own_redis.url, database, tmp_path / "worker.log").start()
     sender = client(own_redis.url)
     ids = [uuid4().hex for _ in range(4)]
@@ -108,8 +110,8 @@ def test_a_worker_lives_through_it(own_redis: Valkey, database: str, state: Stat
         sender.close()
 
 
-def test_what_is_popped_while_the_connection_closes_goes_back(redis_url: str) -> None:
-    """The consumer has been cancelled, its BRPOP still waits at the server: what that pops has no consumer any more."""
+def test_message_popped_during_close_is_restored(redis_url: str) -> None:
+    """The consumer is cancelled, but its BRPOP is still waiting on the server."""
     with Connection(redis_url) as other:
         connection = Connection(redis_url)
         channel = connection.channel()
@@ -127,8 +129,8 @@ def test_what_is_popped_while_the_connection_closes_goes_back(redis_url: str) ->
         assert left.payload == {"n": 1}
 
 
-def test_a_channel_whose_close_failed_is_closed_again(own_redis: Valkey) -> None:
-    """By the transport, which closes its channels until it has none."""
+def test_transport_closes_after_channel_close_fails(own_redis: Valkey) -> None:
+    """The transport loops until it has no channels left."""
     connection = Connection(own_redis.url)
     channel = connection.channel()
     channel._qos = _Failing(channel)
@@ -143,7 +145,7 @@ def test_a_channel_whose_close_failed_is_closed_again(own_redis: Valkey) -> None
 
 
 class _Failing(QoS):
-    """Once: kombu tries again when the process ends."""
+    """Fails only once, because kombu retries at process exit."""
 
     failed = False
 

@@ -1,4 +1,4 @@
-"""What an app with a harness sends is with the broker, or the sender gets an error."""
+"""Sending a task either delivers it to the broker or raises an error."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def proxy(rabbitmq_url: str) -> Iterator[Proxy]:
         yield made
 
 
-def test_what_is_sent_over_a_dead_connection_is_sent_again_over_a_new_one(proxy: Proxy, rabbitmq_url: str) -> None:
+def test_publish_on_dead_connection_is_retried_on_new_one(proxy: Proxy, rabbitmq_url: str) -> None:
     with closing(app_on(proxy.url)) as app:
         app.tasks["plain"].delay()
         for task in ("plain", "job", "unknown"):
@@ -50,7 +50,7 @@ def test_what_is_sent_over_a_dead_connection_is_sent_again_over_a_new_one(proxy:
     until(lambda: messages(rabbitmq_url) == 4, 10, "all four")
 
 
-def test_beat_keeps_one_producer_over_dead_connections(proxy: Proxy, rabbitmq_url: str) -> None:
+def test_long_lived_producer_survives_dead_connections(proxy: Proxy, rabbitmq_url: str) -> None:
     with closing(app_on(proxy.url)) as app, app.connection_for_write() as connection:
         producer = app.amqp.Producer(connection, auto_declare=False)
         for number in range(3):
@@ -60,10 +60,10 @@ def test_beat_keeps_one_producer_over_dead_connections(proxy: Proxy, rabbitmq_ur
 
 
 @pytest.mark.parametrize("blocked_for", [0.0, 0.6])
-def test_no_copy_is_sent_while_the_broker_has_an_alarm(
+def test_publish_is_not_retried_during_broker_alarm(
     proxy: Proxy, rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch, blocked_for: float
 ) -> None:
-    """RabbitMQ reads on when its alarm ends, also from connections that are closed: each would bring a copy."""
+    """After an alarm, RabbitMQ also reads from closed connections, so each retry would be a duplicate."""
     with closing(app_on(proxy.url)) as app:
         app.tasks["plain"].delay()
         assert proxy.go_silent()
@@ -76,8 +76,8 @@ def test_no_copy_is_sent_while_the_broker_has_an_alarm(
     assert messages(rabbitmq_url) == 1
 
 
-def test_a_message_that_the_broker_delays_need_not_have_a_route_yet() -> None:
-    """The plugin for delayed messages returns each one that is mandatory, and delivers it later all the same."""
+def test_delayed_message_is_not_mandatory() -> None:
+    """The delayed message plugin returns every mandatory message, but still delivers it later."""
     sent: list[dict[str, Any]] = []
     producer: Any = SimpleNamespace(
         connection=SimpleNamespace(transport_options={"confirm_publish": True}),
@@ -103,7 +103,7 @@ def test_heartbeats_do_not_prolong_a_wait() -> None:
     assert monotonic() - began < 5
 
 
-def test_a_full_queue_is_an_error(rabbitmq_url: str) -> None:
+def test_full_queue_is_an_error(rabbitmq_url: str) -> None:
     full = Queue("full", queue_arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
     with closing(app_on(rabbitmq_url, task_queues=[full])) as app:
         app.send_task("job", queue="full")
@@ -111,7 +111,7 @@ def test_a_full_queue_is_an_error(rabbitmq_url: str) -> None:
             app.send_task("job", queue="full")
 
 
-def test_redis_does_not_keep_a_sender_waiting(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_redis_publish_times_out_and_reconnects(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(Proxy(redis_url)) as proxy, closing(app_on(proxy.url)) as app:
         channel = app.connection_for_write().transport.Channel
         assert channel.socket_timeout == 10
@@ -122,7 +122,7 @@ def test_redis_does_not_keep_a_sender_waiting(redis_url: str, monkeypatch: pytes
     assert messages(redis_url) == 2
 
 
-def test_a_broker_that_never_confirms_is_an_error_in_good_time(proxy: Proxy) -> None:
+def test_missing_confirm_raises_after_timeout(proxy: Proxy) -> None:
     with closing(app_on(proxy.url)) as app:
         proxy.hold("plain")
         begin = monotonic()
@@ -132,7 +132,7 @@ def test_a_broker_that_never_confirms_is_an_error_in_good_time(proxy: Proxy) -> 
         proxy.release()
 
 
-def test_a_sender_beside_the_dev_command_hears_of_its_broker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_error_mentions_dev_environment_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("CELERY_BROKER_URL", raising=False)
     with closing(app_on("redis://127.0.0.1:1", broker_transport_options={"max_retries": 0})) as app:
@@ -144,8 +144,8 @@ def test_a_sender_beside_the_dev_command_hears_of_its_broker(tmp_path: Path, mon
             (tmp_path / ".harness" / "env").touch()
 
 
-def test_events_and_answers_are_not_waited_for(proxy: Proxy) -> None:
-    """A worker's parent sends them from its event loop."""
+def test_monitoring_events_do_not_wait_for_confirms(proxy: Proxy) -> None:
+    """A worker's main process sends them from its event loop."""
     with closing(app_on(proxy.url)) as app, app.connection_for_write() as connection:
         events = app.events.Dispatcher(connection, hostname="shop")
         events.send("worker-heartbeat")
@@ -156,14 +156,14 @@ def test_events_and_answers_are_not_waited_for(proxy: Proxy) -> None:
         connection.collect()
 
 
-def test_confirms_are_off_only_if_the_project_says_so(rabbitmq_url: str) -> None:
+def test_confirms_are_enabled_unless_disabled_in_settings(rabbitmq_url: str) -> None:
     for said, expected in (({}, True), ({"confirm_publish": False}, False)):
         with closing(app_on(rabbitmq_url, broker_transport_options=said)) as app, app.connection_for_write() as made:
             assert made.default_channel.connection.confirm_publish is expected
 
 
-def test_an_answer_belongs_to_its_own_message(rabbitmq_url: str) -> None:
-    """Of three messages over one channel the second is not waited for, and the third is returned."""
+def test_confirm_is_matched_to_its_message(rabbitmq_url: str) -> None:
+    """On one channel, the second message does not wait for its confirm and the third is returned."""
     with closing(app_on(rabbitmq_url)) as app, app.connection_for_write() as connection:
         exchange = Exchange("shop", "direct")
         Queue("jobs", exchange, "jobs")(connection.default_channel).declare()
@@ -181,7 +181,7 @@ def test_an_answer_belongs_to_its_own_message(rabbitmq_url: str) -> None:
 
 
 @pytest.mark.parametrize("task", ["plain", "job", "unknown"])
-def test_a_task_that_no_queue_takes_is_an_error(broker_url: str, task: str) -> None:
+def test_unroutable_task_raises_no_route(broker_url: str, task: str) -> None:
     with closing(app_on(broker_url, task_queues=[Queue("jobs"), Queue("bound", Exchange("shop"), "bound")])) as app:
         app.send_task(task, queue="bound")
         for way in ({"exchange": "shop", "routing_key": "typo"}, {"exchange": "typo", "routing_key": "bound"}):
@@ -191,12 +191,12 @@ def test_a_task_that_no_queue_takes_is_an_error(broker_url: str, task: str) -> N
         assert messages(broker_url, "bound") == 2
 
 
-def test_a_queue_that_is_not_to_be_declared(rabbitmq_url: str) -> None:
+def test_undeclared_queue_raises_no_route(rabbitmq_url: str) -> None:
     with closing(app_on(rabbitmq_url)) as app, pytest.raises(NoRoute, match="no way over the queue 'typo'"):
         app.send_task("job", queue=Queue("typo", no_declare=True))
 
 
-def test_a_job_of_an_app_whose_harness_nobody_has_made(redis_url: str) -> None:
+def test_no_route_is_raised_without_explicit_harness(redis_url: str) -> None:
     with closing(Celery("shop", broker=redis_url, set_as_current=False)) as app:
 
         @app.task(name="plain", shared=False)
@@ -210,14 +210,14 @@ def test_a_job_of_an_app_whose_harness_nobody_has_made(redis_url: str) -> None:
             job.apply_async(exchange="typo", routing_key="typo")
 
 
-def test_a_broadcast_to_nobody_is_no_error(broker_url: str) -> None:
+def test_fanout_without_consumers_is_not_an_error(broker_url: str) -> None:
     with closing(app_on(broker_url)) as app, app.connection_for_write() as connection:
         news = Exchange("news", "fanout")
         news(connection.default_channel).declare()
         app.send_task("plain", exchange=news, routing_key="x")
 
 
-def test_only_what_can_be_no_job_is_dropped_by_the_broker_when_it_expires(rabbitmq_url: str) -> None:
+def test_only_known_plain_tasks_expire_in_the_broker(rabbitmq_url: str) -> None:
     with closing(app_on(rabbitmq_url)) as app, app.connection_for_read() as connection:
         app.finalize()
         found = {}
@@ -229,8 +229,8 @@ def test_only_what_can_be_no_job_is_dropped_by_the_broker_when_it_expires(rabbit
         assert found == {"plain": True, "job": False, "unknown": False, "celery.map": False}
 
 
-def test_a_look_whether_the_broker_is_blocked_does_not_wait() -> None:
-    """py-amqp looks before each message. A thousandth of a second there is as much as a job takes."""
+def test_zero_timeout_drain_does_not_block() -> None:
+    """py-amqp drains before each publish, where one millisecond costs as much as a whole job."""
     waits: list[float | None] = []
 
     class Looking(WatchedConnection):

@@ -1,4 +1,4 @@
-"""The broker's kind, whatever form its URL has: what hangs on it must hold with a list of fail-over URLs, too."""
+"""The broker type is detected from any form of URL, including failover lists."""
 
 from typing import Any
 
@@ -23,7 +23,7 @@ def app_with(url: Any) -> Celery:
 
 
 @pytest.mark.parametrize("url", [*forms(AMQP), f"py{AMQP}"])
-def test_amqp_is_published_to_with_confirms(url: Any) -> None:
+def test_amqp_url_enables_publisher_confirms(url: Any) -> None:
     app = app_with(url)
     assert is_amqp(app.conf)
     assert not is_redis(app.conf)
@@ -31,21 +31,21 @@ def test_amqp_is_published_to_with_confirms(url: Any) -> None:
 
 
 @pytest.mark.parametrize("url", forms(REDIS))
-def test_redis_is_asked_for_what_was_not_acknowledged(url: Any) -> None:
+def test_redis_url_sets_restore_interval(url: Any) -> None:
     app = app_with(url)
     assert is_redis(app.conf)
     assert not is_amqp(app.conf)
     assert app.conf.broker_transport_options["unacked_restore_interval"] == 5
 
 
-def test_where_messages_are_read_and_sent_may_differ() -> None:
+def test_read_and_write_urls_are_detected_separately() -> None:
     app = app_with(AMQP)
     app.conf.update(broker_read_url=[REDIS], broker_write_url=[AMQP])
     assert is_redis(app.conf)
     assert is_amqp(app.conf)
 
 
-def test_no_url_at_all_is_celerys_own_default() -> None:
+def test_missing_url_defaults_to_amqp() -> None:
     app = Celery("none", set_as_current=False)
     assert is_amqp(app.conf)
     assert app.connection_for_write().transport_cls == "amqp"

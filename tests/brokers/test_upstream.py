@@ -1,6 +1,6 @@
-"""What `harness.brokers` takes from inside kombu, py-amqp and redis-py: fails when one of them changes it.
+"""Pin the internals of kombu, py-amqp and redis-py that `harness.brokers` relies on.
 
-Then read the changed method again, and correct ours before the expected signature.
+If a test fails, read the changed method and update the harness before updating the expected signature.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from redis.connection import Connection as RedisConnection
 from harness.brokers import connection, rabbitmq, redis
 from harness.brokers.messages import ExactMessage, NotesQueue
 
-#: Overridden here: by class, the signature of each method.
+#: The signatures of the methods that the harness overrides, by class.
 OVERRIDDEN: dict[Any, dict[str, str]] = {
     kombu.Connection: {"get_transport_cls": "(self)", "close": "(self)"},
     kombu_redis.QoS: {
@@ -54,7 +54,7 @@ OVERRIDDEN: dict[Any, dict[str, str]] = {
     Redis: {"parse_response": "(self, connection, command_name, **options)"},
     pyamqp.Message: {"__init__": "(self, msg, channel=None, **kwargs)"},
 }
-#: Called here, and none of its library's documented ways.
+#: The undocumented methods that the harness calls.
 CALLED: dict[Any, dict[str, str]] = {
     kombu_redis.Channel: {
         "_q_for_pri": "(self, queue, pri)",
@@ -69,7 +69,7 @@ CALLED: dict[Any, dict[str, str]] = {
     virtual.Transport: {"_deliver": "(self, message, queue)"},
     amqp.Message: {"inbound_header": "(self, buf, offset=0)", "_serialize_properties": "(self)"},
 }
-#: Of a channel that is open.
+#: The attributes of an open channel that the harness uses.
 STATE = (
     "_active_queues _brpop_sent_at _closing _in_poll _queue_cycle ack_emulation active_fanout_queues closed "
     "connection.channels connection.cycle._fd_to_chan connection._callbacks connection.client connection_errors "
@@ -79,11 +79,11 @@ STATE = (
 
 
 @pytest.mark.parametrize("taken", [OVERRIDDEN, CALLED], ids=["overridden", "called"])
-def test_signatures(taken: dict[Any, dict[str, str]]) -> None:
+def test_upstream_signatures_are_unchanged(taken: dict[Any, dict[str, str]]) -> None:
     assert {cls: {name: _signature(cls, name) for name in methods} for cls, methods in taken.items()} == taken
 
 
-def test_the_list_of_what_is_overridden_is_whole() -> None:
+def test_every_overridden_method_is_listed() -> None:
     for module in (connection, rabbitmq, redis):
         for cls in vars(module).values():
             if not inspect.isclass(cls) or cls.__module__ != module.__name__:
@@ -97,7 +97,7 @@ def test_the_list_of_what_is_overridden_is_whole() -> None:
     assert {*_functions(ExactMessage)} - {"_unpack"} == {"__init__", "serializable"}
 
 
-def test_what_a_channel_of_redis_has(redis_url: str) -> None:
+def test_redis_channel_has_expected_attributes(redis_url: str) -> None:
     with kombu.Connection(redis_url) as plain:
         channel: Any = plain.default_channel
         for path in STATE.split():
@@ -110,15 +110,14 @@ def test_what_a_channel_of_redis_has(redis_url: str) -> None:
         assert isinstance(kombu_redis.Channel.active_queues, property)
 
 
-def test_what_a_connection_of_redis_can() -> None:
+def test_redis_connection_has_expected_parameters() -> None:
     assert "push_request" in inspect.signature(RedisConnection.read_response).parameters
     assert "check_health" in inspect.signature(RedisConnection.send_packed_command).parameters
     assert "timeout" in inspect.signature(RedisConnection.can_read).parameters
     assert callable(RedisConnection.pack_commands)
 
 
-def test_frames_of_amqp() -> None:
-    """A reader of frames is an argument of the connection, and a frame that it could not read may be given again."""
+def test_amqp_accepts_custom_frame_handler() -> None:
     parameters = inspect.signature(amqp.Connection).parameters
     assert parameters["frame_handler"].default is method_framing.frame_handler
     assert "auto_decode" in inspect.signature(amqp.Channel).parameters
@@ -132,11 +131,11 @@ def _signature(cls: Any, name: str) -> str:
 
 
 def _functions(cls: type) -> list[str]:
-    """Its own; a protocol's classes have one more that Python makes."""
+    """Return the names of the functions that `cls` defines, without the hook that Python adds to protocols."""
     return [name for name, value in vars(cls).items() if inspect.isfunction(value) and name != "__subclasshook__"]
 
 
-def test_acknowledgements_that_go_together_are_the_frames_that_py_amqp_writes() -> None:
+def test_batched_acks_match_py_amqp_frames() -> None:
     written: list[bytes] = []
     link = SimpleNamespace(frame_max=131_072, write=lambda data: written.append(bytes(data)), bytes_sent=0)
     write = frame_writer(link, link)

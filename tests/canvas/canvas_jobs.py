@@ -1,6 +1,6 @@
-"""Jobs and plain tasks that are put together into chains, groups and chords. Each effect is a row of `ledger`.
+"""Jobs and plain tasks for building chains, groups and chords.
 
-A step's note is JSON: what it got, and its correlation id.
+Each run writes a `ledger` row whose note holds its argument and correlation ID as JSON.
 """
 
 import json
@@ -38,7 +38,7 @@ def install(app: Celery, harness: Harness) -> None:
 
     @harness.job(name="step", policy=quick)
     def step(session: Session, job: Job, got: Any = None, add: int = 1, how: str = "", switch: str = "") -> Any:
-        """Adds to what it got. `how`: fails once (`retry`), or is dead (`dead`) until the file `switch` is there."""
+        """Return `got + add`. `how="retry"` fails once, and `how="dead"` fails until the file `switch` exists."""
         session.execute(INSERT, {"id": job.id, "task": job.task, "note": _note(got, job.correlation_id)})
         if how == "retry" and job.attempt == 1:
             raise ValueError("once")

@@ -1,4 +1,4 @@
-"""What the canvas tests share: a producer with a result backend, and what the steps have left behind."""
+"""Helpers for sending canvases and inspecting their effects."""
 
 import json
 from pathlib import Path
@@ -13,7 +13,7 @@ from tests.rigs.workers import State, Worker, client, until
 
 
 class Desk:
-    """Makes signatures by name, sends them, and looks at their effects."""
+    """A producer with a result backend that builds signatures by name and reads their effects."""
 
     def __init__(self, broker: str, backend: str, state: State, points: Path) -> None:
         self.app: Celery = client(broker)
@@ -22,17 +22,17 @@ class Desk:
         self.armed: dict[str, failpoints.FailPoint] = {}
 
     def s(self, task: str, /, *args: Any, **kwargs: Any) -> Any:
-        """A signature; `task_id` names it, `si` makes it immutable."""
+        """Build a signature. `task_id` sets its ID, and `si` makes it immutable."""
         options = {"task_id": kwargs.pop("task_id")} if "task_id" in kwargs else {}
         immutable = kwargs.pop("si", False)
         return self.app.signature(task, args=args, kwargs=kwargs, immutable=immutable, options=options)
 
     def arm(self, point: str, who: str, whose: str) -> None:
-        """Let `who` (process, worker) die at `point` of the job or group `whose`."""
+        """Kill the "process" or "worker" when the job or group `whose` reaches the fail point."""
         self.armed[point] = failpoints.arm(self.points, point, f"kill_{who}", whose)
 
     def fired(self, point: str, worker: Worker | None = None) -> None:
-        """Wait until it has died there; a whole worker is started again."""
+        """Wait until the fail point has fired, then restart `worker` if it is given."""
         until(lambda: self.armed[point].fired, 60, f"fires at {point}")
         if worker is not None:
             until(lambda: not worker.alive, 20, "the worker is dead")
@@ -40,7 +40,7 @@ class Desk:
             worker.start()
 
     def runs(self, task: str, job_id: str | None = None) -> list[dict[str, Any]]:
-        """The effects of a task, or of one job: what each got, its correlation id and its own id."""
+        """Return the argument, correlation ID and job ID of each committed run of a task or job."""
         rows = self.state.sql(
             "SELECT job_id, note FROM ledger WHERE task = :task AND coalesce(:id, job_id) = job_id ORDER BY id",
             task=task,
@@ -49,7 +49,7 @@ class Desk:
         return [json.loads(row.note) | {"id": row.job_id} for row in rows]
 
     def of(self, correlation: str) -> list[tuple[str, Any]]:
-        """Task and what it got, of everything that carries a correlation id."""
+        """Return the task and argument of each run with this correlation ID."""
         rows = self.state.sql(
             "SELECT task, note FROM ledger WHERE note::json->>'correlation' = :c ORDER BY id", c=correlation
         )
@@ -60,7 +60,7 @@ class Desk:
         until(lambda: self.app.AsyncResult(result.id).state in ("FAILURE", "REVOKED"), 60, "the chord has failed")
 
     def close(self) -> None:
-        # A result that is collected later must not look for a server that is gone.
+        # A result that is garbage-collected later must not contact the stopped server.
         self.app.backend.remove_pending_result = lambda result: None
         self.app.close()
 
@@ -70,7 +70,7 @@ def new() -> str:
 
 
 def replay(database: str, job_id: str, state: State) -> None:
-    """As an operator does."""
+    """Wait for the job's dead letter and replay it."""
     from harness.admin.replay import replay as replay_letter
 
     letter = until(lambda: state.letter(job_id), 30, "a letter")

@@ -1,4 +1,4 @@
-"""Ids of next steps, and how long they are held: without servers."""
+"""Callback IDs and publish retries, without servers."""
 
 import json
 import struct
@@ -31,7 +31,7 @@ def app() -> Iterator[Celery]:
 
 @pytest.fixture
 def sent() -> Iterator[list[tuple[str, str]]]:
-    """Task and id of everything that is published."""
+    """The task name and ID of each published message."""
     found: list[tuple[str, str]] = []
 
     def note(headers: Any = None, **_: Any) -> None:
@@ -57,15 +57,13 @@ def linked(app: Celery, kind: str) -> Any:
 
 
 @pytest.mark.parametrize("kind", ["task", "chain", "group", "chord", "chain to a chord", "nested"])
-def test_a_linked_signature_has_the_same_ids_at_each_firing(
-    app: Celery, sent: list[tuple[str, str]], kind: str
-) -> None:
+def test_linked_signature_gets_deterministic_ids(app: Celery, sent: list[tuple[str, str]], kind: str) -> None:
     wire = json.dumps(linked(app, kind))
     fired = []
     for job_id in ("j", "j", "other"):
         sent.clear()
         maybe_signature(name_steps(json.loads(wire), "s/t", job_id, "link", 0), app=app).apply_async((1,))
-        # Celery's own poller of a chord is no step.
+        # Ignore Celery's chord polling task.
         fired.append([(task, id_) for task, id_ in sent if task != "celery.chord_unlock"])
     assert fired[0]
     assert fired[0] == fired[1]
@@ -73,12 +71,12 @@ def test_a_linked_signature_has_the_same_ids_at_each_firing(
     assert len({id_ for _, id_ in fired[0]}) == len(fired[0])
 
 
-def test_an_id_of_the_producer_stays(app: Celery) -> None:
+def test_producer_assigned_id_is_kept(app: Celery) -> None:
     named = app.signature("a", options={"task_id": "order-1"})
     assert name_steps(json.loads(json.dumps(named)), "s/t", "j", "chain")["options"]["task_id"] == "order-1"
 
 
-def test_a_chords_body_names_its_errbacks(app: Celery) -> None:
+def test_chord_errback_ids_derive_from_body_id(app: Celery) -> None:
     ids = []
     for _ in range(2):
         body = app.signature("body", options={"task_id": "b", "link_error": [app.signature("e"), app.signature("e")]})
@@ -88,7 +86,7 @@ def test_a_chords_body_names_its_errbacks(app: Celery) -> None:
     assert len(set(ids[0])) == 2
 
 
-def test_hold() -> None:
+def test_call_with_retry_retries_only_transient_errors() -> None:
     left = [OperationalError("away"), ConnectionError("away")]
 
     def do() -> str:
@@ -124,8 +122,8 @@ def test_hold() -> None:
         hold(lambda: _raise(ResponseError("MISCONF can't save")), 0.3, "a step")
 
 
-def test_a_steps_own_fault_is_told_from_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
-    """By the broker: where it serves others, what fails alike each time holds no process for the whole outage hold."""
+def test_ambiguous_error_is_permanent_once_broker_is_reachable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A malformed callback must not occupy a process for the whole `outage_hold`."""
     answers = iter([False, True])
     monkeypatch.setattr(publishing, "is_broker_reachable", lambda: next(answers))
     tries: list[float] = []
@@ -137,10 +135,10 @@ def test_a_steps_own_fault_is_told_from_an_outage(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(tenacity.nap.time, "sleep", lambda seconds: None)
     with pytest.raises(TypeError, match="a step can't be sent: AttributeError: shape"):
         hold(do, 600.0, "a step")
-    assert len(tries) == 2 * publishing.PROBE_AFTER, "first it was away, then it answered"
+    assert len(tries) == 2 * publishing.PROBE_AFTER, "the first probe failed and the second succeeded"
 
 
-def test_does_the_broker_answer(app: Celery) -> None:
+def test_is_broker_reachable_tries_a_connection(app: Celery) -> None:
     assert publishing.is_broker_reachable()
     app.conf.update(broker_url="amqp://guest@127.0.0.1:1//", broker_connection_timeout=1)
     assert not publishing.is_broker_reachable()

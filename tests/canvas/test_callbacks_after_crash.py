@@ -1,4 +1,4 @@
-"""What a message whose child has died still asks for: its chain, links and errbacks must not be dropped with it."""
+"""A message's chain, links and errbacks are still read after its process has died."""
 
 import json
 from typing import Any
@@ -11,7 +11,7 @@ from harness.canvas.callbacks import request_of
 from harness.core.message import Message
 
 
-def asked(body: Any, content_type: str = "application/json") -> Any:
+def parse_request(body: Any, content_type: str = "application/json") -> Any:
     app = Celery("shop", broker="memory://", set_as_current=False)
     headers = {"id": "j", "task": "t"}
     message = Message(json.dumps(body).encode(), content_type, "utf-8", headers, {}, "q")
@@ -20,19 +20,19 @@ def asked(body: Any, content_type: str = "application/json") -> Any:
     )
 
 
-def test_what_comes_after_a_job_is_read() -> None:
+def test_callbacks_are_read_from_both_protocols() -> None:
     embed = {"callbacks": [{"task": "a"}], "errbacks": [{"task": "b"}], "chain": [{"task": "c"}], "chord": None}
-    request = asked([[], {}, embed])
+    request = parse_request([[], {}, embed])
     assert {name: request.get(name) for name in embed} == embed
-    assert asked({"id": "j", "task": "t", **embed}).chain == [{"task": "c"}]
+    assert parse_request({"id": "j", "task": "t", **embed}).chain == [{"task": "c"}]
 
 
-def test_a_body_that_must_not_be_read_asks_for_nothing() -> None:
-    request = asked([[], {}, {"chain": [{"task": "c"}]}], "application/x-python-serialize")
+def test_unaccepted_content_type_has_no_callbacks() -> None:
+    request = parse_request([[], {}, {"chain": [{"task": "c"}]}], "application/x-python-serialize")
     assert (request.id, request.chain) == ("j", None)
 
 
-def test_steps_that_could_never_be_sent_are_not_told_of_its_end() -> None:
+def test_malformed_callbacks_are_dropped() -> None:
     embed = {"callbacks": "t", "errbacks": [{"task": "b"}], "chain": [{"args": []}], "chord": {"task": ["t"]}}
-    request = asked([[], {}, embed])
+    request = parse_request([[], {}, embed])
     assert (request.callbacks, request.errbacks, request.chain, request.chord) == (None, [{"task": "b"}], None, None)

@@ -1,4 +1,4 @@
-"""Chains, links, groups and chords of jobs and plain tasks: each next step has one effect, whatever dies in between."""
+"""Chains, links, groups and chords of jobs and plain tasks take effect once, despite crashes."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,7 +10,7 @@ from harness.testing import failpoints
 from tests.canvas.helpers import Desk, new, replay
 from tests.rigs.workers import State, Worker, until
 
-#: Where the step's process dies: behind its commit, before and after each thing that comes after it.
+#: Fail points after the commit, and around sending each callback and storing the result.
 POINTS = ("after_commit", "before_send", "after_send", "before_store", "after_store")
 
 
@@ -29,34 +29,34 @@ def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Itera
 def worker(start_worker: Callable[..., Worker], redis_url: str, desk: Desk) -> Worker:
     return start_worker(
         result_backend=redis_url,
-        broker_connection_timeout=1,  # Celery's claim on a chord's body lives a few times as long
+        broker_connection_timeout=1,  # Celery's claim on a chord body lasts a multiple of this
         concurrency=3,
         environment={"CANVAS": "1", failpoints.VARIABLE: str(desk.points)},
     )
 
 
-def test_each_kind_and_each_end(desk: Desk, worker: Worker) -> None:
-    success(desk)
-    one_canvas_sent_again(desk)
-    late_copies_of_a_header(desk, worker)
-    a_result_that_has_no_form(desk)
-    what_the_parent_records(desk)
+def test_canvas_propagates_results_and_failures(desk: Desk, worker: Worker) -> None:
+    check_success(desk)
+    check_resent_canvas(desk)
+    check_duplicate_chord_members(desk, worker)
+    check_unserializable_result(desk)
+    check_failures_outside_handler(desk)
 
 
-def test_a_process_dies(desk: Desk, worker: Worker) -> None:
-    between_the_commit_and_the_next_step(desk, worker)
-    the_sender_of_a_body(desk)
-    between_the_letter_and_the_errbacks(desk, worker)
+def test_callbacks_run_once_after_crash(desk: Desk, worker: Worker) -> None:
+    check_crash_after_commit(desk, worker)
+    check_crash_sending_chord_body(desk)
+    check_crash_before_errbacks(desk, worker)
 
 
 @on_one_broker
-def test_replays(desk: Desk, worker: Worker, database: str, tmp_path: Path) -> None:
-    dead_in_a_chain(desk, worker, database, tmp_path / "chain")
-    dead_in_a_header(desk, database, tmp_path / "header")
+def test_replay_resumes_chain_but_not_failed_chord(desk: Desk, worker: Worker, database: str, tmp_path: Path) -> None:
+    check_replay_in_chain(desk, worker, database, tmp_path / "chain")
+    check_replay_in_chord(desk, database, tmp_path / "header")
 
 
-def success(desk: Desk) -> None:
-    """Each kind, with jobs and plain tasks mixed; the correlation id goes all the way."""
+def check_success(desk: Desk) -> None:
+    """Run each kind of canvas with both jobs and plain tasks. The correlation ID reaches every step."""
     s, carried = desk.s, {"headers": {"harness_correlation_id": "c-chain"}}
     in_chain = chain(s("step"), s("plain_step"), s("step", add=10)).apply_async(**carried)
     linked = s("step", 1).apply_async(
@@ -85,11 +85,11 @@ def success(desk: Desk) -> None:
         ("plain_step", 1),
         ("total", [2, 2, 2]),
     ]
-    assert len(desk.of("c-upgraded")) == 6, "without the try that failed"
+    assert len(desk.of("c-upgraded")) == 6, "the failed attempt is rolled back"
 
 
-def one_canvas_sent_again(desk: Desk) -> None:
-    """By a producer, and by a worker that has it in a module: each sending is a run of its own."""
+def check_resent_canvas(desk: Desk) -> None:
+    """Each send of the same canvas, from a producer or a worker, is a separate run."""
     s = desk.s
     single, line, upgraded = (
         chain(s("step")),
@@ -108,8 +108,8 @@ def one_canvas_sent_again(desk: Desk) -> None:
         assert len(desk.runs("step", last)) == 1
 
 
-def between_the_commit_and_the_next_step(desk: Desk, worker: Worker) -> None:
-    """A child, then the whole worker: with a chain, links and the last part of a chord behind the job."""
+def check_crash_after_commit(desk: Desk, worker: Worker) -> None:
+    """Kill the process or the worker of a job that has a chain, links and a chord."""
     s = desk.s
     cases = [(point, "process") for point in POINTS] + [("after_commit", "worker"), ("after_send", "worker")]
     for point, who in cases:
@@ -134,8 +134,8 @@ def between_the_commit_and_the_next_step(desk: Desk, worker: Worker) -> None:
     until(lambda: not desk.state.sql("SELECT 1 FROM core.inbox"), 60, "rows go when all is sent")
 
 
-def the_sender_of_a_body(desk: Desk) -> None:
-    """All parts are counted and Celery has claimed the body: the next delivery waits for that, then sends it."""
+def check_crash_sending_chord_body(desk: Desk) -> None:
+    """Kill the process that claimed the chord body. The next delivery waits for the claim to expire and sends it."""
     results = []
     for point in ("before_send", "after_send"):
         gid = new()
@@ -148,8 +148,8 @@ def the_sender_of_a_body(desk: Desk) -> None:
         assert len(desk.runs("total", result.id)) == 1
 
 
-def late_copies_of_a_header(desk: Desk, worker: Worker) -> None:
-    """They are not counted twice, and the body does not come before the last part."""
+def check_duplicate_chord_members(desk: Desk, worker: Worker) -> None:
+    """Duplicate members are counted once, so the body still waits for the last member."""
     first, slow = new(), new()
     header = [desk.s("step", 1, task_id=first), desk.s("credit", pause=4.0, task_id=slow), desk.s("plain_step", 2)]
     result = chord(header, desk.s("total")).apply_async()
@@ -166,7 +166,7 @@ def late_copies_of_a_header(desk: Desk, worker: Worker) -> None:
     assert desk.app.AsyncResult(first).get(timeout=5) == 2
 
 
-def dead_in_a_chain(desk: Desk, worker: Worker, database: str, switch: Path) -> None:
+def check_replay_in_chain(desk: Desk, worker: Worker, database: str, switch: Path) -> None:
     s, dead = desk.s, new()
     steps = [s("step"), s("step", how="dead", switch=str(switch), task_id=dead), s("plain_step"), s("step", add=10)]
     line = chain(*steps)
@@ -177,7 +177,7 @@ def dead_in_a_chain(desk: Desk, worker: Worker, database: str, switch: Path) -> 
         result.get(timeout=60)
     until(lambda: len(desk.of("c-dead")) == 3, 30, "one effect and two errbacks")
     assert sorted(desk.of("c-dead"), key=str) == [("errback", dead), ("plain_errback", dead), ("step", None)]
-    # With what the step before it has returned: other arguments would make another job of it.
+    # Include the previous step's result, because different arguments would be a conflict.
     desk.s("step", 1, how="dead", switch=str(switch), task_id=dead).apply_async()
     until(lambda: worker.has_logged(f"stale job_id={dead}"), 30, "a late copy")
     switch.touch()
@@ -188,7 +188,7 @@ def dead_in_a_chain(desk: Desk, worker: Worker, database: str, switch: Path) -> 
     assert [one for one in desk.of("c-dead") if one[0] == "step"] == [("step", None), ("step", 1), ("step", 3)]
 
 
-def between_the_letter_and_the_errbacks(desk: Desk, worker: Worker) -> None:
+def check_crash_before_errbacks(desk: Desk, worker: Worker) -> None:
     s = desk.s
     for point, who in [
         ("verdict_after_commit", "process"),
@@ -213,8 +213,8 @@ def errbacks(desk: Desk, *failed: str) -> list[str]:
     return sorted(run["got"] for run in desk.runs("errback") if run["got"] in failed)
 
 
-def what_the_parent_records(desk: Desk) -> None:
-    """A killed child, arguments that do not fit, a message that came too late."""
+def check_failures_outside_handler(desk: Desk) -> None:
+    """Errbacks run after a killed process, invalid arguments, expiry and a time limit."""
     s = desk.s
     ways = {
         "crashed": s("kills_child", task_id=new()),
@@ -236,7 +236,7 @@ def what_the_parent_records(desk: Desk) -> None:
         assert desk.runs("step", after[reason]) == []
 
 
-def dead_in_a_header(desk: Desk, database: str, switch: Path) -> None:
+def check_replay_in_chord(desk: Desk, database: str, switch: Path) -> None:
     s, dead = desk.s, new()
     body = s("total")
     body.options.update(link_error=[s("errback")])
@@ -251,13 +251,13 @@ def dead_in_a_header(desk: Desk, database: str, switch: Path) -> None:
     assert desk.runs("total", result.id) == []
     assert desk.app.AsyncResult(result.id).state == "FAILURE"
     assert errbacks(desk, result.id) == [result.id]
-    # By hand, from the results that are there.
+    # Send the body manually, with the stored results.
     parts = [desk.app.AsyncResult(part.id).get(timeout=5) for part in result.parent.results]
     s("total", parts, task_id=result.id).apply_async()
     assert until(lambda: desk.runs("total", result.id), 30, "the body, by hand")[0]["got"] == parts
 
 
-def a_result_that_has_no_form(desk: Desk) -> None:
+def check_unserializable_result(desk: Desk) -> None:
     s, odd, odd_in_chain = desk.s, new(), new()
     alone = s("step", how="unserialisable", task_id=odd).apply_async()
     lead = s("step", how="unserialisable", task_id=odd_in_chain)

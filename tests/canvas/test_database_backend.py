@@ -1,4 +1,4 @@
-"""A result backend that does not count a chord's parts (SQLAlchemy): Celery's own task polls it and sends the body."""
+"""With the SQLAlchemy result backend, Celery's `chord_unlock` task polls for results and sends the body."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -27,7 +27,7 @@ def desk(broker_url: str, backend: str, state: State, tmp_path: Path) -> Iterato
 
 
 @on_one_broker
-def test_chords_and_results(
+def test_chords_and_results_work_with_database_backend(
     desk: Desk, start_worker: Callable[..., Worker], backend: str, database: str, tmp_path: Path
 ) -> None:
     worker = start_worker(
@@ -50,7 +50,7 @@ def test_chords_and_results(
     desk.arm("before_store", "process", alone)
     assert s("step", 41, task_id=alone).apply_async().get(timeout=60) == 42
     for _ in range(2):
-        # Not counted from 0: the record of the child's death, and a copy of a slow broker, are duplicates too.
+        # Count from the current value: the crash record and broker redeliveries are duplicates too.
         before = worker.text().count(f"duplicate job_id={alone}")
         s("step", 41, task_id=alone).apply_async()
         until(lambda n=before: worker.text().count(f"duplicate job_id={alone}") > n, 60, "a duplicate")
@@ -69,7 +69,7 @@ def test_chords_and_results(
     assert [run["got"] for run in desk.runs("errback")] == [failed.id]
     assert len(desk.runs("total")) == 1
 
-    # The body can't be sent: Celery's task is no job, but the body is.
+    # An unsendable body is dead-lettered, although `chord_unlock` is a plain task.
     unsent = chord([s("step", 1), s("step", 2)], s("total").set(expires="whenever", link_error=[s("errback")]))
     body = unsent.apply_async()
     letter = until(lambda: desk.state.letter(body.id), 60, "the body's letter")

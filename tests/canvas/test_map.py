@@ -1,4 +1,4 @@
-"""`map`, `starmap` and `chunks` of a job: each item is a job, and the results are those that Celery promises."""
+"""`map`, `starmap` and `chunks` run each item as a job and return the same results as Celery."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -27,21 +27,23 @@ def worker(start_worker: Callable[..., Worker], redis_url: str, desk: Desk) -> W
 
 @on_one_broker
 def test_each_item_is_a_job(desk: Desk, worker: Worker) -> None:
-    the_results(desk)
-    in_a_canvas(desk)
-    one_item_fails(desk)
-    one_id_sent_twice(desk)
-    nobody_asks_for_results(desk)
-    a_message_that_came_too_late(desk)
-    a_message_of_protocol_1(desk)
-    killed(desk, worker)
-    assert xmap(desk.s("plain"), [1, 2], app=desk.app).apply_async().get(timeout=30) == [2, 3], "as ever"
+    check_results(desk)
+    check_inside_canvas(desk)
+    check_failed_item(desk)
+    check_duplicate_id(desk)
+    check_ignored_results(desk)
+    check_expired_message(desk)
+    check_protocol_1(desk)
+    check_crashes(desk, worker)
+    assert xmap(desk.s("plain"), [1, 2], app=desk.app).apply_async().get(timeout=30) == [2, 3], (
+        "plain tasks are unaffected"
+    )
     xmap(desk.s("of another release"), [1, 2], app=desk.app).apply_async()
     waiting = "SELECT count(*) FROM core.inbox WHERE task = 'of another release'"
     until(lambda: desk.state.sql(waiting)[0][0] == 2, 30, "both items wait for a worker that knows the job")
 
 
-def the_results(desk: Desk) -> None:
+def check_results(desk: Desk) -> None:
     step, app = desk.s("step"), desk.app
     assert xmap(step, [1, 2, 3], app=app).apply_async().get(timeout=60) == [2, 3, 4]
     assert xstarmap(step, [(1, 10), (2, 20)], app=app).apply_async().get(timeout=60) == [11, 22]
@@ -50,7 +52,7 @@ def the_results(desk: Desk) -> None:
     assert len(desk.runs("step")) == 10
 
 
-def in_a_canvas(desk: Desk) -> None:
+def check_inside_canvas(desk: Desk) -> None:
     mapped = xmap(desk.s("step"), [1, 2], app=desk.app)
     line = desk.s("step") | mapped | desk.s("total") | desk.s("plain_step")
     assert line.apply_async().get(timeout=60) == 6
@@ -58,7 +60,7 @@ def in_a_canvas(desk: Desk) -> None:
     assert (group(mapped, desk.s("step")) | desk.s("plain_total", [7], si=True)).apply_async().get(timeout=60) == 7
 
 
-def one_item_fails(desk: Desk) -> None:
+def check_failed_item(desk: Desk) -> None:
     items, outer = [(1,), (2, 1, "dead"), (3, 1, "retry")], new()
     mapped = xstarmap(desk.s("step"), items, app=desk.app)
     headers = {"harness_correlation_id": outer, "harness_tenant": "acme"}
@@ -71,7 +73,7 @@ def one_item_fails(desk: Desk) -> None:
     assert (letter.correlation_id, letter.tenant) == (outer, "acme")
 
 
-def one_id_sent_twice(desk: Desk) -> None:
+def check_duplicate_id(desk: Desk) -> None:
     mapped, outer = xmap(desk.s("step"), [1, 2, 3], app=desk.app), new()
     for _ in range(2):
         result = mapped.apply_async(task_id=outer, headers={"harness_correlation_id": outer})
@@ -80,7 +82,7 @@ def one_id_sent_twice(desk: Desk) -> None:
     assert len(desk.of(outer)) == 3
 
 
-def nobody_asks_for_results(desk: Desk) -> None:
+def check_ignored_results(desk: Desk) -> None:
     carried = new()
     xmap(desk.s("step"), range(4), app=desk.app).apply_async(
         ignore_result=True, headers={"harness_correlation_id": carried}
@@ -88,9 +90,9 @@ def nobody_asks_for_results(desk: Desk) -> None:
     until(lambda: len(desk.of(carried)) == 4, 30, "all items")
 
 
-def a_message_that_came_too_late(desk: Desk) -> None:
+def check_expired_message(desk: Desk) -> None:
     outer = new()
-    # As a header alone. With `expires=` a producer without the harness has RabbitMQ drop the message.
+    # Set only the header. With `expires=`, a producer without the harness makes RabbitMQ drop the message.
     late = xmap(desk.s("step"), [1], app=desk.app).set(headers={"expires": "2020-01-01T00:00:00+00:00"})
     desk.fails((late | desk.s("step")).apply_async())
     desk.fails(chord([late, desk.s("step")], desk.s("total")).apply_async())
@@ -100,7 +102,7 @@ def a_message_that_came_too_late(desk: Desk) -> None:
     assert desk.state.letter(outer).reason == "expired"
 
 
-def a_message_of_protocol_1(desk: Desk) -> None:
+def check_protocol_1(desk: Desk) -> None:
     desk.app.conf.task_protocol = 1
     desk.app.amqp.__dict__.pop("create_task_message", None)
     try:
@@ -110,8 +112,8 @@ def a_message_of_protocol_1(desk: Desk) -> None:
         desk.app.amqp.__dict__.pop("create_task_message", None)
 
 
-def killed(desk: Desk, worker: Worker) -> None:
-    """After the commit, and while the items are sent."""
+def check_crashes(desk: Desk, worker: Worker) -> None:
+    """Kill the process after the commit and while it sends the items."""
     for point, who in (("after_commit", "process"), ("before_send", "worker"), ("after_send", "process")):
         outer = new()
         desk.arm(point, who, outer)
@@ -124,10 +126,10 @@ def killed(desk: Desk, worker: Worker) -> None:
 
 
 @on_one_broker
-def test_without_a_result_backend(
+def test_map_needs_result_backend_only_for_later_steps(
     start_worker: Callable[..., Worker], desk: Desk, database: str, redis_url: str
 ) -> None:
-    """The items run all the same. What comes after them could not have their results, so nothing is begun."""
+    """If a later step needs the results, the map is dead-lettered before any item runs."""
     worker = start_worker(environment={"CANVAS": "1"})
     alone, joined = new(), new()
     xmap(desk.s("step"), [1, 2, 3], app=desk.app).apply_async(headers={"harness_correlation_id": alone})

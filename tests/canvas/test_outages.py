@@ -1,4 +1,4 @@
-"""The broker, or the result backend, is away just when the next step is to be sent: nothing stops, nothing doubles."""
+"""A broker outage while callbacks are being sent neither loses nor duplicates them."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -25,10 +25,10 @@ def gate(broker_url: str) -> Iterator[Gate]:
     made.shut()
 
 
-def test_the_broker_takes_nothing(
+def test_callbacks_are_sent_after_broker_outage(
     desk: Desk, gate: Gate, start_worker: Callable[..., Worker], redis_url: str, broker_url: str
 ) -> None:
-    """Held and tried again; longer than `outage_hold`: the message goes back, and its duplicate sends the step."""
+    """Publishing is retried. After `outage_hold` the message is requeued, and its redelivery sends the callback."""
     gate.open()
     worker = start_worker(
         result_backend=redis_url,
@@ -37,7 +37,7 @@ def test_the_broker_takes_nothing(
         broker_connection_timeout=1,
         harness_outage_hold=4.0,
         harness_relay="off",  # it would publish through the gate, too
-        worker_send_task_events=False,  # the parent needs its own connection to nothing but the queue
+        worker_send_task_events=False,  # so that the main process only consumes
         options=["--without-heartbeat"],
         environment={"CANVAS": "1"},
     )

@@ -1,4 +1,4 @@
-"""One canvas is sent several times, as from a module: each sending is a run of its own, with ids of its own."""
+"""Sending the same canvas object several times gives each run new IDs."""
 
 import json
 from collections.abc import Callable
@@ -50,7 +50,7 @@ CANVASES: dict[str, Callable[[], Any]] = {
 }
 
 
-# Here and not in a fixture of the module: pytest makes that again when tests of another module have run in between.
+# Not a module fixture, which pytest would recreate if tests of another module ran in between.
 Harness(APP, service="again", database_url="postgresql://nowhere/again")
 
 
@@ -64,7 +64,7 @@ def the_plain_task() -> None: ...
 
 
 def send(canvas: Any, **options: Any) -> set[str]:
-    """Send it; returns the ids of all tasks and groups in its messages."""
+    """Send the canvas and return all task and group IDs in its messages."""
     sent: list[Sent] = []
     with captured(APP, sent.append):
         canvas.apply_async(**options)
@@ -79,7 +79,7 @@ def ids_in(value: Any) -> set[str]:
 
 
 @pytest.mark.parametrize("name", CANVASES)
-def test_each_sending_has_its_own_ids(name: str) -> None:
+def test_each_send_gets_new_ids(name: str) -> None:
     canvas = CANVASES[name]()
     before = celerys_json.dumps(canvas)
     first, second, third = (send(canvas) for _ in range(3))
@@ -90,7 +90,7 @@ def test_each_sending_has_its_own_ids(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [*CANVASES, "a group of a generator"])
-def test_what_was_frozen_has_its_ids_for_one_sending(name: str) -> None:
+def test_frozen_ids_apply_to_one_send(name: str) -> None:
     canvas = CANVASES[name]() if name in CANVASES else group(job() for _ in range(2))
     canvas.freeze()
     frozen = ids_in(json.loads(celerys_json.dumps(canvas)))
@@ -100,14 +100,14 @@ def test_what_was_frozen_has_its_ids_for_one_sending(name: str) -> None:
     assert len(first | second | third) == len(first) + 2 * len(second)
 
 
-def test_what_was_frozen_is_sent_in_two_canvases() -> None:
+def test_frozen_signature_gets_new_id_in_second_canvas() -> None:
     part = job()
     frozen = part.freeze().id
     assert frozen in send(chord([part, job()], job()))
     assert frozen not in send(chord([job()], group(part, part)))
 
 
-def test_what_may_have_gone_out_keeps_its_id() -> None:
+def test_failed_send_keeps_its_id() -> None:
     part = job()
     frozen = part.freeze().id
 
@@ -121,14 +121,14 @@ def test_what_may_have_gone_out_keeps_its_id() -> None:
 
 
 @pytest.mark.parametrize("name", ["a chain", "a chain of one", "a chain that ends with a chord"])
-def test_an_id_that_was_given_stands_for_one_job(name: str) -> None:
+def test_explicit_id_is_kept_across_sends(name: str) -> None:
     canvas = CANVASES[name]()
     assert "given" in send(canvas, task_id="given") & send(canvas, task_id="given")
-    assert "given" not in send(canvas), "it was given for those two"
+    assert "given" not in send(canvas), "the ID applied only to those two sends"
     assert "its own" in send(canvas.set(task_id="its own")) & send(canvas)
 
 
-def test_a_chain_as_the_next_step_of_another() -> None:
-    """Celery gives it the steps that come after it as the option `chain`."""
+def test_nested_chain_keeps_following_steps() -> None:
+    """Celery passes them in the `chain` option."""
     last = job().set(task_id="last")
     assert "last" in send(job() | job(), chain=[last])

@@ -1,4 +1,4 @@
-"""Next steps that can never be sent: each is a letter, the others go, and a replay sends what can be sent again."""
+"""An unsendable callback becomes a dead letter, does not block the others, and can be replayed if it has a message."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,7 +12,7 @@ from kombu import Connection, Exchange, Queue
 from harness import Harness
 from harness.admin.replay import replay as replay_letter
 from harness.brokers.messages import BrokerMessage, delivery_of
-from harness.canvas import callbacks as next_steps
+from harness.canvas import callbacks as callbacks
 from harness.canvas.step import name_steps
 from harness.core.errors import NoMessage
 from harness.core.message import Message
@@ -21,8 +21,8 @@ from harness.testing import failpoints
 from tests.canvas.helpers import Desk, new
 from tests.rigs.workers import State, Worker, until
 
-#: A time that no sender can read, so that Celery makes no message of the step.
-NO_TIME = "whenever"
+#: An invalid `expires`, which keeps Celery from building the message.
+INVALID_EXPIRES = "whenever"
 EXCHANGE = "nobody-listens"
 
 
@@ -47,7 +47,7 @@ def operator(database: str) -> Iterator[Harness]:
 
 
 def letters(desk: Desk, parent: str, count: int) -> list[Any]:
-    """The letters of the steps behind a job, when there are so many."""
+    """Wait for exactly `count` dead letters of the callbacks of job `parent`, and return them."""
 
     def found() -> list[Any]:
         query = "SELECT * FROM core.dead_letters WHERE failures->0->'parent'->>'job_id' = :parent ORDER BY id"
@@ -58,27 +58,27 @@ def letters(desk: Desk, parent: str, count: int) -> list[Any]:
     return found()
 
 
-def give_back(operator: Harness, letter: Any) -> None:
+def replay(operator: Harness, letter: Any) -> None:
     replay_letter(operator.database, operator.store, "tests", letter.id, "operator", operator.events)
 
 
-def test_each_kind_of_step(desk: Desk, worker: Worker, operator: Harness) -> None:
-    a_link_and_its_neighbours(desk, operator)
-    a_chain_goes_on_after_the_replay(desk, operator)
-    what_has_no_bytes(desk, operator)
-    a_member_of_a_group(desk)
-    the_body_of_a_chord(desk, operator)
-    a_part_that_can_not_be_returned(desk)
-    an_errback(desk)
-    a_step_that_is_no_job(desk, operator)
-    an_id_that_stands_for_another_content(desk)
-    a_name_that_looks_like_a_step_outside(desk, operator)
+def test_each_kind_of_unsendable_callback_is_dead_lettered(desk: Desk, worker: Worker, operator: Harness) -> None:
+    check_link(desk, operator)
+    check_chain_resumes(desk, operator)
+    check_unserializable_result(desk, operator)
+    check_group_member(desk)
+    check_chord_body(desk, operator)
+    check_unserializable_chord_member(desk)
+    check_errback(desk)
+    check_plain_task(desk, operator)
+    check_conflicting_id(desk)
+    check_outside_prefix(desk, operator)
     until(lambda: not desk.state.sql("SELECT 1 FROM core.inbox"), 60, "nothing is sent for ever")
 
 
-def a_link_and_its_neighbours(desk: Desk, operator: Harness) -> None:
+def check_link(desk: Desk, operator: Harness) -> None:
     s, lead = desk.s, new()
-    bad = s("step", 5).set(expires=NO_TIME)
+    bad = s("step", 5).set(expires=INVALID_EXPIRES)
     one = s("step", task_id=lead).set(link=[s("step", add=1), bad, s("plain_step")])
     headers = {"harness_correlation_id": lead}
     for _ in range(2):
@@ -94,10 +94,10 @@ def a_link_and_its_neighbours(desk: Desk, operator: Harness) -> None:
     until(lambda: letters(desk, lead, 1)[0].alerted_at, 30, "the project is told")
     audit = desk.state.sql("SELECT * FROM core.audit_log WHERE letter_id = :id", id=letter.id)
     assert [(row.action, row.details["comes_after"]) for row in audit] == [("dead_lettered", lead)]
-    give_back(operator, letter)
+    replay(operator, letter)
     until(lambda: desk.state.fence(letter.job_id) == "done", 60, "the replayed step")
     assert [run["got"] for run in desk.runs("step", letter.job_id)] == [1]
-    # The producer sends the job once more: all of it is known.
+    # Resending the job runs none of its job callbacks again.
     before = len(desk.runs("step"))
     one.clone().apply_async(headers=headers)
     other = s("step", task_id=new()).apply_async()
@@ -107,20 +107,20 @@ def a_link_and_its_neighbours(desk: Desk, operator: Harness) -> None:
     assert letters(desk, lead, 1)[0].resolved_at
 
 
-def a_chain_goes_on_after_the_replay(desk: Desk, operator: Harness) -> None:
+def check_chain_resumes(desk: Desk, operator: Harness) -> None:
     s, lead = desk.s, new()
-    line = chain(s("step", task_id=lead), s("step").set(expires=NO_TIME), s("step", add=10)).apply_async()
+    line = chain(s("step", task_id=lead), s("step").set(expires=INVALID_EXPIRES), s("step", add=10)).apply_async()
     [letter] = letters(desk, lead, 1)
     until(lambda: desk.app.AsyncResult(line.id).state == "FAILURE", 30, "nobody waits for the end of the chain")
     assert desk.runs("step", line.id) == []
-    give_back(operator, letter)
+    replay(operator, letter)
     until(lambda: desk.runs("step", line.id), 60, "the rest of the chain")
     until(lambda: desk.app.AsyncResult(line.id).state == "SUCCESS", 30, "its result")
     assert desk.app.AsyncResult(line.id).get(timeout=5) == 12
     assert letters(desk, lead, 1)[0].resolved_at
 
 
-def what_has_no_bytes(desk: Desk, operator: Harness) -> None:
+def check_unserializable_result(desk: Desk, operator: Harness) -> None:
     s, lead = desk.s, new()
     odd = s("step", how="unserialisable", task_id=lead).set(link=[s("step"), s("step", 7, si=True)])
     chain(odd, s("plain_step")).apply_async()
@@ -133,10 +133,10 @@ def what_has_no_bytes(desk: Desk, operator: Harness) -> None:
         assert letter.error_type == "EncodeError"
         assert "object object" in letter.payload["args"][0]
         with pytest.raises(NoMessage, match="by hand"):
-            give_back(operator, letter)
+            replay(operator, letter)
 
 
-def a_member_of_a_group(desk: Desk) -> None:
+def check_group_member(desk: Desk) -> None:
     s, lead = desk.s, new()
     members = group(s("step", 1), s("step", 2).set(serializer="no such"), s("step", 3))
     s("step", task_id=lead).set(link=[members]).apply_async(headers={"harness_correlation_id": lead})
@@ -146,9 +146,9 @@ def a_member_of_a_group(desk: Desk) -> None:
     assert len(desk.of(lead)) == 3
 
 
-def the_body_of_a_chord(desk: Desk, operator: Harness) -> None:
+def check_chord_body(desk: Desk, operator: Harness) -> None:
     s, first, second = desk.s, new(), new()
-    body = s("total").set(expires=NO_TIME, link_error=[s("errback")])
+    body = s("total").set(expires=INVALID_EXPIRES, link_error=[s("errback")])
     result = chord([s("step", 1, task_id=first), s("step", 2, task_id=second)], body).apply_async()
     desk.fails(result)
     until(lambda: desk.state.letter(result.id), 60, "the body's letter")
@@ -160,12 +160,12 @@ def the_body_of_a_chord(desk: Desk, operator: Harness) -> None:
         "the body of the chord",
     )
     until(lambda: [run for run in desk.runs("errback") if run["got"] == result.id], 60, "the body's errback")
-    give_back(operator, letter)
+    replay(operator, letter)
     until(lambda: desk.runs("total", result.id), 60, "the body")
     assert [run["got"] for run in desk.runs("total", result.id)] == [[2, 3]]
 
 
-def a_part_that_can_not_be_returned(desk: Desk) -> None:
+def check_unserializable_chord_member(desk: Desk) -> None:
     s, odd = desk.s, new()
     result = chord([s("step", how="unserialisable", task_id=odd), s("step", 2)], s("total")).apply_async()
     desk.fails(result)
@@ -175,9 +175,9 @@ def a_part_that_can_not_be_returned(desk: Desk) -> None:
     assert desk.runs("total", result.id) == []
 
 
-def an_errback(desk: Desk) -> None:
+def check_errback(desk: Desk) -> None:
     s, dead = desk.s, new()
-    bad = s("plain_errback").set(expires=NO_TIME)
+    bad = s("plain_errback").set(expires=INVALID_EXPIRES)
     s("step", how="dead", task_id=dead).set(link_error=[bad, s("errback")]).apply_async()
     [letter] = letters(desk, dead, 1)
     assert (letter.task, letter.payload["step"], letter.payload["args"]) == ("plain_errback", "errback 0", [dead])
@@ -185,25 +185,25 @@ def an_errback(desk: Desk) -> None:
     assert desk.state.letter(dead).reason == "permanent"
 
 
-def a_step_that_is_no_job(desk: Desk, operator: Harness) -> None:
+def check_plain_task(desk: Desk, operator: Harness) -> None:
     s, lead = desk.s, new()
-    s("step", task_id=lead).set(link=[s("plain_step", 5).set(expires=NO_TIME)]).apply_async()
+    s("step", task_id=lead).set(link=[s("plain_step", 5).set(expires=INVALID_EXPIRES)]).apply_async()
     [letter] = letters(desk, lead, 1)
     assert (letter.service, letter.task, letter.consumer) == ("tests", "plain_step", "tests/outside:plain_step")
-    give_back(operator, letter)
+    replay(operator, letter)
     until(lambda: desk.runs("plain_step", letter.job_id), 60, "it ran")
     until(lambda: letters(desk, lead, 1)[0].resolved_at, 30, "its letter is closed")
-    assert desk.state.inbox(letter.job_id) is None, "nobody would take the row out"
+    assert desk.state.inbox(letter.job_id) is None, "the relay deletes the row"
     assert desk.state.fence(letter.job_id) is None
     assert len(desk.runs("plain_step", letter.job_id)) == 1
 
 
-def an_id_that_stands_for_another_content(desk: Desk) -> None:
-    """Done, or waiting in the inbox: the first job is not touched, and neither is lost."""
+def check_conflicting_id(desk: Desk) -> None:
+    """A callback that reuses the ID of a finished or waiting job becomes a conflict and leaves that job alone."""
     s, lead, report = desk.s, new(), new()
     assert s("step", 7, task_id=report).apply_async().get(timeout=60) == 8
-    same = s("step", got=7, task_id=report, si=True).set(expires=NO_TIME)
-    other = s("step", 8, task_id=report, si=True).set(expires=NO_TIME)
+    same = s("step", got=7, task_id=report, si=True).set(expires=INVALID_EXPIRES)
+    other = s("step", 8, task_id=report, si=True).set(expires=INVALID_EXPIRES)
     for _ in range(2):
         s("step", task_id=lead).set(link=[same, other]).apply_async()
     [letter] = letters(desk, lead, 1)
@@ -214,22 +214,24 @@ def an_id_that_stands_for_another_content(desk: Desk) -> None:
     lead, waiting = new(), new()
     s("step", 7, task_id=waiting).set(countdown=4).apply_async()
     until(lambda: desk.state.inbox(waiting), 60, "it waits")
-    s("step", task_id=lead).set(link=[s("step", 8, task_id=waiting, si=True).set(expires=NO_TIME)]).apply_async()
+    s("step", task_id=lead).set(
+        link=[s("step", 8, task_id=waiting, si=True).set(expires=INVALID_EXPIRES)]
+    ).apply_async()
     [letter] = letters(desk, lead, 1)
     assert (letter.reason, letter.payload["args"]) == ("conflict", [8])
     until(lambda: desk.state.fence(waiting) == "done", 60, "it runs")
     assert [run["got"] for run in desk.runs("step", waiting)] == [7]
 
 
-def a_name_that_looks_like_a_step_outside(desk: Desk, operator: Harness) -> None:
-    """A task that nobody knows, called so: its replay ends as a letter again, not as sent and done."""
+def check_outside_prefix(desk: Desk, operator: Harness) -> None:
+    """The replay of an unknown task whose name starts with `outside:` must not be closed as sent."""
     odd = new()
     desk.s("outside:plain_step", task_id=odd).apply_async()
     until(lambda: desk.state.inbox(odd), 60, "it waits for a worker that knows it")
     desk.state.sql("UPDATE core.inbox SET attempts = 4, available_at = now() WHERE job_id = :id", id=odd)
     letter = until(lambda: desk.state.letter(odd), 60, "its letter")
     assert letter.reason == "unknown_task"
-    give_back(operator, letter)
+    replay(operator, letter)
     until(lambda: (row := desk.state.inbox(odd)) and row.failures, 60, "its copy is looked at, and waits")
     assert desk.state.fence(odd) == "waiting"
     desk.state.sql("DELETE FROM core.inbox WHERE job_id = :id", id=odd)
@@ -239,10 +241,10 @@ on_redis = pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=py
 
 
 @on_redis
-def test_what_a_redis_broker_drops_and_who_dies_over_it(
+def test_unroutable_callback_on_redis_is_recorded_once_despite_crashes(
     start_worker: Callable[..., Worker], broker_url: str, redis_url: str, state: State, tmp_path: Path
 ) -> None:
-    """kombu drops what no queue is bound for. And a process that dies between the letter and the acknowledgement."""
+    """kombu drops unroutable messages. The process dies between writing the dead letter and acknowledging."""
     desk = Desk(broker_url, redis_url, state, tmp_path)
     environment = {"CANVAS": "1", failpoints.VARIABLE: str(desk.points)}
     worker = start_worker(result_backend=redis_url, harness_relay="off", environment=environment)
@@ -270,10 +272,10 @@ on_rabbitmq = pytest.mark.parametrize(
 
 
 @on_rabbitmq
-def test_what_rabbitmq_does_not_take(
+def test_callback_rejected_by_rabbitmq_is_dead_lettered(
     start_worker: Callable[..., Worker], broker_url: str, redis_url: str, state: State, tmp_path: Path
 ) -> None:
-    """An exchange that is not there, one that leads nowhere, a property it has no form for, a queue that is full."""
+    """Covers a missing exchange, a missing binding, an invalid priority, a full queue and a mismatched declaration."""
     desk = Desk(broker_url, redis_url, state, tmp_path)
     with Connection(broker_url) as connection:
         channel = connection.default_channel
@@ -304,36 +306,36 @@ def test_what_rabbitmq_does_not_take(
     assert "NO_ROUTE" in found[2].error_message
     assert "MessageNacked" in found[4].error_message
     assert "PRECONDITION_FAILED" in found[6].error_message
-    assert found[1].queue == found[2].queue == "jobs", "where the relay could send it"
+    assert found[1].queue == found[2].queue == "jobs", "a replay goes to the task's queue"
     until(lambda: [run for run in desk.runs("step") if run["got"] == 1], 60, "the last link, after all of them")
-    assert not worker.has_logged("could not be sent"), "its message does not come again"
+    assert not worker.has_logged("could not be sent"), "the parent is not redelivered"
     desk.close()
 
 
-def test_what_nobody_has_foreseen_leaves_a_letter_too(
+def test_unexpected_error_dead_letters_all_callbacks(
     operator: Harness, state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def breaks(*_: Any, **__: Any) -> None:
         raise RuntimeError("a bug")
 
-    monkeypatch.setattr(next_steps, "succeed", breaks)
+    monkeypatch.setattr(callbacks, "succeed", breaks)
     lead = new()
     message = Message(b"[]", "application/json", "utf-8", {"id": lead, "task": "step"}, {}, "jobs")
     copy = delivery_of(BrokerMessage(message, redelivered=False, worker="w"), "tests")
     for _ in range(2):
         step = {"task": "step", "args": [], "kwargs": {}, "options": {}}
-        next_steps.NextSteps(operator, None, copy, Context(id=lead, callbacks=[step])).follow(Completed(1))
+        callbacks.NextSteps(operator, None, copy, Context(id=lead, callbacks=[step])).follow(Completed(1))
     [letter] = state.letters()
     assert letter.payload["kwargs"]["callbacks"][0]["task"] == "step"
     assert (letter.reason, letter.payload["parent"]["job_id"]) == ("undecodable", lead)
-    next_steps.NextSteps(operator, None, copy, Context(id=lead)).follow(Completed(1))
-    assert len(state.letters()) == 1, "nothing came after it"
+    callbacks.NextSteps(operator, None, copy, Context(id=lead)).follow(Completed(1))
+    assert len(state.letters()) == 1, "a job without callbacks leaves no dead letter"
 
 
-def test_a_step_that_needs_a_result_which_nobody_kept(
+def test_callback_that_needs_unstored_result_is_dead_lettered(
     broker_url: str, redis_url: str, state: State, tmp_path: Path, start_worker: Callable[..., Worker], sender: Celery
 ) -> None:
-    """The job ran from a message that nothing came after, and without a result backend; a copy brings the steps."""
+    """The job first runs without callbacks or a result backend. A duplicate then arrives with callbacks."""
     start_worker()
     lead, linked, free, rest = (new() for _ in range(4))
     sender.send_task("credit", task_id=lead)

@@ -78,7 +78,7 @@ def throw_while(error: BaseException, handled: BaseException) -> None:
         (type("TimeLimitExceeded", (Exception,), {})(), Kind.timed_out),
     ],
 )
-def test_each_type_has_its_kind(error: BaseException, kind: Kind) -> None:
+def test_exception_type_determines_kind(error: BaseException, kind: Kind) -> None:
     assert classify(error).kind is kind
     assert classify(caught(throw, error)).kind is kind
 
@@ -135,7 +135,7 @@ def test_wrapped_driver_error_is_classified() -> None:
         ([ValueError(), SoftTimeLimitExceeded()], Kind.timed_out),
     ],
 )
-def test_groups(members: list[Exception], kind: Kind) -> None:
+def test_exception_group_takes_most_severe_kind(members: list[Exception], kind: Kind) -> None:
     failure = classify(caught(throw, ExceptionGroup("several", members)))
     assert failure.kind is kind
     assert failure.delay == (8.0 if kind is Kind.retry_later else None)
@@ -159,7 +159,7 @@ def fails(error: BaseException) -> bool:
 )
 def test_permanent_option_matches_types_and_predicates(permanent: Permanents, kind: Kind) -> None:
     assert classify(CardError("closed"), permanent).kind is kind
-    # A predicate need not look through causes by itself.
+    # Predicates are applied to each cause.
     assert classify(caught(throw_from, ValueError("y"), CardError("closed")), permanent).kind is kind
 
 
@@ -203,7 +203,7 @@ def wraps_a_bug() -> None:
         raise CardError from error
 
 
-def fails_after_it_has_handled_one() -> None:
+def fails_while_handling_bug() -> None:
     try:
         unknown_name  # type: ignore[name-defined]  # noqa: B018
     except NameError:
@@ -216,7 +216,7 @@ def finds_no_row() -> None:
     takes_one(last)
 
 
-def refuses_what_it_got() -> None:
+def raises_type_error() -> None:
     raise TypeError("order() missing 1 required positional argument: 'price'")
 
 
@@ -235,22 +235,22 @@ BUGS: list[Callable[[], Any]] = [
     wraps_a_bug,
     lambda: throw(ExceptionGroup("several", [ValueError(), caught(lambda: takes_one())])),  # type: ignore[call-arg]
 ]
-NO_BUGS: list[Callable[[], Any]] = [
+NOT_BUGS: list[Callable[[], Any]] = [
     lambda: None + 1,  # type: ignore[operator]
     lambda: None.name,  # type: ignore[attr-defined]
     lambda: {"name": None}["name"](),  # type: ignore[misc]
     lambda: int(None),  # type: ignore[call-overload]
     lambda: {}["name"],
     finds_no_row,
-    refuses_what_it_got,
-    # The data may be better the next time.
+    raises_type_error,
+    # The data may be valid on the next attempt.
     lambda: takes_one(**ANSWER),
-    # What it was given, and what a library does.
+    # Errors in evaluated input or inside a library.
     lambda: eval("unknown_name"),
     lambda: exec(compile("unknown_name", __file__, "exec"), {}),
     lambda: sorted([1], key=takes_one, reverse=None),  # type: ignore[call-overload]
     lambda: Thread(target=takes_one).run(),
-    fails_after_it_has_handled_one,
+    fails_while_handling_bug,
 ]
 
 
@@ -262,7 +262,7 @@ def test_programming_errors_are_permanent(fails: Callable[[], Any]) -> None:
     assert classify(error, retry=(NameError, TypeError, Exception), retry_bugs=False).kind is Kind.transient
 
 
-@pytest.mark.parametrize("fails", NO_BUGS)
+@pytest.mark.parametrize("fails", NOT_BUGS)
 def test_data_dependent_errors_are_transient(fails: Callable[[], Any]) -> None:
     error = caught(fails)
     assert classify(error, retry_bugs=False).kind is Kind.transient, error
@@ -289,21 +289,21 @@ class Model(BaseModel):
 
 def test_only_message_validation_counts_as_invalid() -> None:
     signature = Signature.of(needs_int, {})
-    refused = caught(signature.validate, (), {"number": "x"})
-    assert isinstance(refused, InvalidPayload)
-    assert classify(refused).kind is Kind.invalid
+    rejected = caught(signature.validate, (), {"number": "x"})
+    assert isinstance(rejected, InvalidPayload)
+    assert classify(rejected).kind is Kind.invalid
     assert classify(InvalidPayload("never raised")).kind is Kind.invalid
 
 
-def test_a_validation_error_inside_a_handler_is_the_handlers_failure() -> None:
+def test_validation_error_inside_handler_is_transient() -> None:
     assert classify(caught(Model.model_validate, {"number": "x"})).kind is Kind.transient
     assert classify(caught(throw, InvalidPayload("my own"))).kind is Kind.transient
     assert classify(caught(throw_from, ValueError(), InvalidPayload("x"))).kind is Kind.transient
 
 
-def test_a_handler_that_misuses_another_jobs_signature_fails_itself() -> None:
+def test_invalid_arguments_for_another_job_are_transient() -> None:
     signature = Signature.of(needs_int, {})
-    # As in a worker: a frame of the harness, one of the handler, and again one of the harness.
+    # Reproduce a worker's stack: a harness frame, a handler frame, then another harness frame.
     source = compile("def call(handler):\n    handler()", classify.__code__.co_filename, "exec")
     scope: dict[str, Any] = {}
     exec(source, scope)
@@ -321,7 +321,7 @@ def test_failure_records_type_message_and_traceback() -> None:
     assert classify(ValueError("x")).error_type == "ValueError"
 
 
-def test_a_long_traceback_keeps_its_end() -> None:
+def test_long_traceback_keeps_its_end() -> None:
     failure = classify(ValueError("é" * 100_000 + "the end"))
     assert len(failure.message.encode()) <= MESSAGE_BYTES
     assert len(failure.traceback.encode()) <= TRACEBACK_BYTES
@@ -332,7 +332,7 @@ def place_one(error: BaseException) -> None:
     raise error
 
 
-def test_the_fingerprint_tells_type_and_place_not_message() -> None:
+def test_fingerprint_depends_on_type_and_location_but_not_message() -> None:
     same = [classify(caught(place_one, ValueError(text))).fingerprint for text in ("a", "b")]
     assert same[0] == same[1]
     assert len(same[0]) == 16
@@ -340,7 +340,7 @@ def test_the_fingerprint_tells_type_and_place_not_message() -> None:
     assert classify(caught(place_one, KeyError("a"))).fingerprint != same[0]
 
 
-def test_the_fingerprint_goes_by_the_users_innermost_frame() -> None:
+def test_fingerprint_uses_application_frames() -> None:
     def in_library() -> None:
         Model(number="x")  # type: ignore[arg-type]
 
@@ -383,7 +383,7 @@ def test_unusable_type_name_is_recorded() -> None:
     assert classify(caught(throw, nameless())).error_type == "<unnamed type>"
 
 
-def test_a_traceback_that_cannot_be_formatted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unformattable_traceback_gets_placeholder(monkeypatch: pytest.MonkeyPatch) -> None:
     def format_exception(*_: object, **__: object) -> list[str]:
         raise MemoryError
 

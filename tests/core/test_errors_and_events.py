@@ -1,4 +1,4 @@
-"""Errors, failures, outcomes and events: the small values that pass between the layers."""
+"""Errors, failures, outcomes and events."""
 
 import dataclasses
 import logging
@@ -55,7 +55,7 @@ def test_errors_survive_pickling(error: errors.HarnessError) -> None:
 @pytest.mark.parametrize(
     ("delay", "seconds"), [(5, 5.0), (0.5, 0.5), (timedelta(minutes=2), 120.0), (-3, 0.0), (0, 0.0)]
 )
-def test_a_delay_is_in_seconds(delay: float | timedelta, seconds: float) -> None:
+def test_retry_later_converts_delay_to_seconds(delay: float | timedelta, seconds: float) -> None:
     error = errors.RetryLater(delay)
     assert error.delay == seconds
     assert isinstance(error.delay, float)
@@ -81,7 +81,7 @@ def test_stored_enum_values_are_stable() -> None:
     assert all(str(kind) == kind.name for kind in Kind)
 
 
-def test_a_failure_as_json() -> None:
+def test_failure_to_dict_returns_json_types() -> None:
     failure = Failure(Kind.transient, "OSError", "down", "Traceback …", "f00", delay=5.0)
     assert failure.to_dict() == {
         "kind": "transient",
@@ -106,7 +106,7 @@ def test_failure_strings_are_truncated_and_cleaned() -> None:
 
 
 @given(ALL_TEXT, st.integers(0, 60), st.booleans())
-def test_bounded_text_is_within_its_bound(text: str, limit: int, keep_end: bool) -> None:
+def test_bounded_respects_byte_limit(text: str, limit: int, keep_end: bool) -> None:
     cut = bounded(text, limit, keep_end=keep_end)
     assert len(cut.encode("utf-8")) <= limit
     assert "\0" not in cut
@@ -114,7 +114,7 @@ def test_bounded_text_is_within_its_bound(text: str, limit: int, keep_end: bool)
         assert cut == clean(text)
 
 
-def test_clean_text_is_plain_text() -> None:
+def test_clean_returns_plain_storable_string() -> None:
     class Mine(str):
         __slots__ = ()
 
@@ -149,7 +149,7 @@ def test_events_reach_every_subscriber_in_order() -> None:
     assert seen == [("first", event), ("second", event)]
 
 
-def test_a_subscriber_that_raises_is_logged_and_changes_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_subscriber_that_raises_is_logged_and_changes_nothing(caplog: pytest.LogCaptureFixture) -> None:
     bus, seen = Events(), list[Event]()
 
     def broken(event: Event) -> None:
@@ -164,7 +164,7 @@ def test_a_subscriber_that_raises_is_logged_and_changes_nothing(caplog: pytest.L
     assert "Relayed" in caplog.text
 
 
-def test_an_event_cannot_be_changed_by_a_subscriber() -> None:
+def test_event_cannot_be_changed_by_a_subscriber() -> None:
     event = completed()
     with pytest.raises(dataclasses.FrozenInstanceError):
         event.job_id = "2"  # type: ignore[misc]

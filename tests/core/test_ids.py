@@ -1,4 +1,4 @@
-"""Ids that are ordered by time."""
+"""Time-ordered UUIDv7 job IDs."""
 
 import os
 import threading
@@ -13,7 +13,7 @@ from harness.core import text as ids
 from harness.core.text import uuid7, uuid7_time
 
 
-def test_an_id_is_a_uuid_of_version_7() -> None:
+def test_id_is_a_uuid_of_version_7() -> None:
     made = uuid.UUID(uuid7())
     assert made.version == 7
     assert made.variant == uuid.RFC_4122
@@ -73,7 +73,7 @@ def test_forked_child_resets_the_clock() -> None:
     assert uuid7() != theirs
 
 
-def test_the_example_of_the_rfc() -> None:
+def test_uuid7_time_matches_rfc_example() -> None:
     assert uuid7_time("017f22e2-79b0-7cc3-98c4-dc0c0c07398f") == datetime(2022, 2, 22, 19, 22, 22, tzinfo=UTC)
 
 

@@ -20,5 +20,5 @@ from harness.core.text import masked
         ("redis://h:6379/0 has no password, nor has ann@h", "redis://h:6379/0 has no password, nor has ann@h"),
     ],
 )
-def test_masked(text: str, shown: str) -> None:
+def test_url_password_is_masked(text: str, shown: str) -> None:
     assert masked(text) == shown

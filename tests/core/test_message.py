@@ -1,4 +1,4 @@
-"""Keys, digests and views of messages, whatever foreign producers put into them."""
+"""Job keys, digests and views of arbitrary messages."""
 
 import base64
 import hashlib
@@ -59,13 +59,13 @@ def sha256(data: bytes) -> str:
     return "sha256:" + hashlib.sha256(data).hexdigest()
 
 
-def test_a_message_is_a_value() -> None:
+def test_messages_compare_by_value() -> None:
     one, other = (Message(b"x", "application/json", "utf-8", {"id": "1"}, {}, "celery") for _ in range(2))
     assert one == other
 
 
 @pytest.mark.parametrize("key", ["order-4711", "x" * 255, "ü €", "sha256:ab", "with space"])
-def test_a_printable_id_is_its_own_key(key: str) -> None:
+def test_printable_id_is_its_own_key(key: str) -> None:
     assert job_key(key, b"body") == key
 
 
@@ -74,7 +74,7 @@ def test_unprintable_or_long_id_is_hashed(key: str) -> None:
     assert job_key(key, b"body") == sha256(key.encode("utf-8", "surrogatepass"))
 
 
-def test_a_missing_id_is_the_hash_of_the_body() -> None:
+def test_missing_id_is_the_hash_of_the_body() -> None:
     assert job_key(None, b"body") == job_key("", b"body") == sha256(b"body")
 
 
@@ -94,13 +94,13 @@ def test_every_id_has_a_key_that_can_be_stored(raw_id: object, body: bytes) -> N
 
 
 @given(JSON, st.dictionaries(st.text(), JSON))
-def test_the_digest_survives_the_transport(args: object, kwargs: dict[str, object]) -> None:
+def test_digest_survives_json_round_trip(args: object, kwargs: dict[str, object]) -> None:
     travelled = json.loads(json.dumps([[args], kwargs]))
     assert digest((args,), kwargs) == digest(*travelled)
     assert len(digest((args,), kwargs)) == 32
 
 
-def test_the_digest_is_that_of_canonical_json() -> None:
+def test_digest_is_sha256_of_canonical_json() -> None:
     args, kwargs = (1, ["é", None, True, 1.5]), {"b": {}, "a": [(), {"y": 1, "x": 2}]}
     canonical = json.dumps([args, kwargs], sort_keys=True, separators=(",", ":")).encode()
     assert digest(args, kwargs) == hashlib.sha256(canonical).digest()
@@ -117,8 +117,8 @@ def test_different_arguments_have_different_digests() -> None:
 
 
 @pytest.mark.process
-def test_the_digest_is_the_same_in_every_process() -> None:
-    """Also where a set has another order, as these letters have in nearly every two processes."""
+def test_digest_is_the_same_in_every_process() -> None:
+    """The order of a set of strings usually differs between processes."""
     code = "from harness.core.message import digest; print(digest([{*'abcdefghij'}], {}).hex())"
     other = subprocess.run(
         [sys.executable, "-c", code], env={"PYTHONHASHSEED": "1", "PYTHONPATH": ":".join(sys.path)},
@@ -144,12 +144,12 @@ def test_digest_handles_deep_and_cyclic_values() -> None:
 
 
 @given(ANYTHING)
-def test_the_digest_never_raises(value: object) -> None:
+def test_digest_never_raises(value: object) -> None:
     assert len(digest([value], {"k": value})) == 32
     assert len(digest([value, Hostile(), HostileDict(a=1)], value)) == 32
 
 
-def refuse_constant(name: str) -> None:
+def reject_constant(name: str) -> None:
     raise AssertionError(f"{name} is no JSON")
 
 
@@ -158,7 +158,7 @@ def test_view_is_always_valid_jsonb(value: object) -> None:
     text = json.dumps(jsonable([value, Hostile(), HostileDict(a=1)]), ensure_ascii=False)
     text.encode("utf-8")
     assert "\\u0000" not in text
-    json.loads(text, parse_constant=refuse_constant)
+    json.loads(text, parse_constant=reject_constant)
 
 
 @pytest.mark.parametrize(
@@ -183,11 +183,11 @@ def test_view_is_always_valid_jsonb(value: object) -> None:
         (UUID(int=5), "00000000-0000-0000-0000-000000000005"),
     ],
 )
-def test_views(value: object, view: object) -> None:
+def test_jsonable_converts_value(value: object, view: object) -> None:
     assert jsonable(value) == view
 
 
-def test_a_view_is_bounded() -> None:
+def test_jsonable_limits_output_size() -> None:
     assert len(json.dumps(jsonable("x" * 10_000, limit=100))) < 130
     assert len(json.dumps(jsonable(["x"] * 10_000, limit=100))) < 400
     assert len(json.dumps(jsonable({str(n): n for n in range(10_000)}, limit=100))) < 400
@@ -234,13 +234,15 @@ PLAIN: dict[str, Any] = {"id": "a", "task": "t"}
         (zlib.compress(b"[[1], {}, {}]"), {"compression": "application/x-gzip"}, "utf-8", {"args": [1], "kwargs": {}}),
     ],
 )
-def test_the_view_of_a_message(body: bytes, headers: dict[str, Any], encoding: str | None, view: Any) -> None:
+def test_view_shows_arguments_or_raw_body(
+    body: bytes, headers: dict[str, Any], encoding: str | None, view: Any
+) -> None:
     made = view_of(Message(body, "application/json", encoding, headers, {}, "q"))
     assert made == view
     json.dumps(made, allow_nan=False)
 
 
-def test_the_view_of_a_bomb_is_small() -> None:
+def test_view_of_decompression_bomb_is_bounded() -> None:
     bomb = zlib.compress(b"[" + b"1," * 20_000_000 + b"1]")
     made = view_of(Message(bomb, "application/json", "utf-8", {"compression": "application/x-gzip"}, {}, "q"))
     assert made["body"].startswith("base64:")

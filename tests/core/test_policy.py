@@ -15,7 +15,7 @@ from harness.core.errors import ConfigError
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.policy import LONGEST_DELAY, GiveUp, Policy, Retry, backoff, decide
 
-HOPELESS = {
+NOT_RETRYABLE = {
     Kind.permanent: Reason.permanent,
     Kind.invalid: Reason.invalid_payload,
     Kind.undecodable: Reason.undecodable,
@@ -26,7 +26,7 @@ HOPELESS = {
     Kind.broker: Reason.broker,
     Kind.outcome_unknown: Reason.outcome_unknown,
 }
-TRIED_AGAIN = {
+RETRYABLE = {
     Kind.transient: Reason.exhausted,
     Kind.retry_later: Reason.exhausted,
     Kind.crashed: Reason.crashed,
@@ -39,19 +39,19 @@ def failed(kind: Kind = Kind.transient, delay: float | None = None) -> Failure:
     return Failure(kind, "builtins.OSError", "down", delay=delay)
 
 
-def delay_of(decision: Retry | GiveUp) -> float:
+def get_delay(decision: Retry | GiveUp) -> float:
     assert isinstance(decision, Retry)
     return decision.delay
 
 
-def test_the_examples_in_the_docstrings_hold() -> None:
+def test_docstring_examples_pass() -> None:
     result = doctest.testmod(wait_module)
     assert result.attempted >= 3
     assert result.failed == 0
 
 
 def test_every_kind_is_decided() -> None:
-    assert set(HOPELESS) | set(TRIED_AGAIN) | {Kind.not_ready} == set(Kind)
+    assert set(NOT_RETRYABLE) | set(RETRYABLE) | {Kind.not_ready} == set(Kind)
 
 
 @pytest.mark.parametrize(
@@ -62,19 +62,19 @@ def test_default_delay_is_within_the_attempts_window(attempt: int, low: float, h
     policy = Policy()
     assert isinstance(policy.wait, backoff)
     assert policy.wait.window(attempt) == (low, high)
-    delays = {delay_of(decide(failed(), attempt, policy)) for _ in range(200)}
+    delays = {get_delay(decide(failed(), attempt, policy)) for _ in range(200)}
     assert low <= min(delays) < low + (high - low) / 4
     assert high - (high - low) / 4 < max(delays) <= high
 
 
-def test_at_the_cap_the_window_is_its_upper_half() -> None:
+def test_capped_window_is_upper_half_of_cap() -> None:
     wait = backoff(base=30, cap=3600)
     assert wait.window(6) == (960, 1920)
     assert wait.window(7) == wait.window(8) == wait.window(100_000) == (1800, 3600)
 
 
 @given(st.floats(1e-3, 1e6), st.floats(1e-3, 1e6), st.integers(1, 10_000))
-def test_windows_never_shrink_and_keep_to_the_cap(base: float, cap: float, n: int) -> None:
+def test_windows_never_shrink_or_exceed_cap(base: float, cap: float, n: int) -> None:
     wait = backoff(base, cap)
     low, high = wait.window(n)
     assert 0 < low == high / 2
@@ -82,12 +82,12 @@ def test_windows_never_shrink_and_keep_to_the_cap(base: float, cap: float, n: in
 
 
 @pytest.mark.parametrize("numbers", [(0, 1), (1, 0), (-1, 1), (float("nan"), 1), (1, float("inf"))])
-def test_a_backoff_takes_positive_seconds_only(numbers: tuple[float, float]) -> None:
+def test_backoff_takes_positive_seconds_only(numbers: tuple[float, float]) -> None:
     with pytest.raises(ConfigError, match="positive number of seconds"):
         backoff(*numbers)
 
 
-@pytest.mark.parametrize(("kind", "reason"), TRIED_AGAIN.items())
+@pytest.mark.parametrize(("kind", "reason"), RETRYABLE.items())
 def test_default_policy_stops_after_five_attempts(kind: Kind, reason: Reason) -> None:
     policy = Policy()
     decisions = [decide(failed(kind), attempt, policy) for attempt in range(1, 6)]
@@ -96,13 +96,13 @@ def test_default_policy_stops_after_five_attempts(kind: Kind, reason: Reason) ->
     assert decide(failed(kind), 6, policy) == GiveUp(reason)
 
 
-@pytest.mark.parametrize(("kind", "reason"), HOPELESS.items())
+@pytest.mark.parametrize(("kind", "reason"), NOT_RETRYABLE.items())
 def test_non_retryable_failure_is_dead_after_one_attempt(kind: Kind, reason: Reason) -> None:
     assert decide(failed(kind), 1, Policy()) == GiveUp(reason)
 
 
 def test_unknown_task_uses_short_backoff() -> None:
-    delays = [delay_of(decide(failed(Kind.unknown_task), n, Policy())) for n in range(1, 5)]
+    delays = [get_delay(decide(failed(Kind.unknown_task), n, Policy())) for n in range(1, 5)]
     windows = [(5, 10), (10, 20), (20, 40), (30, 60)]
     assert all(low <= delay <= high for delay, (low, high) in zip(delays, windows, strict=True))
 
@@ -124,10 +124,10 @@ def test_not_ready_backs_off_until_its_deadline() -> None:
     assert isinstance(early, Retry)
     assert not early.spends_attempt
     assert 5 <= early.delay <= 10
-    assert 150 <= delay_of(decide(failed(Kind.not_ready), 1, policy, waited=7200.0)) <= 300
-    # The last wait ends at the deadline, not after it; and it is no hot loop.
-    assert delay_of(decide(failed(Kind.not_ready), 1, policy, waited=86_390.0)) == pytest.approx(10.0)
-    assert delay_of(decide(failed(Kind.not_ready), 1, policy, waited=86_399.99)) == 1.0
+    assert 150 <= get_delay(decide(failed(Kind.not_ready), 1, policy, waited=7200.0)) <= 300
+    # The last wait ends at the deadline, but lasts at least a second to avoid a busy loop.
+    assert get_delay(decide(failed(Kind.not_ready), 1, policy, waited=86_390.0)) == pytest.approx(10.0)
+    assert get_delay(decide(failed(Kind.not_ready), 1, policy, waited=86_399.99)) == 1.0
     assert decide(failed(Kind.not_ready), 1, policy, waited=86_400.0) == GiveUp(Reason.not_ready)
 
 
@@ -136,7 +136,7 @@ def test_not_ready_handles_zero_wait() -> None:
     assert decide(failed(Kind.not_ready), 1, policy, waited=5.0) == Retry(1.0, spends_attempt=False)
 
 
-def test_an_override_needs_a_reason() -> None:
+def test_override_needs_a_reason() -> None:
     for override in ({"stop": stop_after_attempt(3)}, {"wait": wait_fixed(1)}, {"wait": backoff(1, 2)}):
         with pytest.raises(ConfigError, match="without a reason"):
             Policy(**override)  # type: ignore[arg-type]
@@ -150,14 +150,14 @@ def test_explicit_default_needs_no_reason() -> None:
     assert Policy(not_ready_deadline=60).not_ready_deadline == 60
 
 
-def test_a_policy_is_checked_when_it_is_made() -> None:
+def test_invalid_policy_raises_config_error() -> None:
     with pytest.raises(ConfigError, match="stop=5"):
         Policy(stop=5, reason="a test")  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="not_ready_deadline"):
         Policy(not_ready_deadline=-1)
 
 
-def test_tries_and_the_longest_window() -> None:
+def test_policy_reports_tries_and_longest_window() -> None:
     assert (Policy().tries, Policy().longest_window()) == (5, 60 + 120 + 240 + 480)
     once = Policy(stop=stop_after_attempt(1), reason="a test")
     assert (once.tries, once.longest_window()) == (1, 0)
@@ -172,11 +172,11 @@ def test_tries_and_the_longest_window() -> None:
 @given(st.integers(1, 30), st.floats(0.1, 1000), st.floats(0.1, 1e5))
 def test_total_delay_never_exceeds_longest_window(tries: int, base: float, cap: float) -> None:
     policy = Policy(stop=stop_after_attempt(tries), wait=backoff(base, cap), reason="a test")
-    course = [decide(failed(), attempt, policy) for attempt in range(1, tries + 1)]
+    decisions = [decide(failed(), attempt, policy) for attempt in range(1, tries + 1)]
     longest = policy.longest_window()
     assert longest is not None
-    assert sum(delay_of(decision) for decision in course[:-1]) <= longest * (1 + 1e-9)
-    assert course[-1] == GiveUp(Reason.exhausted)
+    assert sum(get_delay(decision) for decision in decisions[:-1]) <= longest * (1 + 1e-9)
+    assert decisions[-1] == GiveUp(Reason.exhausted)
 
 
 def test_time_based_stop_sees_elapsed_time() -> None:
@@ -205,11 +205,11 @@ def broken(state: RetryCallState) -> float:
     raise LookupError
 
 
-def test_a_faulty_policy_falls_back_to_the_default() -> None:
+def test_faulty_policy_falls_back_to_the_default() -> None:
     policy = Policy(stop=broken, wait=broken, not_ready_wait=broken, reason="a test")  # type: ignore[arg-type]
-    assert 60 <= delay_of(decide(failed(), 2, policy)) <= 120
+    assert 60 <= get_delay(decide(failed(), 2, policy)) <= 120
     assert decide(failed(), 5, policy) == GiveUp(Reason.exhausted)
-    assert 5 <= delay_of(decide(failed(Kind.not_ready), 1, policy)) <= 10
+    assert 5 <= get_delay(decide(failed(Kind.not_ready), 1, policy)) <= 10
 
 
 @pytest.mark.parametrize(
@@ -218,9 +218,9 @@ def test_a_faulty_policy_falls_back_to_the_default() -> None:
 )
 def test_delay_is_clamped_to_storable_range(answer: float, low: float, high: float) -> None:
     policy = Policy(wait=lambda state: answer, reason="a test")
-    assert low <= delay_of(decide(failed(), 1, policy)) <= high
+    assert low <= get_delay(decide(failed(), 1, policy)) <= high
 
 
-def test_the_delays_are_spread() -> None:
-    delays = sorted(delay_of(decide(failed(), 1, Policy())) for _ in range(500))
+def test_delays_are_jittered() -> None:
+    delays = sorted(get_delay(decide(failed(), 1, Policy())) for _ in range(500))
     assert max(after - before for before, after in pairwise(delays)) < 3

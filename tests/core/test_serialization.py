@@ -178,7 +178,7 @@ def test_value_that_cannot_round_trip_is_unchanged(name: str) -> None:
     assert written is value or written == {"size": 1.0, "at": NOON}
 
 
-def test_equal_sets_are_written_alike() -> None:
+def test_equal_sets_serialize_identically() -> None:
     """Set order depends on insertion order and, for strings, on the process."""
     assert list({0, 8}) != list({8, 0}), "this test needs two sets that differ in their order"
     for hint, one, other in (
@@ -203,13 +203,13 @@ def test_each_argument_uses_its_own_annotation() -> None:
     assert signature.write((Cat(), second), {}, first=1) == (({"kind": "cat", "lives": 9}, "PT1S"), {})
 
 
-def test_an_iterator_is_read_once() -> None:
+def test_iterator_is_read_once() -> None:
     def handler(numbers: list[int], more: Iterable[int] = ()) -> None: ...
 
     assert Signature.of(handler, {}).write(((n for n in (3, 1)),), {}) == (([3, 1],), {})
 
 
-def test_the_digest_is_that_of_the_written_form() -> None:
+def test_equivalent_serialized_forms_match_digest() -> None:
     def handler(at: datetime, pet: Cat | None = None, wait: timedelta = timedelta(seconds=1)) -> None: ...
 
     signature = Signature.of(handler, {})

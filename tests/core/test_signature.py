@@ -69,7 +69,7 @@ def run(handler: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     return handler(*positional, **keyword)
 
 
-def refused(handler: Callable[..., Any], *args: Any, **kwargs: Any) -> InvalidPayload:
+def rejected(handler: Callable[..., Any], *args: Any, **kwargs: Any) -> InvalidPayload:
     with pytest.raises(InvalidPayload) as caught:
         Signature.of(handler, INJECTED).validate(args, kwargs)
     return caught.value
@@ -79,7 +79,7 @@ def refused(handler: Callable[..., Any], *args: Any, **kwargs: Any) -> InvalidPa
     ("args", "kwargs"),
     [((7, 50), {}), ((7,), {"points": 50}), ((), {"account_id": 7, "points": "50"}), ((7, 50, "none"), {})],
 )
-def test_positional_and_keyword_arguments(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+def test_positional_and_keyword_arguments_are_accepted(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     assert run(credit, *args, **kwargs) == (VALUES["session"], 7, 50, "none")
 
 
@@ -102,7 +102,7 @@ def test_injected_parameters_work_in_any_position() -> None:
     assert run(handler, 1, b="2") == (1, job, 2, session, (), session, 3, {})
 
 
-def test_positional_only_defaults_before_an_injected_one() -> None:
+def test_positional_only_default_may_precede_injected_parameter() -> None:
     def handler(a: int = 1, db: Session = None, b: int = 2, /) -> Any:  # type: ignore[assignment]
         return a, db, b
 
@@ -148,7 +148,7 @@ def test_arguments_are_converted_to_annotated_types() -> None:
     )
 
 
-def test_fields_and_fresh_defaults() -> None:
+def test_field_defaults_apply_and_mutable_defaults_are_copied() -> None:
     def handler(n: int = Field(5, gt=0), found: list[int] = []) -> Any:  # noqa: B006
         found.append(n)
         return list(found)
@@ -158,15 +158,15 @@ def test_fields_and_fresh_defaults() -> None:
         args, kwargs = signature.validate((), {})
         args, kwargs = signature.bind(args, kwargs, {})
         assert handler(*args, **kwargs) == [5]
-    assert refused(handler, n=0).errors[0]["argument"] == "n"
+    assert rejected(handler, n=0).errors[0]["argument"] == "n"
 
 
-def test_keyword_arguments_of_a_typed_dict() -> None:
+def test_unpacked_typed_dict_is_validated() -> None:
     def handler(**options: Unpack[Options]) -> Any:
         return options
 
     assert run(handler, speed="3") == {"speed": 3}
-    assert refused(handler, speed="x").errors[0]["argument"] == "speed"
+    assert rejected(handler, speed="x").errors[0]["argument"] == "speed"
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_keyword_arguments_of_a_typed_dict() -> None:
     ],
 )
 def test_error_names_each_invalid_argument(args: tuple[Any, ...], kwargs: dict[str, Any], wrong: list[str]) -> None:
-    error = refused(credit, *args, **kwargs)
+    error = rejected(credit, *args, **kwargs)
     assert [found["argument"] for found in error.errors] == wrong
     assert all(name in str(error) for name in wrong)
     assert error.__cause__ is None
@@ -193,18 +193,18 @@ def test_error_names_each_invalid_argument(args: tuple[Any, ...], kwargs: dict[s
 def test_error_names_nested_field() -> None:
     def handler(order: Order) -> None: ...
 
-    error = refused(handler, {"lines": [{"sku": "a", "price": 0}]})
+    error = rejected(handler, {"lines": [{"sku": "a", "price": 0}]})
     assert [found["argument"] for found in error.errors] == ["order.lines.0.price"]
 
 
 def test_error_omits_argument_values() -> None:
-    assert "secret" not in repr(refused(credit, "secret", 1)) + repr(refused(credit, "secret", 1).errors)
+    assert "secret" not in repr(rejected(credit, "secret", 1)) + repr(rejected(credit, "secret", 1).errors)
 
 
 def test_error_list_is_truncated() -> None:
     def handler(numbers: list[int]) -> None: ...
 
-    error = refused(handler, ["x"] * 5000)
+    error = rejected(handler, ["x"] * 5000)
     assert len(error.errors) == 20
     assert str(error).endswith("and 4980 more")
 
@@ -212,7 +212,7 @@ def test_error_list_is_truncated() -> None:
 def test_message_cannot_supply_injected_parameter() -> None:
     def handler(db: Session, **more: Any) -> None: ...
 
-    assert refused(handler, db=1).errors[0]["argument"] == "db"
+    assert rejected(handler, db=1).errors[0]["argument"] == "db"
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ def test_validator_crash_is_not_an_invalid_payload() -> None:
         Signature.of(handler, {}).validate((1,), {})
 
 
-def test_a_bound_task_skips_self() -> None:
+def test_bound_task_skips_self() -> None:
     def handler(self: Any, db: Session, n: int) -> Any:
         return self, db, n
 
@@ -279,7 +279,7 @@ def test_a_bound_task_skips_self() -> None:
         Signature.of(lambda: None, INJECTED, bound=True)
 
 
-def test_wrapped_and_partial_handlers() -> None:
+def test_wrapped_and_partial_handlers_are_supported() -> None:
     @functools.wraps(credit)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         return credit(*args, **kwargs)
@@ -297,7 +297,7 @@ def test_wrapped_and_partial_handlers() -> None:
     assert run(Handler(), "5") == (VALUES["session"], 5)
 
 
-def test_an_annotated_injected_type_is_still_injected() -> None:
+def test_annotated_injected_type_is_still_injected() -> None:
     def handler(db: Annotated[Session, "primary"]) -> Any:
         return db
 
@@ -340,12 +340,12 @@ def generator() -> Iterator[int]:
 
 
 @pytest.mark.parametrize("handler", [agenerator, generator, functools.partial(generator)])
-def test_functions_that_would_run_nothing_are_refused(handler: Callable[..., Any]) -> None:
+def test_generator_functions_are_rejected(handler: Callable[..., Any]) -> None:
     with pytest.raises(SignatureError, match="would run nothing"):
         Signature.of(handler, INJECTED)
 
 
-def test_a_return_annotation_does_not_matter() -> None:
+def test_unresolvable_return_annotation_is_allowed() -> None:
     def handler(n: int) -> Fraction:
         return n  # type: ignore[return-value]
 
@@ -358,7 +358,7 @@ def test_missing_injected_value_raises_usage_error() -> None:
 
 
 def test_invalid_payload_survives_pickling() -> None:
-    error = refused(credit)
+    error = rejected(credit)
     copy = pickle.loads(pickle.dumps(error))
     assert (str(copy), copy.errors) == (str(error), error.errors)
 

@@ -1,4 +1,4 @@
-"""Jobs of the kinds that a project may have made before: classes, and a `__call__` of its own."""
+"""Class-based jobs, jobs with a custom `__call__`, and tasks that call jobs directly."""
 
 from contextvars import ContextVar
 from typing import Any
@@ -14,7 +14,7 @@ _context: ContextVar[str] = ContextVar("around", default="none")
 
 
 class InContext(JobTask):
-    """As Flask's documentation has it."""
+    """The pattern from Flask's documentation."""
 
     abstract = True
 
@@ -50,11 +50,11 @@ class ByClass(Inherited):
 
 
 def install(app: Celery, harness: Harness) -> None:
-    """Register them."""
+    """Register the tasks."""
 
     @app.task(base=InContext, name="in_context")
     def in_context(n: int = 0) -> str:
-        # Past the session, as in a project that has a database of its own: only so a second call shows.
+        # Write outside the job's transaction, so that a second call would be visible.
         with harness.database.begin() as session:
             session.execute(INSERT, {"id": "in_context", "task": "in_context", "note": _context.get()})
         return _context.get()
@@ -73,7 +73,7 @@ def install(app: Celery, harness: Harness) -> None:
 
     @app.task(name="goes_around", bind=True)
     def goes_around(self: Any, way: str) -> Any:
-        """A plain task. It runs a job without sending it."""
+        """A plain task that runs a job without sending it."""
         if way == "replace":
             raise self.replace(noted.s(way))
         if way == "apply":

@@ -1,4 +1,4 @@
-"""The app of the process tests with a schedule, and a clock that shows BEAT_CLOCK when beat starts."""
+"""The standard test app with a schedule, and a clock that starts at BEAT_CLOCK."""
 
 import os
 import time

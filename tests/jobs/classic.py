@@ -1,6 +1,6 @@
-"""A project of plain Celery tasks that says `task_cls=JobTask`, and changes nothing else.
+"""An ordinary Celery project whose only change is `task_cls=JobTask`.
 
-`make` gives the app to a worker and to the test that sends. A worker's is configured by the environment.
+`make` builds the app for both the test and the worker, which is configured through the environment.
 """
 
 import json
@@ -17,7 +17,7 @@ from harness import JobTask, RetryLater
 
 
 class Declined(Exception):
-    """With two arguments, which a result backend has to bring along."""
+    """An exception with two arguments, which the result backend must preserve."""
 
     def __init__(self, card: str, code: int) -> None:
         super().__init__(card, code)
@@ -55,12 +55,12 @@ def _tasks_that_retry(app: Celery) -> None:
 
     @app.task(name="pay_twice", bind=True, shared=False)
     def pay_twice(self: Task, how: str) -> None:
-        """Says how often in the call; the error was never raised."""
+        """Passes `max_retries` to `retry()`, with an exception that was never raised."""
         raise self.retry(exc=ConnectionError(how), countdown=0, max_retries=1)
 
     @app.task(name="poll", bind=True, shared=False, max_retries=1, default_retry_delay=0)
     def poll(self: Task, how: str) -> None:
-        """Gives no error."""
+        """Retries without an exception."""
         self.retry(expires=None, queue=None)
 
     retried = {"autoretry_for": (Exception,), "retry_kwargs": {"max_retries": 1, "countdown": 0.1}}
@@ -75,7 +75,7 @@ def _tasks_that_retry(app: Celery) -> None:
 
     @app.task(name="later", bind=True, shared=False, max_retries=0)
     def later(self: Task, how: str) -> None:
-        """Both words in one: the harness's own, given to Celery's."""
+        """Passes the harness's `RetryLater` to Celery's `retry()`."""
         self.retry(exc=RetryLater(0.1, how))
 
 
@@ -103,11 +103,11 @@ def _tasks_that_look(app: Celery) -> None:
 
 
 def _errbacks(app: Celery) -> None:
-    """What they were told is their result, under an id of their own."""
+    """Register errbacks that append their arguments to a Redis list."""
 
     @app.task(name="documented", shared=False)
     def documented(request, exc, traceback, label="", **more):  # type: ignore[no-untyped-def]
-        """As Celery's documentation writes it."""
+        """The signature from Celery's documentation."""
         told = [request.id, request.task, list(request.args or ()), repr(exc), "classic.py" in traceback, label]
         app.backend.client.rpush(more.get("key") or request.id, json.dumps(told))
 
@@ -121,7 +121,7 @@ def _errbacks(app: Celery) -> None:
 
     @app.task(name="neither", shared=False)
     def neither(request, exc):  # type: ignore[no-untyped-def]
-        """Celery calls it with three."""
+        """An invalid signature: Celery passes three arguments."""
 
     @app.task(name="adds", shared=False)
     def adds(parts: list[int]) -> int:

@@ -1,4 +1,4 @@
-"""A job whose handler asks for what JSON has no form for, and what it is to get. Its effect names what differs."""
+"""A job with non-JSON argument types. It records the names of the arguments that differ from `GIVEN`."""
 
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
@@ -63,7 +63,7 @@ GIVEN: dict[str, Any] = {
 
 
 def install(harness: Harness) -> Any:
-    """Register the job; returns it."""
+    """Register and return the jobs."""
 
     @harness.job(name="declared", shared=False)
     def declared(
@@ -90,7 +90,7 @@ def install(harness: Harness) -> Any:
 
     @harness.job(name="after", shared=False)
     def after(session: Session, job: Job, result: Any, order: Order) -> None:
-        """Gets the result of another job, or a failed one's id, before its own argument."""
+        """Receives the parent's result, or a failed job's ID, before its own argument."""
         insert = text("INSERT INTO ledger (job_id, task, note) VALUES (:id, 'after', :note)")
         session.execute(insert, {"id": job.id, "note": "" if order == GIVEN["order"] else repr(order)})
 

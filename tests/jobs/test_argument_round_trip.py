@@ -1,4 +1,4 @@
-"""What a handler declares may be given to it by every door, and comes out equal."""
+"""Annotated arguments arrive unchanged however the job is sent."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -20,7 +20,7 @@ from tests.rigs.workers import State, Worker, until
 
 @pytest.fixture
 def here(broker_url: str, database: str, redis_url: str) -> Iterator[Harness]:
-    """A producer that knows the jobs."""
+    """A producer on which the jobs can be registered."""
     app = Celery("here", broker=broker_url, backend=redis_url, set_as_current=False)
     app.conf.task_default_queue = "jobs"
     harness = Harness(app, service="tests", database_url=database)
@@ -30,7 +30,9 @@ def here(broker_url: str, database: str, redis_url: str) -> Iterator[Harness]:
     app.close()
 
 
-def test_every_door(here: Harness, start_worker: Callable[..., Worker], redis_url: str, state: State) -> None:
+def test_arguments_round_trip_through_every_send_method(
+    here: Harness, start_worker: Callable[..., Worker], redis_url: str, state: State
+) -> None:
     start_worker(result_backend=redis_url, environment={"DECLARED": "1"})
     job, after, makes, takes = declared.install(here)
     order = GIVEN["order"]
@@ -70,7 +72,7 @@ def test_every_door(here: Harness, start_worker: Callable[..., Worker], redis_ur
     until(lambda: state.sql("SELECT count(*) FROM ledger")[0][0] == 28, 20, "each has run")
     assert [row for row in state.sql("SELECT * FROM ledger") if row.note] == []
     kept = state.sql("SELECT result FROM core.processed_jobs WHERE job_id = :id", id=made.parent.id)[0].result
-    assert json.loads(bytes(kept))["orderNumber"] == 7, "a further delivery could send the next step"
+    assert json.loads(bytes(kept))["orderNumber"] == 7, "a duplicate delivery could resend the callback"
     assert made.parent.get(timeout=10)["orderNumber"] == 7
     assert [letter.task for letter in state.letters()] == ["after"], "only the one with a missing argument"
 
@@ -83,7 +85,7 @@ def silent(database: str) -> Iterator[Harness]:
     harness.close()
 
 
-def test_an_eager_job_gets_it_and_is_known_by_the_same_digest(silent: Harness, state: State) -> None:
+def test_eager_calls_round_trip_with_same_digest(silent: Harness, state: State) -> None:
     job, *_ = declared.install(silent)
     job.apply(kwargs=GIVEN, task_id="a", throw=True)
     silent.app.conf.update(task_always_eager=True, task_eager_propagates=True)
@@ -93,8 +95,8 @@ def test_an_eager_job_gets_it_and_is_known_by_the_same_digest(silent: Harness, s
     assert bytes(first.digest) == bytes(second.digest)
 
 
-def test_the_same_order_is_the_same_job_however_it_is_written(silent: Harness, state: State) -> None:
-    """As an object, as JSON with the defaults written out and without them, in both orders; another one is not."""
+def test_equivalent_model_forms_are_deduplicated(silent: Harness, state: State) -> None:
+    """A model equals its JSON with or without defaults, whichever is enqueued first."""
     _, after, *_ = declared.install(silent)
     whole = json.loads(GIVEN["order"].model_dump_json(by_alias=True))
     whole["tags"].sort()
@@ -110,7 +112,7 @@ def test_the_same_order_is_the_same_job_however_it_is_written(silent: Harness, s
     engine.dispose()
 
 
-def test_what_would_not_come_back_is_an_error(silent: Harness) -> None:
+def test_argument_that_cannot_round_trip_raises(silent: Harness) -> None:
     class Base(BaseModel):
         n: int
 

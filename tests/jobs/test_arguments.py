@@ -94,7 +94,7 @@ def test_type_checking_names_are_resolved_or_unchecked(job):
     assert handler.delay("1.50", [ID, "7"], {"a": 1}).get() == (True, "Decimal('1.50')", [ID, "7"], {"a": 1})
 
 
-def test_batch_of_type_checking_name(job):
+def test_batch_accepts_type_checking_item_type(job):
     @job()
     def handler(orders: Batch[OrderId]):
         return list(orders)
@@ -127,7 +127,7 @@ def test_unusable_hint_names_the_fix(echo):
         echo(Iterator[int])
 
 
-def test_bound_task_with_only_star_arguments(job):
+def test_bound_task_accepts_only_star_arguments(job):
     @job(bind=True)
     def handler(*args, **kwargs):
         return args[1:], kwargs

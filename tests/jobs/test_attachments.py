@@ -1,4 +1,4 @@
-"""Arguments whose content is kept outside of the message: on files, and on an S3 server."""
+"""`Attached` arguments, stored on a file system or on S3."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Shop:
         self.book, self.file = book, file
 
     def enqueue(self, job: Any, job_id: str, **arguments: Any) -> Any:
-        """Put it into the inbox; returns the argument as its message has it."""
+        """Enqueue the job and return its argument as serialized in the message."""
         with Session(self.harness.database.engine) as session, session.begin():
             self.harness.enqueue(session, job, job_id=job_id, **arguments)
         state = State(self.harness.settings.database_url)
@@ -72,7 +72,7 @@ def shop(database: str, tmp_path: Path) -> Iterator[Shop]:
     made.harness.close()
 
 
-def test_small_ones_travel_along_and_large_ones_are_stored(shop: Shop, tmp_path: Path) -> None:
+def test_only_large_attachments_are_uploaded(shop: Shop, tmp_path: Path) -> None:
     small = shop.enqueue(shop.book, "small", pdf=b"tiny")
     assert "content" in small
     large = shop.enqueue(shop.book, "large", pdf=LARGE)
@@ -89,18 +89,18 @@ def test_small_ones_travel_along_and_large_ones_are_stored(shop: Shop, tmp_path:
         shop.book.apply(args=["no bytes"], throw=True)
 
 
-def test_the_same_content_is_the_same_argument_wherever_it_is(shop: Shop) -> None:
+def test_digest_ignores_attachment_location(shop: Shop) -> None:
     first = shop.enqueue(shop.book, "one", pdf=LARGE)
     again = shop.enqueue(shop.book, "one", pdf=shop.harness.attach(LARGE))
-    assert first == again, "the job that is known stays as it is"
+    assert first == again, "the existing job is unchanged"
     with pytest.raises(ConflictingJob):
         shop.enqueue(shop.book, "one", pdf=LARGE[:-1])
     moved = {**first, "url": "s3://elsewhere"}
     assert digest([moved], {}) == digest([first], {}) != digest([{**first, "harness_attached": "other"}], {})
-    assert digest([moved, {1}], {}) == digest([first, {1}], {}), "also where JSON has no form for the rest"
+    assert digest([moved, {1}], {}) == digest([first, {1}], {}), "also alongside non-JSON arguments"
 
 
-def test_what_is_gone_or_changed_or_not_to_be_read(shop: Shop, tmp_path: Path) -> None:
+def test_missing_changed_or_forbidden_attachment_is_permanent_error(shop: Shop, tmp_path: Path) -> None:
     argument = shop.enqueue(shop.book, "a", pdf=LARGE)
     file = Path(argument["url"].removeprefix("file://"))
     file.write_bytes(LARGE + b"more")
@@ -114,7 +114,7 @@ def test_what_is_gone_or_changed_or_not_to_be_read(shop: Shop, tmp_path: Path) -
             shop.book.apply(args=[{**argument, "url": url}], throw=True)
 
 
-def test_only_old_ones_of_ones_own_that_nobody_names_are_removed(shop: Shop, tmp_path: Path) -> None:
+def test_sweep_deletes_only_own_old_unreferenced_attachments(shop: Shop, tmp_path: Path) -> None:
     store = tmp_path / "store"
     named = Path(shop.enqueue(shop.book, "named", pdf=LARGE)["url"].removeprefix("file://"))
     packed = shop.enqueue(shop.book.s(pdf=LARGE).set(compression="gzip"), "packed")
@@ -132,7 +132,7 @@ def test_only_old_ones_of_ones_own_that_nobody_names_are_removed(shop: Shop, tmp
     assert (kept.exists(), (others / orphan.name).exists()) == (True, True)
 
 
-def test_without_a_store_all_travels_along(database: str) -> None:
+def test_attachments_stay_inline_without_store(database: str) -> None:
     shop = Shop(database, None)
     assert "content" in shop.enqueue(shop.book, "large", pdf=LARGE)
     with pytest.raises(ConfigError, match="harness_attach_store"):
@@ -143,7 +143,7 @@ def test_without_a_store_all_travels_along(database: str) -> None:
 
 @pytest.fixture
 def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """An S3 server; the URL of a bucket there."""
+    """The URL of a bucket on a mock S3 server."""
     import fsspec.config
     from moto.server import ThreadedMotoServer
 
@@ -163,7 +163,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_on_s3_and_while_that_is_away(s3: str, database: str) -> None:
+def test_s3_attachment_round_trips_and_outage_is_transient(s3: str, database: str) -> None:
     import fsspec.config
     import s3fs
 
@@ -180,7 +180,7 @@ def test_on_s3_and_while_that_is_away(s3: str, database: str) -> None:
     }
     with pytest.raises(Exception) as error:  # noqa: PT011
         shop.book.apply(args=[argument], throw=True)
-    assert not isinstance(error.value, Permanent), "it is tried again"
+    assert not isinstance(error.value, Permanent), "the job is retried"
     with pytest.raises(Exception), Session(shop.harness.database.engine) as session:  # noqa: B017, PT011
         shop.harness.enqueue(session, shop.book, pdf=LARGE)
     shop.harness.close()

@@ -1,4 +1,4 @@
-"""`JobTask` without a worker: direct calls, `apply()`, eager mode, `task_cls`, what is refused."""
+"""`JobTask` without a worker: direct calls, `apply()`, eager mode, `task_cls` and invalid usage."""
 
 import uuid
 from collections.abc import Callable, Iterator
@@ -48,7 +48,7 @@ def rows(app: Celery) -> Callable[[str], list[Any]]:
     return rows
 
 
-def test_a_direct_call_is_the_plain_function(app: Celery) -> None:
+def test_direct_call_is_the_plain_function(app: Celery) -> None:
     @Harness.of(app).job(name="plain", shared=False)
     def plain(session: Session, n: int) -> tuple[object, int]:
         return session, n
@@ -63,7 +63,7 @@ def test_a_direct_call_is_the_plain_function(app: Celery) -> None:
         plain(mine, m=3)
 
 
-def test_apply_without_tables_says_what_creates_them(empty_database: str) -> None:
+def test_apply_without_tables_suggests_migrate(empty_database: str) -> None:
     made = Celery("empty", broker="memory://", set_as_current=False)
     harness = Harness(made, database_url=empty_database)
 
@@ -80,14 +80,14 @@ def test_apply_without_tables_says_what_creates_them(empty_database: str) -> Non
     harness.close()
 
 
-def test_apply_runs_the_work_transaction_once(credit: Any, rows: Callable[[str], list[Any]]) -> None:
+def test_apply_deduplicates_by_task_id(credit: Any, rows: Callable[[str], list[Any]]) -> None:
     assert credit.apply(kwargs={"n": 2}, task_id="one").get() == 4
-    assert credit.apply(kwargs={"n": 2}, task_id="one").get() == 4, "that of the first: the next step gets the same"
+    assert credit.apply(kwargs={"n": 2}, task_id="one").get() == 4, "a duplicate returns the first result"
     assert [tuple(row) for row in rows("effects")] == [("one", 2)]
     assert len(rows("core.processed_jobs")) == 1
 
 
-def test_apply_raises_what_fails_and_leaves_nothing(credit: Any, rows: Callable[[str], list[Any]]) -> None:
+def test_failed_apply_raises_and_writes_nothing(credit: Any, rows: Callable[[str], list[Any]]) -> None:
     with pytest.raises(ValueError, match="boom"):
         credit.apply(kwargs={"n": 2, "boom": True}, throw=True)
     with pytest.raises(InvalidPayload, match="n"):
@@ -97,20 +97,20 @@ def test_apply_raises_what_fails_and_leaves_nothing(credit: Any, rows: Callable[
         assert rows(table) == []
 
 
-def test_always_eager(app: Celery, credit: Any, rows: Callable[[str], list[Any]]) -> None:
+def test_always_eager_runs_job_in_caller(app: Celery, credit: Any, rows: Callable[[str], list[Any]]) -> None:
     app.conf.task_always_eager = True
     assert credit.delay(n=5).get() == 10
     assert len(rows("effects")) == 1
 
 
-def test_an_eager_chain_with_an_id(app: Celery, credit: Any, rows: Callable[[str], list[Any]]) -> None:
+def test_eager_chain_gives_its_id_to_last_step(app: Celery, credit: Any, rows: Callable[[str], list[Any]]) -> None:
     app.conf.task_always_eager = True
     result = chain(credit.si(n=1), credit.si(n=2)).apply_async(task_id="given")
     assert (result.id, result.get()) == ("given", 4)
     assert [row.n for row in rows("effects")] == [1, 2]
 
 
-def test_an_eager_map(app: Celery, credit: Any, rows: Callable[[str], list[Any]]) -> None:
+def test_eager_map_runs_each_item_once(app: Celery, credit: Any, rows: Callable[[str], list[Any]]) -> None:
     app.conf.task_always_eager = True
     assert credit.map([1, 2]).apply_async(task_id="outer").get() == [2, 4]
     assert credit.starmap([(1,), (2,)]).apply_async(task_id="outer").get() == [2, 4], (
@@ -153,7 +153,7 @@ def test_custom_call_wraps_the_handler(app: Celery, rows: Callable[[str], list[A
     assert [row.n for row in rows("effects")] == [1, 2, 3]
 
 
-def test_positional_and_keyword_arguments_and_models(app: Celery) -> None:
+def test_apply_converts_positional_and_keyword_arguments(app: Celery) -> None:
     class Order(BaseModel):
         id: int
 
@@ -166,7 +166,7 @@ def test_positional_and_keyword_arguments_and_models(app: Celery) -> None:
     assert order.apply(args=[1], kwargs={"b": {"id": 2}, "c": "x"}).get() == [1, 2, "x"]
 
 
-def test_a_handler_may_take_nothing(app: Celery) -> None:
+def test_handler_may_have_no_parameters(app: Celery) -> None:
     @Harness.of(app).job(name="nothing", shared=False)
     def nothing() -> str:
         return "done"
@@ -174,7 +174,7 @@ def test_a_handler_may_take_nothing(app: Celery) -> None:
     assert nothing.apply().get() == "done"
 
 
-def test_the_session_refuses_to_end_the_transaction(app: Celery, rows: Callable[[str], list[Any]]) -> None:
+def test_handler_cannot_end_job_transaction(app: Celery, rows: Callable[[str], list[Any]]) -> None:
     def commit(session: Session) -> None:
         session.commit()
 
@@ -250,7 +250,7 @@ def test_sql_that_resembles_commit_is_allowed(app: Celery, rows: Callable[[str],
     assert len(rows("effects")) == 1
 
 
-def test_savepoints_are_fine(app: Celery, rows: Callable[[str], list[Any]]) -> None:
+def test_handler_can_use_savepoints(app: Celery, rows: Callable[[str], list[Any]]) -> None:
     @Harness.of(app).job(name="savepoint", shared=False)
     def savepoint(session: Session) -> None:
         session.execute(text("INSERT INTO effects VALUES ('kept', 1)"))
@@ -261,7 +261,7 @@ def test_savepoints_are_fine(app: Celery, rows: Callable[[str], list[Any]]) -> N
     assert [row.job_id for row in rows("effects")] == ["kept"]
 
 
-def test_task_cls_makes_jobs_of_existing_tasks_but_not_of_celerys(database: str) -> None:
+def test_task_cls_applies_to_app_tasks_but_not_builtin_tasks(database: str) -> None:
     app = Celery("cls", broker="memory://", task_cls=JobTask, set_as_current=False)
     harness = Harness(app, service="cls", database_url=database)
 
@@ -270,7 +270,7 @@ def test_task_cls_makes_jobs_of_existing_tasks_but_not_of_celerys(database: str)
         return n
 
     app.finalize()
-    # Others of this process may have registered shared tasks.
+    # Other tests in this process may have registered shared tasks.
     assert "old" in harness.jobs()
     assert not any(name.startswith("celery.") for name in harness.jobs())
     assert old.apply(args=[1]).get() == 1
@@ -281,7 +281,7 @@ def test_task_cls_makes_jobs_of_existing_tasks_but_not_of_celerys(database: str)
     harness.close()
 
 
-def test_bound_tasks_and_retry(app: Celery) -> None:
+def test_bound_job_supports_retry_but_not_replace(app: Celery) -> None:
     @Harness.of(app).job(name="bound", bind=True, shared=False)
     def bound(self: JobTask, session: Session, how: str) -> str:
         if how == "retry":
@@ -317,7 +317,7 @@ def test_unserializable_hint_is_rejected_at_definition(app: Celery) -> None:
         Harness.of(app).job(name="opaque", shared=False)(opaque)
 
 
-def test_delay_refuses_arguments_that_no_handler_could_be_called_with(app: Celery, credit: Any) -> None:
+def test_delay_rejects_arguments_that_do_not_match_signature(app: Celery, credit: Any) -> None:
     for args, kwargs, says in (
         ((), {}, "missing a required argument: 'n'"),
         ((1, True, 3), {}, "too many positional arguments"),
@@ -329,8 +329,10 @@ def test_delay_refuses_arguments_that_no_handler_could_be_called_with(app: Celer
         with pytest.raises(TypeError, match=says) as raised:
             credit.delay(*args, **kwargs)
         assert str(raised.value).startswith("credit() ")
-    assert credit.delay("not a number").id, "what they are is checked by the worker, which keeps the evidence"
-    assert credit.apply_async(kwargs={"m": 2}).id, "of beat and canvas: a letter says more than a line of their logs"
+    assert credit.delay("not a number").id, "types are checked by the worker, which writes a dead letter"
+    assert credit.apply_async(kwargs={"m": 2}).id, (
+        "for beat and canvases, a dead letter is more visible than a log line"
+    )
 
     @Harness.of(app).job(name="anything", shared=False, bind=True)
     def anything(self: JobTask, session: Session, *numbers: int, **more: str) -> None: ...
@@ -338,12 +340,12 @@ def test_delay_refuses_arguments_that_no_handler_could_be_called_with(app: Celer
     assert anything.delay(1, 2, a="b").id
 
 
-def test_default_ids_are_uuid7_and_natural_ones_stay(credit: Any) -> None:
+def test_id_defaults_to_uuid7(credit: Any) -> None:
     assert uuid.UUID(credit.delay(n=1).id).version == 7
     assert credit.apply_async(kwargs={"n": 1}, task_id="order-1").id == "order-1"
 
 
-def test_a_second_job_of_the_handler_inherits_the_correlation_id(app: Celery, credit: Any) -> None:
+def test_job_sent_from_handler_inherits_correlation_id(app: Celery, credit: Any) -> None:
     sent: dict[str, Any] = {}
 
     @Harness.of(app).job(name="first", shared=False)
@@ -365,7 +367,7 @@ def test_a_second_job_of_the_handler_inherits_the_correlation_id(app: Celery, cr
     assert sent["harness_correlation_id"] == "first-id"
 
 
-def test_an_unannotated_session_is_refused(app: Celery) -> None:
+def test_unannotated_session_is_rejected(app: Celery) -> None:
     def bare(session, n: int) -> None:  # type: ignore[no-untyped-def]
         ...
 

@@ -1,4 +1,4 @@
-"""A handler that takes a `Batch`: how it is called, by a bundle of messages and in a test."""
+"""Calling a `Batch` handler from a bundle and from the test helpers."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def run(name, accounts, **headers):
     return {position: reply.outcome for position, _, reply, _ in map(pickle.loads, replies)}
 
 
-def test_one_call_for_each_tenant(app: Celery) -> None:
+def test_batch_is_one_call_with_on_begin_for_its_tenant(app: Celery) -> None:
     """`harness_on_begin` chooses the rows that a tenant may see."""
     tenants: list[str | None] = []
     calls: list[tuple[list[int], int]] = []
@@ -70,7 +70,7 @@ def test_one_call_for_each_tenant(app: Celery) -> None:
     assert (tenants, calls) == (["a"], [([0, 2, 4], 3)])
 
 
-def test_a_batch_of_one_in_a_test(app: Celery, database: str) -> None:
+def test_jobs_run_passes_batch_of_one(app: Celery, database: str) -> None:
     harness = Harness(app)
 
     @harness.job(name="credit_in_a_test", shared=False)
@@ -84,7 +84,7 @@ def test_a_batch_of_one_in_a_test(app: Celery, database: str) -> None:
     db.dispose()
 
 
-def test_external_effects_are_not_for_many_at_once(app: Celery) -> None:
+def test_batch_with_external_effects_is_rejected(app: Celery) -> None:
     with pytest.raises(SignatureError, match="take no Batch"):
 
         @app.task(base=JobTask, effects="external", time_limit=3, lazy=False, shared=False)

@@ -1,4 +1,4 @@
-"""Beat as a process: two with the same schedule send one job; one that comes back with an old file loses none."""
+"""Real beat processes: concurrent beats send each run once, and a stale schedule file loses none."""
 
 import shutil
 import time
@@ -16,7 +16,7 @@ from tests.rigs.workers import ROOT, State, Worker, until
 StartBeat = Callable[..., Forked]
 
 
-def test_a_job_gets_the_id_of_its_entry_and_a_task_none(database: str) -> None:
+def test_only_jobs_get_deterministic_ids(database: str) -> None:
     app = Celery("tests", broker="memory://", set_as_current=False)
     harness = Harness(app, database_url=database)
 
@@ -43,13 +43,15 @@ def test_a_job_gets_the_id_of_its_entry_and_a_task_none(database: str) -> None:
     assert job_id.startswith("often@20")
     assert len(sent["plain"]) == 2
     assert sent["own"] == {"own"}
-    assert scheduler.apply_async(scheduler.schedule["often"]).id.startswith("often@20"), "it reserves by itself"
+    assert scheduler.apply_async(scheduler.schedule["often"]).id.startswith("often@20"), (
+        "apply_async reserves the entry itself"
+    )
     assert "@" not in job.apply_async().id
 
 
 @pytest.fixture
 def start_beat(tmp_path: Path) -> Iterator[StartBeat]:
-    """Starts beats for a worker's app; `name` is that of the file and of the log. Ended after the test."""
+    """Return a function that starts beat for a worker's app. `name` selects its schedule file and log."""
     started: list[Forked] = []
 
     def start(worker: Worker, name: str, app: str = Worker.app, **environment: str) -> Forked:
@@ -69,7 +71,7 @@ def end(one: Forked) -> None:
     one.wait(20)
 
 
-def test_two_beats_and_one_that_has_lost_its_schedule(
+def test_each_run_happens_once_with_two_beats_or_lost_schedule(
     start_worker: Callable[..., Worker], state: State, start_beat: StartBeat, tmp_path: Path
 ) -> None:
     worker = start_worker(beat_schedule={"sweep": {"task": "credit", "schedule": 1.0}})
@@ -94,21 +96,21 @@ def test_two_beats_and_one_that_has_lost_its_schedule(
     assert state.letters() == []
 
 
-def test_a_beat_that_comes_back_with_an_old_file(
+def test_stale_schedule_file_neither_loses_nor_repeats_runs(
     start_worker: Callable[..., Worker], state: State, start_beat: StartBeat, tmp_path: Path
 ) -> None:
-    """Celery sends a late run at once. It counts, unless the job has run since it was due last."""
+    """Celery sends an overdue run immediately. It is a duplicate only if the job has run since it was last due."""
     worker = start_worker()
 
     def outcomes(entry: str) -> int:
         return sum(worker.text().count(f" {outcome} job_id={entry}@") for outcome in ("completed", "duplicate"))
 
     def live(clock: str, entry: str, times: int) -> None:
-        """A life of beat, until so many jobs of the entry have come to an end."""
+        """Run beat until `times` more deliveries of the entry have finished."""
         before = outcomes(entry)
         one = start_beat(worker, "beat", "tests.jobs.beat_app", BEAT_CLOCK=f"2026-03-01T{clock}+00:00")
         until(lambda: outcomes(entry) >= before + times, 60, f"sent at {clock}")
-        one.terminate()  # killed, it leaves an empty schedule with some of the databases that Python brings
+        one.terminate()  # with some dbm backends, SIGKILL leaves an empty schedule
         one.wait(20)
 
     live("12:00:20", "relative", 5)
@@ -120,5 +122,5 @@ def test_a_beat_that_comes_back_with_an_old_file(
     until(lambda: worker.has_logged(" duplicate job_id=minute@2026-03-01T12:03:00+00:00 "), 20, "the last is known")
     rows = state.sql("SELECT job_id FROM ledger WHERE job_id LIKE 'minute@%' ORDER BY 1")
     assert [row.job_id for row in rows] == [f"minute@2026-03-01T12:{minute}:00+00:00" for minute in ("01", "03")]
-    assert " duplicate job_id=relative@" not in worker.text(), "1.5 s are every second for Celery"
+    assert " duplicate job_id=relative@" not in worker.text(), "Celery rounds a relative 1.5 s down to 1 s"
     assert state.letters() == []

@@ -1,4 +1,4 @@
-"""The ids of the jobs that beat sends: Celery's own scheduler and schedules, with a clock that the test turns."""
+"""IDs of scheduled jobs, using Celery's scheduler and schedules with a simulated clock."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -17,7 +17,7 @@ from harness import Harness, JobTask
 from harness.core.digest import FIRING
 from harness.jobs.beat import due_time, install_ids
 
-#: Seconds between two runs, and the schedule. Celery rounds relative ones down: 90 s are every minute.
+#: The period in seconds, and the schedule. Celery rounds relative schedules down, so 90 s means every minute.
 SCHEDULES: dict[str, tuple[float, Callable[[], BaseSchedule]]] = {
     "every minute": (60, crontab),
     "three times an hour": (1200, lambda: crontab(minute="*/20")),
@@ -34,7 +34,7 @@ SCHEDULES: dict[str, tuple[float, Callable[[], BaseSchedule]]] = {
         for n, rounded in {1: 1, 1.5: 1, 2: 2}.items()
     },
 }
-#: Zones, and when their clocks are changed.
+#: Time zones and their daylight saving transitions.
 CHANGES = {
     "Europe/Berlin": ("2026-03-29T01:00", "2026-10-25T01:00"),
     "America/Havana": ("2026-03-08T05:00", "2026-11-01T05:00"),  # at midnight
@@ -44,7 +44,7 @@ CHANGES = {
 
 
 class Sky:
-    """What `ephem` gives for Berlin in spring. Like it, it answers a little differently from each start."""
+    """A fake `ephem` observer for Berlin in spring. Like the real one, its result varies slightly with `start`."""
 
     @staticmethod
     def next_rising(_: Any, start: datetime) -> Any:
@@ -57,7 +57,7 @@ class Sky:
 
 @pytest.fixture(scope="module", autouse=True)
 def _ephem() -> Iterator[None]:
-    """Solar schedules need a package that nothing else here needs."""
+    """Replace `ephem`, which only solar schedules need."""
     with pytest.MonkeyPatch.context() as patch:
         fake = SimpleNamespace(Observer=Sky, Sun=object, Date=lambda moment: moment, CircumpolarError=ArithmeticError)
         patch.setitem(sys.modules, "ephem", fake)
@@ -65,7 +65,7 @@ def _ephem() -> Iterator[None]:
 
 
 class Recorded(JobTask):
-    """A job that is not sent; its app notes the id."""
+    """A job that records its ID on the app instead of being sent."""
 
     abstract = True
 
@@ -75,7 +75,7 @@ class Recorded(JobTask):
 
 
 class World(Celery):
-    """An app with a clock, and up to two beats, which come and go. It looks at each message that they send."""
+    """An app with a simulated clock and up to two beats. It checks each message that they send."""
 
     def begin(self, name: str, zone: str, start: datetime) -> None:
         self.conf.update(timezone=zone, result_expires=None)
@@ -84,18 +84,18 @@ class World(Celery):
         self.period, make = SCHEDULES[name]
         self.when = make()
         self.when.app = self
-        #: The time that passes, and what the clock is wrong by.
+        #: The real time, and the clock's error.
         self.passed, self.wrong = start, timedelta(0)
         self.beats: dict[int, tuple[beat.Scheduler, datetime]] = {}
         self.files: dict[int, datetime | None] = {0: None, 1: None}
         self.runs: dict[str, datetime] = {}
-        #: What is wrong with them. Beat would log an error that is raised, and go on.
+        #: Violations are collected, because beat would log an exception and continue.
         self.faults: list[str] = []
 
     def now(self) -> datetime:
         return (self.passed + self.wrong).astimezone(self.timezone)
 
-    # -- what happens to the beats
+    # Beat lifecycle
 
     def start(self, number: int) -> None:
         scheduler = beat.Scheduler(self, schedule={}, max_interval=10**9, lazy=True)
@@ -111,7 +111,7 @@ class World(Celery):
             self.files[number] = self.beats[number][0].schedule["entry"].last_run_at
 
     def run(self, seconds: float) -> None:
-        """Let time pass. Where Celery makes beat send without a pause, nobody looks at more than the beginning."""
+        """Advance the clock. The number of ticks is capped, because Celery sometimes fires continuously."""
         end = self.passed + timedelta(seconds=seconds)
         for _ in range(150):
             if not self.beats:
@@ -124,7 +124,7 @@ class World(Celery):
             self.beats[number] = (scheduler, self.passed + timedelta(seconds=max(0.0, pause) + 0.002))
         self.passed = end
 
-    # -- what they send
+    # Checking messages
 
     def send(self, job_id: str) -> None:
         now = self.now().astimezone(UTC)
@@ -140,11 +140,11 @@ class World(Celery):
         self.runs.setdefault(job_id, now)
 
     def is_due_between(self, start: datetime, end: datetime) -> bool:
-        """Would Celery, after a run at `start`, send again by `end`?"""
+        """Return whether Celery would fire again by `end` after a run at `start`."""
         slack = timedelta(seconds=0.2 if isinstance(self.when, solar) else 0)
         due = start
         for _ in range(100):
-            # In the app's zone, as beat has its last run: a relative schedule rounds in that of its argument.
+            # Use the app's time zone, as beat does: a relative schedule rounds in the zone of its argument.
             due = self.now().astimezone(UTC) + self.when.remaining_estimate(due.astimezone(self.timezone))
             if due > end + slack or due > start + slack:
                 break
@@ -169,16 +169,16 @@ STEPS = st.one_of(
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-@settings(max_examples=12)  # each has many runs, and 1500 have found nothing more
+@settings(max_examples=12)  # each example covers many runs
 @given(
     change=st.sampled_from([(zone, change) for zone, changes in CHANGES.items() for change in changes]),
     earlier=st.floats(0, 3),
     steps=st.lists(STEPS, max_size=12),
 )
-def test_a_job_runs_as_often_as_a_beat_that_knows_all_runs_would_send_it(
+def test_scheduled_runs_are_neither_lost_nor_repeated(
     name: str, change: tuple[str, str], earlier: float, steps: list[tuple[str, Any]]
 ) -> None:
-    """Whatever happens to the beats and their clock, and where the zone's clocks are changed."""
+    """Covers restarts, lost files, stalls, clock jumps and daylight saving transitions."""
     zone, moment = change
     world = World("beats", broker="memory://", set_as_current=False)
     world.begin(name, zone, datetime.fromisoformat(moment).replace(tzinfo=UTC) - timedelta(hours=earlier))
@@ -201,13 +201,13 @@ def test_a_job_runs_as_often_as_a_beat_that_knows_all_runs_would_send_it(
     world.close()
     assert world.faults == []
     if world.runs:
-        # Two beats that are out of step have one run for each period, and at most one more at the begin and the end.
+        # Two unsynchronized beats produce one run per period, plus at most one at each end.
         passed = max(world.runs.values()) - min(world.runs.values())
         assert len(world.runs) <= passed.total_seconds() / world.period + 3
 
 
 class Clocked(BaseSchedule):  # type: ignore[misc]
-    """As that of django-celery-beat: due once, at a time of its own."""
+    """A one-off schedule, like django-celery-beat's `clocked`."""
 
     def __init__(self, at: datetime) -> None:
         self.at = at
@@ -217,23 +217,25 @@ class Clocked(BaseSchedule):  # type: ignore[misc]
         return self.at - self.now()
 
 
-def test_a_schedule_of_another_kind() -> None:
+def test_due_time_supports_custom_schedules() -> None:
     at = datetime(2026, 3, 1, 12, tzinfo=UTC)
     later, last = at + timedelta(hours=1), at + timedelta(hours=2)
     assert due_time(Clocked(at), at - timedelta(days=9), later) == at
-    assert due_time(Clocked(at), later, last) == later, "somebody has switched it on again"
-    assert due_time(schedule(0), last, last + timedelta(seconds=1)) == last, "always due: each run has its own name"
+    assert due_time(Clocked(at), later, last) == later, "the entry was re-enabled"
+    assert due_time(schedule(0), last, last + timedelta(seconds=1)) == last, (
+        "each run of an always-due entry has its own ID"
+    )
 
 
-def test_a_last_run_without_a_zone_is_in_utc() -> None:
-    """So django-celery-beat keeps it where Django does."""
+def test_naive_last_run_is_utc() -> None:
+    """django-celery-beat stores naive datetimes if Django does."""
     naive = datetime(2026, 3, 1, 12)
     app = Celery("naive", set_as_current=False)
     assert due_time(crontab(app=app), naive, naive + timedelta(minutes=5)) == datetime(2026, 3, 1, 12, 5, tzinfo=UTC)
 
 
-def test_beats_with_arguments_of_their_own_send_another_content() -> None:
-    """One id, so that the worker sees the conflict. Only what beat works out when it sends is the same firing."""
+def test_only_lazy_arguments_may_differ_between_beats() -> None:
+    """Other differences share one ID without the FIRING header, so that the worker reports a conflict."""
     app, now, sent = Celery("regions", broker="memory://", set_as_current=False), datetime.now(UTC), list[Any]()
 
     @app.task(name="sync", base=JobTask, shared=False)

@@ -1,4 +1,4 @@
-"""Ways around the base class: what a project has written before, and what runs a job's handler without a message."""
+"""Custom task classes, and calls that run a handler without a message."""
 
 from collections.abc import Callable
 from typing import Any
@@ -16,7 +16,9 @@ def broker_url(redis_url: str) -> str:
     return redis_url
 
 
-def test_each_way(start_worker: Callable[..., Worker], sender: Celery, state: State, redis_url: str) -> None:
+def test_custom_classes_and_direct_calls_run_handler_once(
+    start_worker: Callable[..., Worker], sender: Celery, state: State, redis_url: str
+) -> None:
     start_worker(environment={"AROUND": "1"}, result_backend=redis_url)
     sender.conf.result_backend = redis_url
 
@@ -26,11 +28,11 @@ def test_each_way(start_worker: Callable[..., Worker], sender: Celery, state: St
     def notes(task: str) -> list[str]:
         return [row.note for row in state.sql("SELECT note FROM ledger WHERE task = :task ORDER BY id", task=task)]
 
-    # Classes of the project's own: the handler runs once, behind the fence.
+    # With a custom class, the handler runs once, inside the fence's transaction.
     assert (run("by_class", 3), notes("by_class")) == (3, ["3"])
     assert (run("in_context"), notes("in_context")) == ("context", ["context"])
     assert (run("calls_super"), notes("calls_super")) == ("super", ["super"])
-    # In a plain task: the plain function, or a fence of its own.
+    # From a plain task, a direct call runs the bare function, and apply() takes its own fence.
     assert run("goes_around", "call") == "call"
     assert run("goes_around", "run") == "run"
     assert run("goes_around", "apply") == ["apply", "apply"], "the second has the first one's result"
@@ -38,7 +40,7 @@ def test_each_way(start_worker: Callable[..., Worker], sender: Celery, state: St
     assert replaced.get(timeout=30) == "replace"
     assert notes("noted") == ["call", "run", "apply", "replace"]
     assert state.fence(replaced.id) == "done"
-    # In a job: a part of its transaction, or one of its own, which stays.
+    # From a job, a direct call joins its transaction, and apply() commits independently.
     dead = sender.send_task("goes_around_in_a_job")
     until(lambda: state.letter(dead.id), 30, "a dead letter")
     assert notes("noted")[4:] == ["applied in a job"]

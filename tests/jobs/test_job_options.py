@@ -40,7 +40,7 @@ class Holder:
 IS_A_TASK = r"`\w+` is a task already: put @harness.job in place of @app.task"
 
 
-def test_a_task_is_not_made_a_job_by_a_second_decorator(app: Celery, harness: Harness) -> None:
+def test_task_is_not_made_a_job_by_a_second_decorator(app: Celery, harness: Harness) -> None:
     lazy = app.task(name="lazy", shared=False)(credit)
     made = app.task(name="made", shared=False, lazy=False)(credit)
     job = harness.job(name="job", shared=False)(credit)
@@ -61,7 +61,8 @@ def test_shared_task_cannot_be_decorated_again() -> None:
 
     def once(session: Session) -> None: ...
 
-    shared = Proxy(lambda: app.task(name="once", shared=False, lazy=False)(once))  # what shared_task answers with
+    # like the proxy that shared_task returns
+    shared = Proxy(lambda: app.task(name="once", shared=False, lazy=False)(once))
     assert type(shared_task(name="options.never_finalized", lazy=True)(once)) is Proxy
     with pytest.raises(UsageError, match=IS_A_TASK):
         harness.job(shared)
@@ -134,10 +135,10 @@ def test_name_of_existing_plain_task_is_rejected(app: Celery, harness: Harness) 
         ({"delay": 3}, r"in place of the method delay\(\)"),
     ],
 )
-def test_a_misspelt_option_is_an_error(app: Celery, harness: Harness, given: dict[str, Any], meant: str) -> None:
+def test_misspelt_option_is_an_error(app: Celery, harness: Harness, given: dict[str, Any], meant: str) -> None:
     with pytest.raises(UsageError, match=meant):
         harness.job(**{"name": "slip", "shared": False, **given})(credit)
-    assert not [name for name in app.tasks if "slip" in name], "what is refused is registered all the same"
+    assert not [name for name in app.tasks if "slip" in name], "the rejected job was registered"
     of_class = type("Base", (JobTask,), {"abstract": True, **given})
     if not given.keys() & {"nam", "bnd"}:
         with pytest.raises(UsageError, match=meant):
@@ -188,12 +189,12 @@ def test_custom_attributes_and_methods_are_allowed(app: Celery, harness: Harness
         ({"remember": timedelta.max}, "to a hundred years"),
     ],
 )
-def test_a_value_of_a_wrong_kind_is_an_error(harness: Harness, given: dict[str, Any], says: str) -> None:
+def test_invalid_option_value_is_rejected(harness: Harness, given: dict[str, Any], says: str) -> None:
     with pytest.raises(UsageError, match=says):
         harness.job(name="kind", shared=False, **given)(credit)
 
 
-def test_how_long_an_id_is_remembered(harness: Harness) -> None:
+def test_remember_is_converted_to_seconds(harness: Harness) -> None:
     given = {None: 0.0, 864_000: 864_000.0, timedelta(days=30): 30 * 86_400.0, "forever": float("inf")}
     for number, (remember, seconds) in enumerate(given.items()):
         assert harness.job(name=f"remember{number}", shared=False, remember=remember)(credit).spec.remember == seconds
@@ -234,7 +235,7 @@ def test_global_soft_limit_yields_to_shorter_hard_limit(app: Celery, harness: Ha
         ({"task_soft_time_limit": 301, "task_time_limit": 300}, {}),
     ],
 )
-def test_a_soft_limit_above_the_hard_one(
+def test_soft_limit_above_hard_limit_is_rejected(
     app: Celery, harness: Harness, conf: dict[str, int], options: dict[str, int]
 ) -> None:
     app.conf.update(conf)

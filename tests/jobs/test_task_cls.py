@@ -1,4 +1,4 @@
-"""What a project meets that says `task_cls=JobTask`: its tasks behave as Celery's documentation says."""
+"""With `task_cls=JobTask`, existing tasks behave as Celery documents."""
 
 import json
 from collections.abc import Iterator
@@ -28,14 +28,14 @@ def worker(broker_url: str, redis_url: str, database: str, tmp_path: Path) -> It
 
 @pytest.fixture
 def project(worker: Worker, broker_url: str, redis_url: str, database: str) -> Iterator[Celery]:
-    """The project's app, as its web process has it."""
+    """The project's app, configured as a producer."""
     app = make(broker_url, database, result_backend=redis_url)
     yield app
-    app.backend.remove_pending_result = lambda result: None  # a result that is collected later has no server
+    app.backend.remove_pending_result = lambda result: None  # results may be garbage-collected after the server stops
     app.close()
 
 
-#: The task, what it meets, why it is dead, after how many attempts, what the caller gets.
+#: The task, its argument, the dead letter's reason, the number of attempts and the caller's exception.
 GIVEN_UP: list[tuple[str, str, str, int, type[Exception]]] = [
     ("pay", "declined", "permanent", 1, Declined),
     ("pay", "wrapped", "permanent", 1, LookupError),
@@ -49,7 +49,7 @@ GIVEN_UP: list[tuple[str, str, str, int, type[Exception]]] = [
 ]
 
 
-def test_the_error_of_a_retry_is_the_error_of_the_job(project: Celery, worker: Worker, state: State) -> None:
+def test_exception_passed_to_retry_becomes_job_error(project: Celery, worker: Worker, state: State) -> None:
     sent: list[Any] = [project.tasks[task].delay(how) for task, how, *_ in GIVEN_UP]
     for result, (task, how, reason, attempts, kind) in zip(sent, GIVEN_UP, strict=True):
         with pytest.raises(kind) as raised:
@@ -61,7 +61,7 @@ def test_the_error_of_a_retry_is_the_error_of_the_job(project: Celery, worker: W
         if kind is not MaxRetriesExceededError:
             assert letter.error_type.endswith(kind.__name__), (task, how)
             assert str(raised.value) == letter.error_message
-        assert "tests/jobs/classic.py" in letter.traceback, "it shows where"
+        assert "tests/jobs/classic.py" in letter.traceback
     first = sent[0]
     project.tasks["pay"].apply_async(("declined",), task_id=first.id)
     until(lambda: worker.has_logged(f" stale job_id={first.id}"), 20, "it has come again")
@@ -70,7 +70,7 @@ def test_the_error_of_a_retry_is_the_error_of_the_job(project: Celery, worker: W
         project.AsyncResult(first.id).get(timeout=10)
 
 
-def test_states_and_the_request(project: Celery, worker: Worker, state: State) -> None:
+def test_task_states_and_request_match_celery(project: Celery, worker: Worker, state: State) -> None:
     tasks = project.tasks
     eta = datetime.now(UTC) + timedelta(seconds=2)
     early = tasks["due"].apply_async(eta=eta, expires=600)
@@ -98,8 +98,8 @@ def test_states_and_the_request(project: Celery, worker: Worker, state: State) -
     assert killed.get(timeout=20) == [1]
 
 
-def test_errbacks(project: Celery, state: State) -> None:
-    """Of a job, of a plain task and of a chord, in each form that Celery knows; each is a job, and runs once."""
+def test_errback_jobs_run_once_with_each_supported_signature(project: Celery, state: State) -> None:
+    """Covers the errbacks of a job, a plain task and a chord."""
     tasks, told = project.tasks, project.backend.client
     forms = [tasks["documented"].s(), tasks["typed"].s(), tasks["by_id"].s()]
     forms += [tasks["documented"].s("stored"), tasks["by_id"].s(label="named")]
@@ -128,7 +128,7 @@ def test_errbacks(project: Celery, state: State) -> None:
     until(lambda: [one for one in state.letters() if one.task == "neither"], 20, "the errback that does not fit")
     [letter] = [one for one in state.letters() if one.task == "neither"]
     assert letter.reason == "invalid_payload"
-    assert "Declined" in json.dumps(letter.payload), "it shows what the errback was called for"
+    assert "Declined" in json.dumps(letter.payload), "the payload includes the original failure"
     immutable = tasks["by_id"].si("fixed", "immutable")
     tasks["pay"].apply_async(("declined",), link_error=immutable)
     assert heard("fixed", 1) == [["fixed", "immutable"]]

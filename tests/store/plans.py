@@ -1,4 +1,4 @@
-"""The plans of all statements that PostgreSQL runs meanwhile, also of those that functions and triggers send."""
+"""Capture the plan of every statement with auto_explain, including those in functions and triggers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sqlalchemy.pool import Pool
 
 from tests.rigs.servers import run_sql
 
-#: A statement may read so much of a large table: it looks at all that a service has, or at all that is new.
+#: The fraction of a large table that one statement may read, such as all rows of a service or all recent rows.
 SHARE = 0.3
 _SETTINGS = {
     "session_preload_libraries": "auto_explain",
@@ -21,19 +21,19 @@ _SETTINGS = {
     "auto_explain.log_timing": "off",
     "auto_explain.log_nested_statements": "on",
     "auto_explain.log_format": "json",
-    "auto_explain.log_level": "notice",  # so that the client gets them
+    "auto_explain.log_level": "notice",  # sends the plans to the client
 }
 
 
 def explain_all(url: str) -> None:
-    """Let each new connection to this database send the plans of its statements."""
+    """Make new connections to this database report their query plans."""
     name = url.rpartition("/")[2]
     for setting, value in _SETTINGS.items():
         run_sql(url, f"ALTER DATABASE \"{name}\" SET {setting} = '{value}'")
 
 
 class _Notices:
-    """What the server says to a connection. SQLAlchemy would empty a list."""
+    """Collect plans from server notices. SQLAlchemy would clear a plain list."""
 
     def __init__(self, plans: list[dict[str, Any]]) -> None:
         self.plans = plans
@@ -46,7 +46,7 @@ class _Notices:
 
 @contextmanager
 def plans() -> Iterator[list[dict[str, Any]]]:
-    """The plans of the connections that this process opens meanwhile."""
+    """Collect the plans of connections opened in this block."""
     found: list[dict[str, Any]] = []
 
     def listen(connection: Any, _: object) -> None:
@@ -60,7 +60,7 @@ def plans() -> Iterator[list[dict[str, Any]]]:
 
 
 def without_index(found: list[dict[str, Any]], sizes: dict[str, int]) -> list[str]:
-    """Of these plans, what reads a large table without an index, or `SHARE` of it. `sizes`: their rows."""
+    """Describe the scans that are sequential or read over `SHARE` of a table. `sizes` maps tables to row counts."""
     return [
         f"{kind} of {table}, {rows} rows: {statement}"
         for kind, table, rows, statement in _scans(found, sizes)
@@ -69,12 +69,12 @@ def without_index(found: list[dict[str, Any]], sizes: dict[str, int]) -> list[st
 
 
 def read(found: list[dict[str, Any]], table: str) -> int:
-    """The most rows of the table that one part of these plans has read, also those that it did not want."""
+    """Return the most rows that any one scan read from `table`, including filtered rows."""
     return max((rows for _, _, rows, _ in _scans(found, [table])), default=0)
 
 
 def _scans(found: list[dict[str, Any]], tables: Collection[str]) -> Iterator[tuple[str, str, int, str]]:
-    """What was read of the tables: how, of which one, how many rows, by which statement."""
+    """Yield the type, table, row count and statement of each scan."""
     for plan in found:
         for node in _nodes(plan["Plan"]):
             if node.get("Relation Name") in tables and "Scan" in node["Node Type"] and node["Actual Loops"]:

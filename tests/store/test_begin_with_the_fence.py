@@ -1,4 +1,4 @@
-"""BEGIN travels with the fence, behind psycopg2's back: what a handler does is in that transaction all the same."""
+"""BEGIN is sent together with the fence, bypassing psycopg2. The handler must still run in that transaction."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -34,7 +34,7 @@ def db(database: str) -> Iterator[Database]:
 
 @pytest.fixture
 def run(db: Database) -> Callable[..., Any]:
-    """Runs a handler as the job `id`."""
+    """Return a function that runs a handler under a job ID."""
 
     def run(id_: str, handler: Callable[[Session], Any]) -> Any:
         copy = Delivery(Arrival("s", "s/t", "t", id_, MESSAGE))
@@ -55,7 +55,7 @@ def raw(session: Session) -> Any:
     return session.connection().connection.dbapi_connection
 
 
-def test_commits_once_and_leaves_the_connection_as_it_was(run: Callable[..., Any], db: Database, database: str) -> None:
+def test_job_commits_once_and_restores_connection_state(run: Callable[..., Any], db: Database, database: str) -> None:
     seen: list[Any] = []
 
     def handler(session: Session) -> None:
@@ -70,7 +70,7 @@ def test_commits_once_and_leaves_the_connection_as_it_was(run: Callable[..., Any
     assert connection.get_transaction_status() == TRANSACTION_STATUS_IDLE
 
 
-def test_a_failed_handler_leaves_nothing(run: Callable[..., Any], database: str) -> None:
+def test_failed_handler_is_rolled_back(run: Callable[..., Any], database: str) -> None:
     def handler(session: Session) -> None:
         insert(session)
         raise LookupError
@@ -81,7 +81,7 @@ def test_a_failed_handler_leaves_nothing(run: Callable[..., Any], database: str)
 
 
 @pytest.mark.parametrize("executed", [True, False])
-def test_cursors_with_a_name(executed: bool, run: Callable[..., Any], database: str) -> None:
+def test_handler_can_use_named_cursors(executed: bool, run: Callable[..., Any], database: str) -> None:
     def handler(session: Session) -> int:
         insert(session)
         if not executed:
@@ -99,7 +99,7 @@ def test_cursors_with_a_name(executed: bool, run: Callable[..., Any], database: 
     assert isinstance(run("a", handler), Duplicate)
 
 
-def test_a_large_object(run: Callable[..., Any], database: str) -> None:
+def test_handler_can_write_large_objects(run: Callable[..., Any], database: str) -> None:
     def handler(session: Session) -> int:
         large = raw(session).lobject(mode="wb")
         large.write(b"x")
@@ -109,7 +109,7 @@ def test_a_large_object(run: Callable[..., Any], database: str) -> None:
     assert run_sql(database, "SELECT count(*) FROM pg_largeobject_metadata WHERE oid = %s", result) == [(1,)]
 
 
-def test_nothing_commits_by_itself_after_the_handler_has_rolled_back(run: Callable[..., Any], database: str) -> None:
+def test_writes_after_raw_rollback_do_not_autocommit(run: Callable[..., Any], database: str) -> None:
     def handler(session: Session) -> None:
         raw(session).rollback()
         assert not raw(session).autocommit
@@ -119,7 +119,7 @@ def test_nothing_commits_by_itself_after_the_handler_has_rolled_back(run: Callab
     assert effects(database) == 0
 
 
-def test_an_error_is_sqlalchemys_and_the_transaction_can_be_rolled_back(db: Database) -> None:
+def test_first_row_wraps_driver_error_and_allows_rollback(db: Database) -> None:
     with db.engine.connect() as connection:
         connection.begin()
         with pytest.raises(DBAPIError) as failed:
@@ -131,7 +131,7 @@ def test_an_error_is_sqlalchemys_and_the_transaction_can_be_rolled_back(db: Data
         assert connection.connection.dbapi_connection.get_transaction_status() == TRANSACTION_STATUS_INTRANS  # type: ignore[union-attr]
 
 
-def test_a_lost_connection_is_invalidated(db: Database, database: str) -> None:
+def test_lost_connection_is_invalidated(db: Database, database: str) -> None:
     with db.engine.connect() as connection:
         pid = connection.connection.dbapi_connection.info.backend_pid  # type: ignore[union-attr]
         run_sql(database, "SELECT pg_terminate_backend(%s, 5000)", pid)
@@ -143,7 +143,7 @@ def test_a_lost_connection_is_invalidated(db: Database, database: str) -> None:
         assert session.scalar(text("SELECT 1")) == 1
 
 
-def test_the_isolation_level_of_a_connection_is_in_its_begin(db: Database) -> None:
+def test_begin_uses_connection_isolation_level(db: Database) -> None:
     with db.engine.connect() as connection:
         connection.execution_options(isolation_level="SERIALIZABLE")
         assert first_row(connection, "SHOW transaction_isolation", {}) == ("serializable",)
@@ -151,7 +151,7 @@ def test_the_isolation_level_of_a_connection_is_in_its_begin(db: Database) -> No
 
 
 @pytest.mark.parametrize("level", ["repeatable read", "serializable"])
-def test_the_handler_has_the_databases_isolation_level_and_the_harness_its_own(
+def test_default_isolation_level_applies_only_to_handlers(
     database: str, run: Callable[..., Any], db: Database, level: str
 ) -> None:
     run_sql(database, f"ALTER DATABASE {make_url(database).database} SET default_transaction_isolation = '{level}'")

@@ -1,4 +1,4 @@
-"""Causes: whatever happens to dead letters and to those who count, the counts end up the same as the dead letters."""
+"""Counts per cause stay consistent with the dead letters, despite crashes and concurrent changes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from harness.store.fence import Key
 from harness.store.migrations import downgrade, grants, upgrade
 from tests.rigs.dead_letters import SERVICE, Place
 
-#: The same numbers, counted in the dead letters themselves.
+#: The expected counts, computed directly from the dead letters.
 COUNTED = """
     SELECT service, consumer, reason, fingerprint, coalesce(tenant, '') AS tenant,
         count(*) FILTER (WHERE status = 'pending_review'),
@@ -58,7 +58,7 @@ def find(place: Place, *tenants: str | None, **more: object) -> list[Cause]:
 
 
 def act(place: Place, chance: random.Random, letters: dict[int, str]) -> None:
-    """Do something to a dead letter, as the functions of the product do it."""
+    """Apply a random store operation to a random dead letter."""
     letter_id, job_id = chance.choice(list(letters.items()))
     letter = place.letter(letter_id)
     what = chance.choice(["again", "resolve", "discard", "surface", "replay", "prune", "rekey", "alerted"])
@@ -84,7 +84,7 @@ def act(place: Place, chance: random.Random, letters: dict[int, str]) -> None:
         place.dead(job_id, reason=chance.choice([Reason.exhausted, Reason.crashed]), tenant=letter.tenant)
 
 
-def test_the_counts_are_those_of_the_dead_letters(place: Place) -> None:
+def test_counts_match_dead_letters_after_random_operations(place: Place) -> None:
     chance = random.Random(7)
     letters: dict[int, str] = {}
     for number in range(250):
@@ -104,7 +104,7 @@ def test_the_counts_are_those_of_the_dead_letters(place: Place) -> None:
 
 @pytest.mark.process
 @pytest.mark.parametrize("point", ["before count", "count written", "count committed"])
-def test_a_counter_that_dies_loses_and_doubles_nothing(place: Place, point: str) -> None:
+def test_killed_aggregation_counts_each_change_once(place: Place, point: str) -> None:
     letter_id = place.dead("a", tenant="acme")
     count(place)
     place.dead("b")
@@ -123,14 +123,14 @@ def test_a_counter_that_dies_loses_and_doubles_nothing(place: Place, point: str)
             os._exit(0)
     assert os.waitpid(child, 0)[1] == signal.SIGKILL
     place.dead("c")
-    for _ in range(100):  # the server has to notice that the first one is gone
+    for _ in range(100):  # wait for the server to release the killed process's lock
         count(place)
         if not place.one("SELECT count(*) FROM core.dead_letter_changes"):
             break
     assert same(place)
 
 
-def test_counters_and_writers_at_once(place: Place) -> None:
+def test_counts_match_after_concurrent_writes_and_aggregation(place: Place) -> None:
     errors: list[BaseException] = []
 
     def run(work: Callable[[int], object]) -> None:
@@ -156,14 +156,14 @@ def test_counters_and_writers_at_once(place: Place) -> None:
     assert (cause.pending, cause.open) == (50, 50)
 
 
-def test_nobody_waits_for_a_dead_letter_that_is_not_committed(place: Place) -> None:
-    """A storm of one cause must not make the workers wait for one another, nor for whoever counts."""
+def test_writers_and_aggregation_do_not_block_each_other(place: Place) -> None:
+    """A burst of failures with one cause must not cause lock contention."""
     place.run(f"ALTER DATABASE {place.url.rpartition('/')[2]} SET lock_timeout = '2s'")
     place.database.dispose()
     place.dead("a")
     with place.database.begin() as session:
         assert place.store.causes.count(session, SERVICE) == 1
-        place.dead("b")  # while the counter has the cause's row
+        place.dead("b")  # while the aggregation holds the cause's row
     with place.database.begin() as session:
         place.store.dead_letters.surface(session, 1, "too old")
         place.dead("c")
@@ -172,7 +172,7 @@ def test_nobody_waits_for_a_dead_letter_that_is_not_committed(place: Place) -> N
     assert same(place)
 
 
-def test_what_a_page_asks_for(place: Place) -> None:
+def test_causes_can_be_filtered_muted_and_annotated(place: Place) -> None:
     first = place.dead("a", tenant="acme")
     newest = place.dead("b", tenant="zoo")
     place.dead("c", reason=Reason.outcome_unknown)
@@ -189,7 +189,7 @@ def test_what_a_page_asks_for(place: Place) -> None:
         causes = place.store.causes
         bars = causes.bars(session, [both.id, doubt.id])
         assert sum(bars[both.id]) == 2
-        assert sum(bars[both.id][-2:]) == 2  # five minutes may have ended just now
+        assert sum(bars[both.id][-2:]) == 2  # a five-minute interval may just have ended
         assert sum(causes.bars(session, [both.id], ["zoo"])[both.id]) == 1
         assert causes.get(session, "shop", both.id) is None
         assert causes.mute(session, SERVICE, both.id, "ann", "we know", 3600)
@@ -205,12 +205,12 @@ def test_what_a_page_asks_for(place: Place) -> None:
 
 
 def later(place: Place, minutes: int) -> None:
-    """The deaths were so long ago."""
+    """Move the recorded failures and successes `minutes` into the past."""
     ago = timedelta(minutes=minutes)
     place.run("UPDATE core.cause_tenants SET died_at = died_at - :ago, succeeded_at = succeeded_at - :ago", ago=ago)
 
 
-def test_states(place: Place) -> None:
+def test_cause_state_follows_replays_and_discards(place: Place) -> None:
     def state() -> State:
         [cause] = find(place, states=State)
         return cause.state
@@ -235,7 +235,7 @@ def test_states(place: Place) -> None:
     assert find(place) == []
 
 
-def test_blocked_keys(place: Place) -> None:
+def test_cause_is_blocked_only_while_jobs_wait_behind_it(place: Place) -> None:
     letter_id = place.dead("a", ordering_key="k", sequence=1)
     place.run("UPDATE core.order_places SET blocks = true")
     place.run(
@@ -263,7 +263,7 @@ def test_dead_letters_from_before_the_migration_are_counted(place: Place) -> Non
     assert same(place)
 
 
-def test_an_emptied_table_has_no_causes(place: Place) -> None:
+def test_truncating_dead_letters_resets_counts(place: Place) -> None:
     place.dead("a")
     count(place)
     place.dead("b")
@@ -272,7 +272,7 @@ def test_an_emptied_table_has_no_causes(place: Place) -> None:
     assert find(place) == []
 
 
-def test_causes_go_with_their_dead_letters(place: Place) -> None:
+def test_prune_deletes_causes_without_dead_letters(place: Place) -> None:
     place.dead("a")
     place.dead("b", reason=Reason.permanent)
     count(place)
@@ -284,7 +284,7 @@ def test_causes_go_with_their_dead_letters(place: Place) -> None:
     assert [cause.reason for cause in find(place)] == [Reason.exhausted]
 
 
-def test_a_role_with_the_rights_of_the_last_release_can_write_dead_letters(place: Place) -> None:
+def test_role_with_older_grants_can_write_dead_letters(place: Place) -> None:
     role = f"old_{place.url.rpartition('/')[2]}"
     new = ("cause", "changes")
     old = [grant for grant in grants("core", role) if not any(word in grant for word in new)]
@@ -298,8 +298,8 @@ def test_a_role_with_the_rights_of_the_last_release_can_write_dead_letters(place
         place.run(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-def test_a_storm_after_quiet_days_is_counted_at_once(place: Place) -> None:
-    """The planner thinks that there are no changes: it must not compare each of them with each cause."""
+def test_burst_is_counted_despite_stale_statistics(place: Place) -> None:
+    """The planner expects no changes, and must not join every change against every cause."""
     place.dead("a")
     count(place)
     place.run("ANALYZE core.dead_letter_changes")

@@ -1,4 +1,4 @@
-"""The database's own guards: what it refuses, whoever asks."""
+"""Constraints and triggers that protect the tables from any client."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.rigs.dead_letters import Place, arrival
 CHECK, UNIQUE, APPEND_ONLY = "23514", "23505", "23001"
 
 
-def refused(place: Place, code: str, statement: str, **values: object) -> str:
+def rejected(place: Place, code: str, statement: str, **values: object) -> str:
     with pytest.raises(DBAPIError) as caught:
         place.run(statement, **values)
     assert sqlstate(caught.value) == code
@@ -24,60 +24,60 @@ def refused(place: Place, code: str, statement: str, **values: object) -> str:
 
 
 @pytest.mark.parametrize("reason", ["NULL", "''", "'  '", "E'\\n\\t'"])
-def test_discard_without_a_reason(place: Place, reason: str) -> None:
+def test_discard_requires_reason(place: Place, reason: str) -> None:
     place.dead("a")
-    said = refused(
+    message = rejected(
         place,
         CHECK,
         "UPDATE core.dead_letters SET status = 'discarded', reviewer = 'ann', resolved_at = now(),"
         f" discard_reason = {reason}",
     )
-    assert "dead_letters_discard_check" in said
+    assert "dead_letters_discard_check" in message
 
 
 @pytest.mark.parametrize("missing", ["reviewer = NULL, resolved_at = now()", "reviewer = 'ann', resolved_at = NULL"])
-def test_discard_without_a_reviewer_or_an_end(place: Place, missing: str) -> None:
+def test_discard_requires_reviewer_and_resolved_at(place: Place, missing: str) -> None:
     place.dead("a")
-    refused(place, CHECK, f"UPDATE core.dead_letters SET status = 'discarded', discard_reason = 'x', {missing}")
+    rejected(place, CHECK, f"UPDATE core.dead_letters SET status = 'discarded', discard_reason = 'x', {missing}")
 
 
-def test_a_pending_letter_is_not_resolved(place: Place) -> None:
+def test_pending_dead_letter_cannot_be_resolved(place: Place) -> None:
     place.dead("a")
-    assert "resolved" in refused(place, CHECK, "UPDATE core.dead_letters SET resolved_at = now()")
+    assert "resolved" in rejected(place, CHECK, "UPDATE core.dead_letters SET resolved_at = now()")
 
 
 @pytest.mark.parametrize("value", ["'lost'", "''", "'Exhausted'"])
-def test_reason_status_and_state_are_closed_sets(place: Place, value: str) -> None:
+def test_unknown_reason_status_or_state_is_rejected(place: Place, value: str) -> None:
     place.dead("a")
-    refused(place, CHECK, f"UPDATE core.dead_letters SET reason = {value}")
-    refused(place, CHECK, f"UPDATE core.dead_letters SET status = {value}")
-    refused(place, CHECK, f"UPDATE core.processed_jobs SET state = {value}")
+    rejected(place, CHECK, f"UPDATE core.dead_letters SET reason = {value}")
+    rejected(place, CHECK, f"UPDATE core.dead_letters SET status = {value}")
+    rejected(place, CHECK, f"UPDATE core.processed_jobs SET state = {value}")
 
 
-def test_every_reason_and_state_of_the_code_is_taken(place: Place) -> None:
+def test_every_defined_reason_and_state_is_accepted(place: Place) -> None:
     for reason in Reason:
         place.dead(f"r {reason}", reason=reason)
     for state in FENCE_STATES:
         place.run("UPDATE core.processed_jobs SET state = :state", state=state)
 
 
-def test_one_open_letter_per_job(place: Place) -> None:
+def test_job_has_at_most_one_open_dead_letter(place: Place) -> None:
     first = place.dead("a")
     columns = (
         "service, consumer, task, job_id, body, headers, properties, queue, reason, attempts, error_type,"
         " error_message, traceback, fingerprint, failures"
     )
     copy = f"INSERT INTO core.dead_letters ({columns}) SELECT {columns} FROM core.dead_letters WHERE id = :id"
-    assert "dead_letters_open_key" in refused(place, UNIQUE, copy, id=first)
+    assert "dead_letters_open_key" in rejected(place, UNIQUE, copy, id=first)
     place.run("UPDATE core.dead_letters SET status = 'replayed'")
-    refused(place, UNIQUE, copy, id=first)
+    rejected(place, UNIQUE, copy, id=first)
     place.run("UPDATE core.dead_letters SET resolved_at = now()")
     place.run(copy, id=first)
     assert place.dead("a") == place.one("SELECT max(id) FROM core.dead_letters")
     assert place.one("SELECT count(*) FROM core.dead_letters") == 2
 
 
-def test_two_letters_of_one_job_at_once_become_one(place: Place) -> None:
+def test_concurrent_dead_letters_for_one_job_are_merged(place: Place) -> None:
     numbers: list[int] = []
     threads = [threading.Thread(target=lambda: numbers.append(place.dead("a"))) for _ in range(4)]
     for thread in threads:
@@ -93,9 +93,9 @@ def test_one_fence_and_one_inbox_row_per_job_and_consumer(place: Place) -> None:
     place.wait("a", task="other")
     place.wait("a", service="shop")
     copy = "INSERT INTO core.processed_jobs (job_id, consumer, state) VALUES ('a', 'billing/pay', 'done')"
-    refused(place, UNIQUE, copy)
+    rejected(place, UNIQUE, copy)
     columns = "service, consumer, task, job_id, body, headers, properties, queue"
-    refused(place, UNIQUE, f"INSERT INTO core.inbox ({columns}) SELECT {columns} FROM core.inbox")
+    rejected(place, UNIQUE, f"INSERT INTO core.inbox ({columns}) SELECT {columns} FROM core.inbox")
     with place.database.begin() as session:
         assert not place.store.inbox.add(session, arrival("a"), fresh=True)
 
@@ -103,7 +103,7 @@ def test_one_fence_and_one_inbox_row_per_job_and_consumer(place: Place) -> None:
 @pytest.mark.parametrize("column", ["attempts", "deliveries", "dispatches"])
 def test_counts_do_not_go_below_zero(place: Place, column: str) -> None:
     place.wait("a")
-    refused(place, CHECK, f"UPDATE core.inbox SET {column} = -1")
+    rejected(place, CHECK, f"UPDATE core.inbox SET {column} = -1")
 
 
 @pytest.mark.parametrize(
@@ -120,17 +120,17 @@ def test_counts_do_not_go_below_zero(place: Place, column: str) -> None:
         " ON CONFLICT (id) DO UPDATE SET actor = 'x'",
     ],
 )
-def test_the_audit_log_is_append_only(place: Place, statement: str) -> None:
+def test_audit_log_is_append_only(place: Place, statement: str) -> None:
     letter_id = place.dead("a")
     with place.database.begin() as session:
         place.store.audit.write(
             session, service="billing", actor="ann", action="looked", letter_id=letter_id, consumer="c", job_id="a"
         )
-    assert "append-only" in refused(place, APPEND_ONLY, statement)
+    assert "append-only" in rejected(place, APPEND_ONLY, statement)
     assert place.audit(letter_id) == [("looked", "ann", None)]
 
 
-def test_the_audit_log_outlives_its_letter(place: Place) -> None:
+def test_audit_log_outlives_dead_letter(place: Place) -> None:
     letter_id = place.dead("a")
     with place.database.begin() as session:
         place.store.audit.write(
@@ -140,8 +140,8 @@ def test_the_audit_log_outlives_its_letter(place: Place) -> None:
     assert len(place.audit(letter_id)) == 1
 
 
-def test_bytes_come_back_as_they_went_in(place: Place) -> None:
-    """In the inbox and in a letter: bodies that jsonb could not keep, headers of types that JSON lacks."""
+def test_stored_message_round_trips_exactly(place: Place) -> None:
+    """Covers bodies that jsonb cannot store and header types that JSON lacks."""
     from datetime import UTC, datetime
     from decimal import Decimal
     from uuid import UUID

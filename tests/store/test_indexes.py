@@ -1,7 +1,4 @@
-"""On large tables every statement of the commands and of the relay goes by an index, and each index is of use.
-
-The plans are those of the statements that PostgreSQL has run (`tests.store.plans`).
-"""
+"""On large tables, commands and the relay always use an index, and each index is needed."""
 
 from __future__ import annotations
 
@@ -20,9 +17,9 @@ from tests.rigs.servers import Servers
 from tests.store.plans import explain_all, plans, read, without_index
 
 ROWS = Rows(fences=40_000, waiting=20_000, dead_letters=20_000, expired=1000, keys=2000)
-#: One of 200 services. These dead letters and jobs are its own.
+#: One of 200 services. It owns the dead letters and jobs named below.
 SMALL = "service-3"
-#: All that ask the database, or change something in it. `audit seal` and `verify` read the whole log, in parts.
+#: Every command that queries the database, except `audit seal` and `audit verify`, which read the whole log.
 COMMANDS = """
 dead-letters list
 dead-letters list --status all --reason crashed
@@ -65,7 +62,7 @@ enqueue pay --kwargs '{"account": 7}'
 metrics
 console token list
 """
-#: What each index is for, and how many rows of its table that reads at most, in a service that has half of them.
+#: For each index: a command that needs it, and the most rows it may read in a service that owns half of the table.
 USES = {
     "processed_jobs_prune_idx": ("prune", 3000),
     "inbox_lanes_idx": ("relay", 6000),
@@ -84,7 +81,7 @@ USES = {
 
 @pytest.fixture(scope="module")
 def large(servers: Servers) -> Iterator[Place]:
-    """A database with large tables, which sends its plans."""
+    """A database with large tables that reports its query plans."""
     place = Place(servers.databases().make())
     sql = Sql(place.url)
     fill_jobs(sql, place, ROWS)
@@ -107,8 +104,8 @@ def large(servers: Servers) -> Iterator[Place]:
     servers.databases().drop(place.url)
 
 
-def plans_of(place: Place, service: str, line: str) -> list[dict[str, Any]]:
-    """The plans of a command, or of a round of the relay."""
+def get_plans(place: Place, service: str, line: str) -> list[dict[str, Any]]:
+    """Return the plans of a command or of one relay poll."""
     with plans() as found:
         shell = Shell(place.url, service=service, keep_received=30)
         try:
@@ -125,29 +122,29 @@ def plans_of(place: Place, service: str, line: str) -> list[dict[str, Any]]:
     return found
 
 
-def test_every_statement_goes_by_an_index(large: Place) -> None:
-    sizes = sizes_of(large)
+def test_every_statement_uses_an_index(large: Place) -> None:
+    sizes = get_sizes(large)
     assert sizes.keys() == {"processed_jobs", "inbox", "dead_letters", "audit_log", "received"}
     wrong = {
-        line: without_index(plans_of(large, SMALL, line), sizes) for line in ["relay", *COMMANDS.split("\n")[1:-1]]
+        line: without_index(get_plans(large, SMALL, line), sizes) for line in ["relay", *COMMANDS.split("\n")[1:-1]]
     }
     assert {line: found for line, found in wrong.items() if found} == {}
 
 
 @pytest.mark.parametrize("index", USES)
-def test_without_its_index_a_statement_reads_more(large: Place, index: str) -> None:
+def test_dropping_index_increases_rows_read(large: Place, index: str) -> None:
     line, most = USES[index]
     [(table, definition)] = large.run("SELECT tablename, indexdef FROM pg_indexes WHERE indexname = :name", name=index)
-    assert read(plans_of(large, BIG, line), table) <= most
+    assert read(get_plans(large, BIG, line), table) <= most
     large.run(f"DROP INDEX core.{index}")
     try:
-        assert read(plans_of(large, BIG, line), table) > 2 * most
+        assert read(get_plans(large, BIG, line), table) > 2 * most
     finally:
         large.run(definition)
 
 
-def sizes_of(place: Place) -> dict[str, int]:
-    """The large tables, and about how many rows each has."""
+def get_sizes(place: Place) -> dict[str, int]:
+    """Return the estimated row count of each large table."""
     return dict(
         tuple(row)
         for row in place.run(

@@ -1,4 +1,4 @@
-"""The migrations: there, back and there again, on a full database; and the same tables as the models."""
+"""Migrations are reversible and produce the tables that `harness.store.tables` defines."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from harness.store.revisions import newest_revision, revisions
 from harness.store.tables import tables_of
 from tests.rigs.dead_letters import Place
 
-#: All that PostgreSQL knows of a schema's tables, without the schema's name in it.
+#: Catalog queries that describe a schema's tables, independently of the schema's name.
 CATALOG = {
     "columns": """
         SELECT c.relname, a.attname, format_type(a.atttypid, a.atttypmod), a.attnotnull, a.attidentity,
@@ -78,7 +78,7 @@ def test_models_and_migrations_are_the_same(empty: Place) -> None:
     assert len(migrated["columns"]) > 70
 
 
-def test_up_down_up_on_a_full_database(empty: Place) -> None:
+def test_populated_database_can_be_downgraded_and_upgraded(empty: Place) -> None:
     place = empty
     assert current_revision(place.url) is None
     upgrade(place.url)
@@ -106,7 +106,7 @@ def test_up_down_up_on_a_full_database(empty: Place) -> None:
     assert place.dead("dead") == 1
 
 
-def test_two_deploys_at_once(empty: Place) -> None:
+def test_concurrent_upgrades_succeed(empty: Place) -> None:
     errors: list[BaseException] = []
     start = threading.Barrier(3)
 
@@ -126,7 +126,7 @@ def test_two_deploys_at_once(empty: Place) -> None:
     assert current_revision(empty.url) == newest_revision()
 
 
-def test_two_schemas_in_one_database_live_apart(empty: Place) -> None:
+def test_schemas_migrate_independently(empty: Place) -> None:
     upgrade(empty.url, "one")
     upgrade(empty.url, "two")
     downgrade(empty.url, "one")
@@ -134,12 +134,12 @@ def test_two_schemas_in_one_database_live_apart(empty: Place) -> None:
 
 
 @pytest.mark.parametrize("schema", ['a"b', "Core", "a-b", "", "1a", "a;b", "x" * 64])
-def test_names_that_are_not_plain_are_refused(schema: str) -> None:
+def test_unsafe_schema_name_is_rejected(schema: str) -> None:
     with pytest.raises(ConfigError, match="plain"):
         upgrade("postgresql://nowhere/none", schema)
 
 
-def test_the_right_to_create_schemas_is_not_needed_where_there_is_one(empty: Place) -> None:
+def test_existing_schema_needs_no_create_privilege(empty: Place) -> None:
     role = f"poor_{empty.url.rpartition('/')[2]}"
     empty.run(f"CREATE ROLE {role} LOGIN PASSWORD 'poor'; CREATE SCHEMA core AUTHORIZATION {role}")
     try:
@@ -151,15 +151,15 @@ def test_the_right_to_create_schemas_is_not_needed_where_there_is_one(empty: Pla
         empty.run(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-def test_the_files_are_named_after_their_revisions() -> None:
-    """`revisions` reads the names alone; Alembic reads the files."""
+def test_files_are_named_after_their_revisions() -> None:
+    """`revisions()` reads only the file names, whereas Alembic reads their contents."""
     script = migrate._script(migrate._config("core"))
     assert revisions() == [one.revision for one in script.walk_revisions()][::-1]
     assert script.get_current_head() == newest_revision()
 
 
 @pytest.mark.process
-def test_a_worker_imports_neither_alembic_nor_sentry() -> None:
+def test_worker_imports_neither_alembic_nor_sentry() -> None:
     code = "import harness, harness.app, sys; print({'alembic', 'sentry_sdk'} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "set()\n"

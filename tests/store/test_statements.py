@@ -1,4 +1,4 @@
-"""What a statement is taken for: without a server, and then what a handler's statements leave for the next job."""
+"""Classification of a handler's SQL, and isolation of session state between jobs."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -42,7 +42,7 @@ from tests.delivery.running import attempt as work
         "SELECT set_config('a.b', 'c', true), set_config('a.b', 'c', false)",
     ],
 )
-def test_what_stays_in_the_session(sql: str) -> None:
+def test_statement_changes_session_state(sql: str) -> None:
     assert inspect_sql(sql).effect is Effect.changes_session
 
 
@@ -66,12 +66,12 @@ def test_what_stays_in_the_session(sql: str) -> None:
         "DO $x$ BEGIN PERFORM 1; END $x$",
     ],
 )
-def test_what_ends_with_the_transaction(sql: str) -> None:
+def test_statement_has_no_lasting_effect(sql: str) -> None:
     assert inspect_sql(sql).effect is Effect.none
 
 
 @pytest.mark.parametrize("sql", ["COMMIT", "SET x.y = 1; COMMIT", "PREPARE TRANSACTION 'x'", "SELECT 1; ROLLBACK"])
-def test_what_ends_the_transaction(sql: str) -> None:
+def test_statement_ends_transaction(sql: str) -> None:
     assert inspect_sql(sql).effect is Effect.ends_transaction
 
 
@@ -83,7 +83,7 @@ def harness(database: str) -> Iterator[Harness]:
 
 
 def run(harness: Harness, job_id: str, sql: str, *, fails: bool = False) -> list[Any]:
-    """One job on the process's only connection; what its statement before and its own backend are."""
+    """Run `sql` in a job. Return the backend PID and the statement timeout that the job started with."""
     seen: list[Any] = []
 
     def handler(session: Session, job: Job) -> None:
@@ -99,10 +99,10 @@ def run(harness: Harness, job_id: str, sql: str, *, fails: bool = False) -> list
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_the_next_job_has_a_session_of_its_own(harness: Harness, fails: bool) -> None:
+def test_session_state_does_not_leak_to_next_job(harness: Harness, fails: bool) -> None:
     [(first, usual)] = run(harness, "plain", "SELECT 1")
     [(second, _)] = run(harness, "local", "SET LOCAL statement_timeout = 77", fails=fails)
-    assert second == first, "what is local costs nothing"
+    assert second == first, "SET LOCAL needs no reconnect"
     run(harness, "leaves", "SET statement_timeout = 77", fails=fails)
     [(third, after)] = run(harness, "next", "SELECT 1")
     assert after == usual
