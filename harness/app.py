@@ -10,12 +10,12 @@ from harness.brokers import sending
 from harness.canvas import chords
 from harness.canvas import map as canvas
 from harness.checks.startup import CheckStep
-from harness.core.attached import Attached, content_of
+from harness.core.attached import Attached, serialize_content
 from harness.core.errors import UsageError
 from harness.jobs.activation import activate
 from harness.jobs.bases import combine
 from harness.jobs.enqueue import Enqueues
-from harness.jobs.options import check_function, refuse_taken_name
+from harness.jobs.options import check_function, reject_duplicate_name
 from harness.jobs.sending import current_sink
 from harness.jobs.task import JobTask
 from harness.jobs.typed import BoundDecorator, Decorator, F, TypedJob
@@ -80,9 +80,9 @@ class Harness(Enqueues, Receives):
 
         def decorate(function: Callable[..., Any]) -> Any:
             check_function(function)
-            made = self.app.task(base=base, lazy=False, **options)(function)
-            refuse_taken_name(made, function)
-            return made
+            task = self.app.task(base=base, lazy=False, **options)(function)
+            reject_duplicate_name(task, function)
+            return task
 
         return decorate if function is None else decorate(function)
 
@@ -111,7 +111,7 @@ class Harness(Enqueues, Receives):
             ConfigError: No store is configured.
             ContentNotStored: The upload failed.
         """
-        data = content_of(content)
+        data = serialize_content(content)
         attached = Attached.of(data)
         attached.url = self.attachments.put(data, keep=keep)
         return attached

@@ -22,13 +22,13 @@ from sqlalchemy.orm import Session
 from harness.core.errors import ConfigError, ContentNotStored, Permanent
 from harness.core.message import ATTACHED, Message
 from harness.db.database import Database
-from harness.store.inbox import message_of
+from harness.store.inbox import load_message
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
 
 #: Matches rows that refer to an attachment, or might because they are compressed.
-_MAY_NAME = (
+_MAY_REFERENCE = (
     f"(position(convert_to('{ATTACHED}', 'UTF8') IN body) > 0"
     " OR position(convert_to('\"compression\"', 'UTF8') IN headers) > 0)"
 )
@@ -53,13 +53,13 @@ class Attachments:
                 "No attachment store is configured. Set harness_attach_store, for example to s3://bucket/attached."
             )
         url = f"{self.own}/{'kept' if keep else datetime.now(UTC).date()}/{uuid4().hex}.attached"
-        files, path = _files(url)
+        filesystem, path = _get_filesystem(url)
         try:
             if _OBJECT_STORES.isdisjoint(url.partition("://")[0].split("::")):
-                files.makedirs(path.rpartition("/")[0], exist_ok=True)
-            with files.open(path, "wb") as file:
+                filesystem.makedirs(path.rpartition("/")[0], exist_ok=True)
+            with filesystem.open(path, "wb") as file:
                 file.write(content)
-                if "file" in files.protocol:  # the file must be as durable as the message
+                if "file" in filesystem.protocol:  # the file must be as durable as the message
                     file.flush()
                     os.fsync(file.fileno())
         except Exception as error:  # each file system has its own errors
@@ -82,9 +82,9 @@ class Attachments:
                 f"Attachment {url} is outside the allowed locations. If you trust this location, add it to "
                 "harness_attach_read."
             )
-        files, path = _files(url)
+        filesystem, path = _get_filesystem(url)
         try:
-            return files.open(path, "rb")
+            return filesystem.open(path, "rb")
         except FileNotFoundError:
             raise Permanent(f"Attachment {url} no longer exists, and the job cannot run without it.") from None
 
@@ -97,38 +97,38 @@ class Attachments:
         """
         if self.url is None:
             return 0
-        files, path = _files(self.own)
+        filesystem, path = _get_filesystem(self.own)
         # Add a day, because a folder's date only bounds the age of its files.
         last = datetime.now(UTC).date() - timedelta(seconds=ttl) - timedelta(days=1)
-        old = [one for one in _names(files, path) if (day := _day(one)) is not None and day < last]
-        contents = [name for folder in old for name in _names(files, folder)]
+        old = [one for one in _list_folder(filesystem, path) if (day := _day(one)) is not None and day < last]
+        contents = [name for folder in old for name in _list_folder(filesystem, folder)]
         if not contents:
             return 0
         with database.begin("attachments") as session:
-            named = _named(session, store, service, unpacked)
+            referenced = _find_referenced(session, store, service, unpacked)
         removed = 0
         for name in contents:
-            if name.rpartition("/")[2].encode() not in named:
-                files.rm_file(name)
+            if name.rpartition("/")[2].encode() not in referenced:
+                filesystem.rm_file(name)
                 removed += 1
         log.info("deleted %d expired attachments", removed)
         return removed
 
 
-def _named(session: Session, store: Store, service: str, unpacked: Callable[[Message], bytes]) -> set[bytes]:
+def _find_referenced(session: Session, store: Store, service: str, unpacked: Callable[[Message], bytes]) -> set[bytes]:
     """Return the file names that inbox rows and dead letters refer to."""
     found: set[bytes] = set()
     for table in (store.inbox.table, store.dead_letters.table):
-        query = select(table).where(table.c.service == service, text(_MAY_NAME))
+        query = select(table).where(table.c.service == service, text(_MAY_REFERENCE))
         for row in session.execute(query, execution_options={"yield_per": 100}):
-            found.update(_NAME.findall(unpacked(message_of(row))))
+            found.update(_NAME.findall(unpacked(load_message(row))))
     return found
 
 
-def _names(files: Any, path: str) -> Iterator[str]:
+def _list_folder(filesystem: Any, path: str) -> Iterator[str]:
     """Yield the full paths in a folder, which may be missing."""
     try:
-        yield from (str(one) for one in files.ls(path, detail=False))
+        yield from (str(one) for one in filesystem.ls(path, detail=False))
     except FileNotFoundError:
         return
 
@@ -140,13 +140,13 @@ def _day(path: str) -> date | None:
         return None
 
 
-def _files(url: str) -> tuple[Any, str]:
+def _get_filesystem(url: str) -> tuple[Any, str]:
     """Return the file system and path for a URL."""
     try:
         from fsspec.core import url_to_fs  # optional dependency
     except ImportError as error:
         raise ConfigError("Attachments require fsspec: pip install 'celery-job-harness[attachments]'") from error
     found: Iterable[Any] = url_to_fs(url)
-    files, path = found
-    files.invalidate_cache()  # fsspec caches listings indefinitely, but other processes write here too
-    return files, str(path)
+    filesystem, path = found
+    filesystem.invalidate_cache()  # fsspec caches listings indefinitely, but other processes write here too
+    return filesystem, str(path)

@@ -236,7 +236,7 @@ class Relay:
             return
         with self.database.begin("forget_sent") as session:
             for row in sorted(rows, key=lambda row: row.key):
-                fence = self.store.fence.look(session, row.key, lock=True)
+                fence = self.store.fence.get(session, row.key, lock=True)
                 if fence is None or fence.state is not FenceState.WAITING:
                     continue  # a worker has taken it as a job
                 if self.store.inbox.claim(session, row.key, row.generation) is None:
@@ -263,7 +263,7 @@ class Relay:
             return 0
         self._mend_next = now + MEND_EVERY
         with self.database.begin("mend_order") as session:
-            self._mended, found = self.store.wake.mend(session, self.service, self._mended, MEND_KEYS)
+            self._mended, found = self.store.wake.repair(session, self.service, self._mended, MEND_KEYS)
         return found
 
 

@@ -15,8 +15,8 @@ from kombu.utils.imports import symbol_by_name
 from harness import observe
 from harness.attachments import Attachments
 from harness.brokers import compression
-from harness.brokers.messages import arguments_of
-from harness.core.digest import Forms
+from harness.brokers.messages import decode_arguments
+from harness.core.digest import ArgumentForms
 from harness.core.errors import ConfigError, UsageError
 from harness.core.outcome import Events, JobEvent
 from harness.core.validation import Signature
@@ -32,7 +32,7 @@ from harness.store.store import Store
 #: Instantiated for an app that uses `JobTask` without declaring a harness.
 HARNESS_CLASS = "harness:Harness"
 #: Two threads may send an app's first job concurrently.
-_making = threading.RLock()
+_creation_lock = threading.RLock()
 
 
 class Runtime:
@@ -62,7 +62,7 @@ class Runtime:
         """
         app = app._get_current_object() if hasattr(app, "_get_current_object") else app
         if (found := _by_app.get(app)) is None:
-            with _making:
+            with _creation_lock:
                 found = _by_app.get(app) or symbol_by_name(HARNESS_CLASS)(app)
         return cast(Self, found)
 
@@ -102,11 +102,11 @@ class Runtime:
 
     def build_context(self, delivery: Delivery, spec: JobSpec | None = None, payload: Any = None) -> Context:
         """Return the executor's context for a delivery."""
-        return Context(self.database, self.store, delivery, self.settings.limits_of(spec), spec, payload)
+        return Context(self.database, self.store, delivery, self.settings.get_limits(spec), spec, payload)
 
     @cached_property
     def store(self) -> Store:
-        forms = Forms(self._signature, partial(arguments_of, self.app))
+        forms = ArgumentForms(self._signature, partial(decode_arguments, self.app))
         return Store.of(self.settings.schema_name).with_forms(forms, self._remember)
 
     @cached_property
@@ -162,14 +162,14 @@ class Runtime:
             value = json.loads(text, parse_constant=str)
         except (ValueError, RecursionError):
             value = text
-        places = []
+        positions = []
         for task, spec in self.jobs().items():
             names = [
                 each.name for each in spec.signature.sent.parameters.values() if each.kind is not each.KEYWORD_ONLY
             ]
             if name in names:
-                places.append((task, names.index(name)))
-        return Argument(name, value, tuple(places))
+                positions.append((task, names.index(name)))
+        return Argument(name, value, tuple(positions))
 
     def report(self, event: JobEvent) -> None:
         """Report a committed event to its subscribers, ignoring their failures."""

@@ -324,7 +324,7 @@ class Settings(BaseModel):
 
     @field_validator("alerts")
     @classmethod
-    def _have_names(cls, channels: tuple[AlertChannel, ...]) -> tuple[AlertChannel, ...]:
+    def _have_unique_names(cls, channels: tuple[AlertChannel, ...]) -> tuple[AlertChannel, ...]:
         labels = [channel.label for channel in channels]
         if twice := {label for label in labels if labels.count(label) > 1}:
             raise ValueError(f"two channels are called {', '.join(sorted(twice))}: give each a unique name")
@@ -343,8 +343,8 @@ class Settings(BaseModel):
     def _is_postgresql(cls, url: str) -> str:
         password, driver = None, "?"
         with suppress(ArgumentError, ValueError):  # the error for an invalid port may quote part of the password
-            made = with_driver(url)
-            password, driver = made.password, made.drivername
+            parsed = with_driver(url)
+            password, driver = parsed.password, parsed.drivername
         if password == "***":
             raise ValueError(
                 "its password is ***, the mask that str(url) substitutes. Pass the URL object itself, or "
@@ -352,7 +352,7 @@ class Settings(BaseModel):
             )
         if driver not in DRIVERS:
             # The message must not include the URL, which contains a password.
-            raise ValueError(_driver_text(driver))
+            raise ValueError(_describe_driver(driver))
         return url
 
     @field_validator("schema_name")
@@ -387,7 +387,7 @@ class Settings(BaseModel):
             too_old=self.processed_ttl - self.window_margin / 2,
         )
 
-    def limits_of(self, job: JobSpec | None) -> Limits:
+    def get_limits(self, job: JobSpec | None) -> Limits:
         """Return the limits for a job, applying its `remember=`. Pass None for an unknown task."""
         if job is None or not job.remember:
             return self.limits
@@ -406,8 +406,8 @@ def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
     unknown = sorted({spelt for key, spelt in written.items() if key.removeprefix("harness_") not in known})
     unknown += sorted(f"Harness(…, {name}=…)" for name in overrides if name not in known)
     if unknown:
-        raise ConfigError(_unknown_text(unknown, names))
-    _refuse_unread(app.conf, given, names)
+        raise ConfigError(_describe_unknown(unknown, names))
+    _reject_outside_namespace(app.conf, given, names)
     _warn_ignored_variables(given, names)
     given.setdefault("service", app.main or "default")
     if url := os.environ.get("HARNESS_DATABASE_URL"):
@@ -416,11 +416,11 @@ def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
     if len(adopted) > 1:
         raise ConfigError("database and sessions cannot be combined: a job has one transaction. Set one of them.")
     if "database_url" not in given and not adopted:
-        raise ConfigError(_no_database_text())
+        raise ConfigError(_describe_no_database())
     try:
         return Settings(**given)
     except ValidationError as error:
-        lines = [_wrong_text(".".join(map(str, e["loc"])), e["input"], e["msg"], url) for e in error.errors()]
+        lines = [_describe_invalid(".".join(map(str, e["loc"])), e["input"], e["msg"], url) for e in error.errors()]
         raise ConfigError("Invalid settings:\n  " + "\n  ".join(lines)) from None
 
 
@@ -441,7 +441,7 @@ def project_keys(conf: Any) -> dict[str, str]:
     return keys
 
 
-def _wrong_text(name: str, value: object, why: str, from_environment: str | None) -> str:
+def _describe_invalid(name: str, value: object, why: str, from_environment: str | None) -> str:
     why = why.removeprefix("Value error, ")
     if name.startswith("alerts"):  # it may hold a secret, although it should not
         return f"harness_alerts: {name.removeprefix('alerts').lstrip('.') or 'it'}: {why}"
@@ -452,7 +452,7 @@ def _wrong_text(name: str, value: object, why: str, from_environment: str | None
     return f"harness_{name} = {value!r}: {why}"
 
 
-def _driver_text(name: str) -> str:
+def _describe_driver(name: str) -> str:
     backend, _, driver = name.partition("+")
     if backend not in ("postgresql", "postgres"):
         return (
@@ -465,7 +465,7 @@ def _driver_text(name: str) -> str:
     )
 
 
-def _unknown_text(unknown: list[str], names: list[str]) -> str:
+def _describe_unknown(unknown: list[str], names: list[str]) -> str:
     named = []
     for text in unknown:
         bare = text.lower().removeprefix("harness(…, ").removesuffix("=…)").rpartition("harness_")[2]
@@ -492,7 +492,7 @@ def _warn_ignored_variables(given: Mapping[str, Any], names: list[str]) -> None:
             )
 
 
-def _refuse_unread(conf: Any, given: Mapping[str, Any], names: list[str]) -> None:
+def _reject_outside_namespace(conf: Any, given: Mapping[str, Any], names: list[str]) -> None:
     """Raise ConfigError for `HARNESS_*` names outside the app's namespace, which Celery would ignore."""
     prefix = str(conf.prefix or "")
     if not prefix:
@@ -508,7 +508,7 @@ def _refuse_unread(conf: Any, given: Mapping[str, Any], names: list[str]) -> Non
         )
 
 
-def _no_database_text() -> str:
+def _describe_no_database() -> str:
     text = (
         "No database: set harness_database_url in celeryconfig.py, or HARNESS_DATABASE_URL in the environment, to "
         "a PostgreSQL URL such as postgresql://user:password@host:5432/billing. To use the application's own "

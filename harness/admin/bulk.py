@@ -21,7 +21,7 @@ from harness.core.outcome import Discarded, Events, Replayed
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.store.audit import Action
-from harness.store.bulk import ActState, Leased, Wanted
+from harness.store.bulk import ActState, BulkRequest, Leased
 from harness.store.fence import FenceState
 from harness.store.store import Store
 
@@ -47,7 +47,7 @@ def confirm(
     store: Store,
     service: str,
     actor: str,
-    wanted: Wanted,
+    wanted: BulkRequest,
     letters: Sequence[tuple[int, int]],
     *,
     seen: int,
@@ -170,8 +170,8 @@ def _together(database: Database, store: Store, service: str, events: Events, ac
                 return 0
             if replays:
                 store.bulk.set_fences(session, ids, FenceState.WAITING)
-                store.inbox.give_back(session, ids)
-                store.dead_letters.all_acted(session, ids, act.actor, Action.replayed, act.reason)
+                store.inbox.add_replays(session, ids)
+                store.dead_letters.audit_all(session, ids, act.actor, Action.replayed, act.reason)
                 store.dead_letters.replayed(session, ids, act.actor)
             else:
                 remembered = defaultdict(list)
@@ -180,14 +180,14 @@ def _together(database: Database, store: Store, service: str, events: Events, ac
                 for seconds, theirs in remembered.items():
                     store.bulk.set_fences(session, theirs, FenceState.DEAD, seconds)
                 reason = check_reason(act.reason or "")
-                store.dead_letters.all_acted(session, ids, act.actor, Action.discarded, reason)
+                store.dead_letters.audit_all(session, ids, act.actor, Action.discarded, reason)
                 store.dead_letters.discard(session, ids, actor=act.actor, reason=reason)
             store.bulk.note_all(session, act.id, ids, str(Result.replayed if replays else Result.discarded))
     except DBAPIError as error:  # a lock timed out; handling them individually isolates it
         log.info("bulk operation %d: batch failed: %s", act.id, error.orig)
         return 0
     for key in {letter.ordering_key for letter in letters} - {None}:
-        store.wake.next_of(database, service, key)
+        store.wake.next_in_key(database, service, key)
     for letter_id in ids:
         events.emit((Replayed if replays else Discarded)(letter_id, act.actor, service))
     return len(ids)

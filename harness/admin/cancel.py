@@ -50,7 +50,7 @@ def cancel(
         held = known and store.inbox.lock(session, row.key, known.generation)
         if held is None:
             raise NotWaiting(f"Job {escape(row.job_id)} does not wait any more. See: {look}")
-        if held.letter_id is None and store.dead_letters.open_of(session, row.key) is not None:
+        if held.letter_id is None and store.dead_letters.get_open(session, row.key) is not None:
             # This row has different arguments, but the open dead letter would keep the first message.
             raise NotWaiting(f"Job {escape(row.job_id)} is dead already. To see it: {look}")
         store.audit.write(
@@ -78,5 +78,5 @@ def cancel(
     assert isinstance(ended, Dead), "`take` has the fence and the row"
     report(database, store, events, event_of(row.arrival, ended))
     if row.position is not None and row.ordering_key is not None:
-        store.wake.next_of(database, row.service, row.ordering_key)
+        store.wake.next_in_key(database, row.service, row.ordering_key)
     return ended

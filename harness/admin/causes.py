@@ -17,7 +17,7 @@ from harness.admin.identity import Permission
 from harness.admin.reader import MOST, Reader
 from harness.admin.records import Row
 from harness.core.failure import Reason
-from harness.core.reasons import LOOK_FIRST
+from harness.core.reasons import CHECK_BEFORE_REPLAY
 from harness.db.database import Database
 from harness.store.causes import LONGEST_MESSAGE, SLOT, STILL_FAILING, Cause, State
 from harness.store.dead_letters import Filter
@@ -209,7 +209,7 @@ def _cause(service: str, number: int, rows: Sequence[Row], blocking: set[int]) -
         state = State.blocked
     elif again:
         state = State.failed_again
-    elif reason in LOOK_FIRST:
+    elif reason in CHECK_BEFORE_REPLAY:
         state = State.in_doubt
     else:
         state = State.replaying if len(pending) < len(rows) else State.quiet

@@ -20,11 +20,11 @@ from sqlalchemy.orm import Session
 
 from harness.admin.masking import Masker, without_values
 from harness.admin.replay import WAIT_MS, check_reason, check_unchanged, lock_dead_letter, mark_discarded, wake_key
-from harness.brokers.messages import SENT_AT, payload_of
+from harness.brokers.messages import SENT_AT, decode_payload
 from harness.core.errors import Refused
-from harness.core.message import Message, digest, job_key, jsonable, view_of
+from harness.core.message import Message, build_view, digest, job_key, jsonable
 from harness.core.outcome import Discarded
-from harness.core.reasons import ADVICE, NOT_TO_EDIT
+from harness.core.reasons import ADVICE, NOT_EDITABLE
 from harness.core.redaction import MASK
 from harness.core.validation import Signature
 from harness.delivery.types import JobSpec
@@ -132,18 +132,18 @@ def edit(
         arrival = _changed(harness, letter, arguments, shown)
         mark_discarded(store, locked, actor, f"replaced by job {arrival.job_id}: {reason}")
         if letter.sequence is not None:
-            sequence = store.order.sequence_of(session, letter_id)
+            sequence = store.order.get_sequence(session, letter_id)
             arrival = replace(arrival, sequence=letter.sequence if sequence is None else sequence)
         if not store.inbox.add(session, arrival):
             raise NotToEdit(f"There is a job {arrival.job_id} already.")
         # Sealed entries cannot be erased, so they name the arguments but hold no values.
         contents = {
-            "before": without_values(view_of(letter.message)),
-            "after": without_values(view_of(arrival.message)),
+            "before": without_values(build_view(letter.message)),
+            "after": without_values(build_view(arrival.message)),
             "changed": jsonable(get_changed_names(shown, arguments)),
             "job_id": arrival.job_id,
         }
-        store.dead_letters.acted(session, letter, actor, Action.edited, reason, **contents)
+        store.dead_letters.audit_action(session, letter, actor, Action.edited, reason, **contents)
         if then is not None:
             then(session, arrival.job_id)
     wake_key(harness.database, store, letter)
@@ -182,7 +182,7 @@ def build_schema(signature: Signature) -> dict[str, Any]:
 
 def _spec(harness: Runtime, letter: DeadLetter) -> JobSpec:
     """Return a dead letter's job. Raises NotToEdit if it is unknown, or if a second job would be unsafe."""
-    if letter.reason in NOT_TO_EDIT:
+    if letter.reason in NOT_EDITABLE:
         raise NotToEdit(f"{ADVICE[letter.reason].said}: its arguments can't be changed. {ADVICE[letter.reason].do}")
     if (spec := harness.jobs().get(letter.task)) is None:
         raise NotToEdit(
@@ -194,7 +194,7 @@ def _spec(harness: Runtime, letter: DeadLetter) -> JobSpec:
 def _payload(harness: Runtime, letter: DeadLetter) -> tuple[Sequence[Any], Mapping[str, Any], Any]:
     """Decode the message into args, kwargs and Celery's embedded canvas."""
     try:
-        args, kwargs, embed = payload_of(letter.message, harness.accepts)
+        args, kwargs, embed = decode_payload(letter.message, harness.accepts)
         return list(args), dict(kwargs), embed
     except Exception as error:
         text = "Its message can't be read, so there is nothing to change. Have the producer resend it, then discard."

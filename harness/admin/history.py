@@ -19,7 +19,7 @@ from harness.store.inbox import InboxRow
 from harness.store.ordering import WAITS_ITS_TURN
 from harness.store.pauses import PAUSED
 from harness.store.store import Store
-from harness.store.tables import EVERY_ROW, Tenants
+from harness.store.tables import ALL_TENANTS, Tenants
 
 #: Maximum number of dead letters read per job, newest first.
 MOST_DEAD_LETTERS = 20
@@ -69,14 +69,14 @@ class JobHistory:
 
 
 def histories(
-    session: Session, store: Store, service: str, job_id: str, tenants: Tenants = EVERY_ROW
+    session: Session, store: Store, service: str, job_id: str, tenants: Tenants = ALL_TENANTS
 ) -> list[JobHistory]:
     """Return each consumer's job with this ID.
 
     Fences have no tenant, so a tenant-scoped caller finds a job only while it has an inbox row or a dead letter.
     """
     fences = {fence.consumer: fence for fence in store.fence.of_job(session, service, job_id)}
-    rows = {row.consumer: row for row in store.inbox.rows_of(session, service, job_id, tenants)}
+    rows = {row.consumer: row for row in store.inbox.find_by_job_id(session, service, job_id, tenants)}
     dead: dict[str, list[DeadLetter]] = {}
     which = Filter(job_id=job_id, tenants=tenants)
     for letter in store.dead_letters.find(session, service, which, limit=MOST_DEAD_LETTERS):
@@ -84,7 +84,7 @@ def histories(
     sent = store.inbox.overview(session, service, job_id=job_id, tenants=tenants)
     leased = {seen["consumer"] for seen in sent if seen["leased"]}
     found = []
-    for consumer in dict.fromkeys([*(fences if tenants == EVERY_ROW else ()), *rows, *dead]):
+    for consumer in dict.fromkeys([*(fences if tenants == ALL_TENANTS else ()), *rows, *dead]):
         row, letters = rows.get(consumer), dead.get(consumer, [])
         newest = letters[0] if letters else None
         fence, fenced_at = (fences[consumer].state, fences[consumer].at) if consumer in fences else (None, None)
@@ -100,7 +100,7 @@ def histories(
 
 
 def waiting(
-    session: Session, store: Store, service: str, *, tenants: Tenants = EVERY_ROW, **which: Any
+    session: Session, store: Store, service: str, *, tenants: Tenants = ALL_TENANTS, **which: Any
 ) -> list[dict[str, Any]]:
     """Return `Inbox.overview` rows. `waits_for` names the earlier job or the pause that holds back a due job."""
     rows = store.inbox.overview(session, service, tenants=tenants, **which)
@@ -159,7 +159,7 @@ def _steps(session: Session, store: Store, row: InboxRow | None, letters: list[D
     told = [failure for letter in letters for failure in letter.failures] + (row.failures if row else [])
     steps += [_failed(failure) for failure in {_sign(each): each for each in told}.values() if failure.get("at")]
     for letter in letters:
-        trail = store.audit.of_letter(session, letter.id)
+        trail = store.audit.for_dead_letter(session, letter.id)
         if not trail or trail[0]["action"] != "dead_lettered":
             steps.append(Step(letter.created_at, f"dead letter {letter.id} written: {letter.reason}"))
         for act in trail:

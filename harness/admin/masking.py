@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from harness.brokers.messages import unpacked_body
-from harness.core.message import Message, view_of
+from harness.core.message import Message, build_view
 from harness.core.redaction import MASK, build_scrubber, mask_by_repr, mask_by_signature, mask_headers, masked_values
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter
@@ -24,7 +24,7 @@ class Masker:
     Args:
         harness: Provides the task's type hints.
         task: The task name.
-        view: The decoded arguments, as returned by `view_of`.
+        view: The decoded arguments, as returned by `build_view`.
         headers: The message headers.
     """
 
@@ -37,7 +37,7 @@ class Masker:
 
     @classmethod
     def for_message(cls, harness: Runtime, task: str, message: Message) -> Masker:
-        return cls(harness, task, view_of(message), message.headers)
+        return cls(harness, task, build_view(message), message.headers)
 
     def failure(self, failure: dict[str, Any]) -> dict[str, Any]:
         """Mask the error fields of a failure or an inbox listing."""

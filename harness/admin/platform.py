@@ -18,7 +18,7 @@ from harness.admin.masking import Masker, mask_audit_entry, mask_dead_letter, wi
 from harness.admin.reader import Reader
 from harness.admin.replay import check_reason
 from harness.core.errors import TablesUnusable
-from harness.core.message import Message, view_of
+from harness.core.message import Message, build_view
 from harness.store.alerts import ALL
 from harness.store.audit import Action
 from harness.store.console import Token
@@ -170,7 +170,7 @@ class PlatformAdmin(Reader):
         if not reveal:
             masker = Masker.for_message(self.harness, job["task"], message)
             message, job["failures"] = masker.message(message), [masker.failure(each) for each in job["failures"]]
-        return entry | job | {"message": view_of(message), "body": message.body}
+        return entry | job | {"message": build_view(message), "body": message.body}
 
     def audit_download(self, key: str, ids: Sequence[int | str], *, reveal: bool = False) -> None:
         """Authorise and record a read of content that the caller streams: an export or an attachment."""

@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from harness.brokers.connection import waiting_in
-from harness.brokers.messages import GENERATION, SENT_AT, moment
+from harness.brokers.connection import get_queue_length
+from harness.brokers.messages import GENERATION, SENT_AT, parse_timestamp
 from harness.runtime import Runtime
 
 #: Seconds that a caller waits for the broker.
@@ -54,7 +54,7 @@ def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
                 channel = connection.channel()
                 for name in stats:
                     with suppress(*connection.channel_errors):
-                        depth = waiting_in(channel, name)
+                        depth = get_queue_length(channel, name)
                         stats[name] = QueueStats(name, depth, _peek_oldest(channel, name) if depth else 0.0)
         except Exception as error:  # each transport has its own
             logging.getLogger("harness").debug("Cannot measure the queues: %s", type(error).__name__)
@@ -80,5 +80,5 @@ def _peek_oldest(channel: Any, queue: str) -> float | None:
 
 def get_wait(headers: Mapping[str, Any], until: float) -> float | None:
     """Return how long a message was queued by the timestamp `until`. Unknown for retries and scheduled jobs."""
-    sent = None if GENERATION in headers or headers.get("eta") else moment(headers.get(SENT_AT))
+    sent = None if GENERATION in headers or headers.get("eta") else parse_timestamp(headers.get(SENT_AT))
     return None if sent is None else max(0.0, until - sent.timestamp())

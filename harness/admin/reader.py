@@ -28,7 +28,7 @@ from harness.admin.records import Details, ErrorGroup, JobLife, Page, Row
 from harness.admin.scope import Scope
 from harness.admin.steer import Scheduled, schedule
 from harness.core.attached import Attached
-from harness.core.message import ATTACHED, Message, attached_in, jsonable
+from harness.core.message import ATTACHED, Message, find_attachments, jsonable
 from harness.core.reasons import advice_for, is_tracked
 from harness.store import counts
 from harness.store.activity import Activity
@@ -37,7 +37,7 @@ from harness.store.bulk import BulkAct
 from harness.store.dead_letters import DeadLetter, Filter, Summary
 from harness.store.heartbeats import Heartbeat
 from harness.store.pauses import Pause, What
-from harness.store.tables import EVERY_ROW, PageCursor
+from harness.store.tables import ALL_TENANTS, PageCursor
 
 #: Maximum number of rows that a list counts, and the size of the window in which it resolves levels.
 MOST = 1000
@@ -117,8 +117,8 @@ class Reader(Scope):
         """Return one dead letter with its state and history."""
         with self.begin() as session:
             summary, stored = self._find(session, letter_id, *[Permission.view_payload] * reveal)
-            trail = self.store.audit.of_letter(session, letter_id)
-            fence = self.store.fence.look(session, stored.key)
+            trail = self.store.audit.for_dead_letter(session, letter_id)
+            fence = self.store.fence.get(session, stored.key)
             in_inbox = self.store.inbox.find(session, stored.key) is not None
             blocks = self.store.order.blocks(session, letter_id)
             if look or reveal:
@@ -164,7 +164,7 @@ class Reader(Scope):
         """Return an attachment that a dead letter's arguments refer to."""
         with self.begin() as session:
             _, letter = self._find(session, letter_id, Permission.view_payload)
-            reference = next((each for each in attached_in(letter.message) if each[ATTACHED] == sha256), None)
+            reference = next((each for each in find_attachments(letter.message) if each[ATTACHED] == sha256), None)
             if reference is not None:
                 self._audit_read(session, letter)
         try:
@@ -343,7 +343,7 @@ class Reader(Scope):
         """Return the active pauses that affect this identity, oldest first."""
         self.need(Permission.view)
         found = steer.pauses(self.harness)
-        if self.tenants == EVERY_ROW:
+        if self.tenants == ALL_TENANTS:
             return found
         names = self.tenants.names
         shared = (What.job, What.queue)

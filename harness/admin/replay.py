@@ -149,11 +149,11 @@ def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: D
     if changes:
         store.dead_letters.redirect(session, letter.id, arrival)
     store.fence.set_state(session, Key(letter.job_id, arrival.consumer), FenceState.WAITING)
-    if letter.sequence is not None and (sequence := store.order.sequence_of(session, letter.id)) is not None:
+    if letter.sequence is not None and (sequence := store.order.get_sequence(session, letter.id)) is not None:
         arrival = replace(arrival, sequence=sequence)  # its old position, even after `harness reorder`
     store.inbox.add(session, arrival, fresh=True, replace=True, letter_id=letter.id)
     store.dead_letters.replayed(session, [letter.id], actor)
-    store.dead_letters.acted(session, letter, actor, Action.replayed, reason, **changes)
+    store.dead_letters.audit_action(session, letter, actor, Action.replayed, reason, **changes)
     failpoint("replay_written", letter.job_id)
 
 
@@ -173,8 +173,8 @@ def _redirected(arrival: Arrival, to: Destination) -> tuple[Arrival, dict[str, A
 
 def _move_fence(session: Session, store: Store, letter: DeadLetter, key: Key) -> None:
     """Move the job to another consumer's fence. Raises IdTaken if that consumer has used the ID."""
-    known = store.fence.look(session, key, lock=True)
-    is_used = known is not None or store.inbox.find(session, key) or store.dead_letters.open_of(session, key)
+    known = store.fence.get(session, key, lock=True)
+    is_used = known is not None or store.inbox.find(session, key) or store.dead_letters.get_open(session, key)
     if is_used or not store.fence.take(session, key, FenceState.WAITING, relayed=False):
         raise IdTaken(f"{key.consumer} has already used the job ID {key.job_id!r}. Nothing was done.")
     store.fence.forget(session, letter.key)
@@ -201,7 +201,7 @@ def discard(
 
     def close(locked: Locked) -> Result:
         mark_discarded(store, locked, actor, reason)
-        store.dead_letters.acted(locked.session, locked.letter, actor, Action.discarded, reason)
+        store.dead_letters.audit_action(locked.session, locked.letter, actor, Action.discarded, reason)
         return Result.discarded
 
     lock = lock_dead_letter("discard", database, store, service, letter_id, wait_ms)
@@ -360,7 +360,7 @@ def lock_dead_letter(
     try:
         with database.begin(name) as session:
             store.fence.bound_waits(session, wait_ms)
-            key = store.dead_letters.key_of(session, service, letter_id)
+            key = store.dead_letters.get_key(session, service, letter_id)
             if key is None:
                 raise no_such_dead_letter(service, letter_id)
             state = lock_fence(session, store, key, wait_ms)
@@ -404,7 +404,7 @@ def no_such_dead_letter(service: str, letter_id: int) -> NoSuchDeadLetter:
 def lock_fence(session: Session, store: Store, key: Key, wait_ms: int) -> FenceState:
     """Lock the job's fence and return its state. A missing fence is inserted, to keep the job from running."""
     while True:
-        fence = store.fence.look(session, key, lock=True)
+        fence = store.fence.get(session, key, lock=True)
         if fence is not None:
             return fence.state
         taken = store.fence.take(session, key, FenceState.DEAD, relayed=False, wait_ms=wait_ms)
@@ -423,7 +423,7 @@ def _clear_inbox(session: Session, store: Store, service: str, letter_id: int, k
 def wake_key(database: Database, store: Store, letter: DeadLetter) -> None:
     """After the commit, make the jobs that the dead letter blocked due. Never raises."""
     if letter.ordering_key is not None and letter.sequence is not None:
-        store.wake.next_of(database, letter.service, letter.ordering_key)
+        store.wake.next_in_key(database, letter.service, letter.ordering_key)
 
 
 #: Reads the arguments from a message: `(args, kwargs)`. May raise anything.
@@ -483,7 +483,7 @@ def _sweep_one(
         if why := _get_review_reason(session, job, letter):
             return _surface(database, store, letter, actor, why)
         try:
-            arguments = arguments_of(job, letter.message, decode)
+            arguments = gate_arguments(job, letter.message, decode)
         except Exception as error:
             log.info("replay sweep: dead letter %d of %s has no arguments for its gate: %s", letter_id, job.task, error)
             return "skipped"
@@ -519,7 +519,7 @@ def _surface(database: Database, store: Store, letter: DeadLetter, actor: str, w
         if now is None or (now.status, now.surfaced, now.replays) != ("pending_review", None, letter.replays):
             return "skipped"
         store.dead_letters.surface(session, letter.id, why)
-        store.dead_letters.acted(session, letter, actor, Action.surfaced, why)
+        store.dead_letters.audit_action(session, letter, actor, Action.surfaced, why)
     log.warning("dead letter %d of %s needs a person: %s", letter.id, letter.task, why)
     return "surfaced"
 
@@ -563,7 +563,7 @@ class GateFault(HarnessError):
     """The gate ended the transaction that it was given."""
 
 
-def arguments_of(job: JobSpec, message: Message, decode: Decode) -> dict[str, Any]:
+def gate_arguments(job: JobSpec, message: Message, decode: Decode) -> dict[str, Any]:
     """Return the message's validated arguments by name. Raises if they do not fit the handler."""
     args, kwargs = decode(message)
     return job.signature.by_name(*job.signature.validate(args, kwargs))

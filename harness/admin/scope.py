@@ -18,13 +18,13 @@ from harness.admin.cache import GRACE, QueryCache
 from harness.admin.clearance import Clearance, JobData
 from harness.admin.errors import Forbidden, NotFound, QueryTimeout, requiring_audit
 from harness.admin.identity import HIGHEST, Identity, Permission
-from harness.core.message import view_of
+from harness.core.message import build_view
 from harness.db.database import Database
 from harness.db.errors import sqlstate
 from harness.runtime import Runtime
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Filter, Summary
-from harness.store.tables import EVERY_ROW
+from harness.store.tables import ALL_TENANTS
 
 #: Default time limit in seconds for a statement, and for a scan past hidden rows.
 TIMEOUT = 10
@@ -67,7 +67,7 @@ class Scope:
         self.permissions, self.tenants = permissions, self.identity.tenants_for(*permissions)
         cleared = self.identity.tenants_for(*permissions, clearance=HIGHEST)
         self.sees_all_levels = not self.clearance.is_on or cleared == self.tenants
-        self.sees_everything = self.sees_all_levels and self.tenants == EVERY_ROW
+        self.sees_everything = self.sees_all_levels and self.tenants == ALL_TENANTS
 
     def narrowed(self, *permissions: Permission) -> Self:
         """Return a copy that sees only the rows to which `permissions` also apply. Raises Forbidden."""
@@ -81,7 +81,7 @@ class Scope:
         for permission in permissions:
             if not self.identity.may(permission):
                 raise Forbidden(permission)
-        if Permission.platform in permissions and self.identity.tenants_for(*permissions) != EVERY_ROW:
+        if Permission.platform in permissions and self.identity.tenants_for(*permissions) != ALL_TENANTS:
             raise Forbidden(Permission.platform)
 
     def may(self, permission: Permission, tenant: str | None) -> bool:
@@ -153,7 +153,7 @@ class Scope:
     def _visible_jobs(self, session: Session, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         data = (
             self.clearance.data(
-                index, row["task"], row["job_id"], row["tenant"], view_of(row["message"]), row["message"].headers
+                index, row["task"], row["job_id"], row["tenant"], build_view(row["message"]), row["message"].headers
             )
             for index, row in enumerate(rows)
         )
@@ -196,7 +196,7 @@ class Scope:
 
     def _audit_read(self, session: Session, letter: DeadLetter, *, reveal: bool = False) -> None:
         action = Action.revealed if reveal else Action.viewed
-        self.store.dead_letters.acted(
+        self.store.dead_letters.audit_action(
             session, letter, self.identity.name, action, str(letter.reason), status=letter.status
         )
 

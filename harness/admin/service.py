@@ -21,7 +21,7 @@ from harness.core.errors import Refused
 from harness.core.outcome import Dead
 from harness.jobs.enqueue import Enqueues
 from harness.store.audit import Action
-from harness.store.bulk import Wanted
+from harness.store.bulk import BulkRequest
 from harness.store.dead_letters import Destination, Filter
 from harness.store.pauses import RATE, Pause, What
 
@@ -103,7 +103,7 @@ class Admin(PlatformAdmin):
 
     @requiring_audit()
     def start_bulk(
-        self, wanted: Wanted, which: Filter, *, expect: int, limit: int | None = None, then: Then = _noop
+        self, wanted: BulkRequest, which: Filter, *, expect: int, limit: int | None = None, then: Then = _noop
     ) -> int:
         """Queue a bulk operation for the watch process and return its ID.
 

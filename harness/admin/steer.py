@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 
 from harness.admin.cancel import cancel as cancel_row
 from harness.admin.queues import get_queue_names
-from harness.brokers.messages import payload_of
+from harness.brokers.messages import decode_payload
 from harness.core.errors import NotWaiting, ReasonMissing, Refused, TablesUnusable
 from harness.core.outcome import Dead
 from harness.core.quoting import escape, quote_positional
@@ -31,7 +31,7 @@ from harness.store.heartbeats import BEAT
 from harness.store.inbox import InboxRow
 from harness.store.notify import hint_after_commit
 from harness.store.pauses import RATE, Pause, What
-from harness.store.tables import EVERY_ROW, Tenants
+from harness.store.tables import ALL_TENANTS, Tenants
 
 #: Maximum number of active pauses. Every worker keeps them in memory.
 MOST = 200
@@ -182,7 +182,7 @@ def run_now(
     *,
     job_ids: Sequence[str] | None = None,
     task: str | None = None,
-    tenants: Tenants = EVERY_ROW,
+    tenants: Tenants = ALL_TENANTS,
     reason: str | None = None,
     then: Then = lambda session, job_ids: None,
 ) -> list[str]:
@@ -229,7 +229,7 @@ def postpone(
     *,
     until: datetime | float,
     task: str | None = None,
-    tenants: Tenants = EVERY_ROW,
+    tenants: Tenants = ALL_TENANTS,
     reason: str | None = None,
     then: Then = lambda session, job_ids: None,
 ) -> list[str]:
@@ -284,7 +284,7 @@ def cancel(
     reason: str,
     *,
     task: str | None = None,
-    tenants: Tenants = EVERY_ROW,
+    tenants: Tenants = ALL_TENANTS,
     then: Callable[[Session], None] = lambda session: None,
 ) -> list[Dead]:
     """Turn a waiting job into a `revoked` dead letter, which can be replayed.
@@ -298,7 +298,7 @@ def cancel(
     if not reason.strip():
         raise ReasonMissing("A reason is required to cancel a job.")
     with harness.database.begin("cancel") as session:
-        find = partial(harness.store.inbox.rows_of, session, harness.settings.service, job_id)
+        find = partial(harness.store.inbox.find_by_job_id, session, harness.settings.service, job_id)
         rows = [row for row in find(tenants) if task in (None, row.task)]
         is_shared = len(find()) > len(rows)
     name = quote_positional(job_id)
@@ -321,7 +321,7 @@ def cancel(
 def _has_callbacks(harness: Runtime, row: InboxRow) -> bool:
     """Return whether the job has callbacks. False if its message cannot be decoded."""
     try:
-        payload = payload_of(row.message, harness.accepts)
+        payload = decode_payload(row.message, harness.accepts)
         embed = payload if isinstance(payload, Mapping) else payload[2]
         return any(embed.get(name) for name in ("callbacks", "errbacks", "chain", "chord"))
     except Exception:

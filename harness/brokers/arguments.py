@@ -26,9 +26,9 @@ def serialize_body(app: Celery, task: str, body: Any) -> Any:
         return body
     if isinstance(body, Mapping):
         args, kwargs = _arguments(app, task, body.get("args"), body.get("kwargs"))
-        return _with_steps(app, {**body, "args": args, "kwargs": kwargs})
+        return _serialize_signatures(app, {**body, "args": args, "kwargs": kwargs})
     args, kwargs, embedded = body
-    return _with_steps(app, (*_arguments(app, task, args, kwargs), embedded))
+    return _serialize_signatures(app, (*_arguments(app, task, args, kwargs), embedded))
 
 
 def build_original_header(original: Any, sent: Any) -> dict[str, str]:
@@ -51,23 +51,23 @@ def _arguments(app: Celery, task: Any, args: Any, kwargs: Any, *first: int) -> t
     """Serialize the arguments of `task`. `first` lists the positions to try for `args[0]`, in order."""
     if task in CALLS and isinstance(kwargs, Mapping) and {"task", "it"} <= kwargs.keys():
         return args, {**kwargs, "it": _items(app, task, kwargs["task"], kwargs["it"])}
-    signature = signature_of(app, task)
+    signature = get_handler_signature(app, task)
     if signature is not None and isinstance(args or (), Sequence) and isinstance(kwargs or {}, Mapping):
-        for place in first or (0,):
-            args, kwargs = signature.write(args or (), kwargs or {}, place)
+        for position in first or (0,):
+            args, kwargs = signature.write(args or (), kwargs or {}, position)
     return args, kwargs
 
 
 def _items(app: Celery, caller: str, mapped: Any, items: Any) -> Any:
     """Serialize the items of a `map` or `starmap` over the signature `mapped`."""
-    signature = signature_of(app, mapped.get("task")) if isinstance(mapped, Mapping) else None
+    signature = get_handler_signature(app, mapped.get("task")) if isinstance(mapped, Mapping) else None
     if signature is None:
         return items
     written = (signature.write(tuple(CALLS[caller](item)), {})[0] for item in items)
     return [item[0] if caller == "celery.map" else item for item in written]
 
 
-def _with_steps(app: Celery, value: Any) -> Any:
+def _serialize_signatures(app: Celery, value: Any) -> Any:
     """Return a copy of `value` with the arguments of every nested signature serialized."""
     if isinstance(value, Signature):
         # Unless the signature is immutable, Celery prepends the parent's result or the failed task's ID.
@@ -75,19 +75,19 @@ def _with_steps(app: Celery, value: Any) -> Any:
         args, kwargs = _arguments(app, value.get("task"), value.get("args"), value.get("kwargs"), *first)
         value = {**value, "args": args, "kwargs": kwargs}
     if type(value) is dict:
-        return {key: _with_steps(app, inside) for key, inside in value.items()}
+        return {key: _serialize_signatures(app, inside) for key, inside in value.items()}
     if type(value) in (list, tuple):
-        return type(value)([_with_steps(app, inside) for inside in value])
+        return type(value)([_serialize_signatures(app, inside) for inside in value])
     return value
 
 
-def signature_of(app: Celery, task: Any) -> validation.Signature | None:
+def get_handler_signature(app: Celery, task: Any) -> validation.Signature | None:
     """Return the signature of the task's handler, or None if the task is not one of the app's jobs."""
     known = app._tasks.get(task)
     return known.signature_of_handler if getattr(known, "is_job", False) else None
 
 
-def no_form(task: str, error: EncodeError) -> EncodeError:
+def build_encode_error(task: str, error: EncodeError) -> EncodeError:
     """Build the error for a job argument that neither pydantic nor the message's serializer can encode."""
     return EncodeError(
         f"{task}: an argument cannot be serialized ({error}). Annotate the handler's parameter with the argument's "

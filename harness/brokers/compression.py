@@ -51,12 +51,12 @@ def _decompress(body: bytes, compression: str, limit: int) -> bytes:
             raise _too_large(len(body), compression, limit)
         return unpacked
     parts: list[bytes] = []
-    room = limit
+    remaining = limit
     while body:
         stream = make_stream()
-        part = stream.decompress(body, room + 1)
-        room -= len(part)
-        if room < 0:
+        part = stream.decompress(body, remaining + 1)
+        remaining -= len(part)
+        if remaining < 0:
             raise _too_large(len(body), compression, limit)
         if not stream.eof:
             raise ValueError(f"the compressed body is truncated ({compression})")
@@ -92,22 +92,22 @@ class _Brotli:
     def __init__(self, brotli: Any) -> None:
         self._stream, self._error = brotli.Decompressor(), brotli.error
 
-    def decompress(self, body: bytes, most: int) -> bytes:
+    def decompress(self, body: bytes, max_length: int) -> bytes:
         try:
             try:
-                return bytes(self._stream.process(body, output_buffer_limit=most))
+                return bytes(self._stream.process(body, output_buffer_limit=max_length))
             except TypeError:
-                return self._in_small_pieces(body, most)
+                return self._decompress_in_chunks(body, max_length)
         except self._error as error:
             raise ValueError(f"invalid brotli data: {error}") from error
 
-    def _in_small_pieces(self, body: bytes, most: int) -> bytes:
+    def _decompress_in_chunks(self, body: bytes, max_length: int) -> bytes:
         """Feed a few bytes at a time: brotli before 1.2 has no output limit, and each may expand to megabytes."""
         parts: list[bytes] = []
         for start in range(0, len(body), 8):
             parts.append(self._stream.process(body[start : start + 8]))
-            most -= len(parts[-1])
-            if most <= 0:
+            max_length -= len(parts[-1])
+            if max_length <= 0:
                 break
         return b"".join(parts)
 

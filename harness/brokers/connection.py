@@ -11,7 +11,7 @@ from kombu.transport import pyamqp, virtual
 from kombu.transport import redis as kombu_redis
 
 from harness.brokers import rabbitmq, redis, sentinel, sqs
-from harness.brokers.messages import ExactMessage, NotesQueue
+from harness.brokers.messages import ExactMessage, RecordsQueue
 
 log = logging.getLogger("harness")
 
@@ -23,11 +23,11 @@ class Connection(kombu.Connection):  # type: ignore[misc]
     """
 
     #: Whether jobs block the event loop, so that a thread has to send the heartbeats.
-    works_itself = False
+    blocks_event_loop = False
 
     def get_transport_cls(self) -> Any:
         """Return the transport class for the current URL."""
-        return consuming(super().get_transport_cls())
+        return consumer_transport(super().get_transport_cls())
 
     def close(self) -> None:
         """Close without raising, because an error here would stop the worker.
@@ -41,7 +41,7 @@ class Connection(kombu.Connection):  # type: ignore[misc]
             log.warning("could not close the broker connection cleanly: %r", error)
 
 
-def to_consume(connection: Any) -> Connection:
+def consumer_connection(connection: Any) -> Connection:
     """Return an unopened `Connection` with the options of `connection`."""
     info = connection.info()
     # An application's custom consumer that replies must not wait for confirms in the event loop.
@@ -50,28 +50,28 @@ def to_consume(connection: Any) -> Connection:
 
 
 @cache
-def consuming(usual: Any) -> Any:
-    """Return the consuming subclass of the kombu transport `usual`."""
-    if issubclass(usual, kombu_redis.Transport):  # includes Sentinel
-        channel = type("Channel", (redis.Channel, usual.Channel), sentinel.channel_attributes(usual.Channel))
-        return type("Transport", (redis.Transport, usual), {"Channel": channel})
-    if issubclass(usual, pyamqp.Transport):  # includes TLS
-        return type("Transport", (rabbitmq.Transport, usual), {})
-    if issubclass(usual, virtual.Transport):
-        mixins = (sqs.MarksRedelivery, ExactMessage) if usual.driver_type == "sqs" else (ExactMessage,)
-        message = type("Message", (*mixins, usual.Channel.Message), {})
-        channel = type("Channel", (NotesQueue, usual.Channel), {"Message": message})
-        return type("Transport", (usual,), {"Channel": channel})
-    return usual
+def consumer_transport(base: Any) -> Any:
+    """Return the consuming subclass of the kombu transport `base`."""
+    if issubclass(base, kombu_redis.Transport):  # includes Sentinel
+        channel = type("Channel", (redis.Channel, base.Channel), sentinel.channel_attributes(base.Channel))
+        return type("Transport", (redis.Transport, base), {"Channel": channel})
+    if issubclass(base, pyamqp.Transport):  # includes TLS
+        return type("Transport", (rabbitmq.Transport, base), {})
+    if issubclass(base, virtual.Transport):
+        mixins = (sqs.MarksRedelivery, ExactMessage) if base.driver_type == "sqs" else (ExactMessage,)
+        message = type("Message", (*mixins, base.Channel.Message), {})
+        channel = type("Channel", (RecordsQueue, base.Channel), {"Message": message})
+        return type("Transport", (base,), {"Channel": channel})
+    return base
 
 
-def acknowledged_together(channel: Any) -> AbstractContextManager[None]:
+def batched_acks(channel: Any) -> AbstractContextManager[None]:
     """Batch the acknowledgements in this block, if the channel supports it."""
-    together: Any = getattr(channel, "acknowledged_together", nullcontext)
+    together: Any = getattr(channel, "batched_acks", nullcontext)
     return cast(AbstractContextManager[None], together())
 
 
-def waiting_in(channel: Any, queue: str) -> int:
+def get_queue_length(channel: Any, queue: str) -> int:
     """Return a queue's length, or 0 if it is missing, as empty Redis queues are."""
     try:
         return int(channel.queue_declare(queue, passive=True).message_count)

@@ -113,8 +113,8 @@ def broker_message(
     marked = not _DELIVERY_HEADERS.isdisjoint(headers)
     exact = Message(
         body=as_bytes(message.body if body is None else body),
-        content_type=text_of(message.content_type),
-        content_encoding=text_of(message.content_encoding),
+        content_type=header_string(message.content_type),
+        content_encoding=header_string(message.content_encoding),
         headers=_without_marks(headers) if marked else headers,
         properties={key: value for key, value in properties.items() if key not in _DELIVERY_PROPERTIES},
         queue=bounded(queue, 255),
@@ -134,7 +134,7 @@ def _without_marks(headers: dict[Any, Any]) -> dict[Any, Any]:
     }
 
 
-def delivery_of(
+def build_delivery(
     received: BrokerMessage, service: str, consumer: str | None = None, digest: bytes | None = None
 ) -> Delivery:
     """Build the delivery for a message whose arguments have `digest`. Malformed relay headers are ignored."""
@@ -142,7 +142,7 @@ def delivery_of(
     from_relay = GENERATION in marks
     task, raw_id = received.header("task"), received.header("id")
     task = bounded(task, 255) if isinstance(task, str) and task else NO_TASK
-    job_id = id_of(received)
+    job_id = get_job_id(received)
     unknown = f"{service}/{task}"
     if from_relay and marks.get(CONSUMER) == unknown:
         # A worker that did not know the task wrote this row. No other consumer name is accepted from a message.
@@ -156,10 +156,10 @@ def delivery_of(
         job_id=job_id,
         message=received.message,
         digest=digest,
-        ordering_key=text_of(headers.get(ORDERING_KEY)) or marks.get(ORDERED),
-        tenant=text_of(headers.get(TENANT)),
+        ordering_key=header_string(headers.get(ORDERING_KEY)) or marks.get(ORDERED),
+        tenant=header_string(headers.get(TENANT)),
         priority=priority if type(priority) is int and -32_768 <= priority <= 32_767 else 0,
-        correlation_id=correlation_of(headers, received.message.properties, job_id),
+        correlation_id=get_correlation_id(headers, received.message.properties, job_id),
     )
     return Delivery(
         arrival=arrival,
@@ -168,9 +168,9 @@ def delivery_of(
         ordered=marks.get(ORDERED) if from_relay else None,
         capped=CAPPED in marks and from_relay,
         redelivered=received.redelivered,
-        eta=None if "eta" in ignored else moment(received.header("eta")),
-        expires=None if "expires" in ignored else moment(received.header("expires")),
-        sent_at=moment(headers.get(SENT_AT)) or (uuid7_time(raw_id) if isinstance(raw_id, str) else None),
+        eta=None if "eta" in ignored else parse_timestamp(received.header("eta")),
+        expires=None if "expires" in ignored else parse_timestamp(received.header("expires")),
+        sent_at=parse_timestamp(headers.get(SENT_AT)) or (uuid7_time(raw_id) if isinstance(raw_id, str) else None),
         revoked=received.revoked,
         worker=received.worker,
         claim=marks.get(CLAIM) if marks else None,
@@ -179,13 +179,13 @@ def delivery_of(
     )
 
 
-def id_of(received: BrokerMessage) -> str:
+def get_job_id(received: BrokerMessage) -> str:
     """Return the job ID from the relay's header or the message's ID, falling back to a hash of the body."""
     relays = received.marks.get(JOB_ID) if GENERATION in received.marks else None
     return job_key(relays or received.header("id"), received.message.body)
 
 
-def moment(value: Any) -> datetime | None:
+def parse_timestamp(value: Any) -> datetime | None:
     """Parse an ISO 8601 header into an aware datetime, or None if it is invalid."""
     if not isinstance(value, (str, datetime)) or not value:
         return None
@@ -204,17 +204,17 @@ def as_bytes(body: Any) -> bytes:
     return b"" if body is None else bytes(body)
 
 
-def correlation_of(headers: Mapping[str, Any], properties: Mapping[str, Any], job_id: str) -> str:
+def get_correlation_id(headers: Mapping[str, Any], properties: Mapping[str, Any], job_id: str) -> str:
     """Return the message's correlation ID, defaulting to the job ID."""
     # Celery sets `correlation_id` to the task's own ID, which correlates nothing.
     for value in (headers.get(CORRELATION), properties.get("correlation_id"), headers.get("root_id")):
-        text = text_of(value)
+        text = header_string(value)
         if text and text != job_id:
             return text
     return job_id
 
 
-def text_of(value: Any) -> str | None:
+def header_string(value: Any) -> str | None:
     """Return a string header truncated to 1,000 bytes, or None for other types."""
     return bounded(value, 1000) if isinstance(value, str) else None
 
@@ -251,16 +251,16 @@ def _scheme(url: Any) -> str:
 # Bodies
 
 
-def arguments_of(app: Celery, message: Message) -> tuple[Sequence[Any], Mapping[str, Any]]:
+def decode_arguments(app: Celery, message: Message) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """Return `(args, kwargs)` in either Celery protocol. Decoding errors propagate."""
-    payload = payload_of(message, prepare_accept_content(app.conf.accept_content))
+    payload = decode_payload(message, prepare_accept_content(app.conf.accept_content))
     if isinstance(payload, Mapping):
         return payload.get("args") or (), payload.get("kwargs") or {}
     args, kwargs, *_ = payload
     return args, kwargs
 
 
-def payload_of(message: Message, accept: Any) -> Any:
+def decode_payload(message: Message, accept: Any) -> Any:
     """Decode the body. `accept` lists content types, not serializer names. Decoding errors propagate."""
     body: Any = message.body
     if compression := message.headers.get("compression"):
@@ -341,7 +341,7 @@ def _sent_body(raw: Any) -> bytes:
     return as_bytes(body)
 
 
-class NotesQueue:
+class RecordsQueue:
     """Channel mixin that records each message's queue, which a routing key does not identify."""
 
     def basic_consume(self, queue: str, *args: Any, **kwargs: Any) -> Any:
@@ -358,7 +358,7 @@ class NotesQueue:
         return consume(queue, *args, **kwargs)
 
 
-def noted_queue(message: Any) -> str | None:
-    """Return the queue that `NotesQueue` recorded, or None."""
+def get_recorded_queue(message: Any) -> str | None:
+    """Return the queue that `RecordsQueue` recorded, or None."""
     queue: str | None = getattr(message, "harness_queue", None)
     return queue

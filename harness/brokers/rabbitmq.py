@@ -10,7 +10,7 @@ import amqp
 from amqp.method_framing import frame_handler
 from kombu.transport import pyamqp
 
-from harness.brokers.messages import ExactMessage, NotesQueue, noted_queue
+from harness.brokers.messages import ExactMessage, RecordsQueue, get_recorded_queue
 
 log = logging.getLogger("harness")
 
@@ -25,33 +25,33 @@ class Message(ExactMessage, pyamqp.Message):  # type: ignore[misc]
 
     def __init__(self, payload: amqp.Message, *args: Any, **kwargs: Any) -> None:
         super().__init__(payload, *args, **kwargs)
-        self.harness_queue = noted_queue(payload)
+        self.harness_queue = get_recorded_queue(payload)
 
 
-class Channel(NotesQueue, pyamqp.Channel):  # type: ignore[misc]
+class Channel(RecordsQueue, pyamqp.Channel):  # type: ignore[misc]
     """A channel that leaves body decoding to `ExactMessage` and can batch acknowledgements."""
 
     Message = Message
-    _waiting: list[bytes] | None = None
+    _pending_acks: list[bytes] | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **{"auto_decode": False, **kwargs})
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False, *args: Any, **kwargs: Any) -> Any:
-        """Acknowledge immediately, or at the end of an `acknowledged_together` block."""
-        if self._waiting is None or multiple:
+        """Acknowledge immediately, or at the end of an `batched_acks` block."""
+        if self._pending_acks is None or multiple:
             return super().basic_ack(delivery_tag, multiple, *args, **kwargs)
-        self._waiting.append(pack(ACK, 1, self.channel_id, 13, 60, 80, delivery_tag, 0, 0xCE))
+        self._pending_acks.append(pack(ACK, 1, self.channel_id, 13, 60, 80, delivery_tag, 0, 0xCE))
         return None
 
     @contextmanager
-    def acknowledged_together(self) -> Iterator[None]:
+    def batched_acks(self) -> Iterator[None]:
         """Send the acknowledgements in this block with a single write."""
-        self._waiting = []
+        self._pending_acks = []
         try:
             yield
         finally:
-            frames, self._waiting = self._waiting, None
+            frames, self._pending_acks = self._pending_acks, None
             if frames:
                 self.connection.transport.write(b"".join(frames))
 
@@ -62,7 +62,7 @@ class Connection(pyamqp.Connection):  # type: ignore[misc]
     Channel = Channel
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **{"frame_handler": patient_frame_handler, **kwargs})
+        super().__init__(*args, **{"frame_handler": tolerant_frame_handler, **kwargs})
 
 
 class Transport(pyamqp.Transport):  # type: ignore[misc]
@@ -71,29 +71,29 @@ class Transport(pyamqp.Transport):  # type: ignore[misc]
     Connection = Connection
 
 
-def patient_frame_handler(connection: Any, callback: Callable[..., Any]) -> Callable[[Any], bool]:
+def tolerant_frame_handler(connection: Any, callback: Callable[..., Any]) -> Callable[[Any], bool]:
     """Wrap py-amqp's frame handler to tolerate unparsable properties.
 
     Invalid UTF-8 or a timestamp after 9999 would raise in the event loop and stop every worker in turn. Instead, the
     message is delivered with the frame in a `harness_raw` header, and becomes a dead letter.
     """
-    usual: Callable[[Any], bool] = frame_handler(connection, callback)
+    default_handler: Callable[[Any], bool] = frame_handler(connection, callback)
 
     def on_frame(frame: Any) -> bool:
         try:
-            return usual(frame)
+            return default_handler(frame)
         except Exception as error:
             kind, channel, data = frame
-            if kind != HEADER_FRAME or _can_be_read(data):
+            if kind != HEADER_FRAME or _is_parsable(data):
                 raise
             log.warning("could not parse the properties of a message: %s", type(error).__name__)
         # py-amqp has read only the size, and still expects this frame.
-        return usual((kind, channel, _with_plain_properties(data)))
+        return default_handler((kind, channel, _with_plain_properties(data)))
 
     return on_frame
 
 
-def _can_be_read(data: Any) -> bool:
+def _is_parsable(data: Any) -> bool:
     """Return whether the properties parse, in which case the error had another cause."""
     try:
         amqp.Message().inbound_header(data)

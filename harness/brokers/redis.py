@@ -19,19 +19,19 @@ from redis import Redis
 from redis.exceptions import ClusterCrossSlotError, MovedError, NoPermissionError, RedisError, ResponseError
 
 from harness.brokers import redis_backports, sentinel
-from harness.brokers.messages import ExactMessage, NotesQueue
-from harness.brokers.redis_fetch import Fetch, is_readable, noted_item, wrapped
+from harness.brokers.messages import ExactMessage, RecordsQueue
+from harness.brokers.redis_fetch import Fetch, is_readable, parse_entry, wrapped
 
 log = logging.getLogger("harness")
 
 #: Permission errors within this many seconds count as consecutive.
-SAME_ROW = 10.0
+CONSECUTIVE_WINDOW = 10.0
 #: The maximum backoff in seconds.
-LONGEST_WAIT = 5.0
+MAX_BACKOFF = 5.0
 #: Restore a message if it is still in the unacked hash. KEYS: the unacked hash and index, then the lists. ARGV: tag,
 #: message, LPUSH or RPUSH. It starts with a no-op delete, because at maxmemory Redis rejects a script whose first write
 #: allocates.
-GIVE_BACK = """
+RESTORE = """
 redis.call('HDEL', KEYS[1], '')
 if redis.call('HEXISTS', KEYS[1], ARGV[1]) == 1 then
   for n = 3, #KEYS do redis.call(ARGV[3], KEYS[n], ARGV[2]) end
@@ -46,21 +46,21 @@ class Message(ExactMessage, virtual.Message):  # type: ignore[misc]
 
     def __init__(self, payload: Any, channel: Any = None, **kwargs: Any) -> None:
         super().__init__(payload, channel=channel, **kwargs)
-        if channel.fetch is not None and (tag := channel.fetch.tag_of(payload)):
+        if channel.fetch is not None and (tag := channel.fetch.get_tag(payload)):
             self.delivery_tag = tag
 
 
 class QoS(kombu_redis.QoS):  # type: ignore[misc]
     """Track unacknowledged messages in kombu's hash and time index."""
 
-    waiting: list[Any] | None = None
+    pending_acks: list[Any] | None = None
 
     def append(self, message: Any, delivery_tag: Any) -> None:
         """Record the message as unacknowledged, unless the fetch script already has.
 
         kombu drops a popped message if that fails. Here it is pushed back or, failing that, processed anyway.
         """
-        if self.channel.fetch is not None and self.channel.fetch.has_noted(delivery_tag):
+        if self.channel.fetch is not None and self.channel.fetch.has_recorded(delivery_tag):
             virtual.QoS.append(self, message, delivery_tag)
             return
         try:
@@ -91,22 +91,22 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
             return plain.hdel(self.unacked_key, *tags).zrem(self.unacked_index_key, *tags)
 
     @contextlib.contextmanager
-    def acknowledged_together(self) -> Iterator[None]:
+    def batched_acks(self) -> Iterator[None]:
         """Send the acknowledgements in this block in one round trip."""
-        self.waiting = []
+        self.pending_acks = []
         try:
             yield
         finally:
-            tags, self.waiting = self.waiting, None
+            tags, self.pending_acks = self.pending_acks, None
             if tags:
                 self._remove(*tags).execute()
 
     def ack(self, delivery_tag: Any) -> None:
-        """Acknowledge immediately, or at the end of an `acknowledged_together` block."""
-        if self.waiting is None:
+        """Acknowledge immediately, or at the end of an `batched_acks` block."""
+        if self.pending_acks is None:
             super().ack(delivery_tag)
         else:
-            self.waiting.append(delivery_tag)
+            self.pending_acks.append(delivery_tag)
             virtual.QoS.ack(self, delivery_tag)
 
     def restore_by_tag(self, tag: Any, client: Any = None, leftmost: bool = False) -> None:
@@ -128,18 +128,18 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
 
     def _restore_by_script(self, client: Any, tag: Any, leftmost: bool) -> None:
         channel = self.channel
-        if (held := client.hget(self.unacked_key, tag)) is None:
+        if (entry := client.hget(self.unacked_key, tag)) is None:
             self._remove_from_indices(tag).execute()
             return
-        lists, message = channel.to_restore(*loads(bytes_to_str(held)))
+        lists, message = channel.prepare_restore(*loads(bytes_to_str(entry)))
         keys = [f"{channel.global_keyprefix}{key}" for key in (self.unacked_key, self.unacked_index_key, *lists)]
-        client.eval(GIVE_BACK, len(keys), *keys, tag, message, "LPUSH" if leftmost else "RPUSH")
+        client.eval(RESTORE, len(keys), *keys, tag, message, "LPUSH" if leftmost else "RPUSH")
 
     def _restore_item(self, client: Any, tag: Any, error: Exception) -> None:
-        held = client.hget(self.unacked_key, tag)
-        if held is None:
+        entry = client.hget(self.unacked_key, tag)
+        if entry is None:
             return
-        found = noted_item(held)
+        found = parse_entry(entry)
         if found is None:
             text = "the broker holds an unacknowledged message that cannot be restored (%s): %r"
             log.error(text, tag, error)
@@ -178,28 +178,28 @@ class PrefixedClient(_Readable, kombu_redis.PrefixedStrictRedis):  # type: ignor
     """The client for the `global_keyprefix` transport option."""
 
 
-class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
+class Channel(RecordsQueue, redis_backports.Channel):  # type: ignore[misc]
     """A channel that fetches atomically. `fetch` is None if scripts are not allowed or `ack_emulation` is off."""
 
     Message = Message
     QoS = QoS
     #: Tests set this to False to demonstrate what kombu's two-step fetch loses.
-    in_one_step = True
+    atomic_fetch = True
     #: Defaults, so that a partitioned worker does not wait forever.
     socket_timeout, socket_connect_timeout = 10.0, 5.0
     fetch: Fetch | None = None
-    _only_client: Any = None
+    _shared_client: Any = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         #: The queues whose messages are acknowledged.
         self._acknowledged: set[str] = set()
         super().__init__(*args, **kwargs)
-        if self.ack_emulation and self.in_one_step:
+        if self.ack_emulation and self.atomic_fetch:
             self.fetch = Fetch(self)
 
-    def acknowledged_together(self) -> contextlib.AbstractContextManager[None]:
-        """See `QoS.acknowledged_together`."""
-        return self.qos.acknowledged_together()  # type: ignore[no-any-return]
+    def batched_acks(self) -> contextlib.AbstractContextManager[None]:
+        """See `QoS.batched_acks`."""
+        return self.qos.batched_acks()  # type: ignore[no-any-return]
 
     def _get_client(self) -> Any:
         super()._get_client()  # checks the redis-py version
@@ -211,9 +211,9 @@ class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
         """Reuse one client per pool. kombu creates one per command, which costs more than the command."""
         if asynchronous:
             return super()._create_client(asynchronous=True)
-        if self._only_client is None or self._only_client.connection_pool is not self.pool:
-            self._only_client = super()._create_client()
-        return self._only_client
+        if self._shared_client is None or self._shared_client.connection_pool is not self.pool:
+            self._shared_client = super()._create_client()
+        return self._shared_client
 
     def basic_consume(self, queue: str, no_ack: bool, *args: Any, **kwargs: Any) -> Any:
         (self._acknowledged.discard if no_ack else self._acknowledged.add)(queue)
@@ -246,11 +246,11 @@ class Channel(NotesQueue, redis_backports.Channel):  # type: ignore[misc]
         self, payload: Any, exchange: str, routing_key: str, pipe: Any, leftmost: bool = False
     ) -> None:
         """Restore a message within a transaction."""
-        lists, message = self.to_restore(payload, exchange, routing_key)
+        lists, message = self.prepare_restore(payload, exchange, routing_key)
         for key in lists:
             (pipe.lpush if leftmost else pipe.rpush)(key, message)
 
-    def to_restore(self, payload: Any, exchange: str, routing_key: str) -> tuple[list[str], str]:
+    def prepare_restore(self, payload: Any, exchange: str, routing_key: str) -> tuple[list[str], str]:
         """Return the target lists and the message marked as redelivered. Raise where kombu would drop it."""
         queues = self._lookup(exchange, routing_key)
         if not queues:
@@ -321,7 +321,7 @@ class Transport(redis_backports.Transport):  # type: ignore[misc]
         self.cycle = Poller()
 
 
-class Refusals:
+class PermissionBackoff:
     """Slow down reconnects after permission errors. Celery would retry twenty times a second."""
 
     def __init__(self) -> None:
@@ -332,16 +332,16 @@ class Refusals:
         if is_cluster_error(error):
             log.critical("The broker is a Redis Cluster, which is not supported. Use a single primary or Sentinel.")
             raise WorkerShutdown(1)
-        if not _is_refusal(error):
+        if not _is_permission_error(error):
             return
-        self._count = self._count + 1 if time.monotonic() - self._last < SAME_ROW else 0
+        self._count = self._count + 1 if time.monotonic() - self._last < CONSECUTIVE_WINDOW else 0
         if self._count > 1:
             log.error(
                 "the broker keeps denying a command (%s); retrying. Run `celery -A yourapp harness check` to find "
                 "the missing permission",
                 error,
             )
-        time.sleep(min(0.1 * 2**self._count, LONGEST_WAIT))
+        time.sleep(min(0.1 * 2**self._count, MAX_BACKOFF))
         self._last = time.monotonic()
 
 
@@ -353,9 +353,9 @@ def is_cluster_error(error: BaseException | None) -> bool:
     return is_cluster or is_cluster_error(error.__cause__)
 
 
-def _is_refusal(error: BaseException | None) -> bool:
+def _is_permission_error(error: BaseException | None) -> bool:
     """Return whether the error or its cause is a permission error."""
     if error is None:
         return False
     in_script = isinstance(error, ResponseError) and "ACL failure" in str(error)
-    return in_script or isinstance(error, NoPermissionError) or _is_refusal(error.__cause__)
+    return in_script or isinstance(error, NoPermissionError) or _is_permission_error(error.__cause__)

@@ -68,20 +68,20 @@ redis.call('RPOP', KEYS[3])
 return 1
 """
 #: Matches errors from a server that lacks scripts or denies this one.
-_REFUSED = re.compile(r"unknown command|ACL failure|can't run this command|no permissions")
+_SCRIPT_DENIED = re.compile(r"unknown command|ACL failure|can't run this command|no permissions")
 
 #: Seconds between polls of all lists, regardless of client tracking.
 FETCH_ALL_AFTER = 1.0
 #: The polling interval in seconds without client tracking.
 DELAY = 0.1
 #: Both intervals double at this many lists, where one fetch takes over 0.1 s.
-MANY = 10_000
+MANY_LISTS = 10_000
 
 #: Seconds between searches for lost fetches, and until each is forgotten.
 SEARCH_EVERY, SEARCH_FOR = 10.0, 300.0
-MOST_LOST = 4000
+MAX_LOST = 4000
 #: The maximum batch size.
-MOST = 64
+MAX_BATCH = 64
 
 
 class Fetch:
@@ -93,7 +93,7 @@ class Fetch:
         self.lost = LostFetches(channel)
         self.heartbeat = Heartbeat(channel)
         # The fetch in progress: tag, batch size, delay command, and the key and queue of each list.
-        self._tag, self._most = "", 0
+        self._tag, self._batch_size = "", 0
         self._delay: tuple[Any, ...] = ()
         self._lists: list[tuple[str, str]] = []
         #: The server has not cached the script.
@@ -106,18 +106,22 @@ class Fetch:
         channel, connection = self.channel, self.channel.client.connection
         self.lost.search_if_due()
         self.tracker.prepare(connection, channel.active_queues)
-        if not self.tracker.is_time():
+        if not self.tracker.is_due():
             return
         queues = channel._queue_cycle.consume(len(channel.active_queues))
         lists = [(channel._q_for_pri(queue, step), queue) for step in channel.priority_steps for queue in queues]
         self._lists = self.tracker.choose([(f"{channel.global_keyprefix}{key}", queue) for key, queue in lists])
         if not self._lists:
             return
-        self._tag, self._most, self._delay = self.heartbeat.new_tag(), self._room(), self.tracker.delay_command()
+        self._tag, self._batch_size, self._delay = (
+            self.heartbeat.new_tag(),
+            self._get_batch_size(),
+            self.tracker.delay_command(),
+        )
         keys = self._keys(*(key for key, _ in self._lists))
         script = ("EVAL", FETCH) if self._send_script else ("EVALSHA", SHA)
-        ends = (end_of_note(queue) for _, queue in self._lists)
-        fetch = (*script, len(keys), *keys, self._tag, time(), *ends, self._most)
+        ends = (entry_suffix(queue) for _, queue in self._lists)
+        fetch = (*script, len(keys), *keys, self._tag, time(), *ends, self._batch_size)
         channel._in_poll, channel._brpop_sent_at = connection, monotonic()
         commands = connection.pack_commands([self._delay, fetch] if self._delay else [fetch])
         connection.send_packed_command(commands, check_health=False)
@@ -129,12 +133,12 @@ class Fetch:
             if not channel._in_poll:
                 self.tracker.read_changes(connection)
                 raise Empty
-            queue, items = self._read_answer(connection)
+            queue, items = self._read_reply(connection)
         except Empty:
             raise
         except ResponseError:
             # A command after the fetch failed, so its messages are in the unacked hash but were not delivered.
-            self.lost.add(*self._tags(self._most))
+            self.lost.add(*self._tags(self._batch_size))
             raise
         except BaseException:
             # A half-read reply would be mistaken for the next one.
@@ -162,13 +166,13 @@ class Fetch:
         """Return the tags of the first `count` messages of this fetch."""
         return [self._tag, *(f"{self._tag}.{number}" for number in range(2, count + 1))]
 
-    def _room(self) -> int:
+    def _get_batch_size(self) -> int:
         """Return the batch size, sharing the free prefetch capacity among the queues."""
         qos = self.channel.qos
         if "can_consume" in vars(qos):
             return 1  # `worker_disable_prefetch` has replaced can_consume
-        room = qos.can_consume_max_estimate()
-        return min(max(1, (MOST if room is None else room) // len(self.channel.active_queues)), MOST)
+        capacity = qos.can_consume_max_estimate()
+        return min(max(1, (MAX_BATCH if capacity is None else capacity) // len(self.channel.active_queues)), MAX_BATCH)
 
     def _deliver(self, item: bytes, queue: str, tag: str) -> None:
         payload = loads(item.decode("utf-8"))
@@ -181,20 +185,20 @@ class Fetch:
     def disconnected(self, connection: Any) -> None:
         """Mark a fetch in progress on `connection` as lost."""
         if self.channel._in_poll is connection and connection.pid == os.getpid():
-            self.lost.add(*self._tags(self._most))
+            self.lost.add(*self._tags(self._batch_size))
 
-    def tag_of(self, payload: Any) -> str | None:
+    def get_tag(self, payload: Any) -> str | None:
         """Return the tag of `payload` if it is the message being delivered."""
         return self._delivering[1] if self._delivering is not None and self._delivering[0] is payload else None
 
-    def has_noted(self, delivery_tag: Any) -> bool:
+    def has_recorded(self, delivery_tag: Any) -> bool:
         """Return whether this fetch already recorded the message as unacknowledged. Call it once per message."""
         if self._delivering is None or self._delivering[1] != delivery_tag:
             return False
         self._delivering = None
         return True
 
-    def _read_answer(self, connection: Any) -> tuple[str, list[bytes]]:
+    def _read_reply(self, connection: Any) -> tuple[str, list[bytes]]:
         """Return the queue and its fetched messages, all readable and recorded as unacknowledged. Raises Empty."""
         try:
             if self._delay:
@@ -206,25 +210,25 @@ class Fetch:
         except ResponseError as error:
             if str(error).startswith("BUSY "):  # another script is running
                 self.tracker.pause()
-            elif isinstance(error, NoPermissionError) or _REFUSED.search(str(error)):
-                self._leave_to_kombu(error)
+            elif isinstance(error, NoPermissionError) or _SCRIPT_DENIED.search(str(error)):
+                self._fall_back_to_kombu(error)
             else:
                 raise
             raise Empty from None
         self._send_script = False
         if not reply:
-            self.tracker.answered(connection, None)
+            self.tracker.record_reply(connection, None)
             raise Empty
-        number, noted, *items = reply
+        number, recorded, *items = reply
         key, queue = self._lists[number - 1]
-        self.tracker.answered(connection, key)
-        if noted:
+        self.tracker.record_reply(connection, key)
+        if recorded:
             return queue, [
                 self._readable(connection, *one, queue) for one in zip(self._tags(len(items)), items, strict=True)
             ]
         [item] = items  # it is still in its list
         message = item if is_readable(item) else wrapped(item, queue)
-        take = (TAKE, 3, *self._keys(key), self._tag, time(), item, note(message, queue))
+        take = (TAKE, 3, *self._keys(key), self._tag, time(), item, build_entry(message, queue))
         connection.send_command("EVAL", *take, check_health=False)
         if not connection.read_response():
             raise Empty
@@ -235,7 +239,7 @@ class Fetch:
         if is_readable(item):
             return item
         message = wrapped(item, queue)
-        connection.send_command("HSET", self._keys()[0], tag, note(message, queue), check_health=False)
+        connection.send_command("HSET", self._keys()[0], tag, build_entry(message, queue), check_health=False)
         connection.read_response()
         return message
 
@@ -244,7 +248,7 @@ class Fetch:
         prefix = channel.global_keyprefix
         return [f"{prefix}{channel.unacked_key}", f"{prefix}{channel.unacked_index_key}", *lists]
 
-    def _leave_to_kombu(self, error: ResponseError) -> None:
+    def _fall_back_to_kombu(self, error: ResponseError) -> None:
         log.warning(
             "the broker rejected the fetch script (%s). Messages are now popped and recorded in two steps, and are "
             "lost if the worker is killed in between. Grant these commands to the broker's user: ACL SETUSER ... "
@@ -260,11 +264,11 @@ class ListTracker:
     With RESP3, client tracking reports changes. Otherwise a BRPOP on the unused `empty_key` delays each fetch.
     """
 
-    def __init__(self, nothing: str) -> None:
-        self.nothing = nothing
+    def __init__(self, empty_key: str) -> None:
+        self.empty_key = empty_key
         self._socket: Any = None
         self._queues: list[str] = []
-        self._reports, self._can_delay, self._found_nothing = False, True, False
+        self._is_tracking, self._can_delay, self._found_nothing = False, True, False
         self._fetch_all_at = 0.0
         self._paused_until = 0.0
         #: The keys that changed since they were last empty, or None until all have been empty once.
@@ -278,25 +282,25 @@ class ListTracker:
             self._queues, self._changed, self._fetch_all_at = queues, None, 0.0
         if self._socket is connection._sock:
             return
-        self._found_nothing, self._reports, self._changed = False, False, None
+        self._found_nothing, self._is_tracking, self._changed = False, False, None
         if str(getattr(connection, "protocol", 2)) == "3":
             connection._parser.set_invalidation_push_handler(self._on_change)
             try:
                 connection.send_command("CLIENT", "TRACKING", "ON", "NOLOOP", check_health=False)
                 connection.read_response()
-                self._reports = True
+                self._is_tracking = True
             except ResponseError as error:
                 log.info("the broker does not support client tracking (%s): polling every %g s", error, DELAY)
         self._socket = connection._sock
 
-    def is_time(self) -> bool:
+    def is_due(self) -> bool:
         """Return whether a fetch is due."""
         now = monotonic()
         if now < self._paused_until:
             return False
         if now >= self._fetch_all_at:
             return True
-        return self._changed != set() if self._reports else self._can_delay or not self._found_nothing
+        return self._changed != set() if self._is_tracking else self._can_delay or not self._found_nothing
 
     def pause(self) -> None:
         """Suspend fetching for one polling interval."""
@@ -314,8 +318,8 @@ class ListTracker:
 
     def delay_command(self) -> tuple[Any, ...]:
         """Return the command that delays the next fetch, or an empty tuple."""
-        if self._found_nothing and self._can_delay and not self._reports:
-            return ("BRPOP", self.nothing, self._stretched(DELAY))
+        if self._found_nothing and self._can_delay and not self._is_tracking:
+            return ("BRPOP", self.empty_key, self._scale_interval(DELAY))
         return ()
 
     def read_delay(self, connection: Any) -> None:
@@ -326,16 +330,16 @@ class ListTracker:
             self._can_delay = False
             log.warning("the broker rejected BRPOP (%s): polling every %g s", error, FETCH_ALL_AFTER)
 
-    def answered(self, connection: Any, found: str | None) -> None:
+    def record_reply(self, connection: Any, found: str | None) -> None:
         """Record that a fetch took messages from the list `found`, or found none."""
         keys, are_all = self._fetched
         self._found_nothing = found is None
         if are_all:
-            self._fetch_all_at = monotonic() + self._stretched(FETCH_ALL_AFTER)
+            self._fetch_all_at = monotonic() + self._scale_interval(FETCH_ALL_AFTER)
         if found is not None:
             if self._changed is not None:
                 self._changed.add(found)  # there may be more
-        elif self._reports:
+        elif self._is_tracking:
             self._changed = set() if are_all else (self._changed or set()) - keys
             if connection.can_read(timeout=0):
                 self.read_changes(connection)
@@ -354,8 +358,8 @@ class ListTracker:
         elif self._changed is not None:
             self._changed.update(key.decode("utf-8", "replace") if isinstance(key, bytes) else key for key in keys)
 
-    def _stretched(self, seconds: float) -> float:
-        return seconds * (1 + len(self._fetched[0]) / MANY)
+    def _scale_interval(self, seconds: float) -> float:
+        return seconds * (1 + len(self._fetched[0]) / MANY_LISTS)
 
 
 class LostFetches:
@@ -376,7 +380,7 @@ class LostFetches:
     def add(self, *tags: str) -> None:
         """Register tags. On overflow, the oldest are left to the visibility timeout."""
         self._tags |= dict.fromkeys(tags, monotonic() + SEARCH_FOR)
-        for tag in list(self._tags)[:-MOST_LOST]:
+        for tag in list(self._tags)[:-MAX_LOST]:
             self._tags.pop(tag, None)
 
     def search_if_due(self) -> None:
@@ -389,21 +393,21 @@ class LostFetches:
         self._next_search = monotonic() + SEARCH_EVERY
         for _ in range(2):  # the pool's connection may be the one that broke
             with suppress(*self.channel.connection_errors, self.channel.ResponseError):
-                self._put_back()
+                self._restore()
                 return
 
-    def _put_back(self) -> None:
+    def _restore(self) -> None:
         channel, now, tags = self.channel, monotonic(), list(self._tags)
         if not tags:
             return
         with channel.conn_or_acquire() as client, client.pipeline(transaction=False) as pipe:
             for tag in tags:
                 pipe.hexists(f"{channel.global_keyprefix}{channel.unacked_key}", tag)
-            noted = pipe.execute()
-        for tag, is_noted in zip(tags, noted, strict=True):
-            if is_noted:
+            recorded = pipe.execute()
+        for tag, is_recorded in zip(tags, recorded, strict=True):
+            if is_recorded:
                 channel.qos.restore_by_tag(tag)
-            if is_noted or now >= self._tags.get(tag, now):
+            if is_recorded or now >= self._tags.get(tag, now):
                 self._tags.pop(tag, None)
 
 
@@ -456,23 +460,23 @@ def wrapped(item: bytes | str, queue: str) -> bytes:
     return json.dumps(envelope).encode("ascii")
 
 
-def note(message: bytes, queue: str) -> bytes:
+def build_entry(message: bytes, queue: str) -> bytes:
     """Build an entry for kombu's unacked hash: `[message, exchange, routing key]` as JSON."""
-    return b"[" + message + end_of_note(queue).encode()
+    return b"[" + message + entry_suffix(queue).encode()
 
 
 @lru_cache(maxsize=100_000)
-def end_of_note(queue: str) -> str:
+def entry_suffix(queue: str) -> str:
     """Return the end of an unacked entry, which routes its message to `queue` through the default exchange."""
     return f', "", {json.dumps(queue)}]'
 
 
-def noted_item(held: bytes | str) -> tuple[bytes, str] | None:
+def parse_entry(entry: bytes | str) -> tuple[bytes, str] | None:
     """Return the item and queue of an unacked entry, or None if `FETCH` did not write it."""
-    data, begin = as_bytes(held), b', "", '
+    data, begin = as_bytes(entry), b', "", '
     at = data.rfind(begin)
     with suppress(ValueError):
         queue: Any = json.loads(data[at + len(begin) : -1])
-        if at > 0 and data.startswith(b"[") and isinstance(queue, str) and data == note(data[1:at], queue):
+        if at > 0 and data.startswith(b"[") and isinstance(queue, str) and data == build_entry(data[1:at], queue):
             return data[1:at], queue
     return None

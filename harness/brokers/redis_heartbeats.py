@@ -32,13 +32,13 @@ return {was_known, redis.call('ZRANGE', KEYS[1], '-inf', now, 'BYSCORE', 'LIMIT'
 """
 
 #: The default and minimum of the `heartbeat_timeout` transport option, in seconds.
-TIMEOUT, SHORTEST = 20.0, 2.0
+TIMEOUT, MIN_TIMEOUT = 20.0, 2.0
 #: Heartbeats per timeout.
 BEATS = 4
 #: A name must be seen expired this many times in a row, so that consumers can recover after the server stalls.
 SILENT_BEATS = 3
 #: The maximum seconds spent restoring per heartbeat.
-AT_ONCE = 2.0
+RESTORE_BUDGET = 2.0
 
 
 class Heartbeat:
@@ -47,8 +47,8 @@ class Heartbeat:
     def __init__(self, channel: Any) -> None:
         self.channel = channel
         client = channel.connection.client
-        self.timeout = timeout_of(client.transport_options)
-        self._in_thread = getattr(client, "works_itself", False)
+        self.timeout = get_timeout(client.transport_options)
+        self._in_thread = getattr(client, "blocks_event_loop", False)
         host = re.sub(r"[^\w.-]", "-", platform.node())
         self.name = f"{os.getpid()}@{host}/{uuid4().hex[:12]}"
         self._next = inf
@@ -57,7 +57,7 @@ class Heartbeat:
         #: Whether a heartbeat has succeeded on this connection.
         self._is_known = False
         #: The last error logged.
-        self._refused = ""
+        self._last_error = ""
         #: The background thread's last connection error.
         self.lost: Exception | None = None
 
@@ -75,7 +75,7 @@ class Heartbeat:
     def start_thread(self) -> None:
         """Send heartbeats from a background thread until the channel closes."""
         if self.timeout:
-            threading.Thread(target=self._send_on, name="harness-heartbeats", daemon=True).start()
+            threading.Thread(target=self._run, name="harness-heartbeats", daemon=True).start()
 
     def check(self) -> None:
         """Raise the background thread's error, if any, then call `send_if_due`."""
@@ -100,17 +100,17 @@ class Heartbeat:
             self._is_known = True
             self._silent = {name: self._silent.get(name, 0) + 1 for name in silent}
             if lost := {name for name, beats in self._silent.items() if beats >= SILENT_BEATS}:
-                self._give_back(lost)
-            self._refused = ""
+                self._restore(lost)
+            self._last_error = ""
         except self.channel.connection_errors:
             self._silent, self._is_known = {}, False
             if self.channel._active_queues:  # otherwise the worker is shutting down
                 raise
         except self.channel.ResponseError as error:
             self._silent = {}
-            self._log_refusal(str(error))
+            self._log_rejection(str(error))
 
-    def _send_on(self) -> None:
+    def _run(self) -> None:
         while not self.channel._closing:
             try:
                 self.send_if_due()
@@ -120,18 +120,18 @@ class Heartbeat:
                 log.debug("could not send a heartbeat: %r", error)  # the channel may be closing
             sleep(min(1.0, self.timeout / BEATS))
 
-    def _log_refusal(self, error: str) -> None:
-        if error != self._refused:
-            self._refused = error
+    def _log_rejection(self, error: str) -> None:
+        if error != self._last_error:
+            self._last_error = error
             log.warning(
                 "the broker rejected a heartbeat or a restore (%s). Until this is fixed, the jobs of a killed worker "
                 "wait for the visibility timeout. Run `celery -A yourapp harness check` for details",
                 error,
             )
 
-    def _give_back(self, names: set[str]) -> None:
+    def _restore(self, names: set[str]) -> None:
         """Restore the messages held by `names`, unless another consumer holds the mutex."""
-        channel, count, end = self.channel, 0, monotonic() + AT_ONCE
+        channel, count, end = self.channel, 0, monotonic() + RESTORE_BUDGET
         mutex = channel.unacked_mutex_key, channel.unacked_mutex_expire
         with suppress(MutexHeld), channel.conn_or_acquire() as client, Mutex(client, *mutex):
             for tag, _ in client.zscan_iter(_index(channel), count=1000):
@@ -154,7 +154,7 @@ def send(channel: Any, name: str, timeout: float) -> tuple[bool, list[str]]:
     return bool(was_known), [one.decode("utf-8", "replace") for one in silent]
 
 
-def refusal(channel: Any) -> str:
+def probe(channel: Any) -> str:
     """Try the heartbeat commands and return the server's error, or an empty string."""
     try:
         send(channel, "check", 0)
@@ -166,10 +166,10 @@ def refusal(channel: Any) -> str:
     return ""
 
 
-def timeout_of(transport_options: Mapping[str, Any]) -> float:
+def get_timeout(transport_options: Mapping[str, Any]) -> float:
     """Return the heartbeat timeout in seconds, or 0 if heartbeats are disabled."""
     timeout = float(transport_options.get("heartbeat_timeout", TIMEOUT) or 0)
-    return max(timeout, SHORTEST) if timeout else 0.0
+    return max(timeout, MIN_TIMEOUT) if timeout else 0.0
 
 
 def _index(channel: Any) -> str:

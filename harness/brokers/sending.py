@@ -25,7 +25,7 @@ from kombu.utils.collections import HashedSeq
 from kombu.utils.imports import symbol_by_name
 
 from harness.brokers import sentinel
-from harness.brokers.arguments import build_original_header, no_form, signature_of, serialize_body
+from harness.brokers.arguments import build_encode_error, build_original_header, get_handler_signature, serialize_body
 from harness.brokers.capture import CapturingProducer, Sink, task_name
 from harness.brokers.messages import TENANT
 from harness.core.errors import NoRoute
@@ -253,7 +253,7 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
             if (options.get("serializer") or self.app.conf.task_serializer) != "pickle":  # which keeps all objects
                 body = serialize_body(self.app, name, message.body)
-                if body is not message.body and signature_of(self.app, name) is not None:
+                if body is not message.body and get_handler_signature(self.app, name) is not None:
                     message.headers.update(build_original_header(message.body, body))
                 message = message._replace(body=body)
             if options.get("tenant") is not None:  # send_task() and signatures by name do not pass through JobTask
@@ -310,7 +310,7 @@ def publish(app: Celery, producer: kombu.Producer, body: Any, options: dict[str,
             raise
         raise _no_route(task, exchange, options, f"{error}") from error
     except EncodeError as error:
-        raise error if signature_of(app, task) is None else no_form(task, error) from error
+        raise error if get_handler_signature(app, task) is None else build_encode_error(task, error) from error
     except OperationalError as error:
         if os.path.isfile(".harness/env") and "CELERY_BROKER_URL" not in os.environ:
             error.add_note("For the broker of the `dev` command that runs in this folder: . .harness/env")

@@ -1,6 +1,6 @@
 """Send a job's callbacks after its outcome commits: links, the rest of its chain, its chord, and errbacks.
 
-`NextSteps.follow` runs again for every duplicate delivery, because the worker may have died right after the commit.
+`Callbacks.follow` runs again for every duplicate delivery, because the worker may have died right after the commit.
 Callback IDs are deterministic, so the fence deduplicates a callback that is sent twice.
 """
 
@@ -18,18 +18,25 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import TaskRevokedError
 from celery.utils.serialization import get_pickleable_exception
 
-from harness.brokers.messages import SENT_AT, BrokerMessage, payload_of
+from harness.brokers.messages import SENT_AT, BrokerMessage, decode_payload
 from harness.canvas import chords, redis_chords, step
 from harness.canvas.correlation import correlated
 from harness.canvas.errbacks import failing
 from harness.canvas.map import MAP
-from harness.canvas.publishing import PERMANENT_ERRORS, Incomplete, Unpublished, call_backend, held_producer, hold
-from harness.canvas.step import FinishedJob, name_steps
-from harness.canvas.unsent import UnsentStep
+from harness.canvas.publishing import (
+    PERMANENT_ERRORS,
+    Incomplete,
+    Unpublished,
+    call_backend,
+    call_with_retry,
+    retrying_producer,
+)
+from harness.canvas.step import FinishedJob, assign_ids
+from harness.canvas.unsent import UnsentRecorder
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
-from harness.core.validation import wrong_shape
+from harness.core.validation import find_shape_error
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.protocol import settle
 from harness.delivery.types import Delivery
@@ -39,7 +46,7 @@ from harness.runtime import Runtime
 log = logging.getLogger("harness")
 
 
-class NextSteps:
+class Callbacks:
     """The callbacks of one delivery. `task` is None if this worker has not registered the task."""
 
     def __init__(self, harness: Runtime, task: Any, delivery: Delivery, request: Any) -> None:
@@ -68,17 +75,17 @@ class NextSteps:
                         succeed(self.job, result)
                     case Duplicate(result, ended):
                         self.job.ended = ended
-                        succeed(self.job, step.kept_result(result), again=True)
+                        succeed(self.job, step.decode_result(result), is_duplicate=True)
                     case Dead(reason, _, failure):
-                        cause = error if isinstance(error, Exception) else error_of(reason, failure)
-                        fail(self.job, cause, failure.traceback, state_of(reason))
+                        cause = error if isinstance(error, Exception) else build_error(reason, failure)
+                        fail(self.job, cause, failure.traceback, get_backend_state(reason))
                     case Stale():
-                        self._fail_again()
-        except SoftTimeLimitExceeded as late:
-            raise Unpublished(f"sending the callbacks of job {self.request.id} hit the soft time limit") from late
-        except Exception as wrong:
-            log.error("could not send the callbacks of job %s: %s", self.request.id, type(wrong).__name__)
-            self._write_all_unsent(outcome, wrong)
+                        self._resend_errbacks()
+        except SoftTimeLimitExceeded as timeout:
+            raise Unpublished(f"sending the callbacks of job {self.request.id} hit the soft time limit") from timeout
+        except Exception as unexpected:
+            log.error("could not send the callbacks of job %s: %s", self.request.id, type(unexpected).__name__)
+            self._record_all_unsent(outcome, unexpected)
         finally:
             self._clear_request()
         may_have_row = (
@@ -87,10 +94,10 @@ class NextSteps:
             or self.delivery.claim is not None
             or isinstance(outcome, Duplicate)
         )
-        if self.delivery.has_next_steps and may_have_row and isinstance(outcome, (Completed, Duplicate)):
+        if self.delivery.has_callbacks and may_have_row and isinstance(outcome, (Completed, Duplicate)):
             self._remove_row()
 
-    def _write_all_unsent(self, outcome: Outcome, wrong: Exception) -> None:
+    def _record_all_unsent(self, outcome: Outcome, unexpected: Exception) -> None:
         """Record all callbacks in one dead letter after an unexpected error. Some may already have been sent."""
         request = self.request
         steps = {"callbacks": request.callbacks, "chain": request.chain, "chord": request.chord}
@@ -98,10 +105,12 @@ class NextSteps:
             return
         key = self.delivery.key
         combined = {"subtask_type": "everything", "kwargs": steps}
-        named = name_steps(combined, key.consumer, key.job_id, "everything")
-        UnsentStep(self.harness, self.delivery, self.job.seconds, "the next steps").record_signature(named, (), wrong)
+        named = assign_ids(combined, key.consumer, key.job_id, "everything")
+        UnsentRecorder(self.harness, self.delivery, self.job.seconds, "the next steps").record_signature(
+            named, (), unexpected
+        )
 
-    def _fail_again(self) -> None:
+    def _resend_errbacks(self) -> None:
         """Resend the errbacks of a dead job, in case the worker that wrote its dead letter died before sending them."""
         request, harness = self.request, self.harness
         if not (request.errbacks or request.chain or request.chord or self.job.is_stored()):
@@ -109,20 +118,20 @@ class NextSteps:
         try:
             with harness.database.begin("read_dead_letter", self.delivery.key.job_id) as session:
                 limit = harness.settings.limits.too_old
-                letter = harness.store.dead_letters.open_of(session, self.delivery.key, younger=limit)
+                dead_letter = harness.store.dead_letters.get_open(session, self.delivery.key, younger=limit)
         except DatabaseUnavailable as error:
             raise Unpublished(f"could not read the dead letter of job {request.id}") from error
-        if letter is not None:
-            failure = Failure(Kind.permanent, letter.error_type, letter.error_message)
-            known = self.job.stored_error() or error_of(letter.reason, failure)
-            fail(self.job, known, letter.traceback, state_of(letter.reason))
+        if dead_letter is not None:
+            failure = Failure(Kind.permanent, dead_letter.error_type, dead_letter.error_message)
+            known = self.job.stored_error() or build_error(dead_letter.reason, failure)
+            fail(self.job, known, dead_letter.traceback, get_backend_state(dead_letter.reason))
 
     def _remove_row(self) -> None:
         """Delete the inbox row now that all callbacks are sent. If this fails, the relay's next dispatch deletes it."""
         harness = self.harness
         failpoint("before_row_removed", self.request.id)
         try:
-            context = harness.build_context(replace(self.delivery, has_next_steps=False))
+            context = harness.build_context(replace(self.delivery, has_callbacks=False))
             settle(context, check_arguments=False)
             wake_next(context)
         except Exception as error:
@@ -153,9 +162,9 @@ class WrongArguments(DeadLettered, TypeError):
     """The job's arguments do not match its handler's signature."""
 
 
-def error_of(reason: str, failure: Failure) -> Exception:
+def build_error(reason: str, failure: Failure) -> Exception:
     """Build an exception from a recorded failure, using Celery's own exception type where one applies."""
-    if state_of(reason) == states.REVOKED:
+    if get_backend_state(reason) == states.REVOKED:
         revoked: Exception = TaskRevokedError(failure.message)
         return revoked
     # An interrupted external call has the reason `outcome_unknown`, so only the error type identifies the cause.
@@ -168,12 +177,12 @@ def error_of(reason: str, failure: Failure) -> Exception:
     return kind(f"{reason}: {failure.error_type}: {failure.message}")
 
 
-def state_of(reason: str) -> str:
+def get_backend_state(reason: str) -> str:
     """Return the result backend state for a dead letter's reason."""
     return str(states.REVOKED if reason in (Reason.expired, Reason.revoked) else states.FAILURE)
 
 
-def succeed(job: FinishedJob, result: Any, *, again: bool = False) -> None:
+def succeed(job: FinishedJob, result: Any, *, is_duplicate: bool = False) -> None:
     """Send a completed job's callbacks and store its result.
 
     A callback that can never be sent becomes a dead letter and does not block the others. As in Celery, the job's
@@ -182,7 +191,7 @@ def succeed(job: FinishedJob, result: Any, *, again: bool = False) -> None:
     Args:
         job: The completed job.
         result: Its return value, `NotKept` or `NotSerializable`.
-        again: True for a duplicate delivery.
+        is_duplicate: True for a duplicate delivery.
 
     Raises:
         Unpublished: The broker or result backend remained unavailable.
@@ -192,20 +201,20 @@ def succeed(job: FinishedJob, result: Any, *, again: bool = False) -> None:
         request.chain = request.chord = None  # these run after the mapped items
     if result is step.NotSerializable and (request.callbacks or request.chain or request.chord):
         log.error("the result of job %s is not JSON serializable; resending only immutable callbacks", request.id)
-    errors = [error for error in _send_steps(job, result, again) if error is not None]
+    errors = [error for error in _send_callbacks(job, result, is_duplicate) if error is not None]
     try:
         if result is step.NotKept and request.chord:
             raise ResultNotKept
         if step.is_known_result(result) and not (errors and not request.chord):
             failpoint("before_store", request.id)
-            store_result(job, result, again)
+            store_result(job, result, is_duplicate)
             failpoint("after_store", request.id)
             request.chord = None
     except PERMANENT_ERRORS as error:
         log.warning("the result of job %s can't be stored: %s", request.id, type(error).__name__)
         errors.insert(0, error)
         if request.chord:
-            _write_body_unsent(job, result, error)
+            _record_unsent_body(job, result, error)
     if errors:
         fail(job, errors[0], "")
 
@@ -220,16 +229,16 @@ class ResultNotKept(Incomplete):
         )
 
 
-def store_result(job: FinishedJob, result: Any, again: bool) -> None:
+def store_result(job: FinishedJob, result: Any, is_duplicate: bool) -> None:
     """Store the result and count the job towards its chord. Raises Unpublished or one of PERMANENT_ERRORS."""
     request = job.request
 
     def put() -> None:
-        if job.is_stored() and not (again and job.has_result()):
+        if job.is_stored() and not (is_duplicate and job.has_result()):
             job.backend.store_result(request.id, result, states.SUCCESS, request=request)
 
     if request.chord:
-        chords.return_part(job, result, again, put)
+        chords.complete_member(job, result, is_duplicate, put)
         return
     job.best_effort(put, PERMANENT_ERRORS)
 
@@ -238,7 +247,7 @@ def store_result(job: FinishedJob, result: Any, again: bool) -> None:
 _MAX_CLOCK_SKEW = timedelta(days=1)
 
 
-def _send_steps(job: FinishedJob, result: Any, again: bool) -> Iterator[Exception | None]:
+def _send_callbacks(job: FinishedJob, result: Any, is_duplicate: bool) -> Iterator[Exception | None]:
     """Send each link and the next chain step, yielding its permanent error or None."""
     request = job.request
     priority = None
@@ -248,21 +257,23 @@ def _send_steps(job: FinishedJob, result: Any, again: bool) -> Iterator[Exceptio
     links, since = request.callbacks or (), None
     if job.ended is not None:
         since = max(job.ended, job.delivery.sent_at or job.ended)
-        forgotten = timedelta(seconds=job.harness.settings.limits.too_old)
-        if since - job.ended > _MAX_CLOCK_SKEW and datetime.now(UTC) - job.ended > forgotten:
+        retention = timedelta(seconds=job.harness.settings.limits.too_old)
+        if since - job.ended > _MAX_CLOCK_SKEW and datetime.now(UTC) - job.ended > retention:
             # The first message already sent these links. Their fences may have been pruned, so they would run again.
             links = ()
 
-    def send(signature: Any, which: str, **options: Any) -> Exception | None:
-        def do(made: Any) -> None:
+    def send(signature: Any, label: str, **options: Any) -> Exception | None:
+        def operation(sig: Any) -> None:
             if since is not None:  # lets the receiving worker reject a callback that is too old to deduplicate
-                made.options["headers"] = {**(made.options.get("headers") or {}), SENT_AT: since.isoformat()}
-            if made.immutable or step.is_known_result(result):
-                made.apply_async((result,), **common, **options)
+                sig.options["headers"] = {**(sig.options.get("headers") or {}), SENT_AT: since.isoformat()}
+            if sig.immutable or step.is_known_result(result):
+                sig.apply_async((result,), **common, **options)
             elif result is step.NotKept:
                 raise ResultNotKept
 
-        return job.send(signature, which, (result,) if step.is_known_result(result) else (), do, again, **options)
+        return job.send(
+            signature, label, (result,) if step.is_known_result(result) else (), operation, is_duplicate, **options
+        )
 
     for position, link in enumerate(links):
         yield send(link, f"link {position}")
@@ -270,9 +281,9 @@ def _send_steps(job: FinishedJob, result: Any, again: bool) -> Iterator[Exceptio
         yield send(chain[-1], "chain", chain=chain[:-1])
 
 
-def _write_body_unsent(job: FinishedJob, result: Any, error: Exception) -> None:
+def _record_unsent_body(job: FinishedJob, result: Any, error: Exception) -> None:
     """Dead-letter the chord's body. The member completed, so nothing else would show that the body never ran."""
-    unsent = UnsentStep(job.harness, job.delivery, job.seconds, "the body of the chord")
+    unsent = UnsentRecorder(job.harness, job.delivery, job.seconds, "the body of the chord")
     unsent.record_signature(dict(job.request.chord), ([result],) if step.is_known_result(result) else (), error)
 
 
@@ -283,7 +294,7 @@ def fail(job: FinishedJob, error: BaseException, traceback: str, state: str = st
     traceback = traceback or "".join(format_exception(error))
     errbacks, request.errbacks = request.errbacks, None
     stored = job.is_stored() or bool(getattr(job.task, "store_errors_even_if_ignored", False))
-    chords.name_bodies(request)
+    chords.assign_chord_errback_ids(request)
 
     def mark() -> None:
         # Never overwrite a success: a malformed message can carry another task's ID.
@@ -304,27 +315,27 @@ def _propagate_failure(job: FinishedJob, mark: Callable[[], None]) -> None:
     request = job.request
     if request.chord or _chain_is_in_a_chord(request):
         # Celery sends the body's errbacks only once, so publishing must be retried through an outage.
-        what = f"the failure of {request.id} for its chord"
-        unsent = UnsentStep(job.harness, job.delivery, job.seconds, "an errback of the chord's body")
-        with held_producer(job.harness.app, job.seconds, what, unsent.record_message):
-            hold(lambda: _log_permanent_errors(job, mark), job.seconds, what)
+        description = f"the failure of {request.id} for its chord"
+        unsent = UnsentRecorder(job.harness, job.delivery, job.seconds, "an errback of the chord's body")
+        with retrying_producer(job.harness.app, job.seconds, description, unsent.record_message):
+            call_with_retry(lambda: _log_permanent_errors(job, mark), job.seconds, description)
     else:
         job.best_effort(mark)
 
 
-def _call_errback(job: FinishedJob, errback: Any, which: str, error: Exception, traceback: str) -> None:
+def _call_errback(job: FinishedJob, errback: Any, label: str, error: Exception, traceback: str) -> None:
     request = job.request
 
     def call(named: Any) -> None:
-        alone = Context(request.__dict__, errbacks=[named], chord=None, chain=None, group=None)
-        job.backend.mark_as_failure(request.id, error, traceback, request=alone, store_result=False)
+        errback_request = Context(request.__dict__, errbacks=[named], chord=None, chain=None, group=None)
+        job.backend.mark_as_failure(request.id, error, traceback, request=errback_request, store_result=False)
 
-    job.send(errback, which, (request.id,), call)
+    job.send(errback, label, (request.id,), call)
 
 
-def _log_permanent_errors(job: FinishedJob, do: Callable[[], None]) -> None:
+def _log_permanent_errors(job: FinishedJob, operation: Callable[[], None]) -> None:
     try:
-        call_backend(do)
+        call_backend(operation)
     except PERMANENT_ERRORS as error:
         kind = type(error).__name__
         log.error("the failure of job %s could not be propagated: %s", job.request.id, kind)
@@ -345,52 +356,52 @@ _SHAPE: dict[str, tuple[type, ...]] = {
 }
 
 
-class WrongStep(ValueError):
+class InvalidCallback(ValueError):
     """A message contains a malformed callback."""
 
 
-def check_steps(embed: Mapping[str, Any]) -> None:
+def validate_callbacks(embed: Mapping[str, Any]) -> None:
     """Validate a message's callbacks before its handler runs, while an operator can still fix the message.
 
     Raises:
-        WrongStep: A callback is not a well-formed signature.
+        InvalidCallback: A callback is not a well-formed signature.
     """
     for name in ("callbacks", "errbacks", "chain"):
         steps = embed.get(name)
         if not steps:
             continue
         if not isinstance(steps, (list, tuple)):
-            raise WrongStep(f"`{name}` must be a list of signatures, got {type(steps).__name__}")
+            raise InvalidCallback(f"`{name}` must be a list of signatures, got {type(steps).__name__}")
         for position, one in enumerate(steps):
-            _check_step(one, f"{name}[{position}]")
+            _validate_signature(one, f"{name}[{position}]")
     if embed.get("chord"):
-        _check_step(embed["chord"], "chord")
+        _validate_signature(embed["chord"], "chord")
 
 
-def _check_step(step: Any, where: str) -> None:
+def _validate_signature(step: Any, where: str) -> None:
     if not isinstance(step, Mapping):
-        raise WrongStep(f"`{where}` must be a signature, got {type(step).__name__}")
+        raise InvalidCallback(f"`{where}` must be a signature, got {type(step).__name__}")
     for name, kinds in _SHAPE.items():
         if step.get(name) is not None and not isinstance(step[name], kinds):
-            raise WrongStep(f"`{where}.{name}` must be a {kinds[0].__name__}, got {type(step[name]).__name__}")
+            raise InvalidCallback(f"`{where}.{name}` must be a {kinds[0].__name__}, got {type(step[name]).__name__}")
     if not step.get("task"):
-        raise WrongStep(f"`{where}` has no task name")
+        raise InvalidCallback(f"`{where}` has no task name")
 
 
-def has_next_steps(embed: Mapping[str, Any]) -> bool:
+def has_callbacks(embed: Mapping[str, Any]) -> bool:
     """Return whether the message has a link, chain or chord."""
     return bool(embed.get("callbacks") or embed.get("chain") or embed.get("chord"))
 
 
-def asks_result(task: Any, request: Mapping[str, Any], embed: Mapping[str, Any]) -> bool:
+def needs_result(task: Any, request: Mapping[str, Any], embed: Mapping[str, Any]) -> bool:
     """Return whether the fence must store the result, for a duplicate's callbacks or for the result backend."""
-    if has_next_steps(embed):
+    if has_callbacks(embed):
         return True
     ignored = request.get("ignore_result")
     return not (task.ignore_result if ignored is None else ignored) and not isinstance(task.backend, DisabledBackend)
 
 
-def request_of(received: BrokerMessage, accept: Any) -> Context | None:
+def build_request(received: BrokerMessage, accept: Any) -> Context | None:
     """Build a best-effort request for a message whose handler will not run, or return None if it has no ID.
 
     `accept` lists the content types that may be decoded.
@@ -400,12 +411,12 @@ def request_of(received: BrokerMessage, accept: Any) -> Context | None:
         return None
     args, kwargs, embed = (), {}, {}
     try:
-        payload = payload_of(received.message, accept)
+        payload = decode_payload(received.message, accept)
         if isinstance(payload, Mapping):
             payload = payload.get("args") or (), payload.get("kwargs") or {}, payload
-        if wrong_shape(payload[0], payload[1], ()) is None:
+        if find_shape_error(payload[0], payload[1], ()) is None:
             args, kwargs = payload[:2]
-        embed = {key: _valid_steps(key, payload[2].get(key)) for key in _EMBEDDED}
+        embed = {key: _valid_or_none(key, payload[2].get(key)) for key in _EMBEDDED}
     except Exception:
         pass
     headers = {key: value for key, value in received.message.headers.items() if isinstance(key, str)}
@@ -420,10 +431,10 @@ def request_of(received: BrokerMessage, accept: Any) -> Context | None:
     return Context(headers, **own, **embed)
 
 
-def _valid_steps(name: str, steps: Any) -> Any:
+def _valid_or_none(name: str, steps: Any) -> Any:
     """Return `steps`, or None if any is malformed."""
     try:
-        check_steps({name: steps})
-    except WrongStep:
+        validate_callbacks({name: steps})
+    except InvalidCallback:
         return None
     return steps

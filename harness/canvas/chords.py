@@ -1,7 +1,7 @@
 """Count each chord member once, and make sure the body is sent.
 
 Celery's result backend counts the members and then sends the body. If the worker dies or the broker fails in between,
-the member's next delivery sends it. See `return_part`.
+the member's next delivery sends it. See `complete_member`.
 """
 
 import functools
@@ -16,61 +16,61 @@ from celery.states import SUCCESS
 
 from harness.brokers.messages import CORRELATION
 from harness.canvas import redis_chords
-from harness.canvas.publishing import PERMANENT_ERRORS, Unpublished, held_producer, hold
-from harness.canvas.step import FinishedJob, name_errbacks
-from harness.canvas.unsent import UnsentStep
+from harness.canvas.publishing import PERMANENT_ERRORS, Unpublished, call_with_retry, retrying_producer
+from harness.canvas.step import FinishedJob, assign_errback_ids
+from harness.canvas.unsent import UnsentRecorder
 from harness.core.failpoints import failpoint
 from harness.core.message import Message
 from harness.delivery.types import Delivery
 from harness.runtime import Runtime
-from harness.store.inbox import Arrival, consumer_of
+from harness.store.inbox import Arrival, outside_consumer
 
 #: Seconds between polls while another worker holds the claim to send the body.
 _POLL_INTERVAL = 0.5
 
 
-def return_part(job: FinishedJob, result: Any, again: bool, store: Callable[[], None]) -> None:
+def complete_member(job: FinishedJob, result: Any, is_duplicate: bool, store: Callable[[], None]) -> None:
     """Count a completed member, and send the body if it was the last one. An unsendable body becomes a dead letter.
 
     Args:
         job: The completed member.
         result: Its return value.
-        again: True for a duplicate delivery, which may already have been counted.
+        is_duplicate: True for a duplicate delivery, which may already have been counted.
         store: Writes the result to the result backend.
 
     Raises:
         Unpublished: The broker or result backend remained unavailable.
     """
     backend, request, seconds = job.backend, job.request, job.seconds
-    what = f"the result of {request.id} for its chord"
-    name_bodies(request)
-    body = _held_body(job)
+    description = f"the result of {request.id} for its chord"
+    assign_chord_errback_ids(request)
+    body = _wrap_body(job)
 
     def part() -> bool:
         """Count the member. Return False if another worker is sending the body."""
-        if again and _uses_bare_counter(backend) and backend.get_state(request.id) == SUCCESS:
+        if is_duplicate and _uses_bare_counter(backend) and backend.get_state(request.id) == SUCCESS:
             return True  # probably counted already; counting twice would send the body too early
         store()
         if redis_chords.prepare_count(backend, request, SUCCESS):
             backend.on_chord_part_return(request, SUCCESS, result)
-        return not (again and redis_chords.is_claimed(backend, request.group))
+        return not (is_duplicate and redis_chords.is_claimed(backend, request.group))
 
-    deadline = time.monotonic() + redis_chords.get_claim_timeout(backend, body) + seconds if again else 0.0
-    errbacks = UnsentStep(job.harness, job.delivery, seconds, "an errback of the chord's body")
-    with held_producer(job.harness.app, seconds, what, errbacks.record_message):
-        while not hold(part, seconds, what):
+    deadline = time.monotonic() + redis_chords.get_claim_timeout(backend, body) + seconds if is_duplicate else 0.0
+    errbacks = UnsentRecorder(job.harness, job.delivery, seconds, "an errback of the chord's body")
+    with retrying_producer(job.harness.app, seconds, description, errbacks.record_message):
+        while not call_with_retry(part, seconds, description):
             if time.monotonic() > deadline:
                 raise Unpublished(f"timed out waiting for another worker to send the body of chord {request.group}")
             time.sleep(_POLL_INTERVAL)
 
 
-def name_bodies(request: Any) -> None:
+def assign_chord_errback_ids(request: Any) -> None:
     """Assign deterministic IDs to the errbacks of every chord that would fail with this job."""
     chain = request.chain if isinstance(request.chain, (list, tuple)) else ()
     bodies = [request.chord, *(step.get("options", {}).get("chord") for step in chain if isinstance(step, dict))]
     for body in bodies:
         if isinstance(body, dict):
-            name_errbacks(body)
+            assign_errback_ids(body)
 
 
 def _uses_bare_counter(backend: Any) -> bool:
@@ -82,19 +82,19 @@ def _uses_bare_counter(backend: Any) -> bool:
     )
 
 
-def _held_body(job: FinishedJob) -> Any:
+def _wrap_body(job: FinishedJob) -> Any:
     """Replace the request's chord body with a signature whose `delay` retries until it is published."""
     backend, request, seconds = job.backend, job.request, job.seconds
     body = request.chord = maybe_signature(request.chord, app=backend.app)
     send = body.apply_async
 
     def delay(*args: Any, **kwargs: Any) -> None:
-        what = f"the body of chord {request.group}"
-        unsent = UnsentStep(job.harness, job.delivery, seconds, "the body of the chord")
+        description = f"the body of chord {request.group}"
+        unsent = UnsentRecorder(job.harness, job.delivery, seconds, "the body of the chord")
         try:
-            with held_producer(job.harness.app, seconds, what, unsent.record_message) as producer:
+            with retrying_producer(job.harness.app, seconds, description, unsent.record_message) as producer:
                 failpoint("before_send", request.group)
-                hold(lambda: send(args, kwargs), seconds, what)
+                call_with_retry(lambda: send(args, kwargs), seconds, description)
                 failpoint("after_send", request.group)
         except PERMANENT_ERRORS as error:
             unsent.record_signature(dict(body), args, error)
@@ -102,8 +102,8 @@ def _held_body(job: FinishedJob) -> Any:
         except Unpublished:
             redis_chords.release_body(backend, request.group)
             raise
-        if producer.given_up is not None:
-            raise producer.given_up  # Celery calls the body's errbacks
+        if producer.permanent_error is not None:
+            raise producer.permanent_error  # Celery calls the body's errbacks
 
     body.delay = delay
     return body
@@ -137,28 +137,28 @@ def install_chord_unlock(harness: Runtime) -> None:
 def _unlock(
     harness: Runtime, task: Any, original: Callable[..., Any], group: Any, body: Any, *a: Any, **kw: Any
 ) -> Any:
-    made = maybe_signature(body, app=harness.app)
-    known = harness.app.tasks.get(getattr(made, "task", None))
-    if type(made) is Signature and getattr(known, "is_job", False):
-        made.delay = functools.partial(_send, harness, task.request, group, made)
-    return original(group, made, *a, **kw)
+    sig = maybe_signature(body, app=harness.app)
+    known = harness.app.tasks.get(getattr(sig, "task", None))
+    if type(sig) is Signature and getattr(known, "is_job", False):
+        sig.delay = functools.partial(_send, harness, task.request, group, sig)
+    return original(group, sig, *a, **kw)
 
 
 def _send(harness: Runtime, request: Any, group: Any, body: Any, *args: Any) -> None:
     seconds = harness.settings.limits.outage_hold
-    what = f"the body of chord {group}"
-    unsent = UnsentStep(harness, _delivery(harness, request), seconds, what)
+    description = f"the body of chord {group}"
+    unsent = UnsentRecorder(harness, _delivery(harness, request), seconds, description)
     try:
-        with held_producer(harness.app, seconds, what, unsent.record_message) as producer:
-            hold(lambda: body.apply_async(args), seconds, what)
+        with retrying_producer(harness.app, seconds, description, unsent.record_message) as producer:
+            call_with_retry(lambda: body.apply_async(args), seconds, description)
     except PERMANENT_ERRORS as error:
         unsent.record_signature(dict(body), args, error)
         raise
     except Unpublished as error:
         unsent.record_signature(dict(body), args, BodyUnsent(str(error)))
         raise BodyUnsent(str(error)) from error
-    if producer.given_up is not None:
-        raise producer.given_up
+    if producer.permanent_error is not None:
+        raise producer.permanent_error
 
 
 def _delivery(harness: Runtime, request: Any) -> Delivery:
@@ -166,5 +166,5 @@ def _delivery(harness: Runtime, request: Any) -> Delivery:
     details = getattr(request, CORRELATION, None) or (request.headers or {}).get(CORRELATION)
     correlation = details if isinstance(details, str) else None
     nothing = Message(b"", None, None, {}, {}, "")
-    arrival = Arrival(service, consumer_of(service, TASK), TASK, request.id, nothing, correlation_id=correlation)
+    arrival = Arrival(service, outside_consumer(service, TASK), TASK, request.id, nothing, correlation_id=correlation)
     return Delivery(arrival, worker=request.hostname or "")

@@ -28,12 +28,12 @@ def correlated(correlation_id: str | None) -> Iterator[None]:
 def add_header(headers: Any = None, **_: Any) -> None:
     """Handle `before_task_publish` by adding the current correlation ID, if there is one."""
     if isinstance(headers, dict) and CORRELATION not in headers:
-        found = IN_HANDLER.get() or _AFTER_COMMIT.get() or _correlation_of_plain_task()
+        found = IN_HANDLER.get() or _AFTER_COMMIT.get() or _get_plain_task_correlation()
         if found is not None:
             headers[CORRELATION] = found
 
 
-def _correlation_of_plain_task() -> str | None:
+def _get_plain_task_correlation() -> str | None:
     """Return the ID from the current plain task's message, so that it survives a plain step between two jobs."""
     request = current_task.request if current_task else None
     headers = getattr(request, "headers", None)

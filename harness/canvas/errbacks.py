@@ -39,22 +39,22 @@ def failing(request: Any, error: BaseException) -> Iterator[None]:
         _failed.reset(token)
 
 
-def headers_of_errback(
+def build_errback_headers(
     sent: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any], parent_id: Any
 ) -> dict[str, str]:
     """Return the failure header if this call is a three-argument errback, otherwise an empty dict.
 
     An errback is recognized by its first argument, which equals its parent ID.
     """
-    if not args or args[0] is None or args[0] != parent_id or _takes_id_alone(sent, args, kwargs):
+    if not args or args[0] is None or args[0] != parent_id or _accepts_id_only(sent, args, kwargs):
         return {}
     request, error = _failed.get() or (current_task.request if current_task else None, None)
     # Celery may be handling a ChordError that replaces the job's own exception.
     error = sys.exception() or error or RuntimeError(f"task {parent_id} failed with an unknown error")
-    return {FAILED: _as_text(request if getattr(request, "id", None) == parent_id else None, error)}
+    return {FAILED: _encode_failure(request if getattr(request, "id", None) == parent_id else None, error)}
 
 
-def _takes_id_alone(sent: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+def _accepts_id_only(sent: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
     """Return whether the handler accepts the call as is, without `exc` and `traceback`."""
     try:
         sent.bind(*args, **kwargs)
@@ -63,7 +63,7 @@ def _takes_id_alone(sent: inspect.Signature, args: Sequence[Any], kwargs: Mappin
         return False
 
 
-def _as_text(request: Any, error: BaseException) -> str:
+def _encode_failure(request: Any, error: BaseException) -> str:
     values = ensure_serializable([getattr(request, name, None) for name in _REQUEST_FIELDS], json.dumps)
     fields, kind = dict(zip(_REQUEST_FIELDS, values, strict=True)), type(error)
     # The result backend's format, so that `exception_to_python` can rebuild the exception.

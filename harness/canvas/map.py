@@ -13,13 +13,13 @@ from celery.canvas import Signature, chord, group, signature
 
 from harness.brokers.arguments import CALLS
 from harness.brokers.messages import TENANT
-from harness.canvas.step import name_steps
+from harness.canvas.step import assign_ids
 from harness.core.errors import Permanent
 from harness.runtime import Runtime
 
 #: The job that sends the items and the job that collects their results. Both use the original message's ID.
 MAP, RESULTS = "harness.map", "harness.results"
-OWN_JOBS = frozenset((MAP, RESULTS))
+BUILTIN_JOBS = frozenset((MAP, RESULTS))
 #: Maps each callback field of a message to the equivalent signature option.
 _CALLBACK_OPTIONS = {"callbacks": "link", "chain": "chain", "chord": "chord"}
 Payload = tuple[tuple[()], dict[str, Any], dict[str, Any]]
@@ -44,15 +44,15 @@ def spread(app: Any, headers: Mapping[str, Any], received: Any, queue: str) -> t
         options["headers"] = {TENANT: headers[TENANT]}
     call = CALLS[headers["task"]]
     jobs = [Signature(task, tuple(call(item)), immutable=True, **options) for item in items]
-    next_steps = {option: embed[name] for name, option in _CALLBACK_OPTIONS.items() if embed.get(name)}
-    if next_steps or (_supports_chords(app.backend) and not headers.get("ignore_result")):
+    callbacks = {option: embed[name] for name, option in _CALLBACK_OPTIONS.items() if embed.get(name)}
+    if callbacks or (_supports_chords(app.backend) and not headers.get("ignore_result")):
         place = {"task_id": headers["id"], "group_id": headers.get("group"), "group_index": headers.get("group_index")}
         place = {name: value for name, value in place.items() if value is not None}
-        body = Signature(RESULTS, link_error=embed.get("errbacks") or [], **options, **place, **next_steps)
+        body = Signature(RESULTS, link_error=embed.get("errbacks") or [], **options, **place, **callbacks)
         step: Signature = chord(jobs, body, app=app, immutable=True)
     else:
         step = group(jobs, app=app)
-    arguments = {"task": task, "items": items, "joined": bool(next_steps)}
+    arguments = {"task": task, "items": items, "joined": bool(callbacks)}
     # Keep chain and chord so that they fail if this message dies. On success, the body sends them.
     payload = (), arguments, {**embed, "callbacks": [step]}
     return {**headers, "task": MAP, "ignore_result": True}, payload
@@ -107,5 +107,5 @@ def _apply_each(
         return original(task, it)
     steps = [Signature(mapped.type, tuple(call(item)), app=outer.app) for item in it]
     for position, step in enumerate(steps):
-        name_steps(step, outer.request.id, position)
+        assign_ids(step, outer.request.id, position)
     return [step.apply(throw=True).get(disable_sync_subtasks=False) for step in steps]

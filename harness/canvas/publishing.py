@@ -1,6 +1,6 @@
 """Retry publishing a callback through a broker outage, but give up if the callback itself is at fault.
 
-`hold` retries one call. `held_producer` applies it to everything that Celery publishes inside a block.
+`call_with_retry` retries one call. `retrying_producer` applies it to everything that Celery publishes inside a block.
 """
 
 import contextlib
@@ -101,13 +101,13 @@ PROBE_AFTER = 4
 _WRONG_TYPE = "WRONGTYPE"
 
 
-def hold(do: Callable[[], T], seconds: float, what: str) -> T:
-    """Retry `do` until it succeeds, and return its result. PERMANENT_ERRORS propagate immediately.
+def call_with_retry(operation: Callable[[], T], seconds: float, description: str) -> T:
+    """Retry `operation` until it succeeds, and return its result. PERMANENT_ERRORS propagate immediately.
 
     Args:
-        do: The operation.
+        operation: The operation.
         seconds: How long to keep retrying.
-        what: A description for logs and errors.
+        description: A description for logs and errors.
 
     Raises:
         Unpublished: `seconds` elapsed, or the soft time limit was reached.
@@ -116,31 +116,31 @@ def hold(do: Callable[[], T], seconds: float, what: str) -> T:
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception(_is_transient),
         wait=tenacity.wait_random_exponential(multiplier=0.1, max=3),
-        stop=tenacity.stop_any(tenacity.stop_after_delay(seconds), _StepAtFault()),
-        before_sleep=lambda state: _log_first(state, what),
+        stop=tenacity.stop_any(tenacity.stop_after_delay(seconds), _StopIfRejected()),
+        before_sleep=lambda state: _log_first(state, description),
     )
     try:
-        return retrying(lambda: call_backend(do))
+        return retrying(lambda: call_backend(operation))
     except tenacity.RetryError as error:
         cause = error.last_attempt.exception()
         if _may_be_at_fault(cause) or isinstance(unwrapped(cause), _QUEUE_FULL):
-            raise CantBeSent(f"{what} can't be sent: {format_error(cause)}") from cause
-        raise Unpublished(f"{what} could not be sent for {seconds:g} s ({type(cause).__name__})") from cause
+            raise CantBeSent(f"{description} can't be sent: {format_error(cause)}") from cause
+        raise Unpublished(f"{description} could not be sent for {seconds:g} s ({type(cause).__name__})") from cause
     except SoftTimeLimitExceeded as error:
-        raise Unpublished(f"{what} could not be sent before the soft time limit") from error
+        raise Unpublished(f"{description} could not be sent before the soft time limit") from error
 
 
-def call_backend(do: Callable[[], T]) -> T:
-    """Call `do`, converting Redis's WRONGTYPE reply to a TypeError so that it counts as permanent."""
+def call_backend(operation: Callable[[], T]) -> T:
+    """Call `operation`, converting Redis's WRONGTYPE reply to a TypeError so that it counts as permanent."""
     try:
-        return do()
+        return operation()
     except ResponseError as error:
         if not str(error).startswith(_WRONG_TYPE):
             raise
         raise TypeError(f"a result backend key has the wrong type: {error}") from error
 
 
-class _StepAtFault(tenacity.stop.stop_base):
+class _StopIfRejected(tenacity.stop.stop_base):
     """Stop retrying when a callback keeps failing although the broker is reachable."""
 
     def __init__(self) -> None:
@@ -187,10 +187,10 @@ def _is_transient(error: BaseException) -> bool:
     return isinstance(error, Exception) and not isinstance(error, (*PERMANENT_ERRORS, SoftTimeLimitExceeded))
 
 
-def _log_first(state: tenacity.RetryCallState, what: str) -> None:
+def _log_first(state: tenacity.RetryCallState, description: str) -> None:
     if state.attempt_number == 1 and state.outcome is not None:
         # Log only the type: a broker error may quote the payload.
-        log.warning("%s can't be sent now, retrying: %s", what, type(state.outcome.exception()).__name__)
+        log.warning("%s can't be sent now, retrying: %s", description, type(state.outcome.exception()).__name__)
 
 
 # Celery's canvas gets its producer from `app.producer_or_acquire`. Retrying there covers each group member separately,
@@ -200,18 +200,25 @@ def _log_first(state: tenacity.RetryCallState, what: str) -> None:
 #: Just enough kombu retries to reopen a stale connection.
 _RETRY_POLICY = {"max_retries": 2, "interval_start": 0, "interval_step": 0.2, "interval_max": 0.2}
 #: Receives the body, publish options and error of a message that can never be sent.
-OnGivenUp = Callable[[Any, dict[str, Any], Exception], None]
+OnPermanentError = Callable[[Any, dict[str, Any], Exception], None]
 
 
-class HeldProducer:
-    """A producer that publishes each message through `hold`, using a real producer from `acquire`.
+class RetryingProducer:
+    """A producer that publishes each message through `call_with_retry`, using a real producer from `acquire`.
 
-    A permanent error is stored in `given_up` instead of raised, so that a group's remaining members are still sent.
+    A permanent error is stored in `permanent_error` instead of raised, so that a group's remaining members are still
+    sent.
     """
 
-    def __init__(self, app: Celery, acquire: Any, seconds: float, what: str, give_up: OnGivenUp) -> None:
-        self.app, self._acquire, self.seconds, self.what, self._give_up = app, acquire, seconds, what, give_up
-        self.given_up: Exception | None = None
+    def __init__(self, app: Celery, acquire: Any, seconds: float, description: str, give_up: OnPermanentError) -> None:
+        self.app, self._acquire, self.seconds, self.description, self._give_up = (
+            app,
+            acquire,
+            seconds,
+            description,
+            give_up,
+        )
+        self.permanent_error: Exception | None = None
 
     @property
     def connection(self) -> Any:
@@ -229,12 +236,12 @@ class HeldProducer:
                 self._publish(body, options)
             return
         if options.get("retry"):
-            # `hold` bounds the wait; a signature's own retry policy may be unlimited.
+            # `call_with_retry` bounds the wait; a signature's own retry policy may be unlimited.
             options["retry_policy"] = _RETRY_POLICY
         try:
-            hold(lambda: self._publish(body, options), self.seconds, self.what)
+            call_with_retry(lambda: self._publish(body, options), self.seconds, self.description)
         except PERMANENT_ERRORS as error:
-            self.given_up = error
+            self.permanent_error = error
             self._give_up(body, options, error)
 
     def _publish(self, body: Any, options: dict[str, Any]) -> None:
@@ -246,28 +253,30 @@ class HeldProducer:
             BLOCKED_FOR.reset(token)
 
 
-_HELD: ContextVar[HeldProducer | None] = ContextVar("harness_held_producer", default=None)
+_PRODUCER: ContextVar[RetryingProducer | None] = ContextVar("harness_held_producer", default=None)
 
 
 @contextmanager
-def held_producer(app: Celery, seconds: float, what: str, give_up: OnGivenUp) -> Iterator[HeldProducer]:
+def retrying_producer(
+    app: Celery, seconds: float, description: str, give_up: OnPermanentError
+) -> Iterator[RetryingProducer]:
     """Retry everything published in this block. `give_up` receives each message that can never be sent."""
-    producer = HeldProducer(app, _install(app), seconds, what, give_up)
-    token = _HELD.set(producer)
+    producer = RetryingProducer(app, _install(app), seconds, description, give_up)
+    token = _PRODUCER.set(producer)
     try:
         yield producer
     finally:
-        _HELD.reset(token)
+        _PRODUCER.reset(token)
 
 
 class _Acquire:
-    """Wrap `app.producer_or_acquire` to return the retrying producer inside `held_producer`."""
+    """Wrap `app.producer_or_acquire` to return the retrying producer inside `retrying_producer`."""
 
     def __init__(self, real: Any) -> None:
         self.real = real
 
     def __call__(self, producer: Any = None) -> Any:
-        held = _HELD.get()
+        held = _PRODUCER.get()
         return self.real(producer) if held is None or producer is not None else nullcontext(held)
 
 

@@ -11,8 +11,8 @@ from celery.backends.base import DisabledBackend
 from celery.canvas import maybe_signature
 from kombu.utils import json
 
-from harness.canvas.publishing import PERMANENT_ERRORS, CantBeSent, held_producer, hold
-from harness.canvas.unsent import UnsentStep
+from harness.canvas.publishing import PERMANENT_ERRORS, CantBeSent, call_with_retry, retrying_producer
+from harness.canvas.unsent import UnsentRecorder
 from harness.core.failpoints import failpoint
 from harness.delivery.types import Delivery
 from harness.runtime import Runtime
@@ -33,22 +33,23 @@ class FinishedJob:
     def send(
         self,
         signature: Any,
-        which: str,
+        label: str,
         args: tuple[Any, ...],
-        do: Callable[[Any], Any],
-        again: bool = False,
+        operation: Callable[[Any], Any],
+        is_duplicate: bool = False,
         **options: Any,
     ) -> Exception | None:
         """Assign deterministic IDs to a callback and send it.
 
         Args:
             signature: The callback.
-            which: Its position, such as "link 0". IDs derive from this and the job's ID.
-            args: The arguments that `do` adds, for the dead letter.
-            do: Publishes the signature.
-            again: True for a duplicate delivery. Callbacks that are already dead letters are skipped, so that a message
+            label: Its position, such as "link 0". IDs derive from this and the job's ID.
+            args: The arguments that `operation` adds, for the dead letter.
+            operation: Publishes the signature.
+            is_duplicate: True for a duplicate delivery. Callbacks that are already dead letters are skipped, so that a
+            message
                 with many of them makes progress even if its process is killed repeatedly.
-            **options: The options that `do` adds, for the dead letter.
+            **options: The options that `operation` adds, for the dead letter.
 
         Returns:
             The error if the callback was dead-lettered, otherwise None.
@@ -56,33 +57,33 @@ class FinishedJob:
         Raises:
             Unpublished: The broker remained unavailable.
         """
-        unsent = UnsentStep(self.harness, self.delivery, self.seconds, which)
+        unsent = UnsentRecorder(self.harness, self.delivery, self.seconds, label)
         key, named = self.delivery.key, signature
 
         def send() -> None:
             nonlocal named
-            named = name_steps(_as_signature(signature), key.consumer, key.job_id, *parse_position(which))
-            do(maybe_signature(named, app=self.harness.app))
+            named = assign_ids(_as_signature(signature), key.consumer, key.job_id, *parse_position(label))
+            operation(maybe_signature(named, app=self.harness.app))
 
-        what = f"a callback of job {self.request.id}"
+        description = f"a callback of job {self.request.id}"
         try:
-            if again and unsent.is_dead(
-                name_steps(_as_signature(signature), key.consumer, key.job_id, *parse_position(which))
+            if is_duplicate and unsent.is_dead(
+                assign_ids(_as_signature(signature), key.consumer, key.job_id, *parse_position(label))
             ):
-                return self._given_up(
-                    CantBeSent(f"{which} of job {key.job_id} was dead-lettered by an earlier delivery")
+                return self._log_unsent(
+                    CantBeSent(f"{label} of job {key.job_id} was dead-lettered by an earlier delivery")
                 )
-            with held_producer(self.harness.app, self.seconds, what, unsent.record_message) as producer:
+            with retrying_producer(self.harness.app, self.seconds, description, unsent.record_message) as producer:
                 failpoint("before_send", self.request.id)
-                hold(send, self.seconds, what)
+                call_with_retry(send, self.seconds, description)
                 failpoint("after_send", self.request.id)
-            return self._given_up(producer.given_up)
+            return self._log_unsent(producer.permanent_error)
         except PERMANENT_ERRORS as error:
-            made = named if isinstance(named, dict) else {}
-            unsent.record_signature({**made, "options": {**(made.get("options") or {}), **options}}, args, error)
-            return self._given_up(error)
+            sig = named if isinstance(named, dict) else {}
+            unsent.record_signature({**sig, "options": {**(sig.get("options") or {}), **options}}, args, error)
+            return self._log_unsent(error)
 
-    def _given_up(self, error: Exception | None) -> Exception | None:
+    def _log_unsent(self, error: Exception | None) -> Exception | None:
         if error is not None:
             kind = type(error.__cause__ or error).__name__
             log.warning("a callback of job %s can't be sent and was dead-lettered: %s", self.request.id, kind)
@@ -106,10 +107,13 @@ class FinishedJob:
         error = meta.get("result") if meta.get("status") in (states.FAILURE, states.REVOKED) else None
         return error if isinstance(error, Exception) else None
 
-    def best_effort(self, do: Callable[[], None], reraise: tuple[type[Exception], ...] = ()) -> None:
-        """Call `do`, logging any error not in `reraise`. An unavailable result backend must not block the message."""
+    def best_effort(self, operation: Callable[[], None], reraise: tuple[type[Exception], ...] = ()) -> None:
+        """Call `operation`, logging any error not in `reraise`.
+
+        An unavailable result backend must not block the message.
+        """
         try:
-            do()
+            operation()
         except reraise:
             raise
         except Exception as error:
@@ -135,50 +139,50 @@ _NAMESPACE = UUID("6c0f0d3c-51c2-5e0b-9f1e-0f6f6f1c7a3e")
 Signature = MutableMapping[str, Any]
 
 
-def parse_position(which: str) -> tuple[object, ...]:
+def parse_position(label: str) -> tuple[object, ...]:
     """Split a position such as "link 0" into the components that its IDs derive from."""
-    kind, _, position = which.partition(" ")
+    kind, _, position = label.partition(" ")
     return (kind, position) if position else (kind,)
 
 
-def name_steps(signature: Signature, *path: object) -> Signature:
+def assign_ids(signature: Signature, *path: object) -> Signature:
     """Derive an ID from `path` for every task in `signature` that has none. Modifies and returns `signature`."""
     options = signature.setdefault("options", {})
     parts = signature.get("kwargs") or {}
     match signature.get("subtask_type"):
         case "chain":
-            _name_all_steps(parts.get("tasks"), *path)
+            _assign_all_ids(parts.get("tasks"), *path)
         case "group":
             options["task_id"] = options.get("task_id") or _step_id(*path)
-            _name_all_steps(parts.get("tasks"), *path)
+            _assign_all_ids(parts.get("tasks"), *path)
         case "chord":
             options["task_id"] = options.get("task_id") or _step_id(*path)
             header, body = parts.get("header"), parts.get("body")
             if isinstance(header, MutableMapping):
-                name_steps(header, *path, "header")
+                assign_ids(header, *path, "header")
             else:
-                _name_all_steps(header, *path, "header")
+                _assign_all_ids(header, *path, "header")
             if isinstance(body, MutableMapping):
-                name_steps(body, *path, "body")
+                assign_ids(body, *path, "body")
         case _:
             options["task_id"] = options.get("task_id") or _step_id(*path)
     return signature
 
 
-def name_errbacks(body: Signature) -> None:
+def assign_errback_ids(body: Signature) -> None:
     """Derive the IDs of a chord body's errbacks from the body's ID."""
     options = body.get("options") or {}
     errbacks = options.get("link_error") or ()
     for position, errback in enumerate(errbacks if isinstance(errbacks, (list, tuple)) else [errbacks]):
         if isinstance(errback, MutableMapping):
-            name_steps(errback, options.get("task_id"), "errback of a chord", position)
+            assign_ids(errback, options.get("task_id"), "errback of a chord", position)
 
 
-def _name_all_steps(signatures: Any, *path: object) -> None:
+def _assign_all_ids(signatures: Any, *path: object) -> None:
     if isinstance(signatures, Iterable) and not isinstance(signatures, (str, bytes)):
         for position, signature in enumerate(signatures):
             if isinstance(signature, MutableMapping):
-                name_steps(signature, *path, position)
+                assign_ids(signature, *path, position)
 
 
 def _step_id(*path: object) -> str:
@@ -196,7 +200,7 @@ class NotSerializable(NotKept):
     """Sentinel for a result that is not JSON serializable. Only the delivery that ran the handler has it."""
 
 
-def keep_result(result: Any) -> bytes:
+def encode_result(result: Any) -> bytes:
     """Encode a result with Celery's JSON encoder. Return empty bytes if it is not serializable."""
     try:
         return str(json.dumps(result)).encode("utf-8")
@@ -204,7 +208,7 @@ def keep_result(result: Any) -> bytes:
         return b""
 
 
-def kept_result(kept: object) -> Any:
+def decode_result(kept: object) -> Any:
     """Decode a stored result, or return `NotKept` or `NotSerializable`."""
     if not isinstance(kept, (bytes, bytearray, memoryview)):
         return NotKept
@@ -216,7 +220,7 @@ def kept_result(kept: object) -> Any:
 
 def first_result(stored: object) -> Any:
     """Return the stored result of the first run, or None if there is none."""
-    result = kept_result(stored)
+    result = decode_result(stored)
     return result if is_known_result(result) else None
 
 

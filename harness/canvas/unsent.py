@@ -1,4 +1,4 @@
-"""Record a callback that can never be sent as a dead letter of its own. See `UnsentStep`.
+"""Record a callback that can never be sent as a dead letter of its own. See `UnsentRecorder`.
 
 If the callback is not a job of this service, no worker would ever delete its inbox row, so on replay the relay
 publishes it once and deletes the row itself.
@@ -13,9 +13,9 @@ from celery.utils.saferepr import saferepr
 from kombu import compression
 from kombu.serialization import dumps
 
-from harness.brokers.messages import CORRELATION, NO_TASK, ORDERING_KEY, TENANT, arguments_of, text_of
-from harness.canvas.publishing import Incomplete, format_error, hold, unwrapped
-from harness.core.digest import conflict_id, digest_of_json, same_content
+from harness.brokers.messages import CORRELATION, NO_TASK, ORDERING_KEY, TENANT, decode_arguments, header_string
+from harness.canvas.publishing import Incomplete, call_with_retry, format_error, unwrapped
+from harness.core.digest import arguments_match, conflict_id, json_digest
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import Message, digest, job_key, jsonable
 from harness.core.outcome import Dead
@@ -27,15 +27,15 @@ from harness.observe import event_of
 from harness.runtime import Runtime
 from harness.store import inbox
 from harness.store.fence import FenceState, Key
-from harness.store.inbox import Arrival, consumer_of
+from harness.store.inbox import Arrival, outside_consumer
 from harness.store.store import Store
 
 _PROPERTIES = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id")
-_NO_BYTES = "no message could be built, so there is nothing to replay; its arguments are in the payload"
+_NOT_REPLAYABLE = "no message could be built, so there is nothing to replay; its arguments are in the payload"
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class UnsentCallback:
     """An unsent callback.
 
     Attributes:
@@ -63,7 +63,7 @@ class Step:
     def arrival(self) -> Arrival:
         return Arrival(
             service=self.service,
-            consumer=self.consumer or consumer_of(self.service, self.task),
+            consumer=self.consumer or outside_consumer(self.service, self.task),
             task=self.task,
             job_id=self.job_id,
             message=self.message,
@@ -75,11 +75,11 @@ class Step:
         )
 
 
-class UnsentStep:
-    """Write the dead letter for one callback. `which` is its position, such as "link 0" or "chain"."""
+class UnsentRecorder:
+    """Write the dead letter for one callback. `label` is its position, such as "link 0" or "chain"."""
 
-    def __init__(self, harness: Runtime, delivery: Delivery, seconds: float, which: str) -> None:
-        self.harness, self.delivery, self.seconds, self.which = harness, delivery, seconds, which
+    def __init__(self, harness: Runtime, delivery: Delivery, seconds: float, label: str) -> None:
+        self.harness, self.delivery, self.seconds, self.label = harness, delivery, seconds, label
 
     def record_message(self, body: Any, options: Mapping[str, Any], error: Exception) -> None:
         """Record a message that could not be encoded or that the broker rejected. Raises Unpublished."""
@@ -89,7 +89,7 @@ class UnsentStep:
         message = self._message(body, options, headers, properties, self._queue(headers, options))
         exchange = options.get("exchange")
         route = {"exchange": str(getattr(exchange, "name", exchange) or ""), "routing_key": options.get("routing_key")}
-        self._write(message, {"args": args, "kwargs": kwargs, "step": self.which, **route}, error)
+        self._write(message, {"args": args, "kwargs": kwargs, "step": self.label, **route}, error)
 
     def record_signature(self, signature: Mapping[str, Any], args: Sequence[Any], error: Exception) -> None:
         """Record a signature from which Celery could not build a message. Raises Unpublished."""
@@ -111,24 +111,24 @@ class UnsentStep:
         queue = options.get("queue")
         queue = str(getattr(queue, "name", queue) or self.harness.app.conf.task_default_queue)
         # A nested canvas is several messages, so it cannot be stored for replay.
-        alone = signature.get("subtask_type") is None and not isinstance(error, Incomplete)
-        message = self._message(body if alone else None, options, headers, {}, queue)
-        self._write(message, {"args": body[0], "kwargs": body[1], "step": self.which, "options": options}, error)
+        is_single = signature.get("subtask_type") is None and not isinstance(error, Incomplete)
+        message = self._message(body if is_single else None, options, headers, {}, queue)
+        self._write(message, {"args": body[0], "kwargs": body[1], "step": self.label, "options": options}, error)
 
     def is_dead(self, signature: Mapping[str, Any]) -> bool:
         """Return whether this callback already has an open dead letter for being unsendable. Raises Unpublished."""
         job_id, task = (signature.get("options") or {}).get("task_id"), signature.get("task")
         if not isinstance(job_id, str) or not isinstance(task, str) or signature.get("subtask_type"):
             return False
-        consumer = self._consumer(task) or consumer_of(self.delivery.arrival.service, task)
+        consumer = self._consumer(task) or outside_consumer(self.delivery.arrival.service, task)
         key = Key(job_key(job_id, b""), consumer)
 
         def read() -> bool:
             with self.harness.database.begin("read_dead_letter", key.job_id) as session:
-                letter = self.harness.store.dead_letters.open_of(session, key)
-            return letter is not None and not letter.attempts and not letter.deliveries
+                dead_letter = self.harness.store.dead_letters.get_open(session, key)
+            return dead_letter is not None and not dead_letter.attempts and not dead_letter.deliveries
 
-        return hold(read, self.seconds, f"the dead letter of a callback of job {self.delivery.key.job_id}")
+        return call_with_retry(read, self.seconds, f"the dead letter of a callback of job {self.delivery.key.job_id}")
 
     def _consumer(self, task: str) -> str | None:
         spec = self._spec(task)
@@ -144,7 +144,7 @@ class UnsentStep:
         def matches(stored: bytes) -> bool:
             if spec is None or own_digest is None or stored == own_digest:
                 return stored == own_digest
-            return same_content(stored, spec.signature, *arguments_of(self.harness.app, message))
+            return arguments_match(stored, spec.signature, *decode_arguments(self.harness.app, message))
 
         return matches
 
@@ -188,7 +188,7 @@ class UnsentStep:
         step = self._step(message, view)
         failure = self._failure(step, error)
         limits = harness.settings.limits
-        letter_id = hold(
+        letter_id = call_with_retry(
             lambda: write_unsent(harness.database, harness.store, step, failure, self.delivery.worker, limits),
             self.seconds,
             f"the dead letter of a callback of job {self.delivery.key.job_id}",
@@ -196,11 +196,11 @@ class UnsentStep:
         if letter_id is not None:
             harness.report(event_of(step.arrival, Dead(get_reason(failure), 0, failure, letter_id)))
 
-    def _step(self, message: Message, view: Mapping[str, Any]) -> Step:
+    def _step(self, message: Message, view: Mapping[str, Any]) -> UnsentCallback:
         own, headers = self.delivery.arrival, message.headers
         task = headers.get("task")
         task = bounded(task, 255) if isinstance(task, str) and task else NO_TASK
-        return Step(
+        return UnsentCallback(
             service=own.service,
             consumer=self._consumer(task),
             task=task,
@@ -208,24 +208,24 @@ class UnsentStep:
             message=message,
             digest=_digest(self.harness.app, message),
             priority=_to_smallint(message.properties.get("priority")),
-            tenant=text_of(headers.get(TENANT)),
-            ordering_key=text_of(headers.get(ORDERING_KEY)),
-            correlation_id=text_of(headers.get(CORRELATION)) or own.correlation_id,
+            tenant=header_string(headers.get(TENANT)),
+            ordering_key=header_string(headers.get(ORDERING_KEY)),
+            correlation_id=header_string(headers.get(CORRELATION)) or own.correlation_id,
             matches=self._matches(task, message),
             view=view,
             parent={"job_id": own.job_id, "task": own.task, "consumer": own.consumer},
         )
 
-    def _failure(self, step: Step, error: Exception) -> Failure:
+    def _failure(self, step: UnsentCallback, error: Exception) -> Failure:
         """Classify the failure as `broker` if there is a message to replay, otherwise as `undecodable`."""
         cause = unwrapped(error.__cause__ or error) or error
         own = self.delivery.arrival
-        text = f"{self.which} of job {own.job_id} ({own.task}) can't be sent: {format_error(cause)}"
-        whole = bool(step.message.body)
+        text = f"{self.label} of job {own.job_id} ({own.task}) can't be sent: {format_error(cause)}"
+        is_replayable = bool(step.message.body)
         return Failure(
-            Kind.broker if whole else Kind.undecodable,
+            Kind.broker if is_replayable else Kind.undecodable,
             type(cause).__name__,
-            text if whole else f"{text}; {_NO_BYTES}",
+            text if is_replayable else f"{text}; {_NOT_REPLAYABLE}",
             classify(error).traceback,
             f"{step.task}:unsent:{type(cause).__name__}",
         )
@@ -244,7 +244,7 @@ def _storable(values: dict[str, Any]) -> dict[str, Any]:
 def _digest(app: Any, message: Message) -> bytes | None:
     """Compute the digest that a worker would compute, or return None if the message cannot be decoded."""
     try:
-        return digest(*arguments_of(app, message))
+        return digest(*decode_arguments(app, message))
     except Exception:
         return None
 
@@ -254,7 +254,7 @@ def _to_smallint(value: object) -> int:
 
 
 def write_unsent(
-    database: Database, store: Store, step: Step, failure: Failure, worker: str, limits: Limits
+    database: Database, store: Store, step: UnsentCallback, failure: Failure, worker: str, limits: Limits
 ) -> int | None:
     """Write a callback's fence, dead letter and audit entry in one transaction.
 
@@ -288,7 +288,7 @@ class _AlreadyExists(Exception):
 
 
 def _write(
-    database: Database, store: Store, step: Step, job_id: str, failure: Failure, worker: str, limits: Limits
+    database: Database, store: Store, step: UnsentCallback, job_id: str, failure: Failure, worker: str, limits: Limits
 ) -> int | None:
     arrival = replace(step.arrival, job_id=job_id)
     key, reason = Key(job_id, arrival.consumer), get_reason(failure)
@@ -301,10 +301,10 @@ def _write(
     with database.begin("unsent_step", job_id) as session:
         wait = limits.fence_wait_ms
         if not store.fence.take(session, key, FenceState.DEAD, relayed=False, digest=step.digest, wait_ms=wait):
-            fence = store.fence.look(session, key)
+            fence = store.fence.get(session, key)
             raise _AlreadyExists(None if fence is None else fence.digest)
         if (row := store.inbox.find(session, key)) is not None:
-            raise _AlreadyExists(row.digest or digest_of_json(row.message))
+            raise _AlreadyExists(row.digest or json_digest(row.message))
         letter_id = store.dead_letters.write(
             session,
             arrival,

@@ -238,7 +238,7 @@ class Facts:
 
     def jobs(self) -> list[JobTask]:
         """Every job of the project, sorted by name."""
-        return [task for task in self.harness.tasks() if task.name not in canvas.OWN_JOBS]
+        return [task for task in self.harness.tasks() if task.name not in canvas.BUILTIN_JOBS]
 
     def hard_limit(self, task: JobTask) -> float | None:
         """Return the job's hard time limit in seconds, if any. A message may override it."""

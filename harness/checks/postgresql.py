@@ -57,8 +57,8 @@ def database(facts: Facts) -> Iterator[Observation]:
 )
 def schema(facts: Facts) -> Iterator[Observation]:
     where, revision = f"The schema {facts.settings.schema_name!r} of the database", facts.server.revision
-    match revisions.status_of(revision):
-        case SchemaStatus.MISSING if not facts.server.missing_rights:
+    match revisions.get_schema_status(revision):
+        case SchemaStatus.MISSING if not facts.server.missing_privileges:
             yield f"{where} has no harness tables."
         case SchemaStatus.TOO_OLD:
             yield (
@@ -133,15 +133,15 @@ def read_only(facts: Facts) -> Iterator[Observation]:
 )
 def privileges(facts: Facts) -> Iterator[Observation]:
     server, role = facts.server, facts.server.role
-    if server.missing_rights:
+    if server.missing_privileges:
         yield (
             NO_PRIVILEGES.substitute("ROLE", role),
-            f"The role {role!r} lacks these privileges: {', '.join(server.missing_rights)}.",
+            f"The role {role!r} lacks these privileges: {', '.join(server.missing_privileges)}.",
         )
-    elif server.no_right_to_alert:
+    elif server.denied_alert_tables:
         yield (
             NO_ALERT_PRIVILEGES.substitute("ROLE", role),
-            f"The role {role!r} lacks privileges on: {', '.join(server.no_right_to_alert)}.",
+            f"The role {role!r} lacks privileges on: {', '.join(server.denied_alert_tables)}.",
         )
 
 

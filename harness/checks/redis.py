@@ -12,7 +12,7 @@ from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError, ResponseError
 
 from harness.brokers.redis import is_cluster_error
-from harness.brokers.redis_heartbeats import refusal, timeout_of
+from harness.brokers.redis_heartbeats import get_timeout, probe
 from harness.checks.facts import Facts, Redis, UnconsumedQueue
 from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.checks.limits import get_redelivery_timeout, suggest_visibility_timeout
@@ -43,7 +43,7 @@ def read(connection: Connection, app: Celery) -> Redis:
         cross_slot=_spans_slots(connection.default_channel, app),
         no_rights=_probe_permissions(connection, app),
         tracking_error=_error(client, "CLIENT", "TRACKING", "OFF")[:120],
-        heartbeat_error=refusal(connection.default_channel)[:200],
+        heartbeat_error=probe(connection.default_channel)[:200],
         unread=_unread(connection, app),
     )
 
@@ -270,7 +270,7 @@ def redis_rights(facts: Facts) -> Iterator[Observation]:
 )
 def redis_heartbeats(facts: Facts) -> Iterator[Observation]:
     why = _server(facts).heartbeat_error
-    if not timeout_of(facts.transport_options):
+    if not get_timeout(facts.transport_options):
         why = "heartbeat_timeout is 0"
     if why:
         now, enough = get_redelivery_timeout(facts), suggest_visibility_timeout(facts)

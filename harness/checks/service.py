@@ -14,7 +14,7 @@ from celery.app.defaults import SETTING_KEYS
 
 from harness.checks.facts import Facts
 from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
-from harness.core.failure import is_users
+from harness.core.failure import is_application_file
 from harness.settings import project_keys
 
 _FAMILIES = ("task_", "worker_", "broker_", "result_", "beat_", "accept_", "event_", "control_")
@@ -133,7 +133,7 @@ def _has_chords() -> bool:
     """Return whether any loaded project module appears to build a chord."""
     for module in list(sys.modules.values()):
         file = str(getattr(module, "__file__", None) or "")
-        if file.endswith(".py") and is_users(file):
+        if file.endswith(".py") and is_application_file(file):
             with suppress(OSError):
                 text = Path(file).read_text(encoding="utf-8", errors="replace")
                 # The substring test is much faster, and rules out most modules.

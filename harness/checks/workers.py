@@ -8,7 +8,7 @@ from kombu.utils.imports import symbol_by_name
 from harness.checks.facts import Facts
 from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.jobs.task import JobTask
-from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, receiver_of
+from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, parse_receiver_name
 from harness.worker.consumer import Consumer
 
 _PICKLE = "application/x-python-serialize"
@@ -200,7 +200,7 @@ def receiver_seen(facts: Facts) -> Iterator[Observation]:
         yield NO_TABLE
         return
     receivers = [
-        (*receiver_of(heartbeat.name), heartbeat.age) for heartbeat in heartbeats if heartbeat.role == RECEIVER
+        (*parse_receiver_name(heartbeat.name), heartbeat.age) for heartbeat in heartbeats if heartbeat.role == RECEIVER
     ]
     alive = []
     for name in sources:

@@ -31,7 +31,7 @@ from harness.cli.terminal import (
 from harness.core.errors import NothingToErase
 from harness.db.errors import sqlstate
 from harness.store.audit import Action
-from harness.store.server import NO_RIGHT
+from harness.store.server import INSUFFICIENT_PRIVILEGE
 from harness.watch import audit_seals
 
 
@@ -142,7 +142,7 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
     except NothingToErase as error:
         refuse(f"{error} Nothing was erased.")
     except DBAPIError as error:
-        if sqlstate(error) != NO_RIGHT:
+        if sqlstate(error) != INSUFFICIENT_PRIVILEGE:
             raise
         refuse("Nothing was erased: only the role that owns the tables may. Give its URL in HARNESS_DATABASE_URL.")
     write_line(f"erased {many(len(set(audit_ids)), 'message')}")

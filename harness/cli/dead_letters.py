@@ -47,7 +47,7 @@ from harness.cli.terminal import (
 from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
 from harness.core.quoting import escape, quote, quote_positional
-from harness.core.reasons import ONE_BY_ONE, REPLAY_WARNING, SELDOM_REPLAYED
+from harness.core.reasons import EXCLUDED_FROM_BULK, REPLAY_WARNING, SELDOM_REPLAYED
 from harness.store.causes import Cause
 from harness.store.dead_letters import Argument, DeadLetter, Filter
 from harness.store.tables import DEAD_LETTER_STATUSES
@@ -266,9 +266,9 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
     except NotFound:
         refuse(str(no_such_dead_letter(service, dead_letter_id)), NOTHING)
     with harness.database.begin("cli") as session:
-        entries = store.audit.of_letter(session, dead_letter_id)
+        entries = store.audit.for_dead_letter(session, dead_letter_id)
         trail = [mask_audit_entry(each) for each in entries if each["action"] != "viewed"]
-        fence = store.fence.look(session, dead_letter.key)
+        fence = store.fence.get(session, dead_letter.key)
         waits = store.inbox.find(session, dead_letter.key) is not None
         blocks = store.order.blocks(session, dead_letter_id)
     if as_json:
@@ -296,7 +296,7 @@ def replay(to_task: str | None, to_queue: str | None, **given: Any) -> None:
     the first job. Select these by ID or with --reason. A conflict always needs confirmation.
     """
     to = current_harness().destination(to_task, to_queue)
-    _bulk("replay", partial(Admin.replay_many, to=to), spare=ONE_BY_ONE, **given)
+    _bulk("replay", partial(Admin.replay_many, to=to), spare=EXCLUDED_FROM_BULK, **given)
 
 
 retry = copy(replay)

@@ -60,7 +60,7 @@ def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None,
     harness.app.loader.import_default_modules()
     job = harness.app.tasks.get(task)
     if job is None or not getattr(job, "is_job", False):
-        known = ", ".join(sorted(harness.jobs().keys() - canvas.OWN_JOBS)) or "none"
+        known = ", ".join(sorted(harness.jobs().keys() - canvas.BUILTIN_JOBS)) or "none"
         refuse(f"The app has no job {task!r}. Its jobs: {known}.")
     try:
         options["eta"] = None if eta is None else parse_time(eta)

@@ -31,7 +31,7 @@ from harness.cli.terminal import (
 )
 from harness.core.quoting import quote_positional
 from harness.store.key_locks import HeldKey
-from harness.store.ordering import MOST_COUNTED
+from harness.store.ordering import MAX_COUNTED
 from harness.store.sequences import advance, read_sequences
 
 #: Maximum number of IDs printed.
@@ -272,7 +272,7 @@ def _blocked(harness: Harness, limit: int, as_json: bool) -> None:
 
 def _blocked_entry(row: dict[str, Any], now: datetime) -> tuple[Sequence[str], str]:
     since = span((now - row["since"]).total_seconds())
-    waiting = str(row["waiting"]) + ("+" if row["waiting"] >= MOST_COUNTED else "")
+    waiting = str(row["waiting"]) + ("+" if row["waiting"] >= MAX_COUNTED else "")
     if row["transactions"]:
         detail = f"{row['task']} {row['job_id']}: waits for {'; '.join(map(str, row['transactions']))}"
         return ("-", since, waiting, row["ordering_key"]), detail

@@ -10,7 +10,7 @@ from kombu.exceptions import OperationalError
 
 from harness.admin.history import JobHistory, JobState
 from harness.app import Harness
-from harness.brokers.connection import waiting_in
+from harness.brokers.connection import get_queue_length
 from harness.cli.inbox import due, list_waiting
 from harness.cli.show import command, dead_letter_json, to_do, waiting_json, write_waiting
 from harness.cli.terminal import (
@@ -60,7 +60,7 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
     found = current_admin(actor).job_records(job_id, look=full or as_json, reveal=reveal)
     seen = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
     with harness.database.begin("cli") as session:
-        conflicts = harness.store.dead_letters.conflicts_of(session, service, job_id)
+        conflicts = harness.store.dead_letters.find_conflicts(session, service, job_id)
     held = {}
     if not found or any(each.state is JobState.sent for each in found):
         held = _find_workers(harness.app, job_id)
@@ -191,7 +191,7 @@ def _lengths(app: Celery) -> tuple[int | None, str]:
             connection.ensure_connection(max_retries=1, timeout=CONNECT_TIMEOUT)
             channel = connection.channel()
             for name in app.amqp.queues:
-                waits = waiting_in(channel, name)
+                waits = get_queue_length(channel, name)
                 count += waits
                 told.append(f"{name}: {many(waits, 'message')}")
     except Exception as error:  # this is only a hint

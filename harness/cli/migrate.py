@@ -12,15 +12,15 @@ from harness.app import Harness
 from harness.cli.terminal import OK, REFUSED, current_harness, json_option, refuse, say, where, write_json
 from harness.core.durations import coerce_duration
 from harness.store import migrations
-from harness.store.migrations import MigrationBlocked, Patience, grants
-from harness.store.revisions import OLDEST, SchemaStatus, newest_revision, revisions, status_of
+from harness.store.migrations import LockTimeouts, MigrationBlocked, grants
+from harness.store.revisions import OLDEST, SchemaStatus, get_schema_status, newest_revision, revisions
 
 BLOCKED = 5
 CODES = (
     "Exit codes: 0 done, or nothing to do; 1 error or refused, with --check: behind; 2 wrong usage; 5 another "
     "session's lock was in the way, try again."
 )
-_USUAL = Patience()
+_USUAL = LockTimeouts()
 
 
 class Seconds(click.FloatRange):
@@ -77,7 +77,7 @@ def migrate(
         raise click.UsageError("--grants needs the name of a role.")
     if since is not None and not sql:
         raise click.UsageError("--from goes with --sql.")
-    tables = _Tables(current_harness(), Patience(lock_timeout=lock_timeout, tries=tries), as_json)
+    tables = _Tables(current_harness(), LockTimeouts(lock_timeout=lock_timeout, tries=tries), as_json)
     if role is not None:
         click.echo("\n".join(f"{statement};" for statement in grants(tables.schema, role)))
     elif sql:
@@ -93,7 +93,7 @@ class _Tables:
     """Migration operations on one schema."""
 
     harness: Harness
-    patience: Patience
+    timeouts: LockTimeouts
     as_json: bool
 
     @property
@@ -110,7 +110,7 @@ class _Tables:
 
     def write_json(self, before: str | None, current: str | None) -> None:
         """Print the previous, current and newest revisions."""
-        status = status_of(current)
+        status = get_schema_status(current)
         facts = {"schema": self.schema, "before": before, "current": current, "status": status}
         write_json(facts | {"newest": newest_revision(), "oldest": OLDEST})
 
@@ -118,14 +118,14 @@ class _Tables:
         """Print the migration SQL. With `since`, no connection is needed."""
         start = self.revision() if since is None else None if since == "base" else since
         try:
-            click.echo(migrations.migration_sql(self.schema, start, patience=self.patience), nl=False)
+            click.echo(migrations.migration_sql(self.schema, start, timeouts=self.timeouts), nl=False)
         except CommandError as error:
             refuse(f"There is no way from {start} to {newest_revision()}: {error}.")
 
     def check(self) -> int:
         """Report the schema's status and return the exit code."""
         current, newest = self.revision(), newest_revision()
-        status = status_of(current)
+        status = get_schema_status(current)
         good = status in (SchemaStatus.UP_TO_DATE, SchemaStatus.AHEAD)
         if self.as_json:
             self.write_json(current, current)
@@ -144,7 +144,7 @@ class _Tables:
     def change(self, down: str | None, *, yes: bool) -> None:
         """Migrate and report the revisions."""
         before, newest = self.revision(), newest_revision()
-        if down is None and status_of(before) is SchemaStatus.AHEAD:
+        if down is None and get_schema_status(before) is SchemaStatus.AHEAD:
             # A rollback to this release must succeed, because it works on newer tables.
             click.echo(
                 f"{self.where} is at {before}, which this release does not know: a newer release has migrated it. "
@@ -153,11 +153,11 @@ class _Tables:
             )
         elif down is None:
             self._try(
-                before, newest, lambda: migrations.upgrade(self.harness.database, self.schema, patience=self.patience)
+                before, newest, lambda: migrations.upgrade(self.harness.database, self.schema, timeouts=self.timeouts)
             )
         elif yes:
             self._try(
-                before, down, lambda: migrations.downgrade(self.harness.database, self.schema, down, self.patience)
+                before, down, lambda: migrations.downgrade(self.harness.database, self.schema, down, self.timeouts)
             )
         else:
             refuse(

@@ -16,8 +16,8 @@ from harness.cli.terminal import (
     span,
     write_line,
 )
-from harness.core.failure import Reason, own_frames
-from harness.core.message import Message, jsonable, view_of
+from harness.core.failure import Reason, application_frames
+from harness.core.message import Message, build_view, jsonable
 from harness.core.quoting import quote_positional
 from harness.core.reasons import advice_for
 from harness.core.text import idempotency_key
@@ -98,7 +98,7 @@ def waiting_json(row: InboxRow, seen: dict[str, Any]) -> dict[str, Any]:
     """Extend a waiting job's list entry, `seen`, with its failures and message."""
     names = ("generation", "sequence", "priority", "correlation_id", "failures")
     more = {name: getattr(row, name) for name in names}
-    return seen | more | {"arguments": view_of(row.message), "message": _message_json(row.message)}
+    return seen | more | {"arguments": build_view(row.message), "message": _message_json(row.message)}
 
 
 def _message_json(message: Message) -> dict[str, Any]:
@@ -152,7 +152,7 @@ def write_dead_letter(
     )
     if full:
         _write_more(dead_letter, fence, waits)
-    elif place := own_frames(dead_letter.traceback):
+    elif place := application_frames(dead_letter.traceback):
         say("\nwhere")
         _write_value(place)
     _write_job(dead_letter.payload, dead_letter.failures, full=full)
@@ -215,7 +215,7 @@ def write_waiting(row: InboxRow, seen: dict[str, Any], due: str) -> None:
         ("replay of", row.letter_id and f"dead letter {row.letter_id}: {command(f'show {row.letter_id}').strip()}"),
         ("created", f"{moment(row.created_at)}, {span(seen['age'])} ago"),
     )
-    _write_job(view_of(row.message), row.failures, full=True)
+    _write_job(build_view(row.message), row.failures, full=True)
     _write_message(row.message)
 
 

@@ -26,8 +26,8 @@ from harness.core.errors import (
     Refused,
     UsageError,
 )
-from harness.core.reasons import ONE_BY_ONE
-from harness.store.bulk import Wanted
+from harness.core.reasons import EXCLUDED_FROM_BULK
+from harness.store.bulk import BulkRequest
 from harness.store.dead_letters import Filter
 from harness.store.pauses import What
 
@@ -151,7 +151,7 @@ def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
     view.reader.need(Permission.replay)
     _check_selection(ids)
     rows = view.reader.dead_letters(Filter(ids=tuple(ids)), look=False).rows
-    if risky := [str(row.id) for row in rows if row.reason in ONE_BY_ONE]:
+    if risky := [str(row.id) for row in rows if row.reason in EXCLUDED_FROM_BULK]:
         which = ", ".join(risky[:3]) + ", …" * (len(risky) > 3)
         raise Refused(f"These may take effect a second time: {which}. Review them individually.")
     _run_each(partial(view.reader.replay_many, ids, form.get("reason") or None))
@@ -174,14 +174,16 @@ def _discard_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
 # -- bulk operations and causes ----------------------------------------------------------------------------------------
 
 
-def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: Wanted, limit: int = MOST) -> str:
+def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest, limit: int = MOST) -> str:
     """Start an operation on a cause, or on a list's filter, limited to the dead letters that the form showed."""
     view.reader.need(Permission(wanted.action), Permission.bulk)
     if view.path.startswith("/causes/"):
         which, wanted = cause_filter(view.causes.get(ids[0])), replace(wanted, cause_id=ids[0])
     else:
         which = matching(view, _rendered_at(form))
-    which = replace(which, newest=_number(form, "newest"), without=ONE_BY_ONE if wanted.action == "replay" else ())
+    which = replace(
+        which, newest=_number(form, "newest"), without=EXCLUDED_FROM_BULK if wanted.action == "replay" else ()
+    )
     return f"act={view.reader.start_bulk(wanted, which, expect=_number(form, 'seen') or 0, limit=limit)}"
 
 
@@ -196,12 +198,12 @@ def _probe(view: View, form: Form, ids: Sequence[int]) -> str:
     found = view.reader.narrowed(Permission.replay, Permission.bulk).chosen(
         cause_filter(view.causes.get(ids[0])), PROBE
     )
-    return _start_bulk(view, {"seen": str(len(found))}, ids, Wanted("replay", "As a probe"), PROBE)
+    return _start_bulk(view, {"seen": str(len(found))}, ids, BulkRequest("replay", "As a probe"), PROBE)
 
 
 def _replay_all(view: View, form: Form, ids: Sequence[int]) -> str:
     rate, stop_after = (min(_number(form, name) or 0, MOST) or None for name in ("rate", "stop"))
-    return _start_bulk(view, form, ids, Wanted("replay", form.get("reason", "").strip() or None, rate, stop_after))
+    return _start_bulk(view, form, ids, BulkRequest("replay", form.get("reason", "").strip() or None, rate, stop_after))
 
 
 def _discard_all(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -210,7 +212,7 @@ def _discard_all(view: View, form: Form, ids: Sequence[int]) -> str:
         raise Refused(f"You typed {typed or 'nothing'}, and {seen:,} dead letters would be discarded.")
     if seen == 1 and view.path.startswith("/causes/") and not view.may("bulk"):
         return _discard_chosen(view, form, _only_pending(view, ids[0], _number(form, "newest")))
-    return _start_bulk(view, form, ids, Wanted("discard", check_reason(form.get("reason", ""))))
+    return _start_bulk(view, form, ids, BulkRequest("discard", check_reason(form.get("reason", ""))))
 
 
 def _replay_one(view: View, form: Form, ids: Sequence[int]) -> str:

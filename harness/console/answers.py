@@ -13,7 +13,7 @@ from harness.admin.records import Details, JobLife
 from harness.console.format import Clock, many, number, span
 from harness.core.failure import Reason
 from harness.core.reasons import (
-    LOOK_FIRST,
+    CHECK_BEFORE_REPLAY,
     REPLAY_WARNING,
     SELDOM_REPLAYED,
     TRANSIENT,
@@ -197,7 +197,7 @@ def get_letter_status(letter: Details, clock: Clock, behind: int = 0, cause: Cau
     if row.replays:
         what = "Its replay failed" if row.replays == 1 else f"{row.replays} replays have failed, the last one"
         return Status("Failed again", RED, rest=Markup("{} {}.").format(what, _when(row.updated_at, clock)))
-    if row.reason in LOOK_FIRST:
+    if row.reason in CHECK_BEFORE_REPLAY:
         return Status("In doubt", AMBER, rest="This job may have taken effect. It is not retried automatically.")
     if row.surfaced:
         return Status("Needs review", AMBER, rest=f"Automatic replay stopped: {row.surfaced}")
@@ -268,7 +268,9 @@ def describe_job(job: JobLife, clock: Clock) -> tuple[str, str]:
         case JobState.discarded:
             return "It will not run", "Its dead letter was discarded."
         case JobState.dead if letter is not None:
-            effect = "" if letter.reason in LOOK_FIRST or is_tracked(job.consumer) else "It has not taken effect. "
+            effect = (
+                "" if letter.reason in CHECK_BEFORE_REPLAY or is_tracked(job.consumer) else "It has not taken effect. "
+            )
             error = f": {letter.error_message}" if letter.error_message else "."
             return "It is a dead letter", f"{effect}{letter.said}{error}"
         case JobState.dead:

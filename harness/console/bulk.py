@@ -17,8 +17,8 @@ from harness.admin.errors import NotFound
 from harness.admin.identity import Permission
 from harness.console.access import Read
 from harness.console.api import ANY_CASE, ERRORS, Body, Chosen, DoOnce, Id, Limit, Text
-from harness.core.reasons import ONE_BY_ONE
-from harness.store.bulk import BulkAct, Wanted
+from harness.core.reasons import EXCLUDED_FROM_BULK
+from harness.store.bulk import BulkAct, BulkRequest
 
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
 
@@ -49,9 +49,9 @@ def begin_bulk(read: Read, which: Chosen, do: DoOnce, given: Bulk) -> Response:
     """
     action = Permission.discard if given.action == "discard" else Permission.replay
     read.need(Permission.view, action, Permission.bulk)
-    spared = () if given.ids or given.action == "discard" else ONE_BY_ONE
+    spared = () if given.ids or given.action == "discard" else EXCLUDED_FROM_BULK
     which = replace(which, ids=tuple(given.ids or ()), newest=given.newest, without=spared)
-    wanted = Wanted(str(action), given.note, given.rate, given.stop_after)
+    wanted = BulkRequest(str(action), given.note, given.rate, given.stop_after)
     act = partial(read.start_bulk, wanted, which, expect=given.expect, limit=given.limit)
     begun = do(act, lambda act_id: {"id": act_id}, 202)
     act_id = json.loads(bytes(begun.body))["id"]

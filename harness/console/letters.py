@@ -28,9 +28,17 @@ from harness.console.format import address, cut, in_one_line, many, number
 from harness.console.view import ROWS, Button, Rendering, View
 from harness.core.durations import coerce_duration
 from harness.core.errors import UsageError
-from harness.core.failure import Reason, own_frames
-from harness.core.message import attached_in
-from harness.core.reasons import ADVICE, LOOK_FIRST, NOT_TO_EDIT, ONE_BY_ONE, REPLAY_WARNING, advice_for, is_tracked
+from harness.core.failure import Reason, application_frames
+from harness.core.message import find_attachments
+from harness.core.reasons import (
+    ADVICE,
+    CHECK_BEFORE_REPLAY,
+    EXCLUDED_FROM_BULK,
+    NOT_EDITABLE,
+    REPLAY_WARNING,
+    advice_for,
+    is_tracked,
+)
 from harness.store.bulk import BulkAct
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter
@@ -302,7 +310,7 @@ def cause(view: View, cause_id: int) -> Rendering:
     example = view.reader.record(readable[0]) if readable else None
     model = {
         "example": example,
-        "frames": own_frames(example.traceback) if example else "",
+        "frames": application_frames(example.traceback) if example else "",
         "preview": _preview(view, which, asked) if asked in ("replay", "discard") else None,
         "cause": found,
         "error": first_line(found.error_message) or found.error_type,
@@ -338,7 +346,7 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
     scope = view.reader.narrowed(*[Permission(action)] if action else [])
     if action and view.may("bulk"):
         scope = scope.narrowed(Permission.bulk)
-    which = replace(which, without=ONE_BY_ONE if action == "replay" else ())
+    which = replace(which, without=EXCLUDED_FROM_BULK if action == "replay" else ())
     ids = [letter_id for letter_id, _ in scope.chosen(which, MAX_BULK)]
     errors = scope.distinct_errors(ids) if action else []
     warning = REPLAY_WARNING if action == "replay" and scope.has_tracked(ids) else ""
@@ -360,7 +368,7 @@ def get_cause_buttons(view: View, found: Cause, safe: bool) -> list[Button]:
     """Return a cause's buttons. Jobs that could take effect twice are never replayed in bulk."""
     acts = []
     bulk, left = view.may("bulk"), found.pending
-    if left and view.may("replay") and found.reason not in ONE_BY_ONE:
+    if left and view.may("replay") and found.reason not in EXCLUDED_FROM_BULK:
         if left == 1:
             acts.append(Button("replay-one", "Replay", first=safe))
         elif bulk:
@@ -422,7 +430,7 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "standing": get_letter_status(found, view.clock, behind, cause),
         "said": said,
         "key": get_external_key(found),
-        "in_doubt": row.reason in LOOK_FIRST and row.resolved_at is None and not found.in_inbox,
+        "in_doubt": row.reason in CHECK_BEFORE_REPLAY and row.resolved_at is None and not found.in_inbox,
         "acts": acts,
         "do": view.asks(acts),
         "may_not": may_not(view, "replay") if row.resolved_at is None else "",
@@ -430,8 +438,8 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "diff": diff,
         "fields": build_fields(view.reader.form(row.id), view.given) if view.asks(acts) == "change" else [],
         "sees": found.message is not None,
-        "attached": attached_in(found.message) if found.message else [],
-        "frames": own_frames(found.traceback),
+        "attached": find_attachments(found.message) if found.message else [],
+        "frames": application_frames(found.traceback),
         "worker": failures[-1].get("worker") if failures else None,
         "history": _build_letter_history(found),
     }
@@ -462,7 +470,7 @@ def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
     if row.resolved_at is not None or found.in_inbox:
         return []
     acts, may = [], partial(view.reader.may, tenant=row.tenant)
-    if row.reason in LOOK_FIRST and found.fence != "done":
+    if row.reason in CHECK_BEFORE_REPLAY and found.fence != "done":
         if may(Permission.discard):
             acts.append(Button("there", "It took effect…", asks=True))
         if may(Permission.replay):
@@ -472,7 +480,7 @@ def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
         acts.append(Button("beside", "Run it as well…", asks=True))
     elif may(Permission.replay):
         acts.append(Button("replay", "Replay", first=safe, fields={"seen": row.replays}))
-    if may(Permission.edit) and may(Permission.view_payload) and row.known and row.reason not in NOT_TO_EDIT:
+    if may(Permission.edit) and may(Permission.view_payload) and row.known and row.reason not in NOT_EDITABLE:
         acts.append(Button("change", "Edit and replay…", asks=True))
     if may(Permission.discard):
         acts.append(Button("discard", "Discard…", asks=True, apart=bool(acts)))

@@ -17,7 +17,7 @@ from harness.console.letters import first_line, get_title
 from harness.console.view import Rendering, View
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter
-from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, receiver_of
+from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, parse_receiver_name
 from harness.watch.alerts import ALERTING
 
 #: Seconds without a heartbeat after which a process is reported missing.
@@ -248,7 +248,7 @@ def processes(view: View) -> list[Process]:
 
 
 def _kind(sign: Heartbeat) -> tuple[str, str]:
-    return sign.role, receiver_of(sign.name)[0] if sign.role == RECEIVER else ""
+    return sign.role, parse_receiver_name(sign.name)[0] if sign.role == RECEIVER else ""
 
 
 #: The impact of a missing process, and the fix.

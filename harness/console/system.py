@@ -19,7 +19,7 @@ from harness.console.overview import MEANS, processes
 from harness.console.view import ROWS, Rendering, View
 from harness.store.audit import Action
 from harness.store.pauses import What
-from harness.store.tables import EVERY_ROW
+from harness.store.tables import ALL_TENANTS
 from harness.watch.audit_seals import verify
 
 #: Seconds after which an overdue schedule entry counts as missed.
@@ -65,7 +65,7 @@ def system(view: View) -> Rendering:
     """Show processes, checks and the schedule."""
     heard = processes(view)
     silent = [process for process in heard if process.silent]
-    found = run_checks(view.reader) if view.reader.tenants == EVERY_ROW else []
+    found = run_checks(view.reader) if view.reader.tenants == ALL_TENANTS else []
     bad = [each for each in found if each.verdict in (Severity.broken, Severity.warning, Severity.unknown)]
     heading, lead = "All processes are running", "Every known process has a recent heartbeat."
     if silent:

@@ -98,23 +98,23 @@ class Attached(Generic[T]):
 
         def read(value: Any) -> Attached[Any]:
             if isinstance(value, Attached):
-                made = value
+                attachment = value
             elif isinstance(value, dict) and ATTACHED in value:
-                made = _from_message(value)
+                attachment = _from_message(value)
             elif adapter is not None:
-                made = Attached.of(adapter.dump_json(adapter.validate_python(value)))
+                attachment = Attached.of(adapter.dump_json(adapter.validate_python(value)))
             elif isinstance(value, bytes | bytearray | memoryview):
-                made = Attached.of(bytes(value))
+                attachment = Attached.of(bytes(value))
             else:
                 raise ValueError("expected bytes or an attachment reference")
-            made._adapter = adapter
-            return made
+            attachment._adapter = adapter
+            return attachment
 
         serialization = core_schema.plain_serializer_function_ser_schema(_to_message)
         return core_schema.no_info_plain_validator_function(read, serialization=serialization)
 
 
-def content_of(value: Any) -> bytes:
+def serialize_content(value: Any) -> bytes:
     """Return bytes unchanged, and serialize anything else to JSON."""
     return (
         bytes(value) if isinstance(value, bytes | bytearray | memoryview) else TypeAdapter(type(value)).dump_json(value)
@@ -149,7 +149,7 @@ def stored(adapter: TypeAdapter[Any], value: Any) -> Any:
 
 
 def _to_message(value: Attached[Any]) -> dict[str, Any]:
-    made: dict[str, Any] = {ATTACHED: value.sha256, "size": value.size}
+    attachment: dict[str, Any] = {ATTACHED: value.sha256, "size": value.size}
     if value.url is not None:
-        return made | {"url": value.url}
-    return made | {"content": base64.b64encode(value._content or b"").decode()}
+        return attachment | {"url": value.url}
+    return attachment | {"content": base64.b64encode(value._content or b"").decode()}

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from harness.core.message import Message, digest, job_key
-from harness.core.serialization import Adapter, rewrite, rewrite_briefly, typed
+from harness.core.serialization import Adapter, rewrite, rewrite_without_defaults, typed
 from harness.core.text import safe_repr
 from harness.core.validation import Signature
 from harness.deprecated.digests import ORIGINAL_DIGEST, former_spellings, link_digests
@@ -35,7 +35,7 @@ _ID_DIGITS = 16
 
 
 @dataclass(frozen=True)
-class Forms:
+class ArgumentForms:
     """Compare messages by the arguments that their handler would receive.
 
     Attributes:
@@ -52,7 +52,7 @@ class Forms:
             return False
         if (link := message.headers.get(ORIGINAL_DIGEST)) and link == link_digests(known, digest(*found[1:])):
             return True
-        return same_content(known, *found)
+        return arguments_match(known, *found)
 
     def digest_of(self, task: str, message: Message) -> bytes | None:
         """Return the `named_digest` of the message's arguments, or None if they cannot be read."""
@@ -78,7 +78,7 @@ class Forms:
         return (signature, args, kwargs) if isinstance(kwargs, Mapping) else None
 
 
-def same_content(known: bytes, signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
     """Return whether `known` is the digest of any equivalent form of these arguments.
 
     Values whose `repr` differs between processes always match, because their digest is meaningless.
@@ -88,9 +88,9 @@ def same_content(known: bytes, signature: Signature, args: Sequence[Any], kwargs
     for sent, given in (
         (signature.written, (tuple(args), dict(kwargs))),
         (signature.written, signature.each(args, kwargs, rewrite)),
-        (signature.written, signature.each(args, kwargs, rewrite_briefly)),
+        (signature.written, signature.each(args, kwargs, rewrite_without_defaults)),
         # Earlier releases sent datetimes and UUIDs with kombu's type markers, so they arrived as Python objects.
-        (signature.sent, signature.each(args, kwargs, _as_marked)),
+        (signature.sent, signature.each(args, kwargs, _as_kombu_value)),
     ):
         try:
             if any(digest(*form) == known for form in _forms(sent, *given)):
@@ -115,7 +115,7 @@ def _search_limit(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
     return max(32, min(4 * _MAX_FORMS, _FORMER_BUDGET // len(safe_repr([args, kwargs]))))
 
 
-def _as_marked(adapter: Adapter, value: Any) -> Any:
+def _as_kombu_value(adapter: Adapter, value: Any) -> Any:
     given = typed(adapter, value)
     if isinstance(given, datetime):
         given = datetime.fromisoformat(given.isoformat())  # pydantic's time zones have a different repr
@@ -132,15 +132,15 @@ def named_digest(signature: Signature, args: Sequence[Any], kwargs: Mapping[str,
 
 def _digest_by_name(sent: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes | None:
     try:
-        named = _Named.of(sent, tuple(args), dict(kwargs))
+        named = _BoundArguments.of(sent, tuple(args), dict(kwargs))
     except (TypeError, ValueError):
         named = None
     if named is None:
         return None
-    return digest([], {name: value for name, value in named.full.items() if name not in named.optional} | named.more)
+    return digest([], {name: value for name, value in named.full.items() if name not in named.optional} | named.extra)
 
 
-def digest_of_firing(message: Message) -> bytes | None:
+def scheduled_run_digest(message: Message) -> bytes | None:
     """Return a constant digest if beat computed the message's arguments, otherwise None.
 
     Two beat processes may compute different arguments for the same scheduled run.
@@ -148,9 +148,9 @@ def digest_of_firing(message: Message) -> bytes | None:
     return digest((), {}) if message.headers.get(FIRING) else None
 
 
-def digest_of_json(message: Message) -> bytes | None:
+def json_digest(message: Message) -> bytes | None:
     """Return the digest of a plain JSON message's arguments without using Celery, or None for other messages."""
-    if (firing := digest_of_firing(message)) is not None:
+    if (firing := scheduled_run_digest(message)) is not None:
         return firing
     body = message.body
     if message.content_type != "application/json" or message.headers.get("compression") or b"__type__" in body:
@@ -172,7 +172,7 @@ def conflict_id(job_id: str, other: bytes) -> str:
     return job_key(f"{job_id}#{other.hex()[:_ID_DIGITS]}", b"")
 
 
-class _Named(NamedTuple):
+class _BoundArguments(NamedTuple):
     """A call's arguments by name.
 
     Attributes:
@@ -185,36 +185,38 @@ class _Named(NamedTuple):
     parameters: list[inspect.Parameter]
     full: dict[str, Any]
     optional: list[str]
-    more: dict[str, Any]
+    extra: dict[str, Any]
 
     @classmethod
-    def of(cls, sent: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> "_Named | None":
+    def of(cls, sent: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> "_BoundArguments | None":
         """Bind the arguments, or return None if any go to `*args`. Raises TypeError if they do not fit."""
         given = sent.bind(*args, **kwargs).arguments
         parameters = sent.parameters.values()
         if any(p.kind is _PARAMETER.VAR_POSITIONAL and given.get(p.name) for p in parameters):
             return None
-        more: dict[str, Any] = next((given.get(p.name, {}) for p in parameters if p.kind is _PARAMETER.VAR_KEYWORD), {})
+        extra: dict[str, Any] = next(
+            (given.get(p.name, {}) for p in parameters if p.kind is _PARAMETER.VAR_KEYWORD), {}
+        )
         single = [p for p in parameters if p.kind not in (_PARAMETER.VAR_POSITIONAL, _PARAMETER.VAR_KEYWORD)]
         full = {p.name: given.get(p.name, p.default) for p in single}
         optional = [p.name for p in single if p.default is not _PARAMETER.empty and _equal(full[p.name], p.default)]
-        return cls(single, full, optional, more)
+        return cls(single, full, optional, extra)
 
 
 def _forms(
     sent: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Iterator[tuple[list[Any], dict[str, Any]]]:
-    given = _Named.of(sent, args, kwargs)
+    given = _BoundArguments.of(sent, args, kwargs)
     if given is None:
         return
-    made = 0
+    count = 0
     for left_out in _subsets(given.optional):
         named = {name: value for name, value in given.full.items() if name not in left_out}
         positional: list[Any] = []
         for parameter in (*given.parameters, None):
-            yield [*positional], named | given.more
-            made += 1
-            if made == _MAX_FORMS:
+            yield [*positional], named | given.extra
+            count += 1
+            if count == _MAX_FORMS:
                 return
             if parameter is None or parameter.kind is _PARAMETER.KEYWORD_ONLY or parameter.name not in named:
                 break

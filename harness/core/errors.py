@@ -43,18 +43,18 @@ class HarnessError(Exception):
     """Base class of all harness errors."""
 
     #: Whether to substitute the app's name into commands in the message.
-    _is_ours = True
+    _substitutes_app = True
 
-    def __init__(self, *args: object, **more: object) -> None:
+    def __init__(self, *args: object, **kwargs: object) -> None:
         # Substitute now, because logs, tracebacks and pages all show the message.
-        named = [with_app(each) if self._is_ours and isinstance(each, str) else each for each in args]
-        super().__init__(*named, **more)  # a subclass may have another base that takes keywords
+        named = [with_app(each) if self._substitutes_app and isinstance(each, str) else each for each in args]
+        super().__init__(*named, **kwargs)  # a subclass may have another base that takes keywords
 
 
 class JobError(HarnessError):
     """Base class of the exceptions that a handler raises to control retries."""
 
-    _is_ours = False
+    _substitutes_app = False
 
 
 class Permanent(JobError):

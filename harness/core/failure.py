@@ -24,7 +24,7 @@ NAME_BYTES = 255
 MESSAGE_BYTES = 4 * 1024
 TRACEBACK_BYTES = 16 * 1024
 
-Permanents = tuple[type[BaseException] | Callable[[BaseException], bool], ...]
+ErrorMatchers = tuple[type[BaseException] | Callable[[BaseException], bool], ...]
 """Exception types and predicates, matched against an exception and each of its causes."""
 
 # Matched by name, because core does not import billiard.
@@ -33,7 +33,7 @@ _HARNESS = str(Path(__file__).resolve().parents[1]) + "/"
 _STDLIB = sysconfig.get_paths()["stdlib"] + "/"
 _MAX_CAUSES = 1000
 #: Maximum number of application frames to show, innermost last.
-MOST_FRAMES = 5
+MAX_FRAMES = 5
 #: Frames of libraries, of Python itself and of the harness.
 _FOREIGN = re.compile(
     r"site-packages|dist-packages|/lib/python\d|<frozen "
@@ -49,8 +49,8 @@ _BAD_CALL = re.compile(
 _UNPACKING_CALL = opcode.opmap["CALL_FUNCTION_EX"]
 _RAISE = opcode.opmap["RAISE_VARARGS"]
 _TAKES_ANY = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
-#: The attribute of an exception that `ask_retry` sets.
-_ASKED = "_harness_asked"
+#: The attribute of an exception that `request_retry` sets.
+_RETRY_REQUEST = "_harness_asked"
 
 
 class Kind(StrEnum):
@@ -140,14 +140,14 @@ class Failure:
         }
 
 
-def ask_retry(
+def request_retry(
     exc: BaseException, delay: float | None, attempts: float | None = None, changes: MessageChanges | None = None
 ) -> None:
     """Attach the handler's requested delay, total number of attempts and message changes to `exc`.
 
     None defers to the policy. A permanent error remains permanent.
     """
-    BaseException.__setattr__(exc, _ASKED, (delay, attempts, changes))
+    BaseException.__setattr__(exc, _RETRY_REQUEST, (delay, attempts, changes))
 
 
 #: An exception's kind and requested delay.
@@ -156,9 +156,9 @@ _Classification = tuple[Kind, float | None]
 
 def classify(
     exc: BaseException,
-    permanent: Permanents = (),
-    unknown: Permanents = (),
-    retry: Permanents | None = None,
+    permanent: ErrorMatchers = (),
+    unknown: ErrorMatchers = (),
+    retry: ErrorMatchers | None = None,
     retry_bugs: bool = True,
 ) -> Failure:
     """Classify a handler's exception. Never raises.
@@ -177,41 +177,41 @@ def classify(
         kind, delay = _find_kind(exc, permanent, unknown, retry, retry_bugs)
     except BaseException:  # retrying is the safe default
         kind, delay = Kind.transient, None
-    asked, attempts, changes = _asked(exc)
+    requested_delay, attempts, changes = _get_retry_request(exc)
     return Failure(
         kind=kind,
         error_type=type_name(exc),
         message=safe_str(exc),
         traceback=_format(exc),
         fingerprint=_fingerprint(exc),
-        delay=delay if asked is None else asked,
+        delay=delay if requested_delay is None else requested_delay,
         attempts=attempts,
         changes=changes,
     )
 
 
 def _find_kind(
-    exc: BaseException, permanent: Permanents, unknown: Permanents, retry: Permanents | None, retry_bugs: bool
+    exc: BaseException, permanent: ErrorMatchers, unknown: ErrorMatchers, retry: ErrorMatchers | None, retry_bugs: bool
 ) -> _Classification:
     if _is_validation_failure(exc):
         return Kind.invalid, None
-    meaning = _classify_chain(exc, permanent, unknown, retry or ())
-    if meaning is not None:
-        return meaning
-    is_final = (retry is not None and not hasattr(exc, _ASKED)) or (not retry_bugs and _is_bug(exc))
+    classification = _classify_chain(exc, permanent, unknown, retry or ())
+    if classification is not None:
+        return classification
+    is_final = (retry is not None and not hasattr(exc, _RETRY_REQUEST)) or (not retry_bugs and _is_bug(exc))
     return (Kind.permanent if is_final else Kind.transient), None
 
 
-def _asked(exc: BaseException) -> tuple[float | None, float | None, MessageChanges | None]:
+def _get_retry_request(exc: BaseException) -> tuple[float | None, float | None, MessageChanges | None]:
     try:
-        delay, attempts, changes = BaseException.__getattribute__(exc, _ASKED)
+        delay, attempts, changes = BaseException.__getattribute__(exc, _RETRY_REQUEST)
         return delay, attempts, changes
     except AttributeError:
         return None, None, None
 
 
 def _classify_chain(
-    exc: BaseException, permanent: Permanents, unknown: Permanents, retry: Permanents
+    exc: BaseException, permanent: ErrorMatchers, unknown: ErrorMatchers, retry: ErrorMatchers
 ) -> _Classification | None:
     for inner in _causes(exc):
         found = _classify_one(inner, permanent, unknown, retry)
@@ -223,7 +223,7 @@ def _classify_chain(
 
 
 def _classify_one(
-    exc: BaseException, permanent: Permanents, unknown: Permanents, retry: Permanents
+    exc: BaseException, permanent: ErrorMatchers, unknown: ErrorMatchers, retry: ErrorMatchers
 ) -> _Classification | None:
     if isinstance(exc, Permanent | UsageError):
         return Kind.permanent, None
@@ -253,14 +253,14 @@ def _matches(exc: BaseException, entry: type[BaseException] | Callable[[BaseExce
 
 def _classify_group(members: list[_Classification | None]) -> _Classification | None:
     """Return the most severe classification. `not_ready` uses no attempt, so it requires all members to agree."""
-    meanings = [member for member in members if member is not None]
+    classified = [member for member in members if member is not None]
     for kind in (Kind.outcome_unknown, Kind.permanent, Kind.timed_out, Kind.retry_later):
-        delays = [delay or 0.0 for found, delay in meanings if found is kind]
+        delays = [delay or 0.0 for found, delay in classified if found is kind]
         if delays:
             return kind, max(delays) if kind is Kind.retry_later else None
-    if not meanings or len(meanings) < len(members):
+    if not classified or len(classified) < len(members):
         return None
-    return (Kind.transient if (Kind.transient, None) in meanings else Kind.not_ready), None
+    return (Kind.transient if (Kind.transient, None) in classified else Kind.not_ready), None
 
 
 def _causes(exc: BaseException) -> Iterator[BaseException]:
@@ -297,7 +297,7 @@ def _is_validation_failure(exc: BaseException) -> bool:
     for filename, _ in _frames(exc.__traceback__):
         if filename.startswith(_HARNESS):
             harness_seen = True
-        elif harness_seen and is_users(filename):
+        elif harness_seen and is_application_file(filename):
             return False
     return harness_seen
 
@@ -309,8 +309,8 @@ def _is_bug(exc: BaseException) -> bool:
     """
     todo = [exc]
     for error in todo:
-        misfit = type(error) is TypeError and _BAD_CALL.match(str(error)) is not None
-        if (misfit or type(error) is NameError) and _is_raised_by_project(error):
+        is_bad_call = type(error) is TypeError and _BAD_CALL.match(str(error)) is not None
+        if (is_bad_call or type(error) is NameError) and _is_raised_by_project(error):
             return True
         inner = error.exceptions if isinstance(error, BaseExceptionGroup) else (error.__cause__,)
         todo += [one for one in inner if one is not None and len(todo) < _MAX_CAUSES]
@@ -336,7 +336,7 @@ def _is_raised_by_project(exc: BaseException) -> bool:
         module = sys.modules.get(str(frame.f_globals.get("__name__")))
         is_in_module = getattr(module, "__file__", None) == code.co_filename
         # An explicit `raise` is deliberate.
-        return is_in_module and is_users(code.co_filename) and not unpacks and instruction != _RAISE
+        return is_in_module and is_application_file(code.co_filename) and not unpacks and instruction != _RAISE
     return False
 
 
@@ -347,7 +347,7 @@ def _fingerprint(exc: BaseException) -> str:
         while tb is not None:
             frames.append((tb.tb_frame.f_code, tb.tb_lasti))
             tb = tb.tb_next
-        own = [frame for frame in frames if is_users(frame[0].co_filename)] or frames[-1:]
+        own = [frame for frame in frames if is_application_file(frame[0].co_filename)] or frames[-1:]
         places = {f"{Path(code.co_filename).name}:{code.co_name}:{describe_statement(code, at)}" for code, at in own}
         place = " ".join(sorted(places)) or ":"
     except BaseException:
@@ -363,7 +363,7 @@ def _frames(tb: TracebackType | None) -> Iterator[tuple[str, str]]:
         tb = tb.tb_next
 
 
-def is_users(filename: str) -> bool:
+def is_application_file(filename: str) -> bool:
     """Return whether a file belongs to the application, rather than the harness, Python or an installed package."""
     installed = "/site-packages/" in filename or "/dist-packages/" in filename
     return not (installed or filename.startswith((_HARNESS, _STDLIB, "<")))
@@ -376,8 +376,8 @@ def _format(exc: BaseException) -> str:
         return f"{type_name(exc)}: the traceback could not be formatted"
 
 
-def own_frames(text: str) -> str:
+def application_frames(text: str) -> str:
     """Return the application's frames from a formatted traceback, or an empty string."""
     frames = re.findall(r'^  File "[^"\n]+", line \d+.*(?:\n    .*)*', text, re.MULTILINE)
     own = [frame for frame in frames if not _FOREIGN.search(frame.partition("\n")[0])]
-    return textwrap.dedent("\n".join(own[-MOST_FRAMES:]))
+    return textwrap.dedent("\n".join(own[-MAX_FRAMES:]))

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from datetime import date, time
 from typing import Any, cast
 
-from harness.core.text import LONGEST_DECIMAL, clean, int_text, safe_repr, safe_str
+from harness.core.text import MAX_DECIMAL_BITS, clean, format_int, safe_repr, safe_str
 
 #: Maximum decompressed body size, in bytes, that is parsed for display.
 LARGEST = 1_000_000
@@ -21,7 +21,7 @@ _MAX_DEPTH = 32
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _EXACT_INT = 2**53 - 1  # the largest integer that JavaScript reads exactly
 _SCALARS = frozenset((str, float, bool, type(None)))
-_USUAL_INT = 2**63
+_INT64_LIMIT = 2**63
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,9 +122,9 @@ def _is_json(value: object, levels: int = 20) -> bool:
     elif type(value) is list or type(value) is tuple:
         inside = cast(Sequence[object], value)
     else:
-        return type(value) is int and value.bit_length() < LONGEST_DECIMAL
+        return type(value) is int and value.bit_length() < MAX_DECIMAL_BITS
     for inner in inside:
-        if type(inner) in _SCALARS or (type(inner) is int and -_USUAL_INT < inner < _USUAL_INT):
+        if type(inner) in _SCALARS or (type(inner) is int and -_INT64_LIMIT < inner < _INT64_LIMIT):
             continue
         if levels == 0 or not _is_json(inner, levels - 1):
             return False
@@ -139,14 +139,14 @@ def _canonical(value: object) -> Iterator[str]:
         item = todo.pop()
         if isinstance(item, _Token):
             yield item
-        elif isinstance(item, _Leave):
+        elif isinstance(item, _ContainerEnd):
             inside.discard(item.key)
         elif isinstance(item, dict | list | tuple | set | frozenset):
             if id(item) in inside:
                 yield '"<cycle>"'
                 continue
             inside.add(id(item))
-            todo.append(_Leave(item))
+            todo.append(_ContainerEnd(item))
             todo.extend(reversed(list(_pieces(item))))
         else:
             yield _scalar(item)
@@ -183,7 +183,7 @@ def _scalar(value: object) -> str:
     if isinstance(value, str):
         return json.dumps(str.__str__(value))
     if isinstance(value, int):
-        return int_text(value)
+        return format_int(value)
     if isinstance(value, float):
         return float.__repr__(value)
     return json.dumps(safe_repr(value))
@@ -195,7 +195,7 @@ class _Token(str):
     __slots__ = ()
 
 
-class _Leave:
+class _ContainerEnd:
     """Marks the end of a container, for cycle detection."""
 
     def __init__(self, container: object) -> None:
@@ -205,7 +205,7 @@ class _Leave:
 # Views for display
 
 
-def view_of(message: Message) -> Any:
+def build_view(message: Message) -> Any:
     """Return `{"args": …, "kwargs": …}` for a JSON Celery message, otherwise `{"body": …}`. Never raises.
 
     No other deserializer is used, because it could be pickle.
@@ -217,7 +217,7 @@ def view_of(message: Message) -> Any:
     return jsonable(_arguments(value) or {"body": value})
 
 
-def attached_in(message: Message) -> list[dict[str, Any]]:
+def find_attachments(message: Message) -> list[dict[str, Any]]:
     """Return the attachment references in a JSON message. Never raises."""
     found: list[dict[str, Any]] = []
 
@@ -229,7 +229,7 @@ def attached_in(message: Message) -> list[dict[str, Any]]:
 
     try:
         json.loads(_decode_body(message), object_hook=collect)
-    except Exception:  # as in `view_of`
+    except Exception:  # as in `build_view`
         return []
     return found
 
@@ -313,12 +313,12 @@ class _View:
         if value is None or isinstance(value, bool):
             return value
         if isinstance(value, int):
-            return int(value) if -_EXACT_INT <= value <= _EXACT_INT else self.text(int_text(value))
+            return int(value) if -_EXACT_INT <= value <= _EXACT_INT else self.text(format_int(value))
         if isinstance(value, float):
             return value if math.isfinite(value) else _NOT_FINITE[float.__repr__(value)]
         return self.text(value.isoformat() if isinstance(value, date | time) else safe_str(value))
 
     def text(self, text: str) -> str:
-        room = max(0, self.left)
+        remaining = max(0, self.left)
         self.left -= len(text)
-        return clean(text if len(text) <= room else text[:room] + "…")
+        return clean(text if len(text) <= remaining else text[:remaining] + "…")

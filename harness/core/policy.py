@@ -19,7 +19,7 @@ from tenacity.wait import (
 from harness.core.errors import ConfigError, JobError
 from harness.core.failure import Failure, Kind, Reason
 
-LONGEST_DELAY = 366 * 86400.0
+MAX_DELAY = 366 * 86400.0
 """Maximum delay in seconds, so that the database can always add it to a timestamp."""
 _MAX_ATTEMPTS = 1000
 _SAMPLES = 16
@@ -208,7 +208,7 @@ def _delay(wait: WaitBaseT, state: RetryCallState, failure: Failure, default: wa
             delay = float(wait(state))
         except Exception:
             delay = default(state)
-    return default(state) if math.isnan(delay) else min(max(0.0, delay), LONGEST_DELAY)
+    return default(state) if math.isnan(delay) else min(max(0.0, delay), MAX_DELAY)
 
 
 def _state(attempt: int, waited: float, failure: Failure | None = None) -> RetryCallState:

@@ -118,9 +118,9 @@ ADVICE = {
 #: Failures that usually end with an outage, without a change to code or data.
 TRANSIENT = (Reason.exhausted, Reason.timed_out, Reason.not_ready)
 #: These jobs may have taken effect, so an operator must check before replaying.
-LOOK_FIRST = (Reason.outcome_unknown, Reason.too_old)
+CHECK_BEFORE_REPLAY = (Reason.outcome_unknown, Reason.too_old)
 #: Replaying these could take effect twice, so bulk replays skip them unless they are named.
-ONE_BY_ONE = (*LOOK_FIRST, Reason.conflict)
+EXCLUDED_FROM_BULK = (*CHECK_BEFORE_REPLAY, Reason.conflict)
 #: A replay is not the first remedy for these.
 SELDOM_REPLAYED = (
     Reason.invalid_payload,
@@ -132,7 +132,7 @@ SELDOM_REPLAYED = (
     Reason.revoked,
 )
 #: These cannot be edited, because a new job could duplicate another job or an external call.
-NOT_TO_EDIT = (Reason.conflict, Reason.outcome_unknown)
+NOT_EDITABLE = (Reason.conflict, Reason.outcome_unknown)
 
 #: With the prefix `outside:`, relays publish a replay once and do not wait for a job's outcome.
 _TRACKED = "outside:tracked:"
@@ -167,7 +167,7 @@ def means(reason: Reason, count: int, consumer: str = "") -> str:
     """Describe the impact of `count` dead jobs."""
     if is_tracked(consumer):
         return REPLAY_WARNING
-    if reason in LOOK_FIRST:
+    if reason in CHECK_BEFORE_REPLAY:
         return f"It is unknown whether {'it' if count == 1 else 'they'} took effect. It does no harm to wait."
     if reason is Reason.conflict:
         return "The original job with this ID is unaffected. This one has not run."

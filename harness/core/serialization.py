@@ -18,7 +18,7 @@ from pydantic_core import to_jsonable_python
 #: Accept field names as well as aliases. Before pydantic 2.11, only a model's `populate_by_name` allows that.
 _BY_NAME: dict[str, Any] = {"by_name": True} if "validate_by_name" in pydantic.ConfigDict.__annotations__ else {}
 Adapter = pydantic.TypeAdapter[Any]
-_MARKED = (bytes, date, time, Decimal, UUID)
+_KOMBU_TYPES = (bytes, date, time, Decimal, UUID)
 #: Serialization modes in order of preference: plain JSON or kombu's typed JSON,
 #: each with field aliases and then with field names.
 _MODES: tuple[tuple[Literal["json", "python"], bool], ...] = (
@@ -45,12 +45,12 @@ def write(adapter: Adapter, value: Any, *, exclude_defaults: bool = False) -> An
     try:
         given = adapter.validate_python(value)
         if isinstance(value, set | frozenset) and isinstance(given, list | tuple):
-            given = type(given)(sorted(given, key=_text))
+            given = type(given)(sorted(given, key=_sort_key))
     except Exception:  # the worker or the serializer reports invalid values
         return value
     for mode, by_alias in _MODES:
         try:
-            made = adapter.dump_python(
+            dumped = adapter.dump_python(
                 given,
                 mode=mode,
                 by_alias=by_alias,
@@ -58,9 +58,9 @@ def write(adapter: Adapter, value: Any, *, exclude_defaults: bool = False) -> An
                 round_trip=True,
                 warnings="error",
             )
-            made = _in_order(given, made) if mode == "json" else _marked(made)
-            if _is_same(adapter.validate_python(readable(adapter, made)), given):
-                return made
+            dumped = _sort_sets(given, dumped) if mode == "json" else _to_kombu_json(dumped)
+            if _is_same(adapter.validate_python(readable(adapter, dumped)), given):
+                return dumped
         except Exception:  # including errors from the type's own serializers
             continue
     return value
@@ -96,7 +96,7 @@ def rewrite(adapter: Adapter, value: Any) -> Any:
     return write(adapter, typed(adapter, value))
 
 
-def rewrite_briefly(adapter: Adapter, value: Any) -> Any:
+def rewrite_without_defaults(adapter: Adapter, value: Any) -> Any:
     """Like `rewrite`, but omit model fields that have their default, as other producers may."""
     return write(adapter, typed(adapter, value), exclude_defaults=True)
 
@@ -120,16 +120,16 @@ def _is_same(one: Any, other: Any) -> bool:
     return bool(inside[0]) and _is_same(inside, others)
 
 
-def _marked(value: Any) -> Any:
+def _to_kombu_json(value: Any) -> Any:
     """Convert `value` to JSON, keeping the types that kombu's encoder preserves."""
-    if isinstance(value, _MARKED):
+    if isinstance(value, _KOMBU_TYPES):
         return value
     if isinstance(value, dict):
-        return {_key(key): _marked(part) for key, part in value.items()}
+        return {_key(key): _to_kombu_json(part) for key, part in value.items()}
     if isinstance(value, list | tuple):
-        return [_marked(part) for part in value]
+        return [_to_kombu_json(part) for part in value]
     if isinstance(value, set | frozenset):
-        return sorted((_marked(part) for part in value), key=_text)
+        return sorted((_to_kombu_json(part) for part in value), key=_sort_key)
     return to_jsonable_python(value)
 
 
@@ -139,15 +139,15 @@ def _key(key: Any) -> str:
     return plain if isinstance(plain, str) else json.dumps(plain)
 
 
-def _in_order(value: Any, written: Any) -> Any:
+def _sort_sets(value: Any, written: Any) -> Any:
     """Sort the lists in `written` that came from sets, whose order differs between processes."""
     value = value.root if isinstance(value, pydantic.RootModel) else value
     if isinstance(written, dict):
         inside = _parts(value, written)
-        return {key: _in_order(part, item) for part, (key, item) in zip(inside, written.items(), strict=True)}
+        return {key: _sort_sets(part, item) for part, (key, item) in zip(inside, written.items(), strict=True)}
     if isinstance(written, list | tuple) and isinstance(value, Collection) and len(value) == len(written):
-        items = list(map(_in_order, value, written))
-        return sorted(items, key=_text) if isinstance(value, AbstractSet) else items
+        items = list(map(_sort_sets, value, written))
+        return sorted(items, key=_sort_key) if isinstance(value, AbstractSet) else items
     return written
 
 
@@ -160,5 +160,5 @@ def _parts(value: Any, written: dict[Any, Any]) -> Iterable[Any]:
     return [getattr(value, names.get(key, str(key)), None) for key in written]
 
 
-def _text(value: object) -> str:
+def _sort_key(value: object) -> str:
     return json.dumps(value, sort_keys=True, default=repr)

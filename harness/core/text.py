@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
 #: Integers with at least this many bits are formatted in hexadecimal.
-LONGEST_DECIMAL = 10_000
+MAX_DECIMAL_BITS = 10_000
 _UNSTORABLE = re.compile("[\x00\ud800-\udfff]")
 _CUT = "…"
 _CUT_OUT = "\n… cut …\n"
@@ -45,11 +45,11 @@ def bounded(text: str, limit: int, *, keep_end: bool = False) -> str:
     if len(data) <= limit:
         return plain
     mark = _CUT_OUT if keep_end else _CUT
-    room = limit - len(mark.encode())
-    if room < 0:
+    remaining = limit - len(mark.encode())
+    if remaining < 0:
         return data[:limit].decode(errors="ignore")
-    head = room // 4 if keep_end else room
-    tail = data[len(data) - (room - head) :]
+    head = remaining // 4 if keep_end else remaining
+    tail = data[len(data) - (remaining - head) :]
     return data[:head].decode(errors="ignore") + mark + tail.decode(errors="ignore")
 
 
@@ -79,9 +79,9 @@ def type_name(value: object) -> str:
         return "<unnamed type>"
 
 
-def int_text(value: int) -> str:
+def format_int(value: int) -> str:
     """Format an integer, in hexadecimal if it is too long for Python's decimal conversion."""
-    return int.__repr__(value) if value.bit_length() < LONGEST_DECIMAL else hex(value)
+    return int.__repr__(value) if value.bit_length() < MAX_DECIMAL_BITS else hex(value)
 
 
 def masked(text: str) -> str:

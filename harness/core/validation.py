@@ -44,7 +44,7 @@ class Signature:
         injected: The name of each injected parameter, mapped to the key of its value.
         adapter: The pydantic validator for a whole call.
         returns: The return type.
-        several: The batch parameter, annotated with the type of one item.
+        batch_parameter: The batch parameter, annotated with the type of one item.
         store: Returns the store for `Attached` arguments. None if the handler takes none.
         wrapped: Whether a base class or decorator can add or consume arguments before the handler is called.
     """
@@ -54,7 +54,7 @@ class Signature:
     injected: Mapping[str, str]
     adapter: Adapter
     returns: Any = Any
-    several: inspect.Parameter | None = None
+    batch_parameter: inspect.Parameter | None = None
     store: Callable[[], ContentStore] | None = None
     wrapped: bool = False
 
@@ -65,7 +65,7 @@ class Signature:
         injected: Mapping[type, str],
         bound: bool = False,
         objects: tuple[type, ...] = (),
-        several: type | None = None,
+        batch_type: type | None = None,
         *,
         validate: bool = True,
         wrapped: bool = False,
@@ -77,7 +77,7 @@ class Signature:
             injected: The injectable types, each mapped to the key under which `bind` receives its value.
             bound: Whether the first parameter is the task.
             objects: Types that the worker builds from a message. They are checked with `isinstance`.
-            several: The generic type that marks a batch parameter.
+            batch_type: The generic type that marks a batch parameter.
             validate: If false, hints only select the injected and batch parameters.
             wrapped: Whether a base class or decorator runs before the handler.
 
@@ -93,7 +93,7 @@ class Signature:
                 raise SignatureError(f"{_name(handler)} is a bound task but takes no `self`. Add it.")
             parameters = parameters[1:]
         parameters = [p.replace(annotation=_instance(_hint(handler, p, validate), objects)) for p in parameters]
-        parameters, batch = _split_batch(several, handler, parameters)
+        parameters, batch = _split_batch(batch_type, handler, parameters)
         keys = {p.name: key for p in parameters if (key := _key(p.annotation, injected)) is not None}
         for parameter in parameters:
             if parameter.name in keys and parameter.kind in _STARRED:
@@ -132,7 +132,7 @@ class Signature:
         Raises:
             InvalidPayload: An argument is invalid. The message names each one.
         """
-        problem = wrong_shape(args, kwargs, self.injected)
+        problem = find_shape_error(args, kwargs, self.injected)
         if problem is not None:
             raise problem
         token = None if self.store is None else STORE.set(self.store)
@@ -280,8 +280,8 @@ class Signature:
 
     def batch_arguments(self, values: Any) -> Arguments:
         """Return the arguments that pass `values` to a batch handler."""
-        if self.several is not None and self.several.kind is _PARAMETER.KEYWORD_ONLY:
-            return (), {self.several.name: values}
+        if self.batch_parameter is not None and self.batch_parameter.kind is _PARAMETER.KEYWORD_ONLY:
+            return (), {self.batch_parameter.name: values}
         return (values,), {}
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], injected_values: Mapping[str, Any]) -> Arguments:
@@ -372,15 +372,15 @@ def _hint(handler: Handler, parameter: inspect.Parameter, required: bool) -> Any
 
 
 def _split_batch(
-    several: type | None, handler: Handler, parameters: list[inspect.Parameter]
+    batch_type: type | None, handler: Handler, parameters: list[inspect.Parameter]
 ) -> tuple[list[inspect.Parameter], inspect.Parameter | None]:
     """Replace `Batch[T]` by `T`. Return all parameters, and the batch parameter if there is one."""
-    batch = next((p for p in parameters if several in (p.annotation, typing.get_origin(p.annotation))), None)
-    if several is None or batch is None:
+    batch = next((p for p in parameters if batch_type in (p.annotation, typing.get_origin(p.annotation))), None)
+    if batch_type is None or batch is None:
         return parameters, None
     if not typing.get_args(batch.annotation) or batch.kind in _STARRED or batch.default is not _PARAMETER.empty:
         raise SignatureError(
-            f"{_name(handler)}: write {batch.name}: {several.__name__}[…] with the type of one item, and without a "
+            f"{_name(handler)}: write {batch.name}: {batch_type.__name__}[…] with the type of one item, and without a "
             "star or a default."
         )
     item = batch.replace(annotation=typing.get_args(batch.annotation)[0])
@@ -462,27 +462,27 @@ def _build_adapter(handler: Handler | None, what: str, annotation: Any) -> Adapt
 # Describing invalid arguments
 
 
-def wrong_shape(args: object, kwargs: object, injected: Iterable[str]) -> InvalidPayload | None:
+def find_shape_error(args: object, kwargs: object, injected: Iterable[str]) -> InvalidPayload | None:
     """Check the argument containers and keyword names, which a foreign producer may get wrong."""
     plain = type(args) in (list, tuple) and type(kwargs) is dict
-    if not plain and (problem := _not_containers(args, kwargs)) is not None:
+    if not plain and (problem := _check_containers(args, kwargs)) is not None:
         return problem
     for key in cast(Mapping[Any, Any], kwargs):
         if type(key) is str and key.isidentifier():
             continue
         if not isinstance(key, str) or clean(key) != key:
-            return _wrong("kwargs", "shape", f"{key!a} cannot be the name of an argument")
+            return _argument_error("kwargs", "shape", f"{key!a} cannot be the name of an argument")
     for name in injected:
         if name in cast(Mapping[Any, Any], kwargs):
-            return _wrong(name, "injected", "is injected by the harness; a message must not carry it")
+            return _argument_error(name, "injected", "is injected by the harness; a message must not carry it")
     return None
 
 
-def _not_containers(args: object, kwargs: object) -> InvalidPayload | None:
+def _check_containers(args: object, kwargs: object) -> InvalidPayload | None:
     if not isinstance(args, Sequence) or isinstance(args, str | bytes | bytearray):
-        return _wrong("args", "shape", f"the positional arguments must be a list, not {type_name(args)}")
+        return _argument_error("args", "shape", f"the positional arguments must be a list, not {type_name(args)}")
     if not isinstance(kwargs, Mapping):
-        return _wrong("kwargs", "shape", f"the keyword arguments must be an object, not {type_name(kwargs)}")
+        return _argument_error("kwargs", "shape", f"the keyword arguments must be an object, not {type_name(kwargs)}")
     return None
 
 
@@ -509,7 +509,7 @@ def _argument(loc: tuple[int | str, ...], positional: list[str]) -> str:
     return bounded(".".join(str(part) for part in (first, *rest)), _NAME_BYTES)
 
 
-def _wrong(argument: str, kind: str, message: str) -> InvalidPayload:
+def _argument_error(argument: str, kind: str, message: str) -> InvalidPayload:
     return _invalid_payload([{"argument": argument, "type": kind, "message": bounded(message, 1000)}])
 
 

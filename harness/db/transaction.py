@@ -16,7 +16,7 @@ from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.orm import Session
 
 from harness.core.errors import HarnessError, TransactionRefused
-from harness.core.failure import is_users
+from harness.core.failure import is_application_file
 from harness.db import errors
 from harness.db.after_commit import defer_after_commit
 from harness.db.borrowed import BorrowedConnection
@@ -78,7 +78,7 @@ def find_caller() -> str:
     parent = greenlet and greenlet.getcurrent().parent  # holds the coroutine that awaits an AsyncSession
     for frame in (sys._getframe(1), getattr(parent, "gr_frame", None)):
         while frame is not None and frame.f_code is not JobTransaction.call.__code__:
-            if is_users(frame.f_code.co_filename):
+            if is_application_file(frame.f_code.co_filename):
                 return f"{frame.f_code.co_filename}:{frame.f_lineno}"
             frame = frame.f_back
     return "an unknown line"

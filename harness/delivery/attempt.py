@@ -223,7 +223,7 @@ class FencedAttempt(Attempt):
         message = "Job %s[%s] raised after job.commit(). Its writes are committed and it will not be retried."
         log.error(message, self.spec.task, self.key.job_id, exc_info=error)
         # Callbacks must not be called with a result that the handler never returned.
-        return Duplicate(b"") if self.context.delivery.has_next_steps else self._completed()
+        return Duplicate(b"") if self.context.delivery.has_callbacks else self._completed()
 
     def _keep_late_result(self, result: bytes | None) -> None:
         if result is None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.orm import Session
 
-from harness.core.digest import conflict_id, digest_of_json
+from harness.core.digest import conflict_id, json_digest
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message, jsonable
 from harness.core.outcome import Dead, Stale
@@ -37,7 +37,7 @@ def find_conflict(context: Context, session: Session, fence: FenceRow) -> Confli
         return None
     if not known:  # the fence was written by a process that could not read the message
         dead = fence.state is FenceState.DEAD
-        kept = store.dead_letters.open_of(session, key) if dead else store.inbox.find(session, key)
+        kept = store.dead_letters.get_open(session, key) if dead else store.inbox.find(session, key)
         known = None if kept is None else _get_digest(kept)
     if known is None or known == mine or store.forms.is_same(arrival.task, arrival.message, known):
         return None
@@ -49,7 +49,7 @@ def record_conflict(context: Context, conflict: Conflict, named: bytes | None = 
     store, delivery = context.store, context.delivery
     with context.begin("conflict") as session:
         store.fence.bound_waits(session, context.limits.fence_wait_ms)
-        store.fence.look(session, delivery.key, lock=True)  # so that the row's owner cannot change
+        store.fence.get(session, delivery.key, lock=True)  # so that the row's owner cannot change
         report = _Report(named, delivery.worker, jsonable(context.payload))
         dead = _write(session, store, delivery.arrival, conflict, report)
         row = store.inbox.find(session, delivery.key)
@@ -115,7 +115,7 @@ def is_other_content(store: Store, row: InboxRow, arrival: Arrival) -> bool:
 
 
 def _get_digest(job: InboxRow | Arrival | DeadLetter) -> bytes | None:
-    return job.digest or digest_of_json(job.message)
+    return job.digest or json_digest(job.message)
 
 
 def _get_body(message: Message) -> tuple[bytes, str | None, str | None]:

@@ -17,7 +17,7 @@ from functools import partial
 from sqlalchemy.exc import DBAPIError
 
 from harness.core.admission import Step, admit
-from harness.core.digest import named_digest, same_content
+from harness.core.digest import arguments_match, named_digest
 from harness.core.errors import ConfigError, HarnessError, InvalidPayload, UsageError
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason, classify
@@ -221,7 +221,7 @@ class Executor:
         context, call = self.context, self.work
         if context.spec is None or not isinstance(call, Call):
             return record_conflict(context, conflict)
-        if not same_content(conflict.known, context.spec.signature, call.args, call.kwargs):
+        if not arguments_match(conflict.known, context.spec.signature, call.args, call.kwargs):
             return record_conflict(context, conflict, named_digest(context.spec.signature, call.args, call.kwargs))
         context.delivery = replace(context.delivery, arrival=replace(context.delivery.arrival, digest=conflict.known))
         return self._start()

@@ -76,7 +76,7 @@ class ExternalAttempt(Attempt):
         held = take_ownership(context, DirectSql.of(session), FenceState.CLAIMED)
         if not isinstance(held, Held):
             # This delivery may have claimed the job already, and lost the reply to its COMMIT.
-            fence = context.store.fence.look(session, self.key)
+            fence = context.store.fence.get(session, self.key)
             self.row = inbox.lock(session, self.key, self.claim.number)
             return None if self.row and fence and fence.state is FenceState.CLAIMED else held
         if late := check_age(context, DirectSql.of(session), held.row):
@@ -176,7 +176,7 @@ class ExternalAttempt(Attempt):
         )
         try:
             with self.context.begin("late_return") as session:
-                store.fence.look(session, self.key, lock=True)
+                store.fence.get(session, self.key, lock=True)
                 store.dead_letters.note(session, self.key, "came_late", handler=ended, worker=worker)
         except Exception as error:
             log.warning("Could not add that to the dead letter of job %s: %s", self.key.job_id, type(error).__name__)

@@ -29,7 +29,7 @@ def count_delivery(context: Context) -> int | NotOwner:
             return NotOwner()
         if delivery.lost is not None:
             entry = delivery.lost.to_dict() | {"at": utc_now(), "worker": delivery.worker}
-            store.inbox.note_loss(session, delivery.key, entry)
+            store.inbox.record_lost_connection(session, delivery.key, entry)
     context.delivery = delivery.after_count(generation)
     return deliveries
 
@@ -45,7 +45,7 @@ def adopt_checkpoint_row(context: Context) -> None:
 
 
 def _find_waiting_fence(context: Context, session: Session) -> FenceRow | None:
-    fence = context.store.fence.look(session, context.delivery.key)
+    fence = context.store.fence.get(session, context.delivery.key)
     return fence if fence and fence.state is FenceState.WAITING and not find_conflict(context, session, fence) else None
 
 

@@ -94,7 +94,7 @@ def settle_in(context: Context, session: Session, *, check_arguments: bool = Tru
     """Classify a delivery that does not own its job. If the job is done, close its dead letter and inbox row."""
     store, delivery = context.store, context.delivery
     # Locking writes to the WAL, so the COMMIT waits until a synchronous standby has the fence too.
-    fence = store.fence.look(session, delivery.key, lock=True)
+    fence = store.fence.get(session, delivery.key, lock=True)
     row = store.inbox.find(session, delivery.key)
     conflict = find_conflict(context, session, fence) if fence and check_arguments else None
     claimed = fence is not None and fence.state is FenceState.CLAIMED
@@ -136,7 +136,7 @@ def rekey(context: Context) -> Result:
     store, delivery, consumer = context.store, context.delivery, context.spec.consumer
     with context.begin("rename") as session:
         store.fence.bound_waits(session, context.limits.fence_wait_ms)
-        fence = store.fence.look(session, delivery.key, lock=True)
+        fence = store.fence.get(session, delivery.key, lock=True)
         row = store.inbox.lock(session, delivery.key, delivery.generation or 0)
         if row is None or (fence and fence.state in (FenceState.DONE, FenceState.DEAD)):
             return NotOwner()
@@ -161,4 +161,4 @@ def _move_row(context: Context, session: Session, row: InboxRow, key: Key, check
         store.dead_letters.rekey(session, row.letter_id, key.consumer, actor)
     added = store.inbox.add(session, arrival, attempts=row.attempts, failures=row.failures, letter_id=row.letter_id)
     if not added and row.letter_id is not None:
-        store.inbox.name_letter(session, key, row.letter_id)
+        store.inbox.link_dead_letter(session, key, row.letter_id)

@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session
 
 from harness.core.admission import Ticket
 from harness.core.errors import UsageError
-from harness.core.failure import Failure, Permanents, classify
+from harness.core.failure import ErrorMatchers, Failure, classify
 from harness.core.outcome import Outcome
-from harness.core.policy import LONGEST_DELAY, Policy
+from harness.core.policy import MAX_DELAY, Policy
 from harness.core.text import idempotency_key
 from harness.core.validation import Signature
 from harness.db.database import Database
@@ -39,7 +39,7 @@ class Delivery:
     Attributes:
         generation: That of the inbox row when the relay sent it; None for a message from a producer.
         revoked: Why the job must not run, or None.
-        has_next_steps: The job has callbacks, so its inbox row stays until they are sent.
+        has_callbacks: The job has callbacks, so its inbox row stays until they are sent.
         ordered: The ordering key, if the row has a position in it.
         claim: The `Claim` that the worker's main process chose for a job with external effects.
         capped: The job has a `max_in_flight` limit.
@@ -56,7 +56,7 @@ class Delivery:
     sent_at: datetime | None = None
     revoked: str | None = None
     worker: str = ""
-    has_next_steps: bool = False
+    has_callbacks: bool = False
     ordered: str | None = None
     claim: str | None = None
     capped: bool = False
@@ -81,7 +81,7 @@ class Delivery:
         """Return the facts that admission needs."""
         return Ticket(
             self.generation,
-            self.has_next_steps,
+            self.has_callbacks,
             renamed=spec is not None and spec.consumer != self.arrival.consumer,
             uncounted=self.suspicious,
             revoked=self.revoked is not None,
@@ -297,8 +297,8 @@ class JobSpec:
     signature: Signature
     policy: Policy = field(default_factory=Policy)
     queue_policies: Mapping[str, Policy] = field(default_factory=dict)
-    permanent: Permanents = ()
-    retry: Permanents | None = None
+    permanent: ErrorMatchers = ()
+    retry: ErrorMatchers | None = None
     retry_bugs: bool = False
     can_replay: Gate | None = None
     max_replays: int = 3
@@ -335,7 +335,7 @@ class External:
 
     limit: float
     margin: float = 30.0
-    unknown: Permanents = ()
+    unknown: ErrorMatchers = ()
 
 
 #: The lowest claim number. The sequence of ordinary generations never reaches it.
@@ -357,7 +357,7 @@ class Claim:
     @classmethod
     def new(cls, limit: float) -> Claim:
         """Return a claim with a random number."""
-        return cls(_FIRST_CLAIM + secrets.randbelow(9 * _FIRST_CLAIM), min(limit, LONGEST_DELAY))
+        return cls(_FIRST_CLAIM + secrets.randbelow(9 * _FIRST_CLAIM), min(limit, MAX_DELAY))
 
     @classmethod
     def of(cls, text: str | None, external: External) -> Claim:

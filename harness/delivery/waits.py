@@ -99,9 +99,9 @@ def wake_next(context: Context) -> None:
         return
     failpoint("before_pass_on", delivery.key.job_id)
     if delivery.ordered is not None:
-        wake.next_of(context.database, delivery.arrival.service, delivery.ordered)
+        wake.next_in_key(context.database, delivery.arrival.service, delivery.ordered)
     if delivery.capped:
-        wake.room_for(context.database, delivery.arrival.service, delivery.arrival.consumer)
+        wake.slot_freed(context.database, delivery.arrival.service, delivery.arrival.consumer)
     failpoint("after_pass_on", delivery.key.job_id)
 
 

@@ -38,7 +38,7 @@ def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> A
         tenant=(task.request.headers or {}).get(TENANT),
         correlation_id=job_id,
     )
-    call = Call(args, kwargs, task.invoke, step.keep_result, eager=True)
+    call = Call(args, kwargs, task.invoke, step.encode_result, eager=True)
     match Executor(harness.build_context(Delivery(arrival), spec), call).run_once():
         case Completed(result):
             return result

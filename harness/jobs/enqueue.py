@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, overload
 from celery import Task
 from celery.canvas import Signature
 
-from harness.brokers.messages import arguments_of
+from harness.brokers.messages import decode_arguments
 from harness.core.errors import UsageError
 from harness.core.failpoints import failpoint
 from harness.core.message import Message, digest
@@ -17,7 +17,19 @@ from harness.jobs.enqueue_canvas import build_canvas_entries
 from harness.jobs.entry import OPTIONS, EnqueueOptions, entry_of, entry_of_call, reject_arguments
 from harness.jobs.sending import job_transaction, redirect, transaction_sink
 from harness.jobs.task import JobTask
-from harness.jobs.typed import Both, Call, Late, Later, One, P, Plain, Several, TypedJob, WithJob, WithSession
+from harness.jobs.typed import (
+    Call,
+    Item,
+    P,
+    Plain,
+    SessionSecond,
+    SessionThird,
+    TypedJob,
+    WithBatch,
+    WithJob,
+    WithSession,
+    WithSessionAndJob,
+)
 from harness.runtime import Runtime
 from harness.store.enqueue import Enqueued, Entry, Steps, put_in
 
@@ -63,11 +75,13 @@ class Enqueues(Runtime):
         ordering_key: str | None = None,
     ) -> Awaitable[Enqueued]: ...
     @overload
-    def enqueue(self, session: "Sync", job: "TypedJob[Several[One]]", one: One, /) -> Enqueued: ...
+    def enqueue(self, session: "Sync", job: "TypedJob[WithBatch[Item]]", one: Item, /) -> Enqueued: ...
     @overload
-    def enqueue(self, session: "Async", job: "TypedJob[Several[One]]", one: One, /) -> Awaitable[Enqueued]: ...
+    def enqueue(self, session: "Async", job: "TypedJob[WithBatch[Item]]", one: Item, /) -> Awaitable[Enqueued]: ...
     @overload
-    def enqueue(self, session: "Sync", job: "TypedJob[Both[P]]", /, *args: P.args, **kwargs: P.kwargs) -> Enqueued: ...
+    def enqueue(
+        self, session: "Sync", job: "TypedJob[WithSessionAndJob[P]]", /, *args: P.args, **kwargs: P.kwargs
+    ) -> Enqueued: ...
     @overload
     def enqueue(
         self, session: "Sync", job: "TypedJob[WithSession[P]]", /, *args: P.args, **kwargs: P.kwargs
@@ -80,7 +94,7 @@ class Enqueues(Runtime):
     def enqueue(self, session: "Sync", job: "TypedJob[Plain[P]]", /, *args: P.args, **kwargs: P.kwargs) -> Enqueued: ...
     @overload
     def enqueue(
-        self, session: "Async", job: "TypedJob[Both[P]]", /, *args: P.args, **kwargs: P.kwargs
+        self, session: "Async", job: "TypedJob[WithSessionAndJob[P]]", /, *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[Enqueued]: ...
     @overload
     def enqueue(
@@ -96,7 +110,12 @@ class Enqueues(Runtime):
     ) -> Awaitable[Enqueued]: ...
     @overload
     def enqueue(
-        self, session: "Sync", job: "TypedJob[Late[...]] | TypedJob[Later[...]]", /, *args: Any, **kwargs: Any
+        self,
+        session: "Sync",
+        job: "TypedJob[SessionSecond[...]] | TypedJob[SessionThird[...]]",
+        /,
+        *args: Any,
+        **kwargs: Any,
     ) -> Enqueued: ...
     @overload
     def enqueue(
@@ -104,7 +123,12 @@ class Enqueues(Runtime):
     ) -> Enqueued: ...
     @overload
     def enqueue(
-        self, session: "Async", job: "TypedJob[Late[...]] | TypedJob[Later[...]]", /, *args: Any, **kwargs: Any
+        self,
+        session: "Async",
+        job: "TypedJob[SessionSecond[...]] | TypedJob[SessionThird[...]]",
+        /,
+        *args: Any,
+        **kwargs: Any,
     ) -> Awaitable[Enqueued]: ...
     @overload
     def enqueue(
@@ -239,7 +263,7 @@ async def _first(answers: Awaitable[list[Enqueued]]) -> Enqueued:
 
 def _steps(harness: Runtime, entries: list[Entry]) -> Steps:
     def read(message: Message) -> bytes:
-        return digest(*arguments_of(harness.app, message))
+        return digest(*decode_arguments(harness.app, message))
 
     def same(entry: Entry, stored: bytes) -> bool:
         return harness.store.forms.is_same(entry.arrival.task, entry.arrival.message, stored)

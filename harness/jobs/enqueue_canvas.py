@@ -6,7 +6,7 @@ from typing import Any
 from celery.canvas import Signature, _chain, _chord, group, maybe_signature
 
 from harness.brokers.capture import Captured
-from harness.brokers.messages import ORDERING_KEY, TENANT, arguments_of
+from harness.brokers.messages import ORDERING_KEY, TENANT, decode_arguments
 from harness.core.errors import UsageError
 from harness.jobs.entry import EnqueueOptions, resolve_expiry
 from harness.jobs.sending import build_job_entry, build_outbox_entry, redirect
@@ -33,7 +33,7 @@ def build_canvas_entries(
     for captured in messages:
         task = app.tasks.get(captured.task)
         if getattr(task, "is_job", False):
-            task.spec.signature.validate(*arguments_of(app, captured.message))
+            task.spec.signature.validate(*decode_arguments(app, captured.message))
         if entry := build_job_entry(harness, captured):
             jobs.append(entry)
         elif captured.task is not None:

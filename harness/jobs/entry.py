@@ -13,14 +13,14 @@ from kombu.common import Broadcast
 from kombu.exceptions import EncodeError
 from pydantic import AfterValidator, AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
-from harness.brokers.arguments import build_original_header, no_form
+from harness.brokers.arguments import build_encode_error, build_original_header
 from harness.brokers.capture import Captured, CapturingProducer
-from harness.brokers.messages import CORRELATION, ORDERING_KEY, TENANT, arguments_of
-from harness.canvas.callbacks import WrongStep, check_steps
+from harness.brokers.messages import CORRELATION, ORDERING_KEY, TENANT, decode_arguments
+from harness.canvas.callbacks import InvalidCallback, validate_callbacks
 from harness.core.errors import UsageError
 from harness.core.message import Message, digest, job_key
 from harness.core.text import uuid7
-from harness.jobs.options import printable, wrong_option
+from harness.jobs.options import describe_invalid_option, printable
 from harness.jobs.task import JobTask
 from harness.store.enqueue import Entry
 from harness.store.inbox import Arrival
@@ -64,7 +64,7 @@ class EnqueueOptions(BaseModel):
         try:
             super().__init__(**options)
         except ValidationError as error:
-            raise UsageError(wrong_option(type(self), options, error)) from None
+            raise UsageError(describe_invalid_option(type(self), options, error)) from None
         if self.delay is not None and self.eta is not None:
             raise UsageError("delay= and eta= were both given. Give one: seconds from now, or a time.")
 
@@ -177,7 +177,7 @@ def make_entry(
         task=task.name,
         job_id=job_id,
         message=message,
-        digest=digest(*arguments_of(task.app, message)),
+        digest=digest(*decode_arguments(task.app, message)),
         ordering_key=headers.get(ORDERING_KEY),
         tenant=headers.get(TENANT),
         priority=priority if type(priority) is int else 0,
@@ -198,8 +198,8 @@ def _message_of(
     shadow = passed.pop("shadow", None) or task.shadow_name(args, kwargs, passed)
     links, errbacks = _as_list(passed.pop("link", None)), _as_list(passed.pop("link_error", None))
     try:
-        check_steps({"callbacks": links, "errbacks": errbacks})
-    except WrongStep as error:
+        validate_callbacks({"callbacks": links, "errbacks": errbacks})
+    except InvalidCallback as error:
         raise UsageError(f"A next step of {task.name} could never be sent: {error}.") from error
     if options.priority is not None:
         passed["priority"] = options.priority
@@ -228,7 +228,7 @@ def _message_of(
     try:
         app.amqp.send_task_message(CapturingProducer(messages.append), task.name, made, headers=headers, **routed)
     except EncodeError as error:
-        raise no_form(task.name, error) from error
+        raise build_encode_error(task.name, error) from error
     message, name = messages[0].message, _queue_name(task, queue, messages[0])
     return message if message.queue == name else replace(message, queue=name), expires
 

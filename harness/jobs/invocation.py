@@ -20,7 +20,7 @@ from celery.local import Proxy
 from sqlalchemy.orm import Session
 
 from harness.core.errors import InvalidPayload, OutcomeUnknown, SignatureError, UsageError
-from harness.core.failure import ask_retry
+from harness.core.failure import request_retry
 from harness.core.text import safe_str, type_name
 from harness.core.validation import Arguments, Handler, without_injected
 from harness.db.transaction import CURRENT
@@ -69,7 +69,7 @@ class Invocation:
             if (mismatch := self._find_mismatch(error, args, kwargs)) is not None:
                 raise mismatch from None
             if self.exhausted:
-                ask_retry(error, None, self.job.attempt)
+                request_retry(error, None, self.job.attempt)
             raise
         finally:
             CURRENT_INVOCATION.reset(token)

@@ -28,7 +28,7 @@ from pydantic import (
 
 from harness.brokers.messages import TENANT
 from harness.core.errors import ConfigError, UsageError
-from harness.core.failure import Permanents
+from harness.core.failure import ErrorMatchers
 from harness.core.hints import read_signature
 from harness.core.policy import Policy
 from harness.core.text import bounded, safe_repr
@@ -37,24 +37,24 @@ from harness.delivery.types import External, JobSpec, OnDead
 from harness.jobs.transactions import build_spec_fields
 
 
-def printable(most: int) -> Callable[[str], str]:
-    """Return a validator for printable strings of 1 to `most` bytes."""
+def printable(max_bytes: int) -> Callable[[str], str]:
+    """Return a validator for printable strings of 1 to `max_bytes` bytes."""
 
     def check(text: str) -> str:
-        if not (text and text.isprintable() and text == bounded(text, most)):
+        if not (text and text.isprintable() and text == bounded(text, max_bytes)):
             raise ValueError
         return text
 
     return check
 
 
-def wrong_option(model: type[BaseModel], given: Mapping[str, Any], error: ValidationError) -> str:
+def describe_invalid_option(model: type[BaseModel], given: Mapping[str, Any], error: ValidationError) -> str:
     """Describe the first invalid option, using the field's description as its constraint."""
     name = str(error.errors()[0]["loc"][0])
     return f"{name}={safe_repr(given[name])}: it must be {model.model_fields[name].description}."
 
 
-def _as_errors(value: Any) -> Permanents:
+def _as_errors(value: Any) -> ErrorMatchers:
     several = tuple(value) if isinstance(value, (tuple, list, set, frozenset)) else (value,)
     if not all(issubclass(one, BaseException) if isinstance(one, type) else callable(one) for one in several):
         raise ValueError
@@ -87,7 +87,7 @@ _ERRORS = "exception types or predicates, singly or in a tuple"
 _LIMIT = "a number of seconds, or None"
 
 #: Maximum number of jobs in a shared transaction, and the default for a `Batch` handler.
-MOST_TOGETHER, TOGETHER = 255, 100
+MAX_TOGETHER, TOGETHER = 255, 100
 #: Options stored under another attribute, because a method has their name.
 _ATTRIBUTES = {"retry": "_retry_only"}
 _ENQUEUE_ONLY = {
@@ -121,9 +121,7 @@ class JobOptions(BaseModel):
     soft_time_limit: NonNegativeFloat | None = Field(description=_LIMIT)
     on_dead: OnDead = Field(description=f"one of {', '.join(get_args(OnDead))}")
     max_in_flight: PositiveInt | None = Field(description="a whole number above 0, or None")
-    together: int | None = Field(
-        ge=2, le=MOST_TOGETHER, description=f"a whole number from 2 to {MOST_TOGETHER}, or None"
-    )
+    together: int | None = Field(ge=2, le=MAX_TOGETHER, description=f"a whole number from 2 to {MAX_TOGETHER}, or None")
 
     @classmethod
     def of(cls, job: Task | type[Task]) -> "JobOptions":
@@ -139,7 +137,7 @@ class JobOptions(BaseModel):
         try:
             return cls(**given)
         except ValidationError as error:
-            raise UsageError(f"{job.name}: {wrong_option(cls, given, error)}") from None
+            raise UsageError(f"{job.name}: {describe_invalid_option(cls, given, error)}") from None
 
 
 def build_spec(task: Task) -> JobSpec:
@@ -156,7 +154,7 @@ def build_spec(task: Task) -> JobSpec:
         policy=options.policy or Policy(),
         queue_policies=settings.policies,
         permanent=(*options.permanent, *getattr(task, "dont_autoretry_for", ()), _is_dropped),
-        retry=None if options.retry is None else (*options.retry, _is_collision),
+        retry=None if options.retry is None else (*options.retry, _is_transaction_conflict),
         retry_bugs=settings.retry_bugs,
         can_replay=options.can_replay,
         max_replays=options.max_replays,
@@ -165,7 +163,7 @@ def build_spec(task: Task) -> JobSpec:
         max_in_flight=options.max_in_flight,
         remember=task.harness.fence_retention(task.name, options.remember),
         external=external,
-        together=options.together or (TOGETHER if task.signature_of_handler.several else 0),
+        together=options.together or (TOGETHER if task.signature_of_handler.batch_parameter else 0),
         on_begin=settings.on_begin,
         **build_spec_fields(task),
     )
@@ -201,7 +199,7 @@ def _is_dropped(error: BaseException) -> bool:
     return isinstance(error, Ignore) or (isinstance(error, Reject) and not error.requeue)
 
 
-def _is_collision(error: BaseException) -> bool:
+def _is_transaction_conflict(error: BaseException) -> bool:
     """Match deadlocks and serialization failures, which are retried regardless of `retry=`."""
     return sqlstate(error) in RETRYABLE_SQLSTATES
 
@@ -277,7 +275,7 @@ _MESSAGE_OPTIONS = {
 #: Options of a job whose value is a function.
 _FUNCTIONS = ["can_replay", "permanent", "unknown"]
 #: Names that resemble an option but are not typos. The last two are set when the task is bound.
-_WORDS = frozenset(("shard", "validated", "validates", "invalidate", "is_job", "store_eager_result"))
+_NOT_TYPOS = frozenset(("shard", "validated", "validates", "invalidate", "is_job", "store_eager_result"))
 
 
 def check_names(job: type[Task], root: type[Task]) -> None:
@@ -318,7 +316,7 @@ def _own_attributes(job: type[Task], root: type[Task]) -> Iterator[tuple[str, An
 def _is_intentional(name: str, value: Any, root: type[Task]) -> bool:
     """Return whether `name` is a known word, or the plural of a Celery option such as `queues`."""
     several = name.endswith("s") and isinstance(value, (list, tuple, set, dict))
-    return name in _WORDS or (several and name[:-1] in _DECORATOR_OPTIONS | (vars(Task).keys() - vars(root).keys()))
+    return name in _NOT_TYPOS or (several and name[:-1] in _DECORATOR_OPTIONS | (vars(Task).keys() - vars(root).keys()))
 
 
 def _alternatives(job: type[Task], value: Any, options: frozenset[str]) -> list[str]:
@@ -412,10 +410,10 @@ def is_builtin_task(cls: type[Task]) -> bool:
     )
 
 
-def refuse_taken_name(made: Any, function: Any) -> None:
+def reject_duplicate_name(task: Any, function: Any) -> None:
     """Raise `UsageError` if Celery returned an existing plain task with the same name."""
-    if not getattr(made, "is_job", False):
+    if not getattr(task, "is_job", False):
         raise UsageError(
-            f"Cannot register {getattr(function, '__qualname__', function)!s} as job {made.name!r}: a plain task in "
-            f"{type(made).__module__} already has that name. Rename one of them."
+            f"Cannot register {getattr(function, '__qualname__', function)!s} as job {task.name!r}: a plain task in "
+            f"{type(task).__module__} already has that name. Rename one of them."
         )

@@ -11,12 +11,12 @@ from celery.exceptions import MaxRetriesExceededError, Retry
 from pydantic import BaseModel, Field, NonNegativeFloat, ValidationError
 
 from harness.core.errors import InvalidPayload, RetryLater, UsageError
-from harness.core.failure import Failure, Kind, ask_retry
+from harness.core.failure import Failure, Kind, request_retry
 from harness.core.message import MessageChanges
 from harness.core.policy import GiveUp, decide
 from harness.core.text import safe_repr
 from harness.jobs.invocation import CURRENT_INVOCATION
-from harness.jobs.options import wrong_option
+from harness.jobs.options import describe_invalid_option
 
 #: Celery's default `max_retries`, as a distinct object. A task that leaves it unset follows the job's policy.
 BY_POLICY: Final = float(Task.max_retries)
@@ -111,7 +111,7 @@ def _parse_changes(task: Task, options: Mapping[str, Any]) -> MessageChanges | N
     try:
         parsed = _RetryOptions(**given)
     except ValidationError as error:
-        raise UsageError(f"retry(): {wrong_option(_RetryOptions, given, error)}") from None
+        raise UsageError(f"retry(): {describe_invalid_option(_RetryOptions, given, error)}") from None
     # Applications often pass `request.headers` back, including those that describe only this delivery.
     headers = {
         name: value
@@ -151,7 +151,7 @@ def unwrap(retry: Retry, default_delay: float) -> BaseException:
         error = RetryCalled(delay, retry.message or f"retry() called: {reason or 'without an error'}")
     if error.__traceback__ is None:
         error.__traceback__, error.__context__ = retry.__traceback__, retry.__context__
-    ask_retry(error, delay, getattr(retry, "attempts", None), getattr(retry, "changes", None))
+    request_retry(error, delay, getattr(retry, "attempts", None), getattr(retry, "changes", None))
     return error
 
 

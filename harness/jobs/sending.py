@@ -16,7 +16,7 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from harness.brokers.capture import Captured, Sink
-from harness.brokers.messages import ETA, TENANT, BrokerMessage, arguments_of, delivery_of, text_of
+from harness.brokers.messages import ETA, TENANT, BrokerMessage, build_delivery, decode_arguments, header_string
 from harness.brokers.outbox import EVENT, with_route
 from harness.core.errors import UsageError
 from harness.core.message import digest
@@ -25,7 +25,7 @@ from harness.db.transaction import JobTransaction, current_transaction
 from harness.jobs.caller import is_async, run_steps, unscoped
 from harness.runtime import Runtime
 from harness.store.enqueue import Enqueued, Entry, Steps
-from harness.store.inbox import Arrival, consumer_of
+from harness.store.inbox import Arrival, outside_consumer
 from harness.store.outbox import outbox_service
 
 
@@ -144,10 +144,10 @@ def build_job_entry(harness: Runtime, captured: Captured) -> Entry | None:
     if not getattr(task, "is_job", False) or captured.exchange_name or "task" not in message.headers:
         return None
     try:
-        arguments = digest(*arguments_of(harness.app, message))
+        arguments = digest(*decode_arguments(harness.app, message))
     except Exception:
         return None  # the worker makes a dead letter of it
-    delivery = delivery_of(BrokerMessage(message, False), task.spec.service, task.spec.consumer, arguments)
+    delivery = build_delivery(BrokerMessage(message, False), task.spec.service, task.spec.consumer, arguments)
     arrival = delivery.arrival
     if delivery.eta is not None:  # the row does the waiting, so that operators can reschedule it
         headers = message.headers | {"eta": None, ETA: message.headers["eta"]}
@@ -158,8 +158,8 @@ def build_job_entry(harness: Runtime, captured: Captured) -> Entry | None:
 def build_outbox_entry(harness: Runtime, captured: Captured) -> Entry:
     """Return the outbox row for a message. It has its own ID, because plain tasks are not deduplicated."""
     service, task = harness.settings.service, bounded(captured.task or EVENT, 255)
-    tenant = text_of(captured.message.headers.get(TENANT))
-    consumer = consumer_of(service, task)
+    tenant = header_string(captured.message.headers.get(TENANT))
+    consumer = outside_consumer(service, task)
     arrival = Arrival(outbox_service(service), consumer, task, uuid7(), with_route(captured), tenant=tenant)
     # Any delay counts from the statement instead of the transaction, which keeps the messages in order.
     return Entry(arrival, delay=1e-6)

@@ -16,10 +16,10 @@ from sqlalchemy.orm import Session
 
 from harness.brokers.messages import CORRELATION, RELAY_HEADERS, SENT_AT
 from harness.canvas.correlation import IN_HANDLER
-from harness.canvas.errbacks import headers_of_errback
+from harness.canvas.errbacks import build_errback_headers
 from harness.core.errors import DualWrite, HarnessError, SignatureError, UsageError
 from harness.core.failpoints import failpoint
-from harness.core.failure import Permanents, ask_retry
+from harness.core.failure import ErrorMatchers, request_retry
 from harness.core.policy import Policy
 from harness.core.text import uuid7
 from harness.core.validation import Signature
@@ -99,10 +99,10 @@ class JobTask(Task):  # type: ignore[misc]
 
     consumer: ClassVar[str | None] = None
     policy: ClassVar[Policy | None] = None
-    permanent: ClassVar[Permanents] = ()
+    permanent: ClassVar[ErrorMatchers] = ()
     _retry_only: ClassVar[Any] = None
     effects: ClassVar[str] = "database"
-    unknown: ClassVar[Permanents] = ()
+    unknown: ClassVar[ErrorMatchers] = ()
     claim_margin: ClassVar[float] = 30.0
     can_replay: ClassVar[Any] = None
     max_replays: ClassVar[int] = 3
@@ -210,11 +210,11 @@ class JobTask(Task):  # type: ignore[misc]
             INJECTED,
             bound=bound,
             objects=(Context, BaseException),
-            several=Batch,
+            batch_type=Batch,
             validate=cls._validate_arguments,
             wrapped=is_decorated(function) or overrides(cls, "__call__", JobTask),
         )
-        if signature.several is not None and cls.effects == "external":
+        if signature.batch_parameter is not None and cls.effects == "external":
             raise SignatureError(f"Job {cls.name} can take no Batch: external jobs are claimed one by one.")
         check_transaction_options(cls, signature)
         intercept_decorated(function)
@@ -254,7 +254,7 @@ class JobTask(Task):  # type: ignore[misc]
 
     def invoke(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Session, job: Job) -> Any:
         """Call the handler with validated arguments and the injected values."""
-        if self.spec.signature.several is not None:
+        if self.spec.signature.batch_parameter is not None:
             return self.invoke_once(Batch((*args, *kwargs.values()), (job,)), session)
         return self._invoke(args, kwargs, session, (job,))
 
@@ -276,7 +276,7 @@ class JobTask(Task):  # type: ignore[misc]
             error = retries.unwrap(requested, self.default_retry_delay)
         except Reject as rejected:
             if rejected.requeue and not (self.request.delivery_info or {}).get("redelivered"):
-                ask_retry(rejected, 0.0)  # immediate, like a broker's requeue; later ones follow the policy
+                request_retry(rejected, 0.0)  # immediate, like a broker's requeue; later ones follow the policy
             raise
         finally:
             IN_HANDLER.reset(token)
@@ -333,7 +333,7 @@ class JobTask(Task):  # type: ignore[misc]
         if self.app.conf.task_always_eager:  # Celery serializes eager arguments without building a message
             args, kwargs = self.signature_of_handler.write(args or (), kwargs or {})
         headers = self.job_headers(options.pop("headers", None))
-        headers |= headers_of_errback(self.signature_of_handler.sent, args, kwargs or {}, options.get("parent_id"))
+        headers |= build_errback_headers(self.signature_of_handler.sent, args, kwargs or {}, options.get("parent_id"))
         return super().apply_async(args, kwargs, task_id=task_id or uuid7(), headers=headers, **options)
 
     def apply(self, *args: Any, **options: Any) -> Any:

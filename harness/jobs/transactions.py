@@ -24,7 +24,7 @@ def check_transaction_options(job: type[Task], signature: Signature) -> None:
         raise UsageError(f"{job.name}: defer_commits must be True or False, got {job.defer_commits!r}.")
     if _is_async_session(get_session_type(signature)) and not is_async(job):
         raise SignatureError(f"{job.name} takes an AsyncSession, so it must be an async def function.")
-    shared = job.together is not None or signature.several is not None
+    shared = job.together is not None or signature.batch_parameter is not None
     if not shared and job.effects != "external":
         build_lock(job, signature)
         return

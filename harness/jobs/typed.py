@@ -33,18 +33,18 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
-One = TypeVar("One")
+Item = TypeVar("Item")
 F = TypeVar("F", bound=Callable[..., Any])
 F_co = TypeVar("F_co", bound=Callable[..., Any], covariant=True)
 
 # Handler types, by the injected parameters that they take.
-Several: TypeAlias = Callable[[Session, Batch[One]], Any]
-Both: TypeAlias = Callable[Concatenate[Session, Job, P], Any]
+WithBatch: TypeAlias = Callable[[Session, Batch[Item]], Any]
+WithSessionAndJob: TypeAlias = Callable[Concatenate[Session, Job, P], Any]
 WithSession: TypeAlias = Callable[Concatenate[Session, P], Any]
 WithJob: TypeAlias = Callable[Concatenate[Job, P], Any]
 Plain: TypeAlias = Callable[P, Any]
-Late: TypeAlias = Callable[Concatenate[Any, Session, P], Any]
-Later: TypeAlias = Callable[Concatenate[Any, Any, Session, P], Any]
+SessionSecond: TypeAlias = Callable[Concatenate[Any, Session, P], Any]
+SessionThird: TypeAlias = Callable[Concatenate[Any, Any, Session, P], Any]
 
 
 class Call(Protocol):
@@ -97,9 +97,9 @@ class TypedJob(Generic[F_co]):
         raise NotImplementedError
 
     @overload
-    def delay(self: "TypedJob[Several[One]]", one: One, /) -> "AsyncResult": ...
+    def delay(self: "TypedJob[WithBatch[Item]]", one: Item, /) -> "AsyncResult": ...
     @overload
-    def delay(self: "TypedJob[Both[P]]", *args: P.args, **kwargs: P.kwargs) -> "AsyncResult": ...
+    def delay(self: "TypedJob[WithSessionAndJob[P]]", *args: P.args, **kwargs: P.kwargs) -> "AsyncResult": ...
     @overload
     def delay(self: "TypedJob[WithSession[P]]", *args: P.args, **kwargs: P.kwargs) -> "AsyncResult": ...
     @overload
@@ -107,17 +107,17 @@ class TypedJob(Generic[F_co]):
     @overload
     def delay(self: "TypedJob[Plain[P]]", *args: P.args, **kwargs: P.kwargs) -> "AsyncResult": ...
     @overload
-    def delay(self: "TypedJob[Late[...]]", *args: Any, **kwargs: Any) -> "AsyncResult": ...
+    def delay(self: "TypedJob[SessionSecond[...]]", *args: Any, **kwargs: Any) -> "AsyncResult": ...
     @overload
-    def delay(self: "TypedJob[Later[...]]", *args: Any, **kwargs: Any) -> "AsyncResult": ...
+    def delay(self: "TypedJob[SessionThird[...]]", *args: Any, **kwargs: Any) -> "AsyncResult": ...
     def delay(self, *args: Any, **kwargs: Any) -> "AsyncResult":
         """Send the job."""
         raise NotImplementedError
 
     @overload
-    def s(self: "TypedJob[Several[One]]", one: One, /) -> "TypedCall": ...
+    def s(self: "TypedJob[WithBatch[Item]]", one: Item, /) -> "TypedCall": ...
     @overload
-    def s(self: "TypedJob[Both[P]]", *args: P.args, **kwargs: P.kwargs) -> "TypedCall": ...
+    def s(self: "TypedJob[WithSessionAndJob[P]]", *args: P.args, **kwargs: P.kwargs) -> "TypedCall": ...
     @overload
     def s(self: "TypedJob[WithSession[P]]", *args: P.args, **kwargs: P.kwargs) -> "TypedCall": ...
     @overload
@@ -125,9 +125,9 @@ class TypedJob(Generic[F_co]):
     @overload
     def s(self: "TypedJob[Plain[P]]", *args: P.args, **kwargs: P.kwargs) -> "TypedCall": ...
     @overload
-    def s(self: "TypedJob[Late[...]]", *args: Any, **kwargs: Any) -> "TypedCall": ...
+    def s(self: "TypedJob[SessionSecond[...]]", *args: Any, **kwargs: Any) -> "TypedCall": ...
     @overload
-    def s(self: "TypedJob[Later[...]]", *args: Any, **kwargs: Any) -> "TypedCall": ...
+    def s(self: "TypedJob[SessionThird[...]]", *args: Any, **kwargs: Any) -> "TypedCall": ...
     def s(self, *args: Any, **kwargs: Any) -> "TypedCall":
         """Build a signature with all arguments. Use `signature(…)` for a partial one."""
         raise NotImplementedError

@@ -11,7 +11,7 @@ from typing import Any
 
 from kombu import Queue
 
-from harness.brokers.messages import BrokerMessage, delivery_of
+from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.errors import UsageError
 from harness.core.failure import Failure, Kind
 from harness.core.text import masked
@@ -24,7 +24,7 @@ from harness.sources.readers import Delivered, Unreadable
 from harness.sources.redis_streams import METADATA_FIELDS, RedisStream, StreamEntry
 from harness.sources.subscription import Backlog, HeldMessage, Origin, Source, Subscription, read_message
 from harness.store.enqueue import Entry
-from harness.store.inbox import consumer_of
+from harness.store.inbox import outside_consumer
 
 #: Headers that RabbitMQ adds when it dead-letters. A replay that kept them could be dropped as a cycle.
 _BY_RABBITMQ = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", "x-acquired-count")
@@ -194,8 +194,8 @@ class DeadLetterSubscription(Subscription):
         if getattr(known, "is_job", False):
             consumer = known.spec.consumer
         else:
-            consumer = None if known is None else consumer_of(service, task)
-        return delivery_of(received, service, consumer)
+            consumer = None if known is None else outside_consumer(service, task)
+        return build_delivery(received, service, consumer)
 
 
 def _in_queue(received: BrokerMessage, queue: str) -> BrokerMessage:

@@ -14,7 +14,7 @@ from sqlalchemy import Row
 from sqlalchemy.orm import Session
 
 from harness.brokers.literals import escape_markers
-from harness.brokers.messages import CORRELATION, SENT_AT, SOURCE, arguments_of
+from harness.brokers.messages import CORRELATION, SENT_AT, SOURCE, decode_arguments
 from harness.core.digest import conflict_id
 from harness.core.errors import UsageError
 from harness.core.message import Message, digest, job_key
@@ -217,7 +217,7 @@ def _keep(
             message = (messages[number] if messages else arrival.message) if settings.keep_received_messages else None
             source = str(arrival.message.headers.get(SOURCE) or "")
             rows.append((source, Key(result.job_id, arrival.consumer), arrival.task, arrival.digest, message))
-    if rows and (yield sql.asks_for_table())[0].found:
+    if rows and (yield sql.exists_statement())[0].found:
         yield sql.insert(settings.service, rows)
 
 
@@ -247,7 +247,7 @@ def _known(harness: Runtime, row: Row[Any]) -> tuple[ReceiveState | None, bytes 
     """Return a job's state, or None if it is unknown, and the digest of its arguments."""
 
     def read(message: Message) -> bytes:
-        return digest(*arguments_of(harness.app, message))
+        return digest(*decode_arguments(harness.app, message))
 
     if row.state in (FenceState.DONE, FenceState.DEAD):
         return ReceiveState(row.state), digest_of(row, read)

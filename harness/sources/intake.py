@@ -14,7 +14,7 @@ from typing import Any
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.brokers.messages import SENT_AT, BrokerMessage, delivery_of, moment
+from harness.brokers.messages import SENT_AT, BrokerMessage, build_delivery, parse_timestamp
 from harness.core.errors import HarnessError, TablesUnusable, Unrecorded
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
@@ -221,17 +221,17 @@ class Intake:
     def _has_dead_letter(self, session: Session, held: HeldMessage, entry: Entry) -> bool:
         """Return whether the source has a dead letter for this event, under its event ID or the broker's ID."""
         store, by_broker_id = self.harness.store, replace(held, event_id="").source_arrival()
-        fence = store.fence.look(session, Key(by_broker_id.job_id, by_broker_id.consumer))
+        fence = store.fence.get(session, Key(by_broker_id.job_id, by_broker_id.consumer))
         if fence is not None and fence.digest == by_broker_id.digest:
             return True
-        dead_letter = store.dead_letters.open_of(session, Key(held.event_id, by_broker_id.consumer))
+        dead_letter = store.dead_letters.get_open(session, Key(held.event_id, by_broker_id.consumer))
         # Compare arguments, not bytes: each copy may carry its own failure time or error.
         first = dead_letter and read_message(held.source, BrokerMessage(dead_letter.message, redelivered=False))
         return isinstance(first, Entry) and first.arrival.digest == entry.arrival.digest
 
     def _replay(self, held: HeldMessage) -> None:
         """Ingest a replayed dead letter under the source's fence."""
-        delivery = delivery_of(held.received, self.harness.settings.service, held.source.spec.consumer)
+        delivery = build_delivery(held.received, self.harness.settings.service, held.source.spec.consumer)
         delivery = replace(delivery, arrival=held.source_arrival(), eta=None, expires=None, sent_at=None)
         if isinstance(held.content, Failure):
             self._write_dead_letter(held, held.content, delivery)
@@ -368,6 +368,6 @@ def _build_event(source: Source, arrival: Arrival, result: Received) -> JobEvent
         "source": source.name,
     }
     if result.is_new:
-        sent_at = moment(arrival.message.headers.get(SENT_AT))
+        sent_at = parse_timestamp(arrival.message.headers.get(SENT_AT))
         return MessageReceived(**who, age=None if sent_at is None else (datetime.now(UTC) - sent_at).total_seconds())
     return MessageDuplicate(**who, state="dead" if result.state is ReceiveState.conflict else str(result.state))

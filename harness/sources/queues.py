@@ -15,7 +15,7 @@ from typing import Any
 from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed
 from kombu import Connection, Consumer, Queue
 
-from harness.brokers.connection import to_consume, waiting_in
+from harness.brokers.connection import consumer_connection, get_queue_length
 from harness.brokers.messages import broker_message
 from harness.core.text import masked
 from harness.runtime import Runtime
@@ -73,7 +73,7 @@ def messages_in(harness: Runtime, queue: str, url: str | None) -> int:
     """Return a queue's length. `url` is None for the app's broker."""
     with connect(harness, url, connect_timeout=CONNECT_TIMEOUT) as connection:
         connection.ensure_connection(max_retries=1, interval_start=0, timeout=CONNECT_TIMEOUT)
-        return waiting_in(connection.default_channel, queue)
+        return get_queue_length(connection.default_channel, queue)
 
 
 def connect(harness: Runtime, url: str | None, **options: Any) -> Any:
@@ -102,7 +102,7 @@ class QueueSubscription(Subscription):
 
     def open(self) -> None:
         heartbeat = self.harness.app.conf.broker_heartbeat or 0
-        self.connection = to_consume(connect(self.harness, self.url, heartbeat=heartbeat))
+        self.connection = consumer_connection(connect(self.harness, self.url, heartbeat=heartbeat))
         self.connection.ensure_connection(max_retries=len(self.connection.alt) or 1, interval_start=0, timeout=5)
         self.consumers = [self._consumer(source) for source in self.sources]
         self._next_begin = 0.0

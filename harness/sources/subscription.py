@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 from kombu import Queue
 
 from harness.brokers.compression import unpack
-from harness.brokers.messages import CONSUMER, GENERATION, LARGEST, ORDERING_KEY, BrokerMessage, id_of
+from harness.brokers.messages import CONSUMER, GENERATION, LARGEST, ORDERING_KEY, BrokerMessage, get_job_id
 from harness.core.errors import ContentNotStored, UsageError
 from harness.core.failure import Failure, Kind
 from harness.core.message import Message, job_key
@@ -181,7 +181,7 @@ class HeldMessage:
         """Return the message as a job of the source itself, for its dead letter or replay."""
         spec, message = self.source.spec, self.received.message
         own_id = self.event_id or message.properties.get("message_id")
-        job_id = id_of(self.received) if self.is_replay else job_key(own_id, message.body)
+        job_id = get_job_id(self.received) if self.is_replay else job_key(own_id, message.body)
         correlation = message.properties.get("correlation_id")
         return Arrival(
             service=spec.service,

@@ -20,7 +20,7 @@ OPENED, UPDATED, CLOSED = "opened", "updated", "closed"
 LEASE = 60
 #: Maximum deliveries leased per batch.
 BATCH = 100
-KEPT = timedelta(days=30)
+RETENTION = timedelta(days=30)
 #: The subject that mutes all alerts of a service.
 ALL = ""
 
@@ -118,7 +118,9 @@ class Alerts:
 
     # Notifications
 
-    def told(self, session: Session, alert_ids: Iterable[int]) -> dict[int, dict[tuple[str, str], RowMapping]]:
+    def get_notifications(
+        self, session: Session, alert_ids: Iterable[int]
+    ) -> dict[int, dict[tuple[str, str], RowMapping]]:
         """Return the `count` and `age` of these alerts' sent and queued notifications, by channel and event."""
         query = f"""
             SELECT alert_id, channel, event, (content->>'count')::bigint AS count,
@@ -129,7 +131,7 @@ class Alerts:
             found.setdefault(row["alert_id"], {})[row["channel"], row["event"]] = row
         return found
 
-    def tell(
+    def queue_notification(
         self, session: Session, service: str, alert_id: int, channel: str, event: str, content: dict[str, Any]
     ) -> None:
         """Queue a notification. A new update replaces the previous one."""
@@ -222,7 +224,7 @@ class Alerts:
         return session.execute(text(query), {"service": service}).all()
 
     def prune(self, session: Session, service: str) -> int:
-        """Delete alerts closed more than `KEPT` ago, with their notifications. Return their number."""
+        """Delete alerts closed more than `RETENTION` ago, with their notifications. Return their number."""
         if not self.exists(session):
             return 0
         query = f"""
@@ -230,4 +232,4 @@ class Alerts:
                 DELETE FROM {self.alerts} WHERE service = :service AND closed_at < now() - :kept RETURNING id
             ), deliveries AS (DELETE FROM {self.deliveries} WHERE alert_id IN (SELECT id FROM old))
             SELECT count(*) FROM old"""
-        return int(session.scalar(text(query), {"service": service, "kept": KEPT}) or 0)
+        return int(session.scalar(text(query), {"service": service, "kept": RETENTION}) or 0)

@@ -11,7 +11,7 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
 from harness.core.errors import NothingToErase
-from harness.store.tables import EVERY_ROW, Tenants, tables_of
+from harness.store.tables import ALL_TENANTS, Tenants, tables_of
 
 
 class Action(StrEnum):
@@ -61,7 +61,7 @@ class Action(StrEnum):
     """The message of another row was deleted from the log."""
 
 
-class Kept(NamedTuple):
+class ArchivedMessage(NamedTuple):
     """The audit log's copy of a dead letter. `about` holds its metadata and failures as JSON."""
 
     body: bytes
@@ -110,14 +110,14 @@ class AuditLog:
         *,
         limit: int,
         before: int | None = None,
-        tenants: Tenants = EVERY_ROW,
+        tenants: Tenants = ALL_TENANTS,
         **equal: Any,
     ) -> list[dict[str, Any]]:
         """Return a service's rows, newest first. `equal` maps a column to a value, or to a tuple of allowed values."""
         t, tenant = self.table, self._tenant(session)
         columns = {column.name: column for column in self._columns(session)} | {"tenant": tenant.label("tenant")}
         query = select(*columns.values()).where(t.c.service == service).order_by(t.c.id.desc()).limit(limit)
-        if tenants != EVERY_ROW:
+        if tenants != ALL_TENANTS:
             # Once its dead letter is pruned, a row without a tenant could belong to anyone.
             letters = tables_of(str(t.schema)).dead_letters.c
             has_letter = select(letters.id).where(letters.id == t.c.letter_id, letters.service == service).exists()
@@ -129,20 +129,20 @@ class AuditLog:
                 query = query.where(columns[name].in_(value) if isinstance(value, tuple) else columns[name] == value)
         return [dict(row) for row in session.execute(query).mappings()]
 
-    def of_letter(self, session: Session, letter_id: int) -> list[dict[str, Any]]:
+    def for_dead_letter(self, session: Session, letter_id: int) -> list[dict[str, Any]]:
         """Return a dead letter's audit rows, oldest first."""
         t = self.table
         rows = session.execute(select(*self._columns(session)).where(t.c.letter_id == letter_id).order_by(t.c.id))
         return [dict(row) for row in rows.mappings()]
 
-    def message(self, session: Session, audit_id: int) -> Kept | None:
+    def message(self, session: Session, audit_id: int) -> ArchivedMessage | None:
         """Return the message stored for an audit row, or None if it has none or it was erased."""
         if not self.has_messages(session):
             return None
         t = self.messages.c
         query = select(t.body, t.headers, t.properties, func.convert_to(t.about, "UTF8")).where(t.audit_id == audit_id)
         row = session.execute(query).first()
-        return None if row is None else Kept(*map(bytes, row))
+        return None if row is None else ArchivedMessage(*map(bytes, row))
 
     def erase(self, session: Session, service: str, audit_id: int, actor: str, reason: str) -> None:
         """Delete an audit row's message and record the erasure. Needs the tables' owner. Raises NothingToErase."""

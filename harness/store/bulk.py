@@ -13,7 +13,7 @@ from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
 from harness.store.fence import FenceState
-from harness.store.tables import EVERY_ROW, Tables, Tenants
+from harness.store.tables import ALL_TENANTS, Tables, Tenants
 
 #: Seconds for which an operation is leased.
 LEASE = 60
@@ -34,7 +34,7 @@ class ActState(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class BulkRequest:
     """A request for a bulk `replay` or `discard`.
 
     `rate` limits dead letters per second, and `stop_after` the number of failed replays. None means no limit.
@@ -117,7 +117,7 @@ class Bulk:
         return bool(session.scalar(text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.rows}))
 
     def create(
-        self, session: Session, service: str, actor: str, wanted: Wanted, letters: Sequence[tuple[int, int]]
+        self, session: Session, service: str, actor: str, wanted: BulkRequest, letters: Sequence[tuple[int, int]]
     ) -> int:
         """Create an operation on these dead letters, recording their replay counts. Return its ID."""
         values = {"service": service, "actor": actor, "total": len(letters), **asdict(wanted)}
@@ -143,7 +143,7 @@ class Bulk:
         act_id: int | None = None,
         actor: str | None = None,
         limit: int = 50,
-        tenants: Tenants = EVERY_ROW,
+        tenants: Tenants = ALL_TENANTS,
     ) -> list[BulkAct]:
         """Return a service's operations, newest first, optionally only those of `actor`."""
         counts = ", ".join(f"count(*) FILTER (WHERE result = '{name}') AS {name}" for name in _RESULTS)
@@ -157,7 +157,7 @@ class Bulk:
             SELECT {plain}, counted.* FROM (
                 SELECT {plain} FROM {self.acts} a
                 WHERE service = :service AND (CAST(:id AS bigint) IS NULL OR id = :id)
-                  AND (CAST(:actor AS text) IS NULL OR actor = :actor) {"" if tenants == EVERY_ROW else foreign}
+                  AND (CAST(:actor AS text) IS NULL OR actor = :actor) {"" if tenants == ALL_TENANTS else foreign}
                 ORDER BY id DESC LIMIT :limit
             ) act CROSS JOIN LATERAL (
                 SELECT count(*) FILTER (WHERE result IS NULL) AS waiting, {counts}

@@ -6,7 +6,7 @@ from typing import Any
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
-from harness.store.ordering import HELD_BY_TRANSACTION, MOST_COUNTED, WAITS_ITS_TURN
+from harness.store.ordering import HELD_BY_TRANSACTION, MAX_COUNTED, WAITS_ITS_TURN
 from harness.store.outbox import WITH_OUTBOX
 from harness.store.pauses import PAUSED
 from harness.store.tables import Tenants, tables_of
@@ -15,7 +15,7 @@ from harness.store.tables import Tenants, tables_of
 INBOX_STATES = ("waiting", "due", "overdue", "leased")
 OVERDUE = 60
 #: Maximum inbox rows to count for a console page.
-MOST_WAITING = 100_000
+MAX_WAITING = 100_000
 
 
 def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
@@ -49,7 +49,7 @@ def inbox(session: Session, schema: str, service: str) -> Sequence[Row[Any]]:
 
 
 def waits(session: Session, schema: str, service: str, tenants: Tenants) -> Sequence[Row[Any]]:
-    """Count up to `MOST_WAITING` inbox rows by the `kind` of wait.
+    """Count up to `MAX_WAITING` inbox rows by the `kind` of wait.
 
     The kinds are `attempt` (a retry), `time` (an ETA), `turn` (an ordering key), `pause`, `worker` (published or
     running) and `relay` (due but unpublished). `oldest`, `next_in` and `late` are in seconds.
@@ -69,7 +69,7 @@ def waits(session: Session, schema: str, service: str, tenants: Tenants) -> Sequ
                 SELECT *, CASE WHEN relay_error IS NULL THEN coalesce(leased_until, available_at)
                     ELSE available_at END AS due
                 FROM {tables_of(schema).inbox.fullname} WHERE {WITH_OUTBOX} {tenants.sql("tenant")}
-                LIMIT {MOST_WAITING}
+                LIMIT {MAX_WAITING}
             ) i
         ) job GROUP BY kind"""
     return session.execute(text(query), {"service": service, **tenants.parameters}).all()
@@ -90,19 +90,19 @@ def fences(session: Session, schema: str) -> float:
     table = tables_of(schema).processed_jobs.fullname
     query = f"""
         SELECT CASE WHEN reltuples > 0 THEN reltuples ELSE (
-            SELECT count(*) FROM (SELECT FROM {table} LIMIT {MOST_COUNTED}) few
+            SELECT count(*) FROM (SELECT FROM {table} LIMIT {MAX_COUNTED}) few
         ) END FROM pg_class WHERE oid = CAST(:table AS regclass)"""
     return float(session.scalar(text(query), {"table": table}) or 0.0)
 
 
 def unsealed(session: Session, schema: str) -> tuple[int, float]:
-    """Return the number of unsealed audit rows, up to `MOST_COUNTED`, and the age of the oldest."""
+    """Return the number of unsealed audit rows, up to `MAX_COUNTED`, and the age of the oldest."""
     tables = tables_of(schema)
     query = f"""
         SELECT count(*), coalesce(extract(epoch FROM now() - min(at)), 0)::float8 FROM (
             SELECT at FROM {tables.audit_log.fullname}
             WHERE id > (SELECT coalesce(max(last_id), 0) FROM {tables.audit_seals.fullname})
-            ORDER BY id LIMIT {MOST_COUNTED}
+            ORDER BY id LIMIT {MAX_COUNTED}
         ) few"""
     count, age = session.execute(text(query)).one()
     return count, max(0.0, age)

@@ -29,12 +29,12 @@ from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
-from harness.core.message import Message, view_of
+from harness.core.message import Message, build_view
 from harness.store.audit import Action, AuditLog
 from harness.store.fence import Key
-from harness.store.inbox import Arrival, loads, message_of, seconds
+from harness.store.inbox import Arrival, load_message, loads, seconds
 from harness.store.search import error_contains, search_errors
-from harness.store.tables import EVERY_ROW, Tenants
+from harness.store.tables import ALL_TENANTS, Tenants
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +169,7 @@ class Filter:
     since: datetime | None = None
     until: datetime | None = None
     newest: int | None = None
-    tenants: Tenants = EVERY_ROW
+    tenants: Tenants = ALL_TENANTS
     id_prefix: str | None = None
     #: Keyword names, and a value that one of these or a positional argument must have.
     any_argument: tuple[tuple[str, ...], str] | None = None
@@ -270,7 +270,7 @@ class DeadLetters:
         last = failures[-1]
         new = insert(t).values(
             **arrival.columns(),
-            payload=view_of(arrival.message) if payload is None else payload,
+            payload=build_view(arrival.message) if payload is None else payload,
             reason=str(reason),
             attempts=attempts,
             deliveries=deliveries,
@@ -372,7 +372,7 @@ class DeadLetters:
         closed = change.values(self._closed("superseded", by=literal(by, BigInteger)))
         self._close(session, closed, Action.superseded, actor)
 
-    def acted(
+    def audit_action(
         self,
         session: Session,
         letter: DeadLetter,
@@ -394,7 +394,7 @@ class DeadLetters:
             details={"replays": letter.replays} | details,
         )
 
-    def all_acted(
+    def audit_all(
         self, session: Session, letter_ids: Sequence[int], actor: str, action: Action, reason: str | None
     ) -> None:
         """Write the audit rows for an action on several dead letters. Call it before changing them."""
@@ -440,7 +440,7 @@ class DeadLetters:
         row = session.execute(query.with_for_update() if lock else query).first()
         return None if row is None else self._letter(row)
 
-    def open_of(self, session: Session, key: Key, *, younger: float | None = None) -> DeadLetter | None:
+    def get_open(self, session: Session, key: Key, *, younger: float | None = None) -> DeadLetter | None:
         """Return a job's open dead letter, optionally only if it failed within `younger` seconds."""
         t = self.table
         query = select(t).where(*self._open(key))
@@ -449,7 +449,7 @@ class DeadLetters:
         row = session.execute(query).first()
         return None if row is None else self._letter(row)
 
-    def key_of(self, session: Session, service: str, letter_id: int) -> Key | None:
+    def get_key(self, session: Session, service: str, letter_id: int) -> Key | None:
         """Return a dead letter's job key without locking, so that the fence can be locked first."""
         t = self.table
         query = select(t.c.job_id, t.c.consumer).where(t.c.id == letter_id, t.c.service == service)
@@ -544,7 +544,7 @@ class DeadLetters:
         query = query.where(*tenants.terms(t.tenant)).group_by(t.task, t.error_type, t.fingerprint, pattern)
         return {row[0]: row[1] for row in session.execute(query.order_by(func.count().desc()).limit(limit))}
 
-    def conflicts_of(self, session: Session, service: str, job_id: str) -> list[tuple[int, str]]:
+    def find_conflicts(self, session: Session, service: str, job_id: str) -> list[tuple[int, str]]:
         """Return the ID and status of each conflict recorded for a job ID."""
         t = self.table
         mine = (t.c.service == service, t.c.fingerprint == str(Reason.conflict))  # which has an index
@@ -635,7 +635,7 @@ class DeadLetters:
             if name not in ("message", "reason", "digest")
         }
         digest = None if row.digest is None else bytes(row.digest)
-        return DeadLetter(message=message_of(row), reason=Reason(row.reason), digest=digest, **plain)
+        return DeadLetter(message=load_message(row), reason=Reason(row.reason), digest=digest, **plain)
 
     def _open(self, key: Key) -> tuple[ColumnElement[bool], ...]:
         t = self.table.c

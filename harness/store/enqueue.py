@@ -15,12 +15,12 @@ from typing import Any
 
 from sqlalchemy import Row, Text, TextClause, bindparam, text
 
-from harness.core.digest import Forms
+from harness.core.digest import ArgumentForms
 from harness.core.errors import ConflictingJob
 from harness.core.failure import Failure, Reason
-from harness.core.message import Message, view_of
+from harness.core.message import Message, build_view
 from harness.store.fence import FenceState, Key
-from harness.store.inbox import Arrival, dumps, message_of
+from harness.store.inbox import Arrival, dumps, load_message
 from harness.store.key_locks import KeyLocks
 
 
@@ -143,7 +143,7 @@ def digest_of(row: Row[Any], read: Read) -> bytes | None:
     if row.row_id is None:
         return None
     try:
-        return read(message_of(row))
+        return read(load_message(row))
     except Exception:  # an unreadable message is not the one that is being enqueued
         return b""
 
@@ -327,7 +327,7 @@ class Conflicts:
     """Record a job ID reused with different arguments: fence, dead letter and audit entry in one statement."""
 
     def __init__(self, fences: str, letters: str, audit: str) -> None:
-        self.forms = Forms()
+        self.forms = ArgumentForms()
         # Fence first: if it exists, the same conflict was filed before and nothing is written.
         self._sql = with_texts(
             f"""
@@ -389,7 +389,7 @@ class Conflicts:
             "former_ids": self.forms.former_conflict_ids(arrival.task, arrival.job_id, arrival.message),
             "sequence": arrival.sequence,
             "digest": _base64(digest),
-            "payload": view_of(arrival.message) if payload is None else payload,
+            "payload": build_view(arrival.message) if payload is None else payload,
             "reason": str(Reason.conflict),
             "error_type": failure.error_type,
             "error_message": failure.message,

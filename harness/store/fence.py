@@ -213,7 +213,7 @@ class Fence:
         """Wait at most `wait_ms` milliseconds for each lock of this transaction. Not for a handler's transaction."""
         session.connection().exec_driver_sql(f"SET LOCAL lock_timeout = {int(wait_ms)}")
 
-    def look(self, session: Session, key: Key, *, lock: bool = False) -> FenceRow | None:
+    def get(self, session: Session, key: Key, *, lock: bool = False) -> FenceRow | None:
         """The committed fence, or None. `lock` holds it until this transaction ends."""
         t = self.table
         known = select(t.c.state, t.c.processed_at, t.c.digest, t.c.result)

@@ -17,7 +17,7 @@ RELAY, BEAT, RECEIVER, WATCH = "relay", "beat", "receiver", "watch"
 #: Minimum seconds between a process's heartbeats.
 EVERY = 15.0
 #: Heartbeats older than this are pruned.
-KEPT = timedelta(days=7)
+RETENTION = timedelta(days=7)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class Heartbeats:
         if not self.exists(session):
             return 0
         t = self.table
-        old = delete(t).where(t.c.service == service, t.c.seen_at < func.now() - KEPT)
+        old = delete(t).where(t.c.service == service, t.c.seen_at < func.now() - RETENTION)
         return cast(CursorResult[Any], session.execute(old)).rowcount
 
 
@@ -96,7 +96,7 @@ def receiver_name(source: str, host: str) -> str:
     return f"{source}@{host}"
 
 
-def receiver_of(name: str) -> tuple[str, str]:
+def parse_receiver_name(name: str) -> tuple[str, str]:
     """Split a `receiver_name` into source and host."""
     source, _, host = name.partition("@")
     return source, host

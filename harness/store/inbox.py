@@ -41,7 +41,7 @@ from harness.store.key_locks import KeyLocks
 from harness.store.leases import Caps, Cursor, Dispatch
 from harness.store.ordering import Order, Position
 from harness.store.pauses import Pauses
-from harness.store.tables import DUE, EVERY_ROW, PageCursor, Tenants
+from harness.store.tables import ALL_TENANTS, DUE, PageCursor, Tenants
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +188,7 @@ class Inbox:
             new = new.on_conflict_do_nothing(index_elements=unique)
         return session.execute(new.returning(t.c.id)).first() is not None
 
-    def give_back(self, session: Session, letter_ids: Sequence[int]) -> None:
+    def add_replays(self, session: Session, letter_ids: Sequence[int]) -> None:
         """Insert the jobs of dead letters, due now and at their original positions. They must have no row."""
         t, d, places = self.table, self.order.letters, self.order.places
         names = [name for name in (*Arrival.__dataclass_fields__, *_OF_MESSAGE, "queue") if name != "message"]
@@ -272,7 +272,7 @@ class Inbox:
             .returning(t.c.deliveries)
         ).scalar()
 
-    def note_loss(self, session: Session, key: Key, failure: dict[str, Any]) -> None:
+    def record_lost_connection(self, session: Session, key: Key, failure: dict[str, Any]) -> None:
         """Record why the last delivery lost its connection, replacing any such entry since the last retry decision."""
         t = self.table
         earlier = case((t.c.failures[-1].has_key("lost"), t.c.failures.op("-")(-1)), else_=t.c.failures)
@@ -346,7 +346,7 @@ class Inbox:
         )
         return session.execute(select(t.c.id).where(*same)).first() is not None
 
-    def name_letter(self, session: Session, key: Key, letter_id: int) -> None:
+    def link_dead_letter(self, session: Session, key: Key, letter_id: int) -> None:
         """Link the row to the dead letter that it replays, unless it is already linked."""
         t = self.table
         session.execute(update(t).where(*self._is(key), t.c.letter_id.is_(None)).values(letter_id=letter_id))
@@ -403,7 +403,9 @@ class Inbox:
         t = self.table
         return session.execute(select(func.count()).select_from(t).where(t.c.service == service)).scalar_one()
 
-    def rows_of(self, session: Session, service: str, job_id: str, tenants: Tenants = EVERY_ROW) -> list[InboxRow]:
+    def find_by_job_id(
+        self, session: Session, service: str, job_id: str, tenants: Tenants = ALL_TENANTS
+    ) -> list[InboxRow]:
         """Return the rows with this job ID, one per consumer."""
         t = self.table
         mine = (t.c.service == service, t.c.job_id == job_id, *tenants.terms(t.c.tenant))
@@ -418,7 +420,7 @@ class Inbox:
         limit: int | None = 50,
         job_id: str | None = None,
         ordering_key: str | None = None,
-        tenants: Tenants = EVERY_ROW,
+        tenants: Tenants = ALL_TENANTS,
         correlation_id: str | None = None,
         id_prefix: str | None = None,
         after: PageCursor | None = None,
@@ -476,7 +478,7 @@ class Inbox:
             seen = dict(row._mapping) | {"due_in": float(row.due_in), "age": float(row.age)}
             if messages:
                 seen = {name: value for name, value in seen.items() if name not in (*_OF_MESSAGE, "id", "due")}
-                seen |= {"message": message_of(row), "cursor": (row.due, row.id)}
+                seen |= {"message": load_message(row), "cursor": (row.due, row.id)}
             found.append(seen)
         return found
 
@@ -488,7 +490,7 @@ class Inbox:
         *,
         job_ids: Sequence[str] | None = None,
         task: str | None = None,
-        tenants: Tenants = EVERY_ROW,
+        tenants: Tenants = ALL_TENANTS,
     ) -> list[Any]:
         """Set the due time of waiting jobs. Return each one's `job_id`, `consumer`, `tenant` and `available_at`.
 
@@ -541,7 +543,7 @@ class Inbox:
     def _row(self, row: Row[Any], capped: bool = False) -> InboxRow:
         return InboxRow(
             capped=capped,
-            message=message_of(row),
+            message=load_message(row),
             digest=None if row.digest is None else bytes(row.digest),
             **{name: getattr(row, name) for name in _PLAIN},
         )
@@ -550,7 +552,7 @@ class Inbox:
         return (self.table.c.consumer == key.consumer, self.table.c.job_id == key.job_id)
 
 
-#: The columns of a message that only `message_of` reads.
+#: The columns of a message that only `load_message` reads.
 _OF_MESSAGE = ("body", "content_type", "content_encoding", "headers", "properties")
 #: The `InboxRow` fields that are copied unchanged from the column of the same name.
 _PLAIN = [name for name in InboxRow.__dataclass_fields__ if name not in ("message", "digest", "capped")]
@@ -573,7 +575,7 @@ def message_columns(message: Message) -> dict[str, Any]:
     }
 
 
-def message_of(row: Any) -> Message:
+def load_message(row: Any) -> Message:
     """Rebuild the message stored in a row."""
     return Message(
         body=bytes(row.body),
@@ -657,7 +659,7 @@ def _unwrap(value: Any) -> Any:
 _MARK = "outside:"
 
 
-def consumer_of(service: str, task: str) -> str:
+def outside_consumer(service: str, task: str) -> str:
     """Return the consumer name for a callback that is not a job of `service`."""
     return f"{service}/{_MARK}{task}"
 

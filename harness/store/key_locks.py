@@ -14,11 +14,11 @@ from datetime import datetime
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.store.ordering import MOST_COUNTED
+from harness.store.ordering import MAX_COUNTED
 
 #: A transaction's share of PostgreSQL's lock table. Beyond it, one lock covers all keys of the service. Migration 0006
 #: uses the same bound and lock numbers.
-_MOST = "current_setting('max_locks_per_transaction')::int"
+_MAX_LOCKS = "current_setting('max_locks_per_transaction')::int"
 #: The mask for `since`. It wraps around, so half of the range counts as lower.
 _SINCE = 2**40 - 1
 #: Selects the shared advisory locks held in this database.
@@ -52,13 +52,13 @@ class KeyLocks:
                 SELECT count(pg_try_advisory_xact_lock_shared(m.key << 40 | (nextval('{self.sequence}') & {_SINCE}))),
                     set_config('harness.key_locks', ((SELECT keys FROM before) || array_agg(m.key))::text, true)
                 FROM unnest((
-                    SELECT CASE WHEN cardinality(b.keys) + cardinality(n.keys) <= {_MOST} THEN n.keys
+                    SELECT CASE WHEN cardinality(b.keys) + cardinality(n.keys) <= {_MAX_LOCKS} THEN n.keys
                         WHEN n.keys IS NOT NULL THEN ARRAY[{every}] END
                     FROM before b, missing n
                 )) AS m(key)
             )"""
 
-    def look(self, service: str) -> str:
+    def snapshot(self, service: str) -> str:
         """Return SQL that draws a sequence value and then reads the locks, if the service has ordered jobs."""
         return f"""
         SELECT set_config('harness.drawn', CASE WHEN EXISTS (
@@ -71,7 +71,7 @@ class KeyLocks:
     def is_held(self, row: str) -> str:
         """Return the condition that an open transaction may still commit a job ordered before `row`.
 
-        The statement must follow `look` and define the `seen_locks` CTE.
+        The statement must follow `snapshot` and define the `seen_locks` CTE.
         """
         # OFFSET 0 makes PostgreSQL compute the keys once per row instead of once per lock.
         return (
@@ -108,7 +108,7 @@ class KeyLocks:
                 extract(epoch FROM clock_timestamp() - greatest(h.created_at, h.available_at))::float8 AS waits,
                 (SELECT count(*) FROM (
                     SELECT FROM {self.inbox} i WHERE i.service = h.service AND i.ordering_key = h.ordering_key
-                    AND i.sequence IS NOT NULL LIMIT {MOST_COUNTED}
+                    AND i.sequence IS NOT NULL LIMIT {MAX_COUNTED}
                 ) w) AS waiting, t.transactions
             FROM heads h CROSS JOIN LATERAL (
                 SELECT json_agg(json_build_object(

@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session
 
 from harness.store.key_locks import KeyLocks
 from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN, Order
-from harness.store.pauses import GOES_ON, PAUSED, Pauses
-from harness.store.tables import DUE, PRIORITY_CLASS, of_row
+from harness.store.pauses import PAUSED, RELEASED, Pauses
+from harness.store.tables import DUE, PRIORITY_CLASS, qualify
 
 #: Seconds (±25%) for which a row waiting for its turn is set aside.
 SET_ASIDE = 3600.0
@@ -67,7 +67,7 @@ class Dispatch:
         self._is_due = text(f"""
         SET LOCAL enable_seqscan = off;
         LOCK TABLE {inbox.fullname} IN ROW EXCLUSIVE MODE;
-        SELECT EXISTS (SELECT 1 FROM {inbox.fullname} i WHERE i.service = :service AND {of_row("i", DUE)} <= now())
+        SELECT EXISTS (SELECT 1 FROM {inbox.fullname} i WHERE i.service = :service AND {qualify("i", DUE)} <= now())
         """)
         names = [column.name for column in inbox.c if column.name != "expires_at"]
         # One variant per schema revision: older ones lack `order_places` or `pauses`.
@@ -79,13 +79,13 @@ class Dispatch:
     def _statement(self, names: list[str], blocks: bool, pauses: bool) -> str:
         inbox, order = self.inbox.fullname, self.order
         paused = self.pauses.of_service() if pauses else "SELECT '' AS what, '' AS name, NULL AS rate WHERE false"
-        due, tenant = of_row("i", DUE), "coalesce(i.tenant, '')"
+        due, tenant = qualify("i", DUE), "coalesce(i.tenant, '')"
         lane = f"(i.consumer, {tenant})"
-        of_class = f"i.service = :service AND {of_row('i', PRIORITY_CLASS)}"
+        of_class = f"i.service = :service AND {qualify('i', PRIORITY_CLASS)}"
         next_lane = f"SELECT i.consumer, {tenant} AS tenant, {due} AS due"
         by_lane = f"ORDER BY i.consumer, {tenant}, {due} LIMIT 1"
         return f"""
-        {self.locks.look(":service")}
+        {self.locks.snapshot(":service")}
         WITH RECURSIVE lanes AS (
             SELECT s.ord, s.class, s.consumer AS first_consumer, s.tenant AS first_tenant, s.consumer, s.tenant,
                 CAST(NULL AS timestamptz) AS due, false AS again, 0 AS n
@@ -133,7 +133,7 @@ class Dispatch:
             SELECT d.*, CASE
                 WHEN EXISTS (
                     SELECT 1 FROM pauses p WHERE {self.pauses.match("p", "d")}
-                      AND (p.rate IS NULL OR d.relay_error IS DISTINCT FROM '{GOES_ON}')
+                      AND (p.rate IS NULL OR d.relay_error IS DISTINCT FROM '{RELEASED}')
                 ) AND {order.is_claim("d")} IS NOT TRUE THEN 'paused'
                 WHEN d.sequence IS NULL THEN 'go'
                 WHEN NOT ({order.is_first("d", blocks)} AND {order.is_free("d")})

@@ -34,7 +34,7 @@ log = logging.getLogger("harness")
 
 
 @dataclass(frozen=True)
-class Patience:
+class LockTimeouts:
     """A migration's lock timeouts, in seconds.
 
     Attributes:
@@ -55,10 +55,12 @@ class Patience:
         return max(1, round(self.lock_timeout * 1000))
 
 
-_USUAL = Patience()
+_DEFAULT_TIMEOUTS = LockTimeouts()
 
 
-def upgrade(url: str | Database, schema: str = "core", revision: str = "head", patience: Patience = _USUAL) -> None:
+def upgrade(
+    url: str | Database, schema: str = "core", revision: str = "head", timeouts: LockTimeouts = _DEFAULT_TIMEOUTS
+) -> None:
     """Upgrade the schema to `revision`, unless it is already at or beyond it.
 
     Raises:
@@ -77,10 +79,12 @@ def upgrade(url: str | Database, schema: str = "core", revision: str = "head", p
         with engine.connect() as connection:
             start = _position(script, known, connection, schema) + 1
         for number in range(start, target + 1):
-            _run(engine, f"Migration {known[number]} of schema {schema!r}", patience, partial(step, number))
+            _run(engine, f"Migration {known[number]} of schema {schema!r}", timeouts, partial(step, number))
 
 
-def downgrade(url: str | Database, schema: str = "core", revision: str = "base", patience: Patience = _USUAL) -> None:
+def downgrade(
+    url: str | Database, schema: str = "core", revision: str = "base", timeouts: LockTimeouts = _DEFAULT_TIMEOUTS
+) -> None:
     """Revert migrations in one transaction. `base` drops all of the harness's tables and their data.
 
     Raises the same errors as `upgrade`.
@@ -88,7 +92,7 @@ def downgrade(url: str | Database, schema: str = "core", revision: str = "base",
     config = _config(schema)
     with _engine(url) as engine:
         what = f"The downgrade to {revision} of schema {schema!r}"
-        _run(engine, what, patience, lambda connection: command.downgrade(_bound(config, connection), revision))
+        _run(engine, what, timeouts, lambda connection: command.downgrade(_bound(config, connection), revision))
 
 
 def current_revision(url: str | Database, schema: str = "core") -> str | None:
@@ -98,7 +102,7 @@ def current_revision(url: str | Database, schema: str = "core") -> str | None:
 
 
 def migration_sql(
-    schema: str = "core", since: str | None = None, revision: str = "head", patience: Patience = _USUAL
+    schema: str = "core", since: str | None = None, revision: str = "head", timeouts: LockTimeouts = _DEFAULT_TIMEOUTS
 ) -> str:
     """Return the SQL script that upgrades a schema from revision `since`, or from scratch if that is None.
 
@@ -107,7 +111,7 @@ def migration_sql(
     written = io.StringIO()
     config = _config(schema)
     config.output_buffer = written
-    config.attributes["lock_timeout"] = patience.lock_timeout_ms
+    config.attributes["lock_timeout"] = timeouts.lock_timeout_ms
     config.attributes["from_base"] = since is None
     if since is not None:
         _script(config).get_revision(since)
@@ -165,73 +169,73 @@ class Blocker:
 class MigrationBlocked(HarnessError):
     """A migration was rolled back because the sessions in `blockers` held a lock for too long."""
 
-    def __init__(self, what: str, patience: Patience, blockers: list[Blocker]) -> None:
+    def __init__(self, what: str, timeouts: LockTimeouts, blockers: list[Blocker]) -> None:
         who = "".join(f"\n  {blocker}" for blocker in blockers) or "\n  no visible session"
         pids = ", ".join(f"pg_terminate_backend({blocker.pid})" for blocker in blockers)
         ending = f", or terminate it, which rolls its transaction back: SELECT {pids}" if pids else ""
         super().__init__(
-            f"{what} was rolled back: it could not acquire a lock in {patience.tries} tries. Blocked by:{who}\n"
+            f"{what} was rolled back: it could not acquire a lock in {timeouts.tries} tries. Blocked by:{who}\n"
             f"Migrate again after the blocking session has finished its transaction{ending}."
         )
         self.blockers = blockers
 
 
-def _run(engine: Engine, what: str, patience: Patience, migrate: Callable[[Connection], None]) -> None:
+def _run(engine: Engine, what: str, timeouts: LockTimeouts, migrate: Callable[[Connection], None]) -> None:
     """Run `migrate` in a transaction, retrying after lock timeouts. Raises MigrationBlocked."""
 
     def attempt() -> None:
         # Override the default isolation level, so that a concurrent deploy's migrations are visible.
         with engine.execution_options(isolation_level=OWN_ISOLATION).begin() as connection:
             watch.pid = connection.execute(text("SELECT pg_backend_pid()")).scalar_one()
-            _take_turn(connection, patience)
+            _lock_migrations(connection, timeouts)
             migrate(connection)
 
     def log_attempt(state: tenacity.RetryCallState) -> None:
         number, blockers = state.attempt_number, "; ".join(map(str, watch.blockers))
-        log.warning("%s: try %d of %d: could not acquire a lock: %s", what, number, patience.tries, blockers)
+        log.warning("%s: try %d of %d: could not acquire a lock: %s", what, number, timeouts.tries, blockers)
 
     retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception(_in_the_way),
-        wait=tenacity.wait_random_exponential(multiplier=patience.pause, max=patience.longest_pause),
-        stop=tenacity.stop_after_attempt(patience.tries),
+        retry=tenacity.retry_if_exception(_is_lock_error),
+        wait=tenacity.wait_random_exponential(multiplier=timeouts.pause, max=timeouts.longest_pause),
+        stop=tenacity.stop_after_attempt(timeouts.tries),
         before_sleep=log_attempt,
         reraise=True,
     )
-    with _Watch(engine) as watch:
+    with _BlockerMonitor(engine) as watch:
         try:
             retrying(attempt)
         except DBAPIError as error:
-            if not _in_the_way(error):
+            if not _is_lock_error(error):
                 raise
-            raise MigrationBlocked(what, patience, watch.blockers) from error
+            raise MigrationBlocked(what, timeouts, watch.blockers) from error
 
 
 #: The advisory lock that serializes concurrent migrations. Every release must use the same number.
 _LOCK = 7_061_995_114
 
 
-def _take_turn(connection: Connection, patience: Patience) -> None:
+def _lock_migrations(connection: Connection, timeouts: LockTimeouts) -> None:
     """Wait for any concurrent migration to finish, then set this transaction's lock timeout."""
     set_local = text("SELECT set_config(:name, :value, true)")
     connection.execute(set_local, {"name": "application_name", "value": "harness migrate"})
-    connection.execute(set_local, {"name": "lock_timeout", "value": str(round(patience.turn * 1000))})
+    connection.execute(set_local, {"name": "lock_timeout", "value": str(round(timeouts.turn * 1000))})
     connection.execute(text("SELECT pg_advisory_xact_lock(:lock)"), {"lock": _LOCK})
-    connection.execute(set_local, {"name": "lock_timeout", "value": str(patience.lock_timeout_ms)})
+    connection.execute(set_local, {"name": "lock_timeout", "value": str(timeouts.lock_timeout_ms)})
 
 
 #: SQLSTATEs of lock timeouts and deadlocks.
-_IN_THE_WAY = ("55P03", *RETRYABLE_SQLSTATES)
+_LOCK_SQLSTATES = ("55P03", *RETRYABLE_SQLSTATES)
 
 
-def _in_the_way(error: BaseException) -> bool:
-    return sqlstate(error) in _IN_THE_WAY
+def _is_lock_error(error: BaseException) -> bool:
+    return sqlstate(error) in _LOCK_SQLSTATES
 
 
 #: Seconds between queries for blocking sessions.
 _WATCH_EVERY = 0.2
 
 
-class _Watch:
+class _BlockerMonitor:
     """Poll for the sessions that block `pid` on a second connection, since they are unknown after the timeout."""
 
     def __init__(self, engine: Engine) -> None:
@@ -241,7 +245,7 @@ class _Watch:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="harness-migrate-watch", daemon=True)
 
-    def __enter__(self) -> "_Watch":
+    def __enter__(self) -> "_BlockerMonitor":
         self._thread.start()
         return self
 

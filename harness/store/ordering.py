@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from harness.db.database import Database
 from harness.db.direct import first_row
 from harness.store.fence import Key
-from harness.store.tables import DUE, EVERY_ROW, PRIORITY_CLASS, PageCursor, Tenants, of_row
+from harness.store.tables import ALL_TENANTS, DUE, PRIORITY_CLASS, PageCursor, Tenants, qualify
 
 log = logging.getLogger("harness")
 #: The `relay_error` of a row that waits for its turn. `Wake` makes it due when the job before it has ended.
@@ -26,9 +26,9 @@ WAITS_ITS_TURN = "waits for its turn"
 #: The `relay_error` of a key's next row while an open transaction may still commit an earlier one.
 HELD_BY_TRANSACTION = "held by a transaction that is still open"
 #: Maximum blocked jobs to count per key.
-MOST_COUNTED = 10_000
+MAX_COUNTED = 10_000
 #: The number of rows per priority class to read when checking for a due one.
-A_FEW = 20
+PROBE_ROWS = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,7 @@ class Order:
         )
         session.execute(row.on_conflict_do_update(index_elements=["letter_id"], set_={"blocks": row.excluded.blocks}))
 
-    def sequence_of(self, session: Session, letter_id: int) -> int | None:
+    def get_sequence(self, session: Session, letter_id: int) -> int | None:
         """Return a dead job's position, or None if it is unordered or predates `order_places`."""
         if not self.has_places(session):
             return None
@@ -149,7 +149,7 @@ class Order:
         session: Session,
         service: str,
         limit: int | None = None,
-        tenants: Tenants = EVERY_ROW,
+        tenants: Tenants = ALL_TENANTS,
         after: PageCursor | None = None,
     ) -> list[dict[str, Any]]:
         """Return the keys that a dead letter blocks, longest blocked first, with their numbers of waiting jobs.
@@ -170,12 +170,12 @@ class Order:
               {"AND (d.updated_at, p.letter_id) > (:since, :letter)" if after else ""}
             ORDER BY d.updated_at, p.letter_id LIMIT :limit"""
         since, letter = after or (None, None)
-        values = {"service": service, "limit": limit, "most": MOST_COUNTED, "since": since, "letter": letter}
+        values = {"service": service, "limit": limit, "most": MAX_COUNTED, "since": since, "letter": letter}
         rows = session.execute(text(query), values | tenants.parameters)
         return [dict(row) for row in rows.mappings()]
 
     def waits_for(
-        self, session: Session, service: str, ordering_key: str, tenants: Tenants = EVERY_ROW
+        self, session: Session, service: str, ordering_key: str, tenants: Tenants = ALL_TENANTS
     ) -> tuple[str, int | None]:
         """Return the IDs of a key's oldest waiting job and of its blocking dead letter."""
         i = self.inbox.c
@@ -294,7 +294,7 @@ class Order:
 class Wake:
     """Make a key's next job due and notify the relays.
 
-    This runs after the commit, because NOTIFY inside a transaction serializes commits. If it is missed, `mend` finds
+    This runs after the commit, because NOTIFY inside a transaction serializes commits. If it is missed, `repair` finds
     the job.
     """
 
@@ -320,25 +320,25 @@ class Wake:
         # Read only a few index entries per priority class. If there are more, assume that one is due.
         self._waiting = f"""SELECT pg_notify('{self.channel}', %(service)s) WHERE EXISTS (
                 SELECT 1 FROM generate_series(0, 9) c CROSS JOIN LATERAL (
-                    SELECT bool_or(few.due <= now()) OR count(*) = {A_FEW} AS likely FROM (
-                        SELECT {of_row("i", DUE)} AS due FROM {inbox} i
-                        WHERE i.service = %(service)s AND {of_row("i", PRIORITY_CLASS)} = c
+                    SELECT bool_or(few.due <= now()) OR count(*) = {PROBE_ROWS} AS likely FROM (
+                        SELECT {qualify("i", DUE)} AS due FROM {inbox} i
+                        WHERE i.service = %(service)s AND {qualify("i", PRIORITY_CLASS)} = c
                           AND i.consumer = %(consumer)s
-                        ORDER BY coalesce(i.tenant, ''), {of_row("i", DUE)} LIMIT {A_FEW}
+                        ORDER BY coalesce(i.tenant, ''), {qualify("i", DUE)} LIMIT {PROBE_ROWS}
                     ) few
                 ) lane WHERE lane.likely
             )
         """
-        self._mend = {blocks: text(self._mend_statement(blocks)) for blocks in (False, True)}
+        self._repair = {blocks: text(self._repair_statement(blocks)) for blocks in (False, True)}
 
-    def next_of(self, database: Database, service: str, ordering_key: str) -> None:
+    def next_in_key(self, database: Database, service: str, ordering_key: str) -> None:
         """Make a key's oldest job due if it is waiting for its turn, and notify the relays.
 
         Call this after the previous job has committed. It takes one round trip and never raises.
         """
         self._send(database, self._next, {"service": service, "key": ordering_key})
 
-    def room_for(self, database: Database, service: str, consumer: str) -> None:
+    def slot_freed(self, database: Database, service: str, consumer: str) -> None:
         """Notify the relays if another job may be due now that one with a `max_in_flight` limit has finished.
 
         This takes one round trip and never raises.
@@ -352,16 +352,16 @@ class Wake:
         except Exception as error:
             log.debug("could not notify the relay, which will poll instead: %s", error)
 
-    def mend(self, session: Session, service: str, after: str, most: int) -> tuple[str, int]:
+    def repair(self, session: Session, service: str, after: str, most: int) -> tuple[str, int]:
         """Repair missed wake-ups in up to `most` keys after `after`, with one index probe per key.
 
         Return the key to continue from ("" to restart) and the number of jobs woken.
         """
-        sql = self._mend[self.order.has_places(session)]
+        sql = self._repair[self.order.has_places(session)]
         row = session.execute(sql, {"service": service, "after": after, "most": most}).one()
         return (row.last if row.looked >= most else ""), row.mended
 
-    def _mend_statement(self, blocks: bool) -> str:
+    def _repair_statement(self, blocks: bool) -> str:
         order, inbox = self.order, self.order.inbox.fullname
         return f"""
             WITH RECURSIVE keys AS (

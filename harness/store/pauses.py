@@ -18,11 +18,11 @@ from sqlalchemy.dialects.postgresql import INTERVAL, insert
 from sqlalchemy.orm import Session
 
 #: The `relay_error` values of a paused row and of a released one.
-PAUSED, GOES_ON = "paused", "goes on after a pause"
+PAUSED, RELEASED = "paused", "goes on after a pause"
 #: The default number of jobs released per second after a pause.
 RATE = 100.0
 #: Retention of an ended pause: a relay that has not seen its end may still set rows aside.
-AFTERWARDS = timedelta(seconds=10)
+ENDED_RETENTION = timedelta(seconds=10)
 
 
 class What(StrEnum):
@@ -126,30 +126,30 @@ class Pauses:
             t.c.name,
             func.coalesce(t.c.rate, RATE).label("rate"),
             func.extract("epoch", func.clock_timestamp() - t.c.released_at).label("seconds"),
-            and_(over, t.c.until < func.clock_timestamp() - literal(AFTERWARDS, INTERVAL)).label("forget"),
+            and_(over, t.c.until < func.clock_timestamp() - literal(ENDED_RETENTION, INTERVAL)).label("forget"),
         ).where(t.c.service == service, or_(t.c.rate.is_not(None), over))
         for row in session.execute(query.order_by(t.c.what, t.c.name).with_for_update(skip_locked=True)).all():
             # Cap the burst after a period without a relay.
-            most = math.floor(min(float(row.seconds) * row.rate, max(5 * row.rate, 1)))
-            if most < 1:
+            limit = math.floor(min(float(row.seconds) * row.rate, max(5 * row.rate, 1)))
+            if limit < 1:
                 continue
             which = (t.c.service == service, t.c.what == row.what, t.c.name == row.name)
             session.execute(update(t).where(*which).values(released_at=func.clock_timestamp()))
-            count = self._let_go(session, service, What(row.what), row.name, most)
+            count = self._release_rows(session, service, What(row.what), row.name, limit)
             released += count
-            if row.forget and count < most:
+            if row.forget and count < limit:
                 session.execute(delete(t).where(*which))
         return released
 
-    def _let_go(self, session: Session, service: str, what: What, name: str, most: int) -> int:
+    def _release_rows(self, session: Session, service: str, what: What, name: str, limit: int) -> int:
         i = self.inbox
         held = (i.c.service == service, i.c.relay_error == PAUSED, i.c[COLUMNS[what]] == name)
         other = text(
             f"NOT EXISTS (SELECT 1 FROM ({self.of_service()}) p WHERE p.rate IS NULL AND {self.match('p', 'inbox')})"
         )
-        rows = select(i.c.id).where(*held, other.bindparams(service=service)).order_by(i.c.available_at).limit(most)
+        rows = select(i.c.id).where(*held, other.bindparams(service=service)).order_by(i.c.available_at).limit(limit)
         due = update(i).where(i.c.id.in_(rows.with_for_update(skip_locked=True).scalar_subquery()))
-        return len(session.execute(due.values(leased_until=None, relay_error=GOES_ON).returning(i.c.id)).all())
+        return len(session.execute(due.values(leased_until=None, relay_error=RELEASED).returning(i.c.id)).all())
 
     def of_service(self) -> str:
         """Return a query for the active pauses of `:service`."""

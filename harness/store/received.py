@@ -86,13 +86,13 @@ class ReceivedMessages:
             ))
         """
 
-    def asks_for_table(self) -> Statement:
+    def exists_statement(self) -> Statement:
         """Build a query whose `found` column shows whether the table exists."""
         return Statement(self._exists, {"name": self.table.fullname})
 
     def exists(self, session: Session) -> bool:
         """Return whether the table exists."""
-        statement = self.asks_for_table()
+        statement = self.exists_statement()
         return bool(session.execute(statement.sql, statement.values).scalar())
 
     def insert(self, service: str, rows: Sequence[ReceivedRow]) -> Statement:

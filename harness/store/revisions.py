@@ -25,7 +25,7 @@ class SchemaStatus(StrEnum):
     """A newer release has migrated it."""
 
 
-def status_of(revision: str | None) -> SchemaStatus:
+def get_schema_status(revision: str | None) -> SchemaStatus:
     """Classify a revision. Pass None for a schema without tables."""
     known = revisions()
     if revision is None:

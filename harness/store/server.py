@@ -54,7 +54,7 @@ class Server:
     skew_error: float
     revision: str | None = None
     unlogged: tuple[str, ...] = ()
-    missing_rights: tuple[str, ...] = ()
+    missing_privileges: tuple[str, ...] = ()
     heartbeats: tuple[Heartbeat, ...] | None = None
     overdue: int = 0
     overdue_by: float = 0.0
@@ -65,7 +65,7 @@ class Server:
     has_remember: bool = True
     pauses: tuple[Pause, ...] = ()
     undelivered_alerts: tuple[tuple[str, int, str], ...] = ()
-    no_right_to_alert: tuple[str, ...] = ()
+    denied_alert_tables: tuple[str, ...] = ()
 
     def setting(self, name: str) -> str:
         """Return a setting's value, or an empty string if this PostgreSQL version lacks it."""
@@ -83,7 +83,7 @@ def read_server(
     try:
         with database.engine.connect() as connection:
             server = _read(connection, schema, service, clock, thorough)
-            if thorough and server.revision is not None and not server.missing_rights:
+            if thorough and server.revision is not None and not server.missing_privileges:
                 session, store = Session(connection), Store.of(schema)
                 held = tuple(store.key_locks.held(session, service))
                 return replace(
@@ -112,7 +112,7 @@ SETTINGS = (
     "transaction_timeout",
 )
 #: The privileges required on each table.
-RIGHTS = {
+PRIVILEGES = {
     "processed_jobs": ("SELECT", "INSERT", "UPDATE", "DELETE"),
     "inbox": ("SELECT", "INSERT", "UPDATE", "DELETE"),
     "dead_letters": ("SELECT", "INSERT", "UPDATE", "DELETE"),
@@ -123,7 +123,7 @@ RIGHTS = {
     "harness_version": ("SELECT",),
 }
 #: The tables that alerting needs. A worker can start without privileges on them.
-RIGHTS_OF_ALERTS = (
+ALERT_TABLES = (
     "causes", "cause_tenants", "cause_deaths", "dead_letter_changes", "alerts", "alert_deliveries", "alert_mutes",
 )  # fmt: skip
 _ABOUT = """
@@ -166,7 +166,7 @@ def _read(connection: Connection, schema: str, service: str, clock: Callable[[],
     skew, skew_error = _skew(connection, clock)
     tables: dict[str, Any] = {}
     if about["closed"]:
-        tables["missing_rights"] = (f"USAGE on schema {schema}",)
+        tables["missing_privileges"] = (f"USAGE on schema {schema}",)
     elif about["has_schema"]:
         tables = _tables(connection, schema, service, thorough)
     return Server(
@@ -201,19 +201,19 @@ def _skew(connection: Connection, clock: Callable[[], float]) -> tuple[float, fl
 
 def _tables(connection: Connection, schema: str, service: str, thorough: bool) -> dict[str, Any]:
     """Return the `Server` fields that describe the tables."""
-    names, unlogged, missing, silent = set(), set(), set(), set()
+    names, unlogged, missing, denied = set(), set(), set(), set()
     for table, persistence, verb in connection.execute(text(_TABLES), {"schema": schema}):
         names.add(table)
         if persistence == "u":
             unlogged.add(table)
-        if verb in RIGHTS.get(table, ()):
+        if verb in PRIVILEGES.get(table, ()):
             missing.add(f"{verb} on {table}")
-        if verb is not None and table in RIGHTS_OF_ALERTS:
-            silent.add(table)
-    found: dict[str, Any] = {"unlogged": tuple(sorted(unlogged)), "missing_rights": tuple(sorted(missing))}
+        if verb is not None and table in ALERT_TABLES:
+            denied.add(table)
+    found: dict[str, Any] = {"unlogged": tuple(sorted(unlogged)), "missing_privileges": tuple(sorted(missing))}
     if missing:
         return found
-    found["no_right_to_alert"] = tuple(sorted(silent))
+    found["denied_alert_tables"] = tuple(sorted(denied))
     if VERSION_TABLE in names:
         found["revision"] = connection.scalar(text(f"SELECT version_num FROM {schema}.{VERSION_TABLE}"))
     if "processed_jobs" in names:
@@ -237,7 +237,7 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
 
 #: SQLSTATEs for a missing table, schema, column or function, which indicate missing migrations.
 NOT_MIGRATED = ("42P01", "3F000", "42703", "42883")
-NO_RIGHT = "42501"
+INSUFFICIENT_PRIVILEGE = "42501"
 
 
 def explain(error: DBAPIError, where: str, role: str = "ROLE") -> str | None:
@@ -251,7 +251,7 @@ def explain(error: DBAPIError, where: str, role: str = "ROLE") -> str | None:
             f"The tables of the harness are not in {where}, or they are older than this release ({first_line(error)}). "
             "Create or upgrade them: celery -A yourapp harness migrate"
         )
-    if code == NO_RIGHT:
+    if code == INSUFFICIENT_PRIVILEGE:
         return (
             f"The role of this connection may not use the tables of the harness in {where}: {first_line(error)}. "
             f"As the tables' owner, run the GRANTs printed by `celery -A yourapp harness migrate --grants {role}`"

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from copy import copy
 from functools import lru_cache
 
-from harness.core.digest import Forms
+from harness.core.digest import ArgumentForms
 from harness.store.alerts import Alerts
 from harness.store.audit import AuditLog
 from harness.store.bulk import Bulk
@@ -28,7 +28,7 @@ class Store:
     """The queries for one schema. Always lock in this order: fence, ordering key, inbox, dead letter, audit log."""
 
     def __init__(self, schema: str) -> None:
-        self.schema, self.forms = schema, Forms()
+        self.schema, self.forms = schema, ArgumentForms()
         self.remember: Callable[[str], float] = lambda task: 0.0
         tables = tables_of(schema)
         self.fence = Fence(tables.processed_jobs)
@@ -60,7 +60,7 @@ class Store:
         """Return the cached store for a schema, so that its statements are built once per process."""
         return Store(schema)
 
-    def with_forms(self, forms: Forms, remember: Callable[[str], float] = lambda task: 0.0) -> "Store":
+    def with_forms(self, forms: ArgumentForms, remember: Callable[[str], float] = lambda task: 0.0) -> "Store":
         """Return a copy that compares arguments with `forms`, and gets each task's retention from `remember`."""
         store = copy(self)
         store.forms, store.remember = forms, remember

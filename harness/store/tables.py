@@ -49,7 +49,7 @@ CAUSE = ("service", "consumer", "reason", "fingerprint")
 #: The counters of a cause. `pending` includes `failed_again` and `surfaced`.
 CAUSE_COUNTS = ("pending", "failed_again", "surfaced", "replaying", "resolved", "discarded")
 #: Selects operator actions, leaving out the frequent failures, successes and views.
-ACT_OF_PEOPLE = "action NOT IN ('dead_lettered', 'resolved', 'viewed')"
+OPERATOR_ACTIONS = "action NOT IN ('dead_lettered', 'resolved', 'viewed')"
 #: Producers may send any priority; the relay distinguishes ten classes.
 PRIORITY_CLASS = "least(greatest(priority, 0), 9)"
 #: The time at which the relay next considers a row.
@@ -85,7 +85,7 @@ class Tenants:
         return {"tenants": sorted(self.names or ())}
 
 
-EVERY_ROW = Tenants()
+ALL_TENANTS = Tenants()
 #: A keyset pagination cursor: a row's time and ID.
 PageCursor = tuple[datetime, int]
 
@@ -331,7 +331,7 @@ def audit_log(metadata: MetaData) -> Table:
     Index("audit_log_letter_idx", table.c.letter_id)
     Index("audit_log_service_idx", table.c.service, table.c.id)
     Index("audit_log_job_idx", table.c.service, table.c.job_id)
-    Index("audit_log_acts_idx", table.c.service, table.c.id, postgresql_where=text(ACT_OF_PEOPLE))
+    Index("audit_log_acts_idx", table.c.service, table.c.id, postgresql_where=text(OPERATOR_ACTIONS))
     return table
 
 
@@ -790,7 +790,7 @@ def check_schema_name(schema: str) -> str:
     return schema
 
 
-def of_row(row: str, expression: str) -> str:
+def qualify(row: str, expression: str) -> str:
     """Qualify DUE or PRIORITY_CLASS with the table alias `row`."""
     for name in ("leased_until", "available_at", "priority"):
         expression = expression.replace(name, f"{row}.{name}")

@@ -10,7 +10,7 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
 from harness.core.message import Message
-from harness.store.inbox import dumps, message_of, seconds
+from harness.store.inbox import dumps, load_message, seconds
 from harness.store.tables import Tables
 
 _COLUMNS = (
@@ -91,7 +91,7 @@ class TrackedTasks:
         row = session.execute(delete(t).where(t.c.id == run_id, t.c.leased_until < func.now()).returning(t)).first()
         if row is None:
             return None
-        return Run(row.id, row.service, row.worker, row.task, row.job_id, row.attempt, row.letter_id, message_of(row))
+        return Run(row.id, row.service, row.worker, row.task, row.job_id, row.attempt, row.letter_id, load_message(row))
 
     def reopen(self, session: Session, letter_id: int, consumer: str, job_id: str) -> None:
         """Reopen a dead letter that the relay closed when it published the replay."""

@@ -104,7 +104,7 @@ def job_rows(
         for job, consumer in session.execute(keys.where(own) if mine else keys):
             key = Key(job, consumer)
             if key not in found:
-                fence = store.fence.look(session, key)
+                fence = store.fence.get(session, key)
                 found[key] = None if fence is None else str(fence.state)
     return [_rows(session, store, tables.dead_letters, service, key, state) for key, state in found.items()]
 

@@ -12,10 +12,9 @@ from celery.app.task import Context
 from sqlalchemy import Connection, func, select
 from sqlalchemy.orm import Session
 
-from harness.admin.replay import arguments_of as gate_arguments
-from harness.admin.replay import ask_gate, gate_session, replay
+from harness.admin.replay import ask_gate, gate_arguments, gate_session, replay
 from harness.app import Harness
-from harness.brokers.messages import BrokerMessage, arguments_of, delivery_of
+from harness.brokers.messages import BrokerMessage, build_delivery, decode_arguments
 from harness.brokers.outbox import EVENT
 from harness.core.errors import UsageError
 from harness.core.message import digest
@@ -24,7 +23,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.dev.environment import get_harness, has_database
 from harness.store.dead_letters import DeadLetter
-from harness.store.inbox import InboxRow, message_of
+from harness.store.inbox import InboxRow, load_message
 from harness.store.outbox import outbox_service
 from harness.store.tables import tables_of
 from harness.testing.application import django_connection, joined_sessions, reject_async_engine
@@ -184,8 +183,8 @@ class Jobs(Assertions):
         if task is None or not getattr(task, "is_job", False):
             raise UsageError(f"{name!r} is not a job of this app. Define it with @harness.job or base=JobTask.")
         reject_async_engine(self.harness, task)
-        args, kwargs = arguments_of(self.app, received.message)
-        delivery = delivery_of(received, self.settings.service, task.spec.consumer)
+        args, kwargs = decode_arguments(self.app, received.message)
+        delivery = build_delivery(received, self.settings.service, task.spec.consumer)
         delivery = replace(delivery, arrival=replace(delivery.arrival, digest=digest(args, kwargs)))
         current = CurrentDelivery(self.harness, task, delivery, False)
         with _as_in_a_worker(task, received, args, kwargs, current):
@@ -214,7 +213,7 @@ class Jobs(Assertions):
         spec = self.harness.jobs()[letter.task]
         if spec.can_replay is None:
             raise UsageError(f"{letter.task} has no can_replay function. Add one with @harness.job(can_replay=…).")
-        arguments = gate_arguments(spec, letter.message, lambda message: arguments_of(self.app, message))
+        arguments = gate_arguments(spec, letter.message, lambda message: decode_arguments(self.app, message))
         with gate_session(self.database) as session:
             return ask_gate(spec, session, arguments)
 
@@ -256,7 +255,7 @@ class Jobs(Assertions):
         mine = (inbox.c.service == outbox_service(self.settings.service), inbox.c.xid == func.pg_current_xact_id())
         with self._transaction() as session:
             rows = session.execute(select(inbox).where(*mine, inbox.c.task != EVENT).order_by(inbox.c.id)).all()
-        return {row.id: decode_sent(self.app, BrokerMessage(message_of(row), False, WORKER), "inbox") for row in rows}
+        return {row.id: decode_sent(self.app, BrokerMessage(load_message(row), False, WORKER), "inbox") for row in rows}
 
     def _take_outbox(self) -> list[Sent]:
         new = {row_id: sent for row_id, sent in self._outbox().items() if row_id not in self._forwarded}

@@ -10,8 +10,8 @@ from celery import Celery
 from celery.backends.cache import CacheBackend
 from kombu import Producer, Queue
 
-from harness.brokers.arguments import signature_of
-from harness.brokers.messages import BrokerMessage, arguments_of, broker_message
+from harness.brokers.arguments import get_handler_signature
+from harness.brokers.messages import BrokerMessage, broker_message, decode_arguments
 from harness.brokers.publisher import OneByOne, Publisher, Sender
 from harness.core.validation import Signature
 from harness.store.inbox import InboxRow
@@ -59,7 +59,7 @@ class Sent:
 
 def decode_sent(app: Celery, received: BrokerMessage, via: Literal["celery", "inbox"]) -> Sent:
     """Decode a broker message into a `Sent`."""
-    args, kwargs = arguments_of(app, received.message)
+    args, kwargs = decode_arguments(app, received.message)
     headers = received.message.headers
     return Sent(
         str(headers.get("task")),
@@ -70,7 +70,7 @@ def decode_sent(app: Celery, received: BrokerMessage, via: Literal["celery", "in
         via,
         headers,
         received,
-        signature_of(app, headers.get("task")),
+        get_handler_signature(app, headers.get("task")),
     )
 
 

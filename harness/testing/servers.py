@@ -16,7 +16,7 @@ from harness.dev.postgres import Postgres
 from harness.dev.valkey import Valkey
 from harness.store.django_tests import TEMPORARY_SERVERS, is_testing, resolve_test_url
 from harness.store.migrations import current_revision as revision_of
-from harness.store.revisions import SchemaStatus, status_of
+from harness.store.revisions import SchemaStatus, get_schema_status
 
 
 class Servers(ExitStack):
@@ -46,7 +46,7 @@ class Servers(ExitStack):
                 f"The test database is unavailable: {str(error.orig).strip().splitlines()[0]}. Start it, or remove "
                 "HARNESS_DATABASE_URL and the configured URL to use an embedded server."
             ) from None
-        if status_of(current) in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD, SchemaStatus.BEHIND):
+        if get_schema_status(current) in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD, SchemaStatus.BEHIND):
             raise ConfigError(
                 f"The test database has no schema {settings.schema_name!r}, or an outdated one. Migrate it: "
                 "`celery -A yourapp harness migrate`, or harness.migrate() in your conftest.py."

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from sqlalchemy.orm import Session
 
 from harness.admin.replay import WAIT_MS, lock_fence
-from harness.brokers.messages import BrokerMessage, delivery_of
+from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, JobEvent
 from harness.core.reasons import tracked_consumer
@@ -43,7 +43,7 @@ def record_failure(session: Session, store: Store, run: Run, failure: Failure) -
     # A replay can fail before the relay has deleted the row that it published.
     store.inbox.remove(session, key)
 
-    arrival = delivery_of(BrokerMessage(run.message, redelivered=False), run.service, key.consumer).arrival
+    arrival = build_delivery(BrokerMessage(run.message, redelivered=False), run.service, key.consumer).arrival
     arrival = replace(arrival, task=run.task, job_id=key.job_id)
     reason = _REASONS.get(failure.kind, Reason.exhausted)
     context = {"at": datetime.now(UTC).isoformat(), "attempt": run.attempt, "worker": run.worker, "run": run.id}
@@ -68,7 +68,7 @@ def record_failure(session: Session, store: Store, run: Run, failure: Failure) -
 def withdraw(session: Session, store: Store, run: Run, *, redelivered: bool = False) -> None:
     """Close the dead letter of a run that was presumed lost, but has finished or was `redelivered` by the broker."""
     for key in _keys(run):
-        if store.dead_letters.open_of(session, key) is None:
+        if store.dead_letters.get_open(session, key) is None:
             continue
         existing = _lock(session, store, key)
         if existing is None or not _is_presumed_lost(existing):
@@ -89,7 +89,7 @@ def _keys(run: Run) -> tuple[Key, Key]:
 def _lock(session: Session, store: Store, key: Key) -> DeadLetter | None:
     store.fence.bound_waits(session, WAIT_MS)
     lock_fence(session, store, key, WAIT_MS)
-    return store.dead_letters.open_of(session, key)
+    return store.dead_letters.get_open(session, key)
 
 
 def _belongs_to(dead_letter: DeadLetter, run: Run) -> bool:

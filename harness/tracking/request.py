@@ -19,8 +19,8 @@ from celery.exceptions import Ignore, Retry, Terminated, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.worker.request import Request
 
-from harness.brokers.messages import REPLAY, broker_message, id_of, noted_queue
-from harness.core.failure import Failure, Kind, classify, is_users
+from harness.brokers.messages import REPLAY, broker_message, get_job_id, get_recorded_queue
+from harness.core.failure import Failure, Kind, classify, is_application_file
 from harness.store.tracked import Run
 from harness.tracking.journal import Journal
 from harness.tracking.writer import Change, Entry
@@ -169,7 +169,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
 
     @cached_property
     def _run(self) -> Run:
-        queue = noted_queue(self.message) or self._guess_queue()
+        queue = get_recorded_queue(self.message) or self._guess_queue()
         received = broker_message(self.message, queue, self.hostname, head={"id": self.id})
         message = received.message
         if not hasattr(self.message, "raw_body"):  # a custom consumer, whose messages kombu has decompressed
@@ -179,7 +179,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
             service=self.journal.harness.settings.service,
             worker=self.hostname,
             task=self.task.name,
-            job_id=id_of(received),
+            job_id=get_job_id(received),
             attempt=_parse_count(self.request_dict.get("retries"), 2**31 - 1) + 1,
             letter_id=_parse_count(received.marks.get(REPLAY), 2**63) or None,
             message=message,
@@ -217,7 +217,7 @@ def _build_failure(exc_info: Any) -> Failure | None:
     if isinstance(error, UnpickleableExceptionWrapper):
         error_type = f"{error.exc_module}.{error.exc_cls_name}"
     codes = [frame.f_code for frame, _ in traceback.walk_tb(exc_info.tb)]
-    innermost = ([code for code in codes if is_users(code.co_filename)] or codes)[-1:]
+    innermost = ([code for code in codes if is_application_file(code.co_filename)] or codes)[-1:]
     origin = [error_type, *((Path(code.co_filename).name, code.co_name) for code in innermost)]
     fingerprint = hashlib.sha256(ascii(origin).encode()).hexdigest()[:16]
     return Failure(kind, error_type, failure.message, exc_info.traceback, fingerprint)

@@ -12,7 +12,7 @@ from functools import cache
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
-from harness.core.failure import is_users
+from harness.core.failure import is_application_file
 
 #: Levels of the application's own functions that are followed from a task.
 MAX_DEPTH = 3
@@ -149,7 +149,7 @@ class _Scanner:
                 yield self._hint(by_keyword, call, f"{written}({keyword.arg}=...)")
         if callee is not None and self.depth:
             in_package = str(callee.__module__).partition(".")[0] == self.package
-            if in_package or is_users(callee.__code__.co_filename):
+            if in_package or is_application_file(callee.__code__.co_filename):
                 yield from _scan(callee, self.package, self.depth - 1)
         elif self.depth and isinstance(call.func, ast.Attribute) and call.func.attr not in _COMMON_METHODS:
             # The object's class is unknown. Check each method of that name for what workers cannot observe.

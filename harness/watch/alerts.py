@@ -34,7 +34,7 @@ from harness.settings import AlertChannel, Settings
 from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Delivery
 from harness.store.audit import Action
 from harness.store.causes import Cause, State
-from harness.store.heartbeats import BEAT, RECEIVER, RELAY, receiver_of
+from harness.store.heartbeats import BEAT, RECEIVER, RELAY, parse_receiver_name
 from harness.store.outbox import WITH_OUTBOX
 from harness.store.store import Store
 from harness.store.tables import tables_of
@@ -197,7 +197,7 @@ def reconcile(session: Session, harness: Runtime, found: Iterable[Alert], kinds:
 def _queue_notifications(session: Session, harness: Runtime, current: dict[int, Alert], resolved: list[Any]) -> None:
     """Queue a notification for each channel that has not received an alert's current state."""
     settings, alerts = harness.settings, harness.store.alerts
-    notified = alerts.told(session, [*current, *(row["id"] for row in resolved)])
+    notified = alerts.get_notifications(session, [*current, *(row["id"] for row in resolved)])
     muted = alerts.muted(session, settings.service)
     moment = session.execute(select(func.now())).scalar_one()
     is_quiet = settings.alert_quiet is not None and settings.alert_quiet.cover(moment)
@@ -215,7 +215,7 @@ def _queue_notifications(session: Session, harness: Runtime, current: dict[int, 
             if event is not None and not silent:
                 content = {"service": settings.service, "at": moment.isoformat(), **asdict(alert)}
                 del content["is_muted"]
-                alerts.tell(session, settings.service, number, channel.label, event, content)
+                alerts.queue_notification(session, settings.service, number, channel.label, event, content)
         for row in resolved:
             before = notified.get(row["id"], {})
             if (channel.label, OPENED) in before and (channel.label, CLOSED) not in before:
@@ -226,7 +226,7 @@ def _queue_notifications(session: Session, harness: Runtime, current: dict[int, 
                     "count": 0,
                     "url": None,
                 }
-                alerts.tell(session, settings.service, row["id"], channel.label, CLOSED, content)
+                alerts.queue_notification(session, settings.service, row["id"], channel.label, CLOSED, content)
 
 
 def _needs_update(channel: AlertChannel, count: int, reported: int, age: float) -> bool:
@@ -351,7 +351,7 @@ def _heartbeat_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     settings = harness.settings
     ages: dict[tuple[str, str], float] = {}
     for seen in harness.store.heartbeats.seen(session, settings.service):
-        name = {RELAY: "", RECEIVER: receiver_of(seen.name)[0]}.get(seen.role, seen.name)
+        name = {RELAY: "", RECEIVER: parse_receiver_name(seen.name)[0]}.get(seen.role, seen.name)
         ages[seen.role, name] = min(seen.age, ages.get((seen.role, name), seen.age))
     every = {"harness.prune": settings.prune_every, "harness.replay": settings.replay_every}
     means = {

@@ -210,11 +210,11 @@ class WorkerCounts(Counts):
         made = self._histograms[consumer] = [self.histograms.setdefault(key, Histogram()) for key in keys]
         return made
 
-    def pass_on(self, busy: int, size: int, *, works_itself: bool = False) -> None:
+    def pass_on(self, busy: int, size: int, *, blocks_event_loop: bool = False) -> None:
         """Merge the other processes' counts and send the totals to the watch process.
 
         The event loop calls this every two seconds, which doubles as its liveness signal. A solo worker
-        (`works_itself`) may block the loop.
+        (`blocks_event_loop`) may block the loop.
         """
         with self._lock:
             self.read(self.inward, add=True)
@@ -222,7 +222,7 @@ class WorkerCounts(Counts):
             self._measured.clear()
             self.set((POOL, self.service, "busy"), busy)
             self.set((POOL, self.service, "idle"), max(0, size - busy))
-            self.outward.write(json.dumps([[LAST_TICK], MAY_BLOCK if works_itself else time.monotonic()]).encode())
+            self.outward.write(json.dumps([[LAST_TICK], MAY_BLOCK if blocks_event_loop else time.monotonic()]).encode())
             self.send(self.outward)
 
     def connects(self) -> None:

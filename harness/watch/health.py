@@ -9,8 +9,8 @@ from sqlalchemy.orm import Session
 from harness.core.text import masked
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
-from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, receiver_of
-from harness.store.revisions import VERSION_TABLE, SchemaStatus, status_of
+from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, parse_receiver_name
+from harness.store.revisions import VERSION_TABLE, SchemaStatus, get_schema_status
 from harness.watch.alerts import ALERTING
 
 #: Connection and statement timeout in seconds.
@@ -47,7 +47,7 @@ def _tables(harness: Runtime, session: Session) -> list[Part]:
     table = f"{settings.schema_name}.{VERSION_TABLE}"
     exists = session.scalar(text("SELECT to_regclass(:table) IS NOT NULL"), {"table": table})
     revision = session.scalar(text(f"SELECT version_num FROM {table}")) if exists else None
-    status = status_of(revision)
+    status = get_schema_status(revision)
     is_compatible = status not in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD)
     parts = [
         Part("tables", is_compatible, f"revision {revision}, {status.replace('_', ' ')}" if revision else "missing")
@@ -56,7 +56,7 @@ def _tables(harness: Runtime, session: Session) -> list[Part]:
         seen = harness.store.heartbeats.seen(session, settings.service)
         parts.append(_heartbeat("relay", [one for one in seen if one.role == RELAY]))
         for source in harness.sources:
-            own = [one for one in seen if one.role == RECEIVER and receiver_of(one.name)[0] == source]
+            own = [one for one in seen if one.role == RECEIVER and parse_receiver_name(one.name)[0] == source]
             parts.append(_heartbeat(f"receiver of {source}", own))
     return [*parts, *_alerting(harness, session)] if is_compatible else parts
 

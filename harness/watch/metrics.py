@@ -20,15 +20,15 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness.admin.queues import get_routed_queues
-from harness.brokers.connection import waiting_in
+from harness.brokers.connection import get_queue_length
 from harness.core.failure import Reason
 from harness.core.text import masked
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store import counts
-from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, receiver_of
-from harness.store.ordering import MOST_COUNTED
+from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, parse_receiver_name
+from harness.store.ordering import MAX_COUNTED
 from harness.watch.counters import OTHERS
 
 log = logging.getLogger("harness")
@@ -116,7 +116,7 @@ UNSEALED = MetricSpec(
     "harness_audit_unsealed_rows",
     "audit_log",
     ("schema",),
-    f"Unsealed audit log rows across all services, capped at {MOST_COUNTED}.",
+    f"Unsealed audit log rows across all services, capped at {MAX_COUNTED}.",
 )
 UNSEALED_AGE = MetricSpec(
     "harness_audit_unsealed_age_seconds",
@@ -364,7 +364,9 @@ class Tables:
             if seen.role == WATCH:
                 workers += "@" in seen.name and seen.age <= MAX_HEARTBEAT_AGE
                 continue
-            name, host = {RELAY: ("", seen.name), RECEIVER: receiver_of(seen.name)}.get(seen.role, (seen.name, ""))
+            name, host = {RELAY: ("", seen.name), RECEIVER: parse_receiver_name(seen.name)}.get(
+                seen.role, (seen.name, "")
+            )
             never.discard((seen.role, name))
             yield HEARTBEAT, (self._service, seen.role, name, host), seen.age
         yield WORKERS, (self._service,), workers
@@ -426,7 +428,7 @@ class Queues:
                 channel = connection.channel()
                 for spec, labels in targets:
                     try:
-                        samples.append((spec, labels, waiting_in(channel, labels[-1])))
+                        samples.append((spec, labels, get_queue_length(channel, labels[-1])))
                     except connection.channel_errors as error:
                         errors.append(_first_line(error))
             results.samples += samples

@@ -13,7 +13,7 @@ from celery import Task
 
 from harness.admin.prune import prune, prune_received
 from harness.admin.replay import discard_many, replay_many, sweep
-from harness.brokers.messages import arguments_of, unpacked_body
+from harness.brokers.messages import decode_arguments, unpacked_body
 from harness.core.durations import coerce_duration
 from harness.core.errors import ConfigError
 from harness.core.failure import Reason
@@ -118,7 +118,7 @@ def run_prune(
 
 def run_sweep(harness: Runtime, actor: str) -> dict[str, int]:
     """Replay the dead letters that `can_replay` accepts, and return the counts."""
-    decode = partial(arguments_of, harness.app)
+    decode = partial(decode_arguments, harness.app)
     counts = sweep(harness.database, harness.store, harness.jobs(), actor, harness.events, decode)
     for source in harness.sources.values():  # messages drained from a broker's dead-letter queue belong to a source
         jobs = {source.name: replace(source.job.spec, consumer=source.spec.consumer)}

@@ -145,8 +145,8 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def _supervise(self) -> None:
         if self.harness.counts is not None:
             size = getattr(self.worker.pool, "num_processes", None) or self.worker.concurrency
-            works_itself = isinstance(self.worker.pool, SoloPool)
-            self.harness.counts.pass_on(len(worker_state.active_requests), size, works_itself=works_itself)
+            blocks_event_loop = isinstance(self.worker.pool, SoloPool)
+            self.harness.counts.pass_on(len(worker_state.active_requests), size, blocks_event_loop=blocks_event_loop)
         for name, pid in self.pids.items():
             if not is_alive(pid):
                 log.warning("the %s has ended; starting another one", name)

@@ -21,8 +21,8 @@ from celery.platforms import signals as system_signals
 from celery.worker import state as worker_state
 from celery.worker.request import TERM_SIGNAME
 
-from harness.brokers.connection import acknowledged_together
-from harness.brokers.messages import TENANT, text_of
+from harness.brokers.connection import batched_acks
+from harness.brokers.messages import TENANT, header_string
 from harness.core.failpoints import failpoint
 from harness.runtime import Runtime
 from harness.worker.child import Reply
@@ -114,7 +114,7 @@ class Bundler:
         """Add a request to a bundle that has capacity. Return the bundle if it had to be created."""
         task, (hard, soft) = request.task, request.time_limits
         together, seconds = task.spec.together, self._durations.get(request.type, UNMEASURED)
-        shared = (task.name, text_of(request.request_dict.get(TENANT))) if together else None
+        shared = (task.name, header_string(request.request_dict.get(TENANT))) if together else None
         key = BundleKey(hard or task.time_limit, soft or task.soft_time_limit, shared)
         # Jobs get cheaper by sharing, so their duration when run alone must not keep them from ever trying it.
         budget = SHARED_BUDGET if together and request.type in self._durations else BUDGET
@@ -299,7 +299,7 @@ class Bundle:
             failpoint("before_ack", request.id)
             request.acknowledged = True
         try:
-            with acknowledged_together(requests[0].message.channel):
+            with batched_acks(requests[0].message.channel):
                 for request in requests:
                     request.message.ack_log_error(log, self.consumer.connection_errors)
         except Exception as error:  # a closed channel raises many types

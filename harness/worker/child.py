@@ -20,17 +20,24 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Retry
 from celery.utils.saferepr import saferepr
 
-from harness.brokers.messages import ETA, HANDED_BACK, BrokerMessage, delivery_of, payload_of
+from harness.brokers.messages import ETA, HANDED_BACK, BrokerMessage, build_delivery, decode_payload
 from harness.canvas import step
-from harness.canvas.callbacks import NextSteps, asks_result, check_steps, error_of, has_next_steps, request_of
+from harness.canvas.callbacks import (
+    Callbacks,
+    build_error,
+    build_request,
+    has_callbacks,
+    needs_result,
+    validate_callbacks,
+)
 from harness.canvas.errbacks import with_failure
 from harness.canvas.publishing import Unpublished
-from harness.core.digest import digest_of_firing
+from harness.core.digest import scheduled_run_digest
 from harness.core.errors import Unrecorded
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import digest
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
-from harness.core.validation import wrong_shape
+from harness.core.validation import find_shape_error
 from harness.delivery.context import Call
 from harness.delivery.executor import Executor, wait_if_early
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
@@ -108,12 +115,12 @@ def load_job(
     if isinstance(read, Failure):
         return read
     args, kwargs, embed = read
-    content = digest_of_firing(received.message) or digest(args, kwargs)
-    delivery = delivery_of(received, harness.settings.service, task.spec.consumer, content)
-    if has_next_steps(embed):
-        delivery = replace(delivery, has_next_steps=True)
+    content = scheduled_run_digest(received.message) or digest(args, kwargs)
+    delivery = build_delivery(received, harness.settings.service, task.spec.consumer, content)
+    if has_callbacks(embed):
+        delivery = replace(delivery, has_callbacks=True)
     args = with_failure(task, args, received.message.headers)
-    ask_result = asks_result(task, request, embed)
+    ask_result = needs_result(task, request, embed)
     request.update(embed, id=uuid, args=args, kwargs=kwargs, hostname=received.worker, is_eager=False)
     _restore_request(request, received)
     if request.get("headers") is None:  # as Celery's `Context` would, which takes ten times as long
@@ -135,20 +142,20 @@ def record_message(
     harness = Runtime.of(app)
     task = app.tasks.get(name) if name else None
     spec = task.spec if task is not None and getattr(task, "is_job", False) else None
-    delivery = delivery_of(received, harness.settings.service, spec.consumer if spec else None)
+    delivery = build_delivery(received, harness.settings.service, spec.consumer if spec else None)
     if follow:  # it may have callbacks, but the body is decoded only after the commit
-        delivery = replace(delivery, has_next_steps=True)
+        delivery = replace(delivery, has_callbacks=True)
     try:
         outcome = Executor(harness.build_context(delivery, spec), failure).run()
     except Unrecorded as error:
         log.error("%s", error)
         return 0, Reply("unrecorded", str(error)), 0.0
     harness.report(event_of(delivery.arrival, outcome))
-    request = request_of(received, harness.accepts) if follow else None
+    request = build_request(received, harness.accepts) if follow else None
     reply = _reply(outcome, None, 0.0)
     if request is not None:
         try:
-            NextSteps(harness, task, delivery, request).follow(outcome)
+            Callbacks(harness, task, delivery, request).follow(outcome)
         except Unpublished as unsent:
             reply = Reply("unrecorded", str(unsent))
     if spec is not None:
@@ -231,7 +238,7 @@ class CurrentDelivery:
             case Dead(reason, _, failure):
                 if isinstance(self.error, Exception):
                     raise self.error
-                raise error_of(reason, failure)
+                raise build_error(reason, failure)
         raise AssertionError("a delivery that was decided has an outcome")
 
     def decide(self, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
@@ -244,7 +251,7 @@ class CurrentDelivery:
         started = time.perf_counter()
         harness, delivery = self.harness, self.delivery
         context = harness.build_context(delivery, self.task.spec, {"args": args, "kwargs": kwargs})
-        keep, limit = step.keep_result if self.ask_result else None, get_enforced_limit(self.task, self.request)
+        keep, limit = step.encode_result if self.ask_result else None, get_enforced_limit(self.task, self.request)
         call = Call(args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit)
         try:
             self.outcome = Executor(context, self._attempted or call).run()
@@ -264,7 +271,7 @@ class CurrentDelivery:
         if self.outcome is None or (isinstance(self.outcome, Completed) and not self.ask_result):
             return
         try:
-            NextSteps(self.harness, self.task, self.delivery, request).follow(self.outcome, self.error)
+            Callbacks(self.harness, self.task, self.delivery, request).follow(self.outcome, self.error)
         except Unpublished as error:
             self.unrecorded = error
 
@@ -312,12 +319,12 @@ def _read(
 ) -> tuple[list[Any], dict[str, Any], dict[str, Any]] | Failure:
     """Return the message's `(args, kwargs, embed)`, or the reason they are unusable."""
     try:
-        args, kwargs, embed = decoded or payload_of(received.message, accepts)
-        if (problem := wrong_shape(args, kwargs, ())) is not None:
+        args, kwargs, embed = decoded or decode_payload(received.message, accepts)
+        if (problem := find_shape_error(args, kwargs, ())) is not None:
             return classify(problem)
         args, kwargs, embed = list(args), dict(kwargs), dict(embed or {})
-        if has_next_steps(embed) or embed.get("errbacks"):
-            check_steps(embed)
+        if has_callbacks(embed) or embed.get("errbacks"):
+            validate_callbacks(embed)
         return args, kwargs, embed
     except Exception as error:
         return Failure(Kind.undecodable, type(error).__name__, str(error))

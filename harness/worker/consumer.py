@@ -23,10 +23,10 @@ from kombu.serialization import dumps, registry
 from kombu.utils.imports import symbol_by_name
 
 from harness.brokers.arguments import CALLS
-from harness.brokers.connection import to_consume
-from harness.brokers.messages import as_bytes, broker_message, is_redis, moment, noted_queue
+from harness.brokers.connection import consumer_connection
+from harness.brokers.messages import as_bytes, broker_message, get_recorded_queue, is_redis, parse_timestamp
 from harness.brokers.quorum import Renewer
-from harness.brokers.redis import Refusals
+from harness.brokers.redis import PermissionBackoff
 from harness.canvas import map as canvas
 from harness.core.failure import Failure, Kind
 from harness.observe import write_log
@@ -58,7 +58,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         adjust_steps(self)
-        self._refusals = Refusals()
+        self._refusals = PermissionBackoff()
         self._paused_queues: set[str] = set()
         self.bundler = Bundler(self)
         self.prefetch = Prefetch(self)
@@ -171,7 +171,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
 
     def queue_of(self, message: Any) -> str:
         """Return the queue a message came from, falling back on its consumer tag and routing key."""
-        if (queue := noted_queue(message)) is not None:
+        if (queue := get_recorded_queue(message)) is not None:
             return queue
         info = message.delivery_info if isinstance(message.delivery_info, dict) else {}
         tag = info.get("consumer_tag")
@@ -188,8 +188,8 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
 
     def connection_for_read(self, heartbeat: float | None = None) -> Any:
         """Return a connection that uses the harness's transport, also after a failover."""
-        connection = to_consume(self.app.connection_for_read(heartbeat=heartbeat))
-        connection.works_itself = not isinstance(self.pool, PreforkPool)
+        connection = consumer_connection(self.app.connection_for_read(heartbeat=heartbeat))
+        connection.blocks_event_loop = not isinstance(self.pool, PreforkPool)
         if (counts := Runtime.of(self.app).counts) is not None:
             counts.connects()
         return self.ensure_connected(connection)
@@ -402,7 +402,7 @@ def _check_headers(headers: Any) -> None:
     ):
         raise InvalidTaskError(f"Header 'timelimit' must be a pair of numbers, got {limit!r}")
     for name in ("eta", "expires"):
-        if headers.get(name) is not None and moment(headers[name]) is None:
+        if headers.get(name) is not None and parse_timestamp(headers[name]) is None:
             # Running the job now may be as wrong as dropping it, so an operator decides.
             raise InvalidTaskError(f"Header {name!r} must be an ISO 8601 time, got {headers[name]!r}")
     for name, kind in (("stamped_headers", (list, tuple)), ("stamps", dict)):

@@ -10,7 +10,7 @@ from amqp.exceptions import MessageNacked
 from kombu import Producer
 from sqlalchemy import Row
 
-from harness.brokers.messages import BrokerMessage, delivery_of
+from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.brokers.outbox import EVENT, publish_stored
 from harness.brokers.publisher import is_rejection
 from harness.canvas.publishing import AMBIGUOUS_ERRORS, PERMANENT_ERRORS
@@ -21,7 +21,7 @@ from harness.delivery.executor import Executor
 from harness.observe import event_of
 from harness.relay import REFUSED_DELAY, UNROUTABLE_DELAY
 from harness.runtime import Runtime
-from harness.store.inbox import consumer_of, message_of
+from harness.store.inbox import load_message, outside_consumer
 from harness.store.outbox import Outbox
 
 log = logging.getLogger("harness")
@@ -93,7 +93,7 @@ class Forwarder:
             self._connection.ensure_connection(max_retries=len(self._connection.alt) or 1, interval_start=0, timeout=5)
         producer = Producer(self._connection.default_channel, auto_declare=False)
         try:
-            publish_stored(self.harness.app, producer, message_of(row))
+            publish_stored(self.harness.app, producer, load_message(row))
         except Exception as error:
             if not (isinstance(error, _REJECTIONS) or is_rejection(error)):
                 raise
@@ -105,11 +105,11 @@ class Forwarder:
     def _dead_letter(self, row: Row[Any], error: Exception) -> None:
         harness, service = self.harness, self.harness.settings.service
         job = harness.jobs().get(row.task)
-        received = BrokerMessage(message_of(row), False, "relay", head={"task": row.task})
-        delivery = delivery_of(received, service, job.consumer if job else consumer_of(service, row.task))
+        received = BrokerMessage(load_message(row), False, "relay", head={"task": row.task})
+        delivery = build_delivery(received, service, job.consumer if job else outside_consumer(service, row.task))
         with harness.database.begin("outbox") as session:
             # A plain task's ID need not be unique. A job keeps its ID, or a replay would bypass its fence.
-            if job is None and harness.store.fence.look(session, delivery.key) is not None:
+            if job is None and harness.store.fence.get(session, delivery.key) is not None:
                 delivery = replace(delivery, arrival=replace(delivery.arrival, job_id=row.job_id))
         failure = replace(classify(error), kind=Kind.permanent)
         outcome = Executor(harness.build_context(delivery), failure).run()

@@ -21,7 +21,7 @@ from celery.app import trace
 from celery.app.task import Context
 from celery.exceptions import Retry
 
-from harness.canvas.callbacks import error_of, state_of
+from harness.canvas.callbacks import build_error, get_backend_state
 from harness.core.errors import JobError
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, Deferred, Outcome
@@ -80,7 +80,7 @@ def call_hooks(
             if job_id is not None:  # a conflict: the message's ID belongs to another job
                 request = Context(request.__dict__, id=job_id)
             with _hook_context(job, request):
-                _notify_failure(job, request, raised or error_of(reason, failure), state_of(reason), traced)
+                _notify_failure(job, request, raised or build_error(reason, failure), get_backend_state(reason), traced)
                 if reason in (Reason.revoked, Reason.expired):
                     _notify_revoked(job, request, reason, failure)
         case Deferred(attempt, delay, failure) if attempt:

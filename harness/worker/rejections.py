@@ -23,7 +23,7 @@ def record_rejection(harness: Runtime, row: InboxRow, error: Rejected) -> bool:
     failure = Failure(Kind.broker, "BrokerRejected", str(error), fingerprint=f"{row.task}:rejected")
     try:
         with harness.database.begin("rejection") as session:
-            fence = harness.store.fence.look(session, row.key)
+            fence = harness.store.fence.get(session, row.key)
         if fence is not None and fence.state in (FenceState.DONE, FenceState.DEAD):
             return False  # the row is the only record of callbacks that were not sent
         outcome = Executor(context, failure).run()

@@ -18,7 +18,7 @@ from celery._state import _task_stack
 from celery.app.task import Context
 from sqlalchemy.orm import Session
 
-from harness.canvas.step import keep_result
+from harness.canvas.step import encode_result
 from harness.core.failure import Failure
 from harness.core.outcome import Completed
 from harness.delivery.bundle import BundleCallbacks, BundleResult, Member, SharedAttempt, can_share
@@ -67,7 +67,7 @@ class _SharedJob:
             self.result = self.current.invoke(self.args, self.kwargs, session, job)
 
     def as_member(self) -> Member:
-        keep = (lambda: keep_result(self.result)) if self.current.ask_result else None
+        keep = (lambda: encode_result(self.result)) if self.current.ask_result else None
         return Member(self.current.delivery, self.invoke, keep)
 
 
@@ -84,7 +84,9 @@ def run_shared(calls: Sequence[JobCall], progress: Progress, deadline: float) ->
         running=progress.set_running,
         interrupts=pool_is_ending,
         stop=lambda: progress.is_stopped or time.monotonic() > deadline,
-        batch=(lambda positions: _bind_batch([jobs[n] for n in positions])) if task.spec.signature.several else None,
+        batch=(lambda positions: _bind_batch([jobs[n] for n in positions]))
+        if task.spec.signature.batch_parameter
+        else None,
     )
     started, result = time.monotonic(), _attempt(jobs, callbacks)
     _backoffs[task.name].update(result.backoff)
@@ -122,7 +124,7 @@ def _load(call: JobCall) -> _SharedJob | None:
     if isinstance(current, Failure):
         return None
     spec = current.task.spec
-    if not can_share(current.delivery, spec, current.harness.settings.limits_of(spec)):
+    if not can_share(current.delivery, spec, current.harness.settings.get_limits(spec)):
         return None
     try:
         return _SharedJob(current, *spec.signature.validate(current.request["args"], current.request["kwargs"]))

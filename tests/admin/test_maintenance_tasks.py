@@ -11,7 +11,7 @@ from kombu.compression import compress
 from sqlalchemy.orm import Session
 
 from harness.app import Harness
-from harness.brokers.messages import arguments_of
+from harness.brokers.messages import decode_arguments
 from harness.core.errors import ReasonMissing
 from harness.core.message import Message
 from tests.rigs.dead_letters import SERVICE, Place
@@ -119,11 +119,11 @@ MESSAGES = {
 def test_arguments_are_read_as_a_worker_reads_them(name: str) -> None:
     body, headers = MESSAGES[name]
     app = Celery(set_as_current=False)
-    args, kwargs = arguments_of(app, Message(body, "application/json", "utf-8", headers, {}, "q"))
+    args, kwargs = decode_arguments(app, Message(body, "application/json", "utf-8", headers, {}, "q"))
     assert (list(args), dict(kwargs)) == ([1], {"b": 2})
 
 
 def test_what_a_worker_refuses_to_read_is_refused() -> None:
     app = Celery(set_as_current=False)
     with pytest.raises(Exception, match="pickle"):
-        arguments_of(app, Message(b"\x80\x04N.", "application/x-python-serialize", "binary", {}, {}, "q"))
+        decode_arguments(app, Message(b"\x80\x04N.", "application/x-python-serialize", "binary", {}, {}, "q"))

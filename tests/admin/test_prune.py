@@ -9,7 +9,7 @@ from sqlalchemy import event
 
 from harness.admin.prune import prune
 from harness.admin.replay import discard, replay
-from harness.core.digest import Forms
+from harness.core.digest import ArgumentForms
 from harness.core.errors import ConfigError
 from harness.core.outcome import Events, Pruned
 from harness.db.database import Database
@@ -70,7 +70,7 @@ def test_a_fence_that_a_transaction_holds_stays_and_nobody_waits(place: Place) -
     place.done("free")
     age(place, held=99, free=99)
     with place.database.begin() as session:
-        place.store.fence.look(session, Key("held", f"{SERVICE}/pay"), lock=True)
+        place.store.fence.get(session, Key("held", f"{SERVICE}/pay"), lock=True)
         assert run(place)["fences"] == 1
     assert fences(place) == {"held"}
 
@@ -254,7 +254,7 @@ def test_what_an_older_worker_wrote_is_kept_as_the_job_says_now(place: Place) ->
 
 def test_a_job_that_is_discarded_is_remembered_from_then_on(place: Place) -> None:
     """Also where its fence was written by somebody who did not know the job."""
-    store = place.store.with_forms(Forms(), {"pay": 30 * DAY, "mail": 0.0}.__getitem__)
+    store = place.store.with_forms(ArgumentForms(), {"pay": 30 * DAY, "mail": 0.0}.__getitem__)
     for task in ("pay", "mail"):
         letter = place.dead(task, task=task)
         age(place, **{task: 99})

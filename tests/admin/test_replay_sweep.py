@@ -231,7 +231,7 @@ def test_a_job_at_work_is_skipped_soon(place: Place) -> None:
     place.dead("a")
     place.dead("b")
     with place.database.begin() as session:
-        place.store.fence.look(session, arrival_key("a"), lock=True)
+        place.store.fence.get(session, arrival_key("a"), lock=True)
         assert run(place, job(always)) == {"skipped": 1, "replayed": 1}
 
 

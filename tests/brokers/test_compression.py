@@ -45,7 +45,7 @@ def test_size_limit_is_exact(name: str, monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.parametrize("name", FORMATS)
 def test_truncated_body_raises(name: str) -> None:
-    with pytest.raises(ValueError, match="cut off"):
+    with pytest.raises(ValueError, match="truncated"):
         unpack(FORMATS[name](BODY)[: -6 if name != "brotli" else -2], name)
 
 
@@ -66,7 +66,7 @@ def test_limit_applies_to_brotli_without_output_limit(monkeypatch: pytest.Monkey
     packed = brotli.compress(BODY)
     monkeypatch.setattr(brotli, "Decompressor", Old)
     assert unpack(packed, "brotli") == BODY
-    with pytest.raises(ValueError, match="cut off"):
+    with pytest.raises(ValueError, match="truncated"):
         unpack(packed[:-2], "brotli")
     monkeypatch.setattr(module, "max_decoded_bytes", len(BODY) - 1)
     with pytest.raises(TooLarge):

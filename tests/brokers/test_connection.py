@@ -13,7 +13,7 @@ from kombu.transport import pyamqp
 from kombu.transport import redis as kombu_redis
 
 from harness.brokers import rabbitmq, redis
-from harness.brokers.connection import Connection, consuming, to_consume
+from harness.brokers.connection import Connection, consumer_connection, consumer_transport
 
 
 @pytest.mark.parametrize(
@@ -26,13 +26,13 @@ from harness.brokers.connection import Connection, consuming, to_consume
     ],
 )
 def test_consumer_transport_extends_kombu_transport(usual: Any, own: Any, kombus: Any) -> None:
-    made = consuming(usual)
+    made = consumer_transport(usual)
     assert issubclass(made, usual)
     assert made.default_port == usual.default_port
     channel = made.Connection.Channel if issubclass(made, pyamqp.Transport) else made.Channel
     assert issubclass(channel, own)
     assert issubclass(channel, kombus)
-    assert consuming(usual) is made
+    assert consumer_transport(usual) is made
 
 
 def test_other_virtual_transport_preserves_bytes_and_queue() -> None:
@@ -52,7 +52,7 @@ def test_consumer_connection_inherits_app_settings() -> None:
     app = Celery("shop", broker=urls, set_as_current=False)
     app.conf.broker_transport_options = {"read_timeout": 7}
     usual = app.connection_for_read(heartbeat=30)
-    made = to_consume(usual)
+    made = consumer_connection(usual)
     assert type(usual) is kombu.Connection, "the app's own connection class is unchanged"
     options = {"read_timeout": 7, "confirm_publish": False}  # the harness does not publish on this connection
     assert made.info() == {**usual.info(), "transport_options": options}

@@ -40,9 +40,9 @@ def test_missing_permission_is_logged_with_backoff(own_redis: Valkey, database: 
     worker, sender = ForkedWorker(url, database, tmp_path / "log"), client(own_redis.url)
     worker.launch()
     try:
-        until(lambda: worker.has_logged("names a right that is missing"), 60)
+        until(lambda: worker.has_logged("find the missing permission"), 60)
         before = worker.text().count("\n")
-        until(lambda: worker.text().count("names a right that is missing") >= 5, 60)
+        until(lambda: worker.text().count("find the missing permission") >= 5, 60)
         assert worker.text().count("\n") - before < 400
         limited(own_redis, "+eval +evalsha")
         assert until(lambda: sender.control.ping(timeout=1), 60)

@@ -183,7 +183,7 @@ def test_fetch_falls_back_to_kombu_when_scripts_are_denied(own_redis: Valkey, ca
         (message,) = drain(channel)
         message.ack()
         assert not own_redis.client().exists("unacked", "unacked_index")
-    assert caplog.text.count("does not run the script") == 1
+    assert caplog.text.count("rejected the fetch script") == 1
 
 
 def test_script_is_reloaded_after_flush_or_restart(own_redis: Valkey) -> None:
@@ -328,7 +328,7 @@ def test_busy_queue_does_not_block_another(own_redis: Valkey) -> None:
         publish(own_redis.url, {"n": n}, "busy")
     publish(own_redis.url, {"n": 1000}, "other")
     with consuming(own_redis.url, "busy", "other") as channel:
-        share = redis_fetch.MOST // 2
+        share = redis_fetch.MAX_BATCH // 2
         found = [message.payload["n"] for message in drain(channel, share + 2)]
     assert found[: share + 2] == [*range(share), 1000, share]
 

@@ -205,7 +205,7 @@ def test_fetch_falls_back_to_kombu_when_scripted_command_is_denied(
                 drained(channel, 1)
         else:
             drain(channel)[0].ack()
-    assert caplog.text.count("does not run the script") == 1
+    assert caplog.text.count("rejected the fetch script") == 1
     assert len(channel.found) + own_redis.client().llen("jobs") == 1
     assert not own_redis.client().exists("unacked")
 

@@ -22,7 +22,7 @@ from tests.rigs.workers import ForkedWorker, State, client, until
 @pytest.fixture(autouse=True)
 def _in_two_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use kombu's two-step fetch, as when scripts are denied."""
-    monkeypatch.setattr(redis.Channel, "in_one_step", False)
+    monkeypatch.setattr(redis.Channel, "atomic_fetch", False)
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from redis import Redis
 from redis.connection import Connection as RedisConnection
 
 from harness.brokers import connection, rabbitmq, redis
-from harness.brokers.messages import ExactMessage, NotesQueue
+from harness.brokers.messages import ExactMessage, RecordsQueue
 
 #: The signatures of the methods that the harness overrides, by class.
 OVERRIDDEN: dict[Any, dict[str, str]] = {
@@ -93,7 +93,7 @@ def test_every_overridden_method_is_listed() -> None:
                 parent = next((one for one in theirs if name in vars(one)), None)
                 if parent is not None and parent.__module__.startswith("kombu."):
                     assert name in OVERRIDDEN[parent], f"{cls.__qualname__}.{name}"
-    assert {*_functions(NotesQueue)} == {"basic_consume"}
+    assert {*_functions(RecordsQueue)} == {"basic_consume"}
     assert {*_functions(ExactMessage)} - {"_unpack"} == {"__init__", "serializable"}
 
 
@@ -143,7 +143,7 @@ def test_batched_acks_match_py_amqp_frames() -> None:
         write(1, 3, spec.Basic.Ack, dumps("Lb", (tag, False)), None)
     channel: Any = object.__new__(rabbitmq.Channel)
     channel.channel_id, channel.connection = 3, SimpleNamespace(transport=link)
-    with channel.acknowledged_together():
+    with channel.batched_acks():
         channel.basic_ack(7)
         channel.basic_ack(2**40)
     *single, together = written

@@ -15,8 +15,8 @@ from kombu.exceptions import OperationalError, SerializerNotInstalled
 from redis.exceptions import DataError, ResponseError
 
 from harness.canvas import publishing
-from harness.canvas.publishing import Unpublished, hold
-from harness.canvas.step import name_errbacks, name_steps
+from harness.canvas.publishing import Unpublished, call_with_retry
+from harness.canvas.step import assign_errback_ids, assign_ids
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_linked_signature_gets_deterministic_ids(app: Celery, sent: list[tuple[s
     fired = []
     for job_id in ("j", "j", "other"):
         sent.clear()
-        maybe_signature(name_steps(json.loads(wire), "s/t", job_id, "link", 0), app=app).apply_async((1,))
+        maybe_signature(assign_ids(json.loads(wire), "s/t", job_id, "link", 0), app=app).apply_async((1,))
         # Ignore Celery's chord polling task.
         fired.append([(task, id_) for task, id_ in sent if task != "celery.chord_unlock"])
     assert fired[0]
@@ -73,14 +73,14 @@ def test_linked_signature_gets_deterministic_ids(app: Celery, sent: list[tuple[s
 
 def test_producer_assigned_id_is_kept(app: Celery) -> None:
     named = app.signature("a", options={"task_id": "order-1"})
-    assert name_steps(json.loads(json.dumps(named)), "s/t", "j", "chain")["options"]["task_id"] == "order-1"
+    assert assign_ids(json.loads(json.dumps(named)), "s/t", "j", "chain")["options"]["task_id"] == "order-1"
 
 
 def test_chord_errback_ids_derive_from_body_id(app: Celery) -> None:
     ids = []
     for _ in range(2):
         body = app.signature("body", options={"task_id": "b", "link_error": [app.signature("e"), app.signature("e")]})
-        name_errbacks(body)
+        assign_errback_ids(body)
         ids.append([errback["options"]["task_id"] for errback in body["options"]["link_error"]])
     assert ids[0] == ids[1]
     assert len(set(ids[0])) == 2
@@ -94,9 +94,9 @@ def test_call_with_retry_retries_only_transient_errors() -> None:
             raise left.pop()
         return "sent"
 
-    assert hold(do, 5.0, "a step") == "sent"
+    assert call_with_retry(do, 5.0, "a step") == "sent"
     with pytest.raises(Unpublished, match="a step could not be sent"):
-        hold(lambda: _raise(OperationalError("away")), 0.3, "a step")
+        call_with_retry(lambda: _raise(OperationalError("away")), 0.3, "a step")
     hopeless = (
         TypeError("no"),
         KeyError("queue"),
@@ -108,18 +108,18 @@ def test_call_with_retry_retries_only_transient_errors() -> None:
     )
     for error in hopeless:
         with pytest.raises(type(error)):
-            hold(lambda error=error: _raise(error), 60.0, "a step")
+            call_with_retry(lambda error=error: _raise(error), 60.0, "a step")
     wrapped = OperationalError("again and again")
     wrapped.__cause__ = InternalError("header")
     unknown = OperationalError("True")
     unknown.__cause__ = KeyError(True)
     for error in (AttributeError("shape"), NotFound("exchange"), PreconditionFailed("expiration"), wrapped, unknown):
         with pytest.raises(TypeError, match="a step can't be sent"):
-            hold(lambda error=error: _raise(error), 0.3, "a step")
+            call_with_retry(lambda error=error: _raise(error), 0.3, "a step")
     with pytest.raises(TypeError, match="has the wrong type"):
-        hold(lambda: _raise(ResponseError("WRONGTYPE Operation against a key")), 60.0, "a step")
+        call_with_retry(lambda: _raise(ResponseError("WRONGTYPE Operation against a key")), 60.0, "a step")
     with pytest.raises(Unpublished):
-        hold(lambda: _raise(ResponseError("MISCONF can't save")), 0.3, "a step")
+        call_with_retry(lambda: _raise(ResponseError("MISCONF can't save")), 0.3, "a step")
 
 
 def test_ambiguous_error_is_permanent_once_broker_is_reachable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,7 +134,7 @@ def test_ambiguous_error_is_permanent_once_broker_is_reachable(monkeypatch: pyte
 
     monkeypatch.setattr(tenacity.nap.time, "sleep", lambda seconds: None)
     with pytest.raises(TypeError, match="a step can't be sent: AttributeError: shape"):
-        hold(do, 600.0, "a step")
+        call_with_retry(do, 600.0, "a step")
     assert len(tries) == 2 * publishing.PROBE_AFTER, "the first probe failed and the second succeeded"
 
 

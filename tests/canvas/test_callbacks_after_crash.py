@@ -7,7 +7,7 @@ from celery import Celery
 
 from harness import Harness
 from harness.brokers.messages import BrokerMessage
-from harness.canvas.callbacks import request_of
+from harness.canvas.callbacks import build_request
 from harness.core.message import Message
 
 
@@ -15,7 +15,7 @@ def parse_request(body: Any, content_type: str = "application/json") -> Any:
     app = Celery("shop", broker="memory://", set_as_current=False)
     headers = {"id": "j", "task": "t"}
     message = Message(json.dumps(body).encode(), content_type, "utf-8", headers, {}, "q")
-    return request_of(
+    return build_request(
         BrokerMessage(message, False), Harness(app, database_url="postgresql://nobody@127.0.0.1:1/x").accepts
     )
 

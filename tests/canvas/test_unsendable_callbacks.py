@@ -11,9 +11,9 @@ from kombu import Connection, Exchange, Queue
 
 from harness import Harness
 from harness.admin.replay import replay as replay_letter
-from harness.brokers.messages import BrokerMessage, delivery_of
+from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.canvas import callbacks as callbacks
-from harness.canvas.step import name_steps
+from harness.canvas.step import assign_ids
 from harness.core.errors import NoMessage
 from harness.core.message import Message
 from harness.core.outcome import Completed
@@ -249,7 +249,7 @@ def test_unroutable_callback_on_redis_is_recorded_once_despite_crashes(
     environment = {"CANVAS": "1", failpoints.VARIABLE: str(desk.points)}
     worker = start_worker(result_backend=redis_url, harness_relay="off", environment=environment)
     s, lead = desk.s, new()
-    step_ids = [name_steps({}, "tests/step", lead, "link", position)["options"]["task_id"] for position in range(3)]
+    step_ids = [assign_ids({}, "tests/step", lead, "link", position)["options"]["task_id"] for position in range(3)]
     for step_id in step_ids[:2]:
         desk.armed[step_id] = failpoints.arm(desk.points, "before_alert", "kill_process", step_id)
     bad = s("step", 1).set(exchange="no-such-exchange", routing_key="x")
@@ -321,14 +321,14 @@ def test_unexpected_error_dead_letters_all_callbacks(
     monkeypatch.setattr(callbacks, "succeed", breaks)
     lead = new()
     message = Message(b"[]", "application/json", "utf-8", {"id": lead, "task": "step"}, {}, "jobs")
-    copy = delivery_of(BrokerMessage(message, redelivered=False, worker="w"), "tests")
+    copy = build_delivery(BrokerMessage(message, redelivered=False, worker="w"), "tests")
     for _ in range(2):
         step = {"task": "step", "args": [], "kwargs": {}, "options": {}}
-        callbacks.NextSteps(operator, None, copy, Context(id=lead, callbacks=[step])).follow(Completed(1))
+        callbacks.Callbacks(operator, None, copy, Context(id=lead, callbacks=[step])).follow(Completed(1))
     [letter] = state.letters()
     assert letter.payload["kwargs"]["callbacks"][0]["task"] == "step"
     assert (letter.reason, letter.payload["parent"]["job_id"]) == ("undecodable", lead)
-    callbacks.NextSteps(operator, None, copy, Context(id=lead)).follow(Completed(1))
+    callbacks.Callbacks(operator, None, copy, Context(id=lead)).follow(Completed(1))
     assert len(state.letters()) == 1, "a job without callbacks leaves no dead letter"
 
 

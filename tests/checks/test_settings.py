@@ -62,7 +62,7 @@ def test_setting_is_read_in_every_form(namespace: str | None, prefix: str) -> No
 
 
 def test_setting_without_the_namespace_prefix_is_rejected() -> None:
-    with pytest.raises(ConfigError, match=r"not read.*'CELERY'.*HARNESS_RELAY.*Call them CELERY_HARNESS_RELAY"):
+    with pytest.raises(ConfigError, match=r"ignored.*'CELERY'.*HARNESS_RELAY.*Rename them to CELERY_HARNESS_RELAY"):
         _ = app("CELERY", CELERY_HARNESS_DATABASE_URL=URL, HARNESS_RELAY="off").settings
 
 

@@ -9,7 +9,7 @@ import pytest
 from kombu.utils import json
 from pydantic import BaseModel, RootModel
 
-from harness.core.digest import same_content
+from harness.core.digest import arguments_match
 from harness.core.message import digest
 from harness.core.validation import Signature
 from tests.compat.app.shop import BRIEF, NOON, ORDERS, Order
@@ -35,7 +35,7 @@ def matches(annotation, before, after):
 
     signature = Signature.of(handler, {})
     stored = digest(*json.loads(json.dumps([[before], {}])))
-    return same_content(stored, signature, *json.loads(json.dumps(signature.write((after,), {}))))
+    return arguments_match(stored, signature, *json.loads(json.dumps(signature.write((after,), {}))))
 
 
 @pytest.mark.parametrize(

@@ -105,9 +105,9 @@ def test_an_attached_content_is_downloaded_as_it_was_sent(
     stored.write_bytes(b"REPORT" * 500_000)
     with pytest.raises((OSError, ExceptionGroup)) as raised:  # older Starlette wraps it in a group
         client.get(f"{url}/{large.sha256}")
-    assert "not the one that was sent" in repr(raised.value)
+    assert "has changed since it was sent" in repr(raised.value)
     stored.unlink()
-    assert "is gone" in client.get(f"{url}/{large.sha256}").json()["detail"]
+    assert "no longer exists" in client.get(f"{url}/{large.sha256}").json()["detail"]
 
 
 def test_replay_and_discard_are_the_commands(console: Console, place: Place) -> None:

@@ -120,7 +120,7 @@ def test_a_handlers_search_path_does_not_reach_the_harness(console: Console, pla
     with place.database.begin() as session:
         session.execute(text("SET LOCAL search_path = nowhere"))  # as `on_begin` may have it
         place.store.dead_letters.resolve(session, place.letter(letter).key, "worker")
-        place.store.dead_letters.acted(session, place.letter(letter), "kim", Action.viewed)
+        place.store.dead_letters.audit_action(session, place.letter(letter), "kim", Action.viewed)
     assert place.letter(letter).resolved_at is not None
 
 

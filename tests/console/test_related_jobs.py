@@ -6,7 +6,7 @@ import re
 
 from harness.admin.causes import count_causes
 from harness.admin.identity import Permission
-from harness.store.bulk import Wanted
+from harness.store.bulk import BulkRequest
 from tests.console.conftest import Console
 from tests.console.matrix import REPORT
 from tests.rigs.dead_letters import SERVICE, Place, message
@@ -35,7 +35,7 @@ def test_a_replay_is_called_by_its_cause(console: Console, place: Place) -> None
     count_causes(place.database, place.store, SERVICE)
     cause = place.one("SELECT id FROM core.causes")
     with place.database.begin() as session:
-        place.store.bulk.create(session, SERVICE, "ann", Wanted("replay", cause_id=cause), [(letter, 0)])
+        place.store.bulk.create(session, SERVICE, "ann", BulkRequest("replay", cause_id=cause), [(letter, 0)])
     page = console.client(VIEW, PAYLOAD, PLATFORM).get("/").text
     assert f'1 dead letter of <a href="/causes/{cause}">mail: no answer</a>' in page
     assert (

@@ -18,7 +18,7 @@ from pydantic import BaseModel, Field, SecretStr
 from harness.admin.causes import count_causes
 from harness.admin.identity import Permission
 from harness.core.failure import Failure, Kind, Reason, classify
-from harness.core.message import jsonable, view_of
+from harness.core.message import build_view, jsonable
 from harness.core.outcome import Dead
 from harness.core.redaction import MASK, mask_by_hint, mask_by_repr
 from harness.observe import event_of, send_to_sentry
@@ -94,7 +94,11 @@ def test_edit_keeps_masked_values_and_logs_none(console, place, sent):
     assert values == {"key": MASK, "card": MASK, "cents": 500}
     body = {"arguments": values | {"cents": 987654321}, "note": "wrong amount"}
     job_id = client.post("/api/v1/dead-letters/1/edit-and-replay", json=body).json()["job_id"]
-    assert view_of(place.waiting(job_id, "charge").message)["kwargs"] == {"key": KEY, "card": CARD, "cents": 987654321}
+    assert build_view(place.waiting(job_id, "charge").message)["kwargs"] == {
+        "key": KEY,
+        "card": CARD,
+        "cents": 987654321,
+    }
     assert "dummy-" not in client.get(f"/api/v1/jobs/{job_id}").text
     log = str(place.run("SELECT details FROM core.audit_log"))
     assert ("dummy-" in log, "987654321" in log) == (False, False)

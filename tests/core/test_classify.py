@@ -20,7 +20,7 @@ from harness.core.errors import (
     TransactionRefused,
     UsageError,
 )
-from harness.core.failure import MESSAGE_BYTES, TRACEBACK_BYTES, Kind, Permanents, ask_retry, classify
+from harness.core.failure import MESSAGE_BYTES, TRACEBACK_BYTES, ErrorMatchers, Kind, classify, request_retry
 from harness.core.validation import Signature
 
 
@@ -91,7 +91,7 @@ def test_retry_later_keeps_its_delay() -> None:
 def test_requested_delay_and_attempts_are_kept() -> None:
     busy, final = ValueError(), Permanent("x")
     for error in (busy, final):
-        ask_retry(error, 7.0, 3)
+        request_retry(error, 7.0, 3)
     assert (classify(busy).kind, classify(busy).delay, classify(busy).attempts) == (Kind.transient, 7.0, 3)
     assert classify(final).kind is Kind.permanent
 
@@ -157,7 +157,7 @@ def fails(error: BaseException) -> bool:
         ((fails, CardError), Kind.permanent),
     ],
 )
-def test_permanent_option_matches_types_and_predicates(permanent: Permanents, kind: Kind) -> None:
+def test_permanent_option_matches_types_and_predicates(permanent: ErrorMatchers, kind: Kind) -> None:
     assert classify(CardError("closed"), permanent).kind is kind
     # Predicates are applied to each cause.
     assert classify(caught(throw_from, ValueError("y"), CardError("closed")), permanent).kind is kind
@@ -185,7 +185,7 @@ def test_retry_option_limits_retried_errors(error: BaseException, kind: Kind) ->
 def test_empty_retry_option_allows_explicit_retries() -> None:
     error = CardError("closed")
     assert classify(error, retry=()).kind is Kind.permanent
-    ask_retry(error, 3)
+    request_retry(error, 3)
     assert classify(error, retry=()).kind is Kind.transient
 
 
@@ -388,7 +388,7 @@ def test_unformattable_traceback_gets_placeholder(monkeypatch: pytest.MonkeyPatc
         raise MemoryError
 
     monkeypatch.setattr(traceback, "format_exception", format_exception)
-    assert "could not be written" in classify(ValueError("x")).traceback
+    assert "could not be formatted" in classify(ValueError("x")).traceback
 
 
 @given(st.text())

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from harness.core import message
-from harness.core.message import Message, digest, job_key, jsonable, view_of
+from harness.core.message import Message, build_view, digest, job_key, jsonable
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
@@ -237,13 +237,13 @@ PLAIN: dict[str, Any] = {"id": "a", "task": "t"}
 def test_view_shows_arguments_or_raw_body(
     body: bytes, headers: dict[str, Any], encoding: str | None, view: Any
 ) -> None:
-    made = view_of(Message(body, "application/json", encoding, headers, {}, "q"))
+    made = build_view(Message(body, "application/json", encoding, headers, {}, "q"))
     assert made == view
     json.dumps(made, allow_nan=False)
 
 
 def test_view_of_decompression_bomb_is_bounded() -> None:
     bomb = zlib.compress(b"[" + b"1," * 20_000_000 + b"1]")
-    made = view_of(Message(bomb, "application/json", "utf-8", {"compression": "application/x-gzip"}, {}, "q"))
+    made = build_view(Message(bomb, "application/json", "utf-8", {"compression": "application/x-gzip"}, {}, "q"))
     assert made["body"].startswith("base64:")
     assert len(made["body"]) < 100_010

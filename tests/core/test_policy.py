@@ -13,7 +13,7 @@ from tenacity.wait import wait_fixed, wait_random, wait_random_exponential
 from harness.core import policy as wait_module
 from harness.core.errors import ConfigError
 from harness.core.failure import Failure, Kind, Reason
-from harness.core.policy import LONGEST_DELAY, GiveUp, Policy, Retry, backoff, decide
+from harness.core.policy import MAX_DELAY, GiveUp, Policy, Retry, backoff, decide
 
 NOT_RETRYABLE = {
     Kind.permanent: Reason.permanent,
@@ -214,7 +214,7 @@ def test_faulty_policy_falls_back_to_the_default() -> None:
 
 @pytest.mark.parametrize(
     ("answer", "low", "high"),
-    [(float("nan"), 30, 60), (-5, 0, 0), (float("inf"), LONGEST_DELAY, LONGEST_DELAY)],
+    [(float("nan"), 30, 60), (-5, 0, 0), (float("inf"), MAX_DELAY, MAX_DELAY)],
 )
 def test_delay_is_clamped_to_storable_range(answer: float, low: float, high: float) -> None:
     policy = Policy(wait=lambda state: answer, reason="a test")

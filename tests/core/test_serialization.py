@@ -30,7 +30,7 @@ from pydantic import (
 )
 from typing_extensions import TypedDict
 
-from harness.core.digest import same_content
+from harness.core.digest import arguments_match
 from harness.core.message import digest
 from harness.core.serialization import write
 from harness.core.validation import Signature
@@ -221,9 +221,9 @@ def test_equivalent_serialized_forms_match_digest() -> None:
     known = digest((), signature.write((), {"at": NOON, "pet": Cat()})[1])
     assert known == digest((), forms[0])
     for form in forms:
-        assert same_content(known, signature, (), form), form
+        assert arguments_match(known, signature, (), form), form
     for old in (forms[2], {"at": NOON}):
         now = {name: value for name, value in forms[0].items() if name in old}
-        assert same_content(digest((), old), signature, (), now), old
-    assert not same_content(known, signature, (), forms[0] | {"at": "2026-03-01T12:00:01Z"})
-    assert not same_content(digest((1,), {}), Signature.of(lambda a: None, {}), ("1",), {}), "JSON is not converted"
+        assert arguments_match(digest((), old), signature, (), now), old
+    assert not arguments_match(known, signature, (), forms[0] | {"at": "2026-03-01T12:00:01Z"})
+    assert not arguments_match(digest((1,), {}), Signature.of(lambda a: None, {}), ("1",), {}), "JSON is not converted"

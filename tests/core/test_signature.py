@@ -341,7 +341,7 @@ def generator() -> Iterator[int]:
 
 @pytest.mark.parametrize("handler", [agenerator, generator, functools.partial(generator)])
 def test_generator_functions_are_rejected(handler: Callable[..., Any]) -> None:
-    with pytest.raises(SignatureError, match="would run nothing"):
+    with pytest.raises(SignatureError, match="runs no code"):
         Signature.of(handler, INJECTED)
 
 
@@ -373,7 +373,7 @@ def test_validation_keeps_the_shape_of_the_call(args: tuple[Any, ...], kwargs: d
 def test_batch_handler_validates_one_item() -> None:
     def orders(session: Session, *, several: Several[Order]) -> None: ...
 
-    signature = Signature.of(orders, INJECTED, several=Several)
+    signature = Signature.of(orders, INJECTED, batch_type=Several)
     args, kwargs = signature.validate((), {"several": {"lines": []}})
     assert (args, kwargs) == ((), {"several": Order()})
     with pytest.raises(InvalidPayload, match="several"):
@@ -406,4 +406,4 @@ def takes_job(job: Job, several: Several[int]) -> None: ...
 )
 def test_invalid_batch_signature_is_rejected(handler: Callable[..., None], words: str) -> None:
     with pytest.raises(SignatureError, match=words):
-        Signature.of(handler, INJECTED, several=Several)
+        Signature.of(handler, INJECTED, batch_type=Several)

@@ -9,7 +9,7 @@ import pytest
 import tenacity
 
 from harness.admin.replay import discard, replay
-from harness.core.digest import Forms, conflict_id
+from harness.core.digest import ArgumentForms, conflict_id
 from harness.core.errors import Permanent
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message, digest
@@ -76,7 +76,7 @@ class Place:
 
     def fence(self, job_id: str) -> FenceState | None:
         with self.db.begin() as session:
-            fence = self.store.fence.look(session, Key(job_id, "s/own"))
+            fence = self.store.fence.get(session, Key(job_id, "s/own"))
         return None if fence is None else fence.state
 
     def row(self, job_id: str = "j1") -> Message | None:
@@ -93,7 +93,7 @@ class Place:
 
     def audit(self) -> list[Any]:
         with self.db.begin() as session:
-            return [row for letter in self.letters() for row in self.store.audit.of_letter(session, letter.id)]
+            return [row for letter in self.letters() for row in self.store.audit.for_dead_letter(session, letter.id)]
 
 
 @pytest.fixture
@@ -227,7 +227,7 @@ def knowing(place: Place) -> Place:
         args, kwargs, _ = json.loads(message.body)
         return args, kwargs
 
-    place.store = place.store.with_forms(Forms({"t": SPEC.signature}.get, read))
+    place.store = place.store.with_forms(ArgumentForms({"t": SPEC.signature}.get, read))
     return place
 
 

@@ -474,15 +474,15 @@ def test_a_row_that_was_enqueued_under_the_same_id_is_taken_over(db: Database) -
 
 
 def test_what_comes_after_it_is_remembered_by_its_row(db: Database) -> None:
-    copy = replace(FRESH, has_next_steps=True)
-    outcome = deliver(db, STORE, copy, SPEC, [], {}, Calls(lambda *_: 7), LIMITS, keep=step.keep_result)
+    copy = replace(FRESH, has_callbacks=True)
+    outcome = deliver(db, STORE, copy, SPEC, [], {}, Calls(lambda *_: 7), LIMITS, keep=step.encode_result)
     assert outcome == Completed(7)
     assert state(db) == ("done", 0, 1, 0)
     again = deliver(
-        db, STORE, replace(expire(db), has_next_steps=True), SPEC, [], {}, Calls(), LIMITS, keep=step.keep_result
+        db, STORE, replace(expire(db), has_callbacks=True), SPEC, [], {}, Calls(), LIMITS, keep=step.encode_result
     )
     assert isinstance(again, Duplicate)
-    assert step.kept_result(again.result) == 7
+    assert step.decode_result(again.result) == 7
     settle(Context(db, STORE, FRESH, LIMITS))
     assert state(db) == ("done", 0, 0, 0)
 

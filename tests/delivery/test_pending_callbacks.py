@@ -24,7 +24,7 @@ LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 SPEC = JobSpec("s", "t", "s/t", Signature.of(lambda: None, {}), Policy())
 STORE = Store.of("core")
-FRESH = Delivery(ARRIVAL, has_next_steps=True)
+FRESH = Delivery(ARRIVAL, has_callbacks=True)
 
 
 class Once:
@@ -48,7 +48,7 @@ def db(database: str) -> Iterator[Database]:
 
 
 def run(db: Database, copy: Delivery, call: Any) -> Outcome:
-    return deliver(db, STORE, copy, SPEC, [], {}, call, LIMITS, keep=kept.keep_result)
+    return deliver(db, STORE, copy, SPEC, [], {}, call, LIMITS, keep=kept.encode_result)
 
 
 def row(db: Database) -> InboxRow | None:
@@ -67,14 +67,14 @@ def test_the_row_stays_until_the_step_is_sent(db: Database) -> None:
     for late in (relayed, replace(relayed, dispatches=2), replace(FRESH, redelivered=True)):
         outcome = run(db, late, call)
         assert isinstance(outcome, Duplicate)
-        assert kept.kept_result(outcome.result) == {"runs": 2}
+        assert kept.decode_result(outcome.result) == {"runs": 2}
     assert (call.runs, row(db) is not None) == (2, True)
-    assert isinstance(settle(Context(db, STORE, replace(relayed, has_next_steps=False), LIMITS)), Duplicate)
+    assert isinstance(settle(Context(db, STORE, replace(relayed, has_callbacks=False), LIMITS)), Duplicate)
     assert row(db) is None
 
 
 def test_without_a_next_step_it_goes_with_the_work(db: Database) -> None:
-    call, alone = Once(), replace(FRESH, has_next_steps=False)
+    call, alone = Once(), replace(FRESH, has_callbacks=False)
     run(db, alone, call)
     waiting = row(db)
     assert waiting is not None
@@ -92,13 +92,13 @@ def test_a_stale_copy_says_whose_the_job_is(db: Database) -> None:
 
 @pytest.mark.parametrize("result", [None, 0, {"a": [1, 2.5, None]}, "ü\0"])
 def test_a_result_is_kept_as_it_was(result: object) -> None:
-    assert kept.kept_result(kept.keep_result(result)) == result
+    assert kept.decode_result(kept.encode_result(result)) == result
 
 
 def test_what_is_not_kept_is_no_none() -> None:
     circle: list[Any] = []
     circle.append(circle)
     for odd in (object(), circle, {1: object()}):
-        assert kept.kept_result(kept.keep_result(odd)) is kept.NotSerializable
-    assert kept.kept_result(None) is kept.NotKept
-    assert kept.kept_result(b"\xff") is kept.NotSerializable
+        assert kept.decode_result(kept.encode_result(odd)) is kept.NotSerializable
+    assert kept.decode_result(None) is kept.NotKept
+    assert kept.decode_result(b"\xff") is kept.NotSerializable

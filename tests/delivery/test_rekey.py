@@ -125,10 +125,10 @@ def test_of_two_letters_of_one_job_one_stays_open(place: Place) -> None:
 
 def test_a_row_that_stands_for_next_steps_only_runs_nothing(place: Place) -> None:
     """The job is done; its task was given a consumer name of its own before its next steps were sent."""
-    old = replace(UNKNOWN, has_next_steps=True)
+    old = replace(UNKNOWN, has_callbacks=True)
     failure = Failure(Kind.unknown_task, "LookupError", "no such task")
     assert isinstance(record_failure(place.db, place.store, old, failure, POLICY, LIMITS), Deferred)
-    again = replace(place.again(old), has_next_steps=True)
+    again = replace(place.again(old), has_callbacks=True)
     with place.db.begin() as session:
         place.store.fence.set_state(session, old.key, FenceState.DONE)
     assert isinstance(place.run(again, lambda *_: pytest.fail("it runs twice")), Duplicate)

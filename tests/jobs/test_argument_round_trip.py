@@ -123,7 +123,7 @@ def test_argument_that_cannot_round_trip_raises(silent: Harness) -> None:
     def careful(base: Base | None = None, password: SecretStr | None = None, anything: Any = None) -> None: ...
 
     for kwargs in ({"base": More(n=1)}, {"password": SecretStr("x")}, {"anything": Base(n=1)}):
-        with pytest.raises(EncodeError, match=r"careful: an argument has no form .* Annotate the parameter"):
+        with pytest.raises(EncodeError, match=r"careful: an argument cannot be serialized .* Annotate the handler"):
             careful.delay(**kwargs)
         with pytest.raises(EncodeError, match="careful: an argument"):
             silent.enqueue(None, careful, **kwargs)

@@ -19,7 +19,7 @@ from harness.attachments import Attachments
 from harness.brokers.messages import unpacked_body
 from harness.core.errors import ConfigError, ContentNotStored, InvalidPayload
 from harness.core.message import digest
-from harness.store.inbox import message_of
+from harness.store.inbox import load_message
 from tests.rigs.workers import State
 
 LARGE = os.urandom(2000)
@@ -55,7 +55,7 @@ class Shop:
         with Session(self.harness.database.engine) as session, session.begin():
             self.harness.enqueue(session, job, job_id=job_id, **arguments)
         state = State(self.harness.settings.database_url)
-        body = unpacked_body(message_of(state.inbox(job_id)))
+        body = unpacked_body(load_message(state.inbox(job_id)))
         state.close()
         return next(iter(json.loads(body)[1].values()))
 
@@ -104,10 +104,10 @@ def test_missing_changed_or_forbidden_attachment_is_permanent_error(shop: Shop, 
     argument = shop.enqueue(shop.book, "a", pdf=LARGE)
     file = Path(argument["url"].removeprefix("file://"))
     file.write_bytes(LARGE + b"more")
-    with pytest.raises(Permanent, match="not the one that was sent"):
+    with pytest.raises(Permanent, match="has changed since it was sent"):
         shop.book.apply(args=[argument], throw=True)
     file.unlink()
-    with pytest.raises(Permanent, match="is gone"):
+    with pytest.raises(Permanent, match="no longer exists"):
         shop.book.apply(args=[argument], throw=True)
     for url in ("file:///etc/passwd", f"file://{tmp_path}/store/../secret"):
         with pytest.raises(Permanent, match="harness_attach_read"):

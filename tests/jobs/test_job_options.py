@@ -37,7 +37,7 @@ class Holder:
     def made(cls, session: Session) -> None: ...
 
 
-IS_A_TASK = r"`\w+` is a task already: put @harness.job in place of @app.task"
+IS_A_TASK = r"`\w+` is already a task. Replace @app.task with @harness.job"
 
 
 def test_task_is_not_made_a_job_by_a_second_decorator(app: Celery, harness: Harness) -> None:
@@ -73,13 +73,13 @@ def test_shared_task_cannot_be_decorated_again() -> None:
     ("what", "says"),
     [
         (functools.partial(credit, n=1), "a partial has no name"),
-        (Holder, "the class Holder: a job is a function"),
-        (Holder.__dict__["made"], "which is not a function"),
-        (staticmethod(credit), "which is not a function"),
-        (Holder.method, "'self', which no message carries"),
-        (lambda session: None, "a function with a name"),
+        (Holder, "cannot decorate the class Holder"),
+        (Holder.__dict__["made"], "must decorate a module-level function"),
+        (staticmethod(credit), "must decorate a module-level function"),
+        (Holder.method, "'self', but the job is not bound"),
+        (lambda session: None, "cannot decorate a lambda"),
         ("credit", r"@harness.job\(name='credit'\)"),
-        (7, "7, which is not a function"),
+        (7, "function, got 7"),
     ],
 )
 def test_non_function_is_rejected(harness: Harness, what: Any, says: str) -> None:
@@ -112,7 +112,7 @@ def test_name_of_existing_plain_task_is_rejected(app: Celery, harness: Harness) 
     app.task(name="taken", shared=False, lazy=False)(Holder.method)
     with (
         pytest.warns(DuplicateTaskNameWarning),
-        pytest.raises(UsageError, match=r"a plain task of .* has this name already"),
+        pytest.raises(UsageError, match=r"a plain task in .* already has that name"),
     ):
         harness.job(name="taken", shared=False)(credit)
 
@@ -131,7 +131,7 @@ def test_name_of_existing_plain_task_is_rejected(app: Celery, harness: Harness) 
         ({"max_tries": 3}, "max_retries="),
         ({"bnd": True}, "bind="),
         ({"nam": "x"}, "name="),
-        ({"ordering_key": "x"}, "belongs to one message"),
+        ({"ordering_key": "x"}, "is a per-message option"),
         ({"delay": 3}, r"in place of the method delay\(\)"),
     ],
 )
@@ -240,7 +240,7 @@ def test_soft_limit_above_hard_limit_is_rejected(
 ) -> None:
     app.conf.update(conf)
     decorate = harness.job(name="odd", shared=False, **options)
-    with pytest.raises(ConfigError, match=r"Celery sends no such job\. Lower the first"):
+    with pytest.raises(ConfigError, match=r"Celery would not send it\. Lower soft_time_limit"):
         decorate(credit)
 
 
@@ -252,7 +252,7 @@ def test_invalid_job_does_not_break_finalization(app: Celery, harness: Harness) 
 
     before = [lazy(f"before{n}") for n in range(3)]
     bad = [
-        (lazy("limits", soft_time_limit=40, time_limit=30), "above its hard one"),
+        (lazy("limits", soft_time_limit=40, time_limit=30), "exceeds the hard time limit"),
         (lazy("slip", polcy=1), "policy="),
     ]
     good = [*before, *(lazy(f"after{n}") for n in range(3))]

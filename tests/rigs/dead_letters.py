@@ -102,7 +102,7 @@ class Place:
     def state(self, job_id: str, task: str = "pay", service: str = SERVICE) -> FenceState | None:
         """The state of the job's fence."""
         with self.database.begin() as session:
-            row = self.store.fence.look(session, Key(job_id, f"{service}/{task}"))
+            row = self.store.fence.get(session, Key(job_id, f"{service}/{task}"))
             return row.state if row else None
 
     def waiting(self, job_id: str, task: str = "pay", service: str = SERVICE) -> Any:
@@ -113,7 +113,7 @@ class Place:
     def audit(self, letter_id: int) -> list[tuple[str, str, str | None]]:
         """Return the action, actor and reason of each of the dead letter's audit rows."""
         with self.database.begin() as session:
-            rows = self.store.audit.of_letter(session, letter_id)
+            rows = self.store.audit.for_dead_letter(session, letter_id)
         return [(row["action"], row["actor"], row["reason"]) for row in rows]
 
 

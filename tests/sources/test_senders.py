@@ -31,7 +31,7 @@ from harness import (
     RedisStream,
     reclaim_stale,
 )
-from harness.brokers.messages import BrokerMessage, arguments_of
+from harness.brokers.messages import BrokerMessage, decode_arguments
 from harness.core.message import Message
 from harness.db.errors import DatabaseUnavailable
 from harness.jobs.enqueue import run_steps
@@ -39,7 +39,7 @@ from harness.sources.incoming import receive_steps
 from harness.sources.intake import MAX_FAILURES
 from harness.sources.readers import FORM
 from harness.sources.subscription import read_message
-from harness.store.inbox import message_of
+from harness.store.inbox import load_message
 from harness.watch.schedule import run_prune, run_sweep
 from tests.rigs.workers import State
 from tests.sources.test_dead_letter_queues import drain
@@ -73,7 +73,7 @@ class Service:
 
     def jobs(self) -> dict[str, Any]:
         rows = self.state.sql("SELECT * FROM core.inbox")
-        return {row.job_id: arguments_of(self.harness.app, message_of(row))[1].get("payload") for row in rows}
+        return {row.job_id: decode_arguments(self.harness.app, load_message(row))[1].get("payload") for row in rows}
 
 
 @pytest.fixture

@@ -52,8 +52,8 @@ def jobs_of(harness: Harness) -> Any:
         except Exception:
             pass
 
-    @harness.job(name="has_next_steps", shared=False)
-    def has_next_steps(session: Session) -> None:
+    @harness.job(name="swallows_sql_error", shared=False)
+    def swallows_sql_error(session: Session) -> None:
         try:
             session.execute(text("SELECT 1/0"))
         except Exception:

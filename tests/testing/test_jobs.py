@@ -69,7 +69,7 @@ def test_tests_own_writes_survive_a_failed_attempt(harness_jobs: Jobs, bank: Any
     [
         ("commits", {}, "may not commit"),
         ("swallows", {}, "aborted the whole transaction"),
-        ("has_next_steps", {}, "The error was DivisionByZero"),
+        ("swallows_sql_error", {}, "The error was DivisionByZero"),
         ("runs", {"statement": "COMMIT"}, "may not send 'COMMIT'"),
         ("runs", {"statement": "ROLLBACK"}, "may not send 'ROLLBACK'"),
         ("runs", {"statement": "SELECT 1; COMMIT"}, "may not send"),
@@ -190,9 +190,9 @@ def test_rows_of_the_inbox_count_as_sent(
 def _arrival(sent: Any, harness: Harness, job: Any) -> Any:
     from dataclasses import replace
 
-    from harness.brokers.messages import delivery_of
+    from harness.brokers.messages import build_delivery
 
-    arrival = delivery_of(sent.received, harness.settings.service, job.spec.consumer).arrival
+    arrival = build_delivery(sent.received, harness.settings.service, job.spec.consumer).arrival
 
     def of(job_id: str) -> Any:
         message = replace(arrival.message, headers=arrival.message.headers | {"id": job_id})

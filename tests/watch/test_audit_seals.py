@@ -67,7 +67,7 @@ def die(place: Place, job_id: str) -> int:
     """Write a dead letter and its audit row, and return the dead letter's ID."""
     letter = place.letter(place.dead(job_id))
     with place.database.begin() as session:
-        place.store.dead_letters.acted(session, letter, "w1@host", Action.dead_lettered, str(letter.reason))
+        place.store.dead_letters.audit_action(session, letter, "w1@host", Action.dead_lettered, str(letter.reason))
     return int(letter.id)
 
 
@@ -368,7 +368,9 @@ def test_every_action_is_audited(place: Place) -> None:
     run = partial(place.run, "SELECT action, letter_id, actor, reason, tenant, details FROM core.audit_log ORDER BY id")
     args = (place.database, place.store, SERVICE)
     with place.database.begin() as session:
-        place.store.dead_letters.acted(session, place.letter(ids[0]), "ann", Action.viewed, status="pending_review")
+        place.store.dead_letters.audit_action(
+            session, place.letter(ids[0]), "ann", Action.viewed, status="pending_review"
+        )
     assert [tuple(row) for row in run()] == [
         ("viewed", ids[0], "ann", None, "acme", {"replays": 0, "status": "pending_review"})
     ]

@@ -7,10 +7,10 @@ from harness.worker import child
 ERRORS = {"timeout": [TimeoutError()], "bug": [KeyError()], "exit": [SystemExit()], "twice": [KeyError(), KeyError()]}
 
 
-def failing(received, *args, build=child.delivery_of):
+def failing(received, *args, build=child.build_delivery):
     if errors := ERRORS[received.header("id")]:
         raise errors.pop()
     return build(received, *args)
 
 
-child.delivery_of = failing
+child.build_delivery = failing

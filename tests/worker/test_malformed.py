@@ -106,7 +106,7 @@ class Place:
         """Revoke, and wait for the worker's answer."""
         assert self.sender.control.revoke(job_id, reply=True, limit=1, timeout=20, **how)
 
-    def has_next_steps(self) -> None:
+    def assert_still_consuming(self) -> None:
         """The same worker runs the next jobs, on each of its slots, and nothing is left with the broker."""
         markers = [uuid4().hex for _ in range(4)]
         for marker in markers:
@@ -186,7 +186,7 @@ def test_every_malformed_message_leaves_a_letter(place: Place) -> None:
         until(lambda job_id=job_id: place.state.letter(job_id).status == "pending_review", 30, f"{name} comes back")
         assert place.state.letter(job_id).replays == 1
         assert_exact(place.state.letter(job_id), raw)
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def test_a_message_without_a_name_is_found_by_its_bytes(place: Place) -> None:
@@ -225,7 +225,7 @@ def test_a_message_without_a_name_is_found_by_its_bytes(place: Place) -> None:
         letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
         assert letter.reason == UNDECODABLE, name
         assert_exact(letter, Raw(body(), headers))
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def test_odd_headers_do_no_harm(place: Place) -> None:
@@ -242,7 +242,7 @@ def test_odd_headers_do_no_harm(place: Place) -> None:
             assert_exact(letter, raw)
         else:
             assert place.state.effects(job_id) == 1, name
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def test_protocol_1(place: Place) -> None:
@@ -273,7 +273,7 @@ def test_protocol_1(place: Place) -> None:
     assert_exact(place.state.letter(dead), dead_raw)
     until(lambda: place.state.effects(waits) == 1, 30, "runs when its time has come")
     assert place.state.sql("SELECT now() >= :soon", soon=soon)[0][0]
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def test_an_eta_in_the_far_future_waits_in_the_inbox(place: Place) -> None:
@@ -286,7 +286,7 @@ def test_an_eta_in_the_far_future_waits_in_the_inbox(place: Place) -> None:
         assert row.available_at.year >= 9990
         assert bytes(row.body) == raw.body
         assert place.state.fence(raw.headers["id"]) == "waiting"
-    place.has_next_steps()
+    place.assert_still_consuming()
     assert all(place.state.inbox(raw.headers["id"]) for raw in sent)
 
 
@@ -334,7 +334,7 @@ def test_what_is_no_message_at_all(place: Place) -> None:
         job_id = "sha256:" + sha256(item).hexdigest()
         letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
         assert (letter.reason, bytes(letter.body), letter.queue) == (UNDECODABLE, item, "jobs"), name
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def test_properties_that_can_not_be_read(place: Place) -> None:
@@ -357,7 +357,7 @@ def test_properties_that_can_not_be_read(place: Place) -> None:
             headers = codec.loads(bytes(letter.headers))
             assert [*headers] == ["harness_raw"], name
             assert bytes.fromhex(headers["harness_raw"]), name
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def come_due(state: State, job_id: str) -> None:
@@ -385,7 +385,7 @@ def test_an_unknown_task_is_tried_again_and_then_dead(place: Place) -> None:
     assert (letter.reason, letter.attempts, letter.task) == ("unknown_task", 5, "nobody.knows")
     assert len(letter.failures) == 5
     assert_exact(letter, raw)
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def test_nothing_is_acknowledged_before_it_is_recorded(
@@ -431,7 +431,7 @@ def test_expired(place: Place) -> None:
     for raw in (past, behind):
         until(lambda raw=raw: place.state.effects(raw.headers["id"]) == 1, 20, "runs when it is replayed")
         assert place.state.letter(raw.headers["id"]) is None
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def test_an_expiry_holds_while_a_job_waits_for_its_eta(place: Place) -> None:
@@ -441,7 +441,7 @@ def test_an_expiry_holds_while_a_job_waits_for_its_eta(place: Place) -> None:
     place.wires.send(raw)
     until(lambda: place.state.inbox(raw.headers["id"]), 20, "waits")
     assert until(lambda: place.state.letter(raw.headers["id"]), 20, "letter").reason == "expired"
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def test_revoked(place: Place) -> None:
@@ -456,7 +456,7 @@ def test_revoked(place: Place) -> None:
     place.replay(letter)
     until(lambda: place.state.effects(job_id) == 1, 20, "a replay is newer than the revoke")
     assert place.state.letter(job_id) is None
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def test_revoked_while_it_waits(place: Place) -> None:
@@ -469,7 +469,7 @@ def test_revoked_while_it_waits(place: Place) -> None:
     come_due(place.state, job_id)
     assert until(lambda: place.state.letter(job_id), 20, "letter").reason == "revoked"
     assert place.state.effects(job_id) == 0
-    place.has_next_steps()
+    place.assert_still_consuming()
 
 
 def test_terminated_while_it_runs(place: Place) -> None:
@@ -488,4 +488,4 @@ def test_terminated_while_it_runs(place: Place) -> None:
     assert place.state.effects(job_id) == 0
     place.replay(letter)
     until(lambda: place.state.effects(job_id) == 1, 20, "runs when it is replayed")
-    place.has_next_steps()
+    place.assert_still_consuming()

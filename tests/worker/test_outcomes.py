@@ -23,7 +23,7 @@ DEAD = [
     ("kills_child", {}, "crashed", 5, "WorkerLostError"),
     ("commits", {}, "permanent", 1, "TransactionRefused"),
     ("swallows", {}, "permanent", 1, "TransactionRefused"),
-    ("has_next_steps", {}, "permanent", 1, "TransactionRefused"),
+    ("swallows_sql_error", {}, "permanent", 1, "TransactionRefused"),
     ("soft", {}, "timed_out", 1, "SoftTimeLimitExceeded"),
     ("sleeps", {"where": "database"}, "timed_out", 5, "TimeLimitExceeded"),
     ("raises", {"what": "system_exit"}, "exhausted", 1, "SystemExit"),
@@ -67,7 +67,7 @@ def test_every_way_to_end(sender: Celery, state: State) -> None:
         assert letter is not None, (task, kwargs)
         assert (letter.reason, letter.attempts) == (reason, attempts), (task, kwargs)
         assert error in letter.error_type, (task, kwargs)
-        if task in ("swallows", "has_next_steps"):
+        if task in ("swallows", "swallows_sql_error"):
             assert "The error was DivisionByZero: division by zero" in letter.error_message
         assert len(letter.failures) == attempts, (task, kwargs)
         assert all(failure["at"] and failure["worker"] for failure in letter.failures)

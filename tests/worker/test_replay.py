@@ -14,7 +14,7 @@ from harness import Harness, Job
 from harness.admin.bulk import confirm
 from harness.admin.edit import edit
 from harness.admin.replay import replay
-from harness.store.bulk import ActState, Wanted
+from harness.store.bulk import ActState, BulkRequest
 from tests.rigs.workers import State, Worker, until
 
 
@@ -54,7 +54,7 @@ def test_what_a_person_decides_is_what_the_worker_does(
     until(lambda: state.letter("renamed") is None, 30, "its dead letter is closed")
 
     letters = [(state.letter(name).id, 0) for name in names]
-    act = confirm(console.database, console.store, "tests", "kim", Wanted("replay", rate=20.0), letters, seen=6)
+    act = confirm(console.database, console.store, "tests", "kim", BulkRequest("replay", rate=20.0), letters, seen=6)
 
     def settled() -> bool:
         with console.database.begin() as session:

@@ -56,7 +56,7 @@ def test_a_wrong_setting_is_named(name: str, value: object) -> None:
 
 
 def test_an_unknown_setting_is_named_with_the_known_ones() -> None:
-    with pytest.raises(ConfigError, match=r"harness_proccessed_ttl.*Known ones.*harness_processed_ttl"):
+    with pytest.raises(ConfigError, match=r"harness_proccessed_ttl.*Valid settings.*harness_processed_ttl"):
         _ = harness(harness_proccessed_ttl=1).settings
 
 

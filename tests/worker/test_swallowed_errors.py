@@ -52,7 +52,7 @@ def ignore(session: Session, statement: str) -> None:
         pass
 
 
-def has_next_steps(session: Session) -> None:
+def swallows_sql_error(session: Session) -> None:
     ignore(session, "SELECT 1/0")
     session.execute(text("INSERT INTO effects VALUES (1)"))
 
@@ -79,7 +79,7 @@ def below_sqlalchemy(session: Session) -> None:
 def after_a_savepoint(session: Session) -> None:
     with pytest.raises(DBAPIError), session.begin_nested():
         session.execute(text("SELECT no_such_column"))
-    has_next_steps(session)
+    swallows_sql_error(session)
 
 
 def in_bulk(session: Session) -> None:
@@ -92,7 +92,7 @@ def in_bulk(session: Session) -> None:
 
 
 @pytest.mark.parametrize(
-    "handler", [has_next_steps, goes_on_twice, writes_it_down, below_sqlalchemy, after_a_savepoint, in_bulk]
+    "handler", [swallows_sql_error, goes_on_twice, writes_it_down, below_sqlalchemy, after_a_savepoint, in_bulk]
 )
 def test_what_was_swallowed_is_said(run: Callable[..., Any], handler: Callable[[Session], None]) -> None:
     with pytest.raises(TransactionRefused, match=r"begin_nested\(\):`. The error was DivisionByZero: division by"):

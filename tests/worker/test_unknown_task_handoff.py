@@ -53,7 +53,7 @@ class Old:
         """After one step of the relay: is the row there, and the fence?"""
         assert relay_of(self.harness).step() == 1
         with self.harness.database.begin() as session:
-            fence = self.harness.store.fence.look(session, KEY)
+            fence = self.harness.store.fence.get(session, KEY)
             return self.harness.store.inbox.find(session, KEY) is not None, fence.state if fence else None
 
 

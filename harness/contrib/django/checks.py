@@ -10,7 +10,7 @@ from django.db import connections, router
 from harness.app import Harness
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import HarnessError
-from harness.store.revisions import SchemaStatus, status_of
+from harness.store.revisions import SchemaStatus, get_schema_status
 
 
 def check_configuration(**kwargs: Any) -> list[Any]:
@@ -61,7 +61,7 @@ def check_tables(databases: Sequence[str] | None = None, **kwargs: Any) -> list[
     if alias not in (databases or ()):
         return []
     revision = current_revision(harness.database, harness.settings.schema_name)
-    if status_of(revision) in (SchemaStatus.UP_TO_DATE, SchemaStatus.AHEAD):
+    if get_schema_status(revision) in (SchemaStatus.UP_TO_DATE, SchemaStatus.AHEAD):
         return []
     state = f"at the outdated revision {revision}" if revision else "missing"
     hint = f"Run manage.py migrate --database {alias}."

@@ -13,7 +13,7 @@ from kombu.exceptions import KombuError
 from sqlalchemy import NullPool, create_engine, make_url
 from sqlalchemy.orm import Session
 
-from harness.brokers.connection import waiting_in
+from harness.brokers.connection import get_queue_length
 from tests.campaigns.failover.app import TABLES, build
 from tests.rigs.forked import celery
 from tests.rigs.proxy import Proxy
@@ -143,7 +143,7 @@ class Rig(ExitStack):
 
     def _count_queued(self) -> int:
         with suppress(KombuError, OSError), self.harness.app.connection_for_read() as connection:
-            return waiting_in(connection.default_channel, "jobs")
+            return get_queue_length(connection.default_channel, "jobs")
         return 0
 
     def _produce(self, numbers: range) -> None:

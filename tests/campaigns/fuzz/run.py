@@ -91,7 +91,7 @@ class Run:
         grown = self.memory() - before
         if grown > GROWTH:
             raise Broken(f"the worker's parent has grown by {grown:.0f} MB")
-        self.has_next_steps(self.sent)
+        self.assert_still_consuming(self.sent)
 
     def account_for(self, batch: Sequence[Item]) -> None:
         """Wait until there is a trace of each."""
@@ -107,7 +107,7 @@ class Run:
                 raise Broken(f"{len(lost)} messages are lost: {self.worker.text()[-3000:]}", lost)
             time.sleep(0.1)
 
-    def has_next_steps(self, items: Sequence[Item]) -> None:
+    def assert_still_consuming(self, items: Sequence[Item]) -> None:
         """The queue gets empty, a valid job runs on every slot, and the books are right."""
         deadline = time.monotonic() + PATIENCE
         while self.wires.left():

@@ -221,9 +221,9 @@ def _count(s: State, c: Copy, world: World) -> State:
     v = world.variant
     if held(s):
         return hand(s, c, c._replace(at="busy"))
-    has_next_steps = c._replace(at="verdict" if c.failure else "take")
+    advanced = c._replace(at="verdict" if c.failure else "take")
     if c.acts_as != BROKER:
-        return hand(s, c, has_next_steps) if _is_mine(s, c.acts_as) else _settle(s, c, world)
+        return hand(s, c, advanced) if _is_mine(s, c.acts_as) else _settle(s, c, world)
     if s.fence == "":
         row, evicted = s.row, False
         if row is not None and row.content != c.content and not row.replay:
@@ -234,11 +234,11 @@ def _count(s: State, c: Copy, world: World) -> State:
             s = s._replace(drawn=max(s.drawn, fresh))
         elif row.generation != 0:
             return hand(s, c)._replace(fence="waiting", first=c.content)
-        adopted = has_next_steps._replace(acts_as=row.generation)
+        adopted = advanced._replace(acts_as=row.generation)
         return hand(s, c, adopted)._replace(fence="waiting", first=c.content, row=row._replace(sent=True))
     other = v.compares and v.count_compares and c.content != s.first
     if s.fence == "waiting" and _is_mine(s, 0) and not other:
-        return hand(s, c, has_next_steps._replace(acts_as=0))
+        return hand(s, c, advanced._replace(acts_as=0))
     return _settle(s, c, world)
 
 

@@ -293,7 +293,7 @@ def contents_in_s3(place: Place) -> Figures:
     figures = place.account(traffic)
     contents.close()
     place.sender.send(traffic.make(30, report="s" * 5000))  # more than a receiver has in its hand
-    until(lambda: place.receiver.says("does not take a content now"), 30, "it has noticed")
+    until(lambda: place.receiver.says("Could not upload to"), 30, "it has noticed")
     assert place.sender.left() > 0
     contents.start()
     figures += place.account(traffic)

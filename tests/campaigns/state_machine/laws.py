@@ -30,7 +30,7 @@ from tests.campaigns.state_machine.world import (
     Row,
     Sent,
     World,
-    limits_of,
+    get_limits,
 )
 
 
@@ -141,7 +141,7 @@ class Laws:
         fence = self.world.fences.get(key)
         if fence is None or (relayed and fence.state == "waiting"):
             first = sent.content if fence is None or fence.content is None else fence.content
-            self.world.fences[key] = Fence(state, self.world.now, first, limits_of(key.consumer).remember)
+            self.world.fences[key] = Fence(state, self.world.now, first, get_limits(key.consumer).remember)
             return True
         return False
 
@@ -213,7 +213,7 @@ class Laws:
             if dead and mine and sent.generation is not None and self.row_of(sent, sent.generation):
                 del world.rows[key]
             return ("stale", dead)
-        if mine and not sent.has_next_steps:
+        if mine and not sent.has_callbacks:
             del world.rows[key]
         self.resolve(key)
         return ("duplicate",)
@@ -349,7 +349,7 @@ class Laws:
                 if row is None:
                     world.fences = before
                     return self.settle(sent)
-                if not sent.has_next_steps:
+                if not sent.has_callbacks:
                     del world.rows[sent.key]
             self.refuse_late(sent, row)
             world.effects[sent.job_id, sent.content] += 1
@@ -383,7 +383,7 @@ class Laws:
             raise Failed("expired")
         if row is not None and row.letter is not None:
             return
-        if (row.created if row else self.world.now) - sent.sent_at > limits_of(sent.consumer).too_old:
+        if (row.created if row else self.world.now) - sent.sent_at > get_limits(sent.consumer).too_old:
             raise Failed("too_old")
 
     def wait_for(self, sent: Sent, eta: float) -> Said | None:
@@ -534,7 +534,7 @@ class Laws:
 
     def followed(self, sent: Sent) -> Said:
         """What comes after the job has been sent: its row, if any, goes."""
-        return self.tx(lambda: self.settle(sent._replace(has_next_steps=False)))
+        return self.tx(lambda: self.settle(sent._replace(has_callbacks=False)))
 
     # -- the inbox, letters, prune ---------------------------------------------------------------------------------
 

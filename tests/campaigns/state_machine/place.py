@@ -20,7 +20,7 @@ from harness.admin.prune import prune
 from harness.admin.replay import discard, replay
 from harness.brokers.publisher import past_times
 from harness.canvas import step as kept
-from harness.core.digest import digest_of_json
+from harness.core.digest import json_digest
 from harness.core.errors import ConflictingJob, NotReady, Permanent, Refused, RetryLater
 from harness.core.failure import Failure, Kind
 from harness.core.message import Message
@@ -157,7 +157,7 @@ class Place:
             self._time(sent.sent_at),
             "revoked" if revoked else None,
             "w",
-            sent.has_next_steps,
+            sent.has_callbacks,
         )
 
     # -- the verbs -------------------------------------------------------------------------------------------------
@@ -176,7 +176,7 @@ class Place:
         if doing == "invalid":
             spec = replace(spec, signature=self.strict)
         copy = self._copy(sent, revoked)
-        keep = kept.keep_result if sent.has_next_steps else None
+        keep = kept.encode_result if sent.has_callbacks else None
         return said_of(
             deliver(
                 self.database,
@@ -186,14 +186,14 @@ class Place:
                 [],
                 {"n": sent.content},
                 call,
-                world.limits_of(spec.consumer),
+                world.get_limits(spec.consumer),
                 keep=keep,
                 interrupts=lambda error: isinstance(error, Died),
             )
         )
 
     def record(self, sent: Sent, kind: str) -> Said:
-        failure, limits = Failure(Kind(kind), kind, "as the parent says"), world.limits_of(sent.consumer)
+        failure, limits = Failure(Kind(kind), kind, "as the parent says"), world.get_limits(sent.consumer)
         return said_of(record_failure(self.database, self.store, self._copy(sent), failure, POLICY, limits))
 
     def stand_aside(self, sent: Sent) -> Said:
@@ -201,7 +201,7 @@ class Place:
 
     def followed(self, sent: Sent) -> Said:
         return said_of(
-            settle(Context(self.database, self.store, self._copy(sent._replace(has_next_steps=False)), LIMITS))
+            settle(Context(self.database, self.store, self._copy(sent._replace(has_callbacks=False)), LIMITS))
         )
 
     def enqueue(self, sent: Sent, delay: float, commits: bool) -> Said:
@@ -238,7 +238,7 @@ class Place:
 
     def sent_by_relay(self, row: InboxRow) -> Sent:
         """The message that the relay's publisher makes of a row: of its own times it drops those that are past."""
-        eta, expires, sent_at, has_next_steps, content = row.message.properties["message"]
+        eta, expires, sent_at, has_callbacks, content = row.message.properties["message"]
         past = past_times(row)
         return Sent(
             row.job_id,
@@ -250,7 +250,7 @@ class Place:
             None if "eta" in past else eta,
             None if "expires" in past else expires,
             sent_at,
-            has_next_steps,
+            has_callbacks,
             content,
         )
 
@@ -297,7 +297,7 @@ class Place:
 
 def read(message: Message) -> bytes:
     """The digest of a stored message's arguments."""
-    found = digest_of_json(message)
+    found = json_digest(message)
     assert found is not None
     return found
 

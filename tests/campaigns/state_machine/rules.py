@@ -110,7 +110,7 @@ class Machine(RuleBasedStateMachine):
             life, first = self.lives[number] = (life + 1, self.world.now)
         return f"{self.place.service}-{number}.{life}", task
 
-    def message(self, which: int, eta: int | None, expires: int | None, has_next_steps: bool, content: int) -> Sent:
+    def message(self, which: int, eta: int | None, expires: int | None, has_callbacks: bool, content: int) -> Sent:
         job_id, task = self.job(which)
         now = self.world.now
         return Sent(
@@ -120,7 +120,7 @@ class Machine(RuleBasedStateMachine):
             eta=None if eta is None else now + eta * UNIT,
             expires=None if expires is None else now + (expires - 0.5) * UNIT,
             sent_at=now,
-            has_next_steps=has_next_steps,
+            has_callbacks=has_callbacks,
             content=content,
         )
 
@@ -128,11 +128,11 @@ class Machine(RuleBasedStateMachine):
         which=some,
         eta=st.none() | st.integers(0, 3),
         expires=st.none() | st.integers(0, 3),
-        has_next_steps=st.booleans(),
+        has_callbacks=st.booleans(),
         content=contents,
     )
-    def send(self, which: int, eta: int | None, expires: int | None, has_next_steps: bool, content: int) -> None:
-        sent = self.message(which, eta, expires, has_next_steps, content)
+    def send(self, which: int, eta: int | None, expires: int | None, has_callbacks: bool, content: int) -> None:
+        sent = self.message(which, eta, expires, has_callbacks, content)
         self.broker.append(sent)
         self.jobs.append((sent.job_id, sent.content))
 
@@ -177,7 +177,7 @@ class Machine(RuleBasedStateMachine):
 
     def follow(self, sent: Sent, said: Said) -> None:
         """What comes after the job is sent, and its row goes."""
-        if sent.has_next_steps and sent.consumer == self.place.own(sent.task) and said[0] in ("completed", "duplicate"):
+        if sent.has_callbacks and sent.consumer == self.place.own(sent.task) and said[0] in ("completed", "duplicate"):
             try:
                 self.act(lambda: self.place.followed(sent), lambda laws: laws.followed(sent))
             except Exception as error:
@@ -196,7 +196,7 @@ class Machine(RuleBasedStateMachine):
         said = self.hand(sent, does, revoked=revoked)
         if follows:
             self.follow(sent, said)
-        if not acked or (not follows and said[0] in ("completed", "duplicate") and sent.has_next_steps):
+        if not acked or (not follows and said[0] in ("completed", "duplicate") and sent.has_callbacks):
             self.broker.append(sent._replace(redelivered=True))
 
     @precondition(lambda self: self.broker)
@@ -226,7 +226,7 @@ class Machine(RuleBasedStateMachine):
         """A verdict of the parent; for an unknown task under the name that the message says."""
         message = sent = self.take(which)
         if kind in ("unknown_task", "undecodable"):
-            sent = sent._replace(consumer=f"{self.place.service}/{sent.task}", has_next_steps=True)
+            sent = sent._replace(consumer=f"{self.place.service}/{sent.task}", has_callbacks=True)
         self.parent_records(sent, kind, plan, message)
 
     @precondition(lambda self: self.may_be_met())

@@ -61,7 +61,7 @@ class Key(NamedTuple):
         return Key(conflict_id(self.job_id, digest_of(content)), self.consumer)
 
 
-def limits_of(consumer: str) -> Limits:
+def get_limits(consumer: str) -> Limits:
     """The limits of the job that has this consumer."""
     return OF_MAIL if consumer.endswith("/letters") else LIMITS
 
@@ -83,7 +83,7 @@ class Sent(NamedTuple):
     eta: float | None = None
     expires: float | None = None
     sent_at: float = 0.0
-    has_next_steps: bool = False
+    has_callbacks: bool = False
     content: int = 0
 
     @property

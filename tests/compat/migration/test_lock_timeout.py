@@ -14,14 +14,14 @@ import pytest
 from sqlalchemy.exc import DBAPIError
 
 from harness.store import migrations, revisions
-from harness.store.migrations import MigrationBlocked, Patience
+from harness.store.migrations import LockTimeouts, MigrationBlocked
 from tests.cli.conftest import Shell
 from tests.compat.migration.releases import with_migration
 from tests.compat.migration.test_locks import Workers
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
 
-QUICK = Patience(lock_timeout=0.5, tries=3, pause=0.2, longest_pause=0.4)
+QUICK = LockTimeouts(lock_timeout=0.5, tries=3, pause=0.2, longest_pause=0.4)
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def test_it_gives_up_and_says_who_is_in_its_way(place: Place, next_release: Call
     workers = Workers(place)
     with report(place.url) as pid, workers.at_work():
         with pytest.raises(MigrationBlocked, match="in each of 3 tries") as raised:
-            migrations.upgrade(place.url, patience=QUICK)
+            migrations.upgrade(place.url, timeouts=QUICK)
         assert [blocker.pid for blocker in raised.value.blockers] == [pid]
         said = str(raised.value)
         assert (
@@ -68,7 +68,7 @@ def test_it_tries_again_until_the_way_is_free(place: Place, next_release: Callab
     with report(place.url) as pid:
         ender = threading.Timer(1.0, run_sql, (place.url, f"SELECT pg_terminate_backend({pid})"))
         ender.start()
-        migrations.upgrade(place.url, patience=Patience(lock_timeout=0.3, tries=50, pause=0.1, longest_pause=0.2))
+        migrations.upgrade(place.url, timeouts=LockTimeouts(lock_timeout=0.3, tries=50, pause=0.1, longest_pause=0.2))
         ender.join()
     assert migrations.current_revision(place.url) == "9001"
 
@@ -77,9 +77,9 @@ def test_a_migration_in_two_locks_takes_none_of_them_home(place: Place, next_rel
     """What was done before the lock that was not to be had is rolled back in each try."""
     next_release("ALTER TABLE {schema}.inbox ADD COLUMN novelty text; " + NOVELTY)
     with report(place.url), pytest.raises(MigrationBlocked):
-        migrations.upgrade(place.url, patience=QUICK)
+        migrations.upgrade(place.url, timeouts=QUICK)
     assert place.run("SELECT 1 FROM information_schema.columns WHERE column_name = 'novelty'") == []
-    migrations.upgrade(place.url, patience=QUICK)
+    migrations.upgrade(place.url, timeouts=QUICK)
     assert len(place.run("SELECT 1 FROM information_schema.columns WHERE column_name = 'novelty'")) == 2
 
 
@@ -87,17 +87,17 @@ def test_another_error_is_not_tried_again(place: Place, next_release: Callable[[
     next_release("SELECT 1/0")
     began = time.monotonic()
     with pytest.raises(DBAPIError, match="division by zero"):
-        migrations.upgrade(place.url, patience=Patience(pause=100, longest_pause=100))
+        migrations.upgrade(place.url, timeouts=LockTimeouts(pause=100, longest_pause=100))
     assert time.monotonic() - began < 60
 
 
 def test_a_deploy_waits_for_another_ones_migration(place: Place, next_release: Callable[[str], None]) -> None:
     next_release(NOVELTY)
-    turn = Patience(lock_timeout=0.1, tries=1, turn=30)
+    turn = LockTimeouts(lock_timeout=0.1, tries=1, turn=30)
     with report(place.url, "SELECT pg_advisory_xact_lock(7061995114)") as pid:
         ender = threading.Timer(1.0, run_sql, (place.url, f"SELECT pg_terminate_backend({pid})"))
         ender.start()
-        migrations.upgrade(place.url, patience=turn)
+        migrations.upgrade(place.url, timeouts=turn)
         ender.join()
     assert migrations.current_revision(place.url) == "9001"
 
@@ -114,7 +114,7 @@ def test_it_sees_what_the_other_deploy_has_migrated(
 
     def deploy() -> None:
         try:
-            migrations.upgrade(place.url, patience=QUICK)
+            migrations.upgrade(place.url, timeouts=QUICK)
         except BaseException as error:
             errors.append(error)
 
@@ -150,9 +150,9 @@ def test_a_role_that_may_not_see_others_is_told_the_pid(place: Place, next_relea
     try:
         with (
             report(place.url) as pid,
-            pytest.raises(MigrationBlocked, match=rf"pid {pid}, .*shown to roles with pg_read"),
+            pytest.raises(MigrationBlocked, match=rf"pid {pid}, .*requires pg_read"),
         ):
-            migrations.upgrade(poor, patience=QUICK)
+            migrations.upgrade(poor, timeouts=QUICK)
     finally:
         run_sql(place.url, f"DROP OWNED BY {role} CASCADE")
         run_sql(place.url, f"DROP ROLE {role}")

@@ -18,7 +18,7 @@ from sqlalchemy import Connection, text
 from alembic import command
 from harness.store import migrations, revisions
 from harness.store.fence import FenceState, Key
-from harness.store.migrations import Patience
+from harness.store.migrations import LockTimeouts
 from tests.compat.migration.releases import with_migration
 from tests.rigs.dead_letters import SERVICE, Place, arrival
 from tests.rigs.servers import Servers
@@ -29,7 +29,7 @@ STRONG = ("SHARE", "SHARE ROW EXCLUSIVE", "EXCLUSIVE", "ACCESS EXCLUSIVE")
 _STATED = re.compile(r"(\w+) ((?:ACCESS EXCLUSIVE|SHARE ROW EXCLUSIVE|EXCLUSIVE|SHARE)(?! UPDATE))")
 KNOWN = revisions.revisions()
 #: Seconds that no statement of a worker may wait for a migration: as long as a migration waits for a lock.
-LONGEST = Patience().lock_timeout
+LONGEST = LockTimeouts().lock_timeout
 
 
 def docstring(revision: str, scripts: Path) -> str:

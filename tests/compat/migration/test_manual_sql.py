@@ -77,7 +77,7 @@ def test_check_says_where_it_stands(empty_database: str) -> None:
 
 def test_the_oldest_revision_is_known() -> None:
     assert revisions.OLDEST in KNOWN
-    assert [revisions.status_of(revision) for revision in (None, KNOWN[-1], "9999")] == [
+    assert [revisions.get_schema_status(revision) for revision in (None, KNOWN[-1], "9999")] == [
         revisions.SchemaStatus.MISSING, revisions.SchemaStatus.UP_TO_DATE, revisions.SchemaStatus.AHEAD,
     ]  # fmt: skip
 

@@ -97,7 +97,9 @@ def test_a_roll_out_under_load(empty_database: str, redis_url: str, tmp_path: Pa
             assert "novelt" not in scene.text()
         new.wait("the effects", scenario.EFFECTS, dict.fromkeys(sent, 1))
         new.wait("the fences", scenario.FENCES, dict.fromkeys(sent, "done"))
-    assert revisions.status_of(migrations.current_revision(empty_database, "jobs")) is revisions.SchemaStatus.AHEAD
+    assert (
+        revisions.get_schema_status(migrations.current_revision(empty_database, "jobs")) is revisions.SchemaStatus.AHEAD
+    )
 
 
 @pytest.mark.parametrize("statements", [RENAMED, DROPPED, DEMANDED], ids=["renamed", "dropped", "demanded"])

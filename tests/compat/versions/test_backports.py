@@ -14,7 +14,7 @@ from redis import Redis
 import harness
 from harness.canvas import redis_chords
 from harness.canvas.publishing import Unpublished
-from harness.canvas.step import name_steps
+from harness.canvas.step import assign_ids
 from tests.rigs.workers import ForkedWorker, State, client, until
 
 
@@ -25,7 +25,7 @@ def test_every_module_imports():
 
 
 def test_step_with_null_id_gets_a_stable_id():
-    first, second = (name_steps({"options": {"task_id": None}}, "job", "link") for _ in range(2))
+    first, second = (assign_ids({"options": {"task_id": None}}, "job", "link") for _ in range(2))
     assert first["options"]["task_id"] is not None
     assert first == second
 

@@ -125,7 +125,7 @@ def test_a_dead_letter_may_block_its_key(lane: Lane, how: str) -> None:
     with lane.database.begin() as session:
         assert lane.store.order.blocked(session, "s") == []
         assert lane.store.order.forget_positions(session, "s", 0, 10) == letter
-        assert lane.store.order.sequence_of(session, letter) is None
+        assert lane.store.order.get_sequence(session, letter) is None
 
 
 def test_a_replay_goes_first_and_blocks_until_it_succeeds(lane: Lane) -> None:

@@ -120,7 +120,7 @@ def test_a_job_that_came_after_the_locks_were_read_is_left_for_the_next_look(lan
     locks = lane.store.key_locks
     lane.put("first")
     with lane.transaction() as relay, lane.transaction() as user:
-        relay.exec_driver_sql(locks.look("'s'"))
+        relay.exec_driver_sql(locks.snapshot("'s'"))
         lane.put_on(user, "a")
         lane.put("b")
         found = relay.exec_driver_sql(

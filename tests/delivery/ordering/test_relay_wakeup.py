@@ -124,11 +124,11 @@ def test_room_is_looked_for_in_a_few_rows_however_many_wait(lane: Lane, ear: Wak
     sql = lane.store.wake._waiting % {"service": "'s'", "consumer": "'s/1'"}
     [plan] = lane.one(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}")
     assert plan["Plan"]["Shared Hit Blocks"] + plan["Plan"]["Shared Read Blocks"] < 200
-    lane.store.wake.room_for(lane.database, "s", "s/1")
+    lane.store.wake.slot_freed(lane.database, "s", "s/1")
     assert ear.wait(30.0), "more than are looked at: one may be due"
     while ear.wait(0.5):  # on a busy machine a word may come late
         pass
-    lane.store.wake.room_for(lane.database, "s", "s/none")
+    lane.store.wake.slot_freed(lane.database, "s", "s/none")
     assert not ear.wait(0.2)
 
 

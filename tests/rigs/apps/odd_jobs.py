@@ -168,8 +168,8 @@ def swallows(session: Session, job: Job) -> None:
         pass
 
 
-@harness.job(name="has_next_steps", policy=quick)
-def has_next_steps(session: Session, job: Job) -> None:
+@harness.job(name="swallows_sql_error", policy=quick)
+def swallows_sql_error(session: Session, job: Job) -> None:
     """Swallow a database error, so that the next statement fails without naming the cause."""
     try:
         session.execute(text("SELECT 1/0"))
