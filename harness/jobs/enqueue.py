@@ -14,8 +14,8 @@ from harness.core.failpoints import failpoint
 from harness.core.message import Message, digest
 from harness.jobs.caller import is_async, run_async, run_steps
 from harness.jobs.enqueue_canvas import build_canvas_entries
-from harness.jobs.entry import OPTIONS, EnqueueOptions, entry_of, entry_of_call, reject_arguments
-from harness.jobs.sending import job_transaction, redirect, transaction_sink
+from harness.jobs.entry import NO_OPTIONS, OPTIONS, EnqueueOptions, entry_of, entry_of_call, reject_arguments
+from harness.jobs.sending import job_transaction, redirect, redirect_to_session
 from harness.jobs.task import JobTask
 from harness.jobs.typed import (
     Call,
@@ -210,7 +210,7 @@ class Enqueues(Runtime):
         for call in calls:
             if not isinstance(call, Signature):
                 raise UsageError(f"{call!r} is not a signature. Write harness.enqueue_many(session, [job.s(…), …]).")
-            entries.append(entry_of(self.app, call, EnqueueOptions()))
+            entries.append(entry_of(self.app, call, NO_OPTIONS))
         if is_async(session):
             return run_async(self, session, _steps(self, entries))
         return _run(self, session, _steps(self, entries))
@@ -231,7 +231,7 @@ class Enqueues(Runtime):
             UsageError: The session is missing or cannot be used.
         """
         session = self._default_session("sending(session)") if session is None else session
-        with redirect(self, transaction_sink(self, session)):
+        with redirect_to_session(self, session):
             yield
 
     @contextmanager

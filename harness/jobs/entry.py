@@ -69,7 +69,8 @@ class EnqueueOptions(BaseModel):
             raise UsageError("delay= and eta= were both given. Give one: seconds from now, or a time.")
 
 
-#: The options that `enqueue` takes beside the job.
+NO_OPTIONS = EnqueueOptions()
+#: The keyword options of `enqueue`.
 OPTIONS = tuple(name for name in EnqueueOptions.model_fields if name != "passed")
 #: Further options that a signature may have.
 _PASSED = ("queue", "headers", "link", "link_error", "serializer", "compression", "shadow")
@@ -111,7 +112,7 @@ def entry_of_call(
     if not (isinstance(task, JobTask) and task.is_job) or task.app is not app:
         raise not_a_job(getattr(task, "name", task))
     parameters = task.spec.signature.sent.parameters
-    if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+    if kwargs and not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         for name in kwargs:
             if name not in parameters and (close := difflib.get_close_matches(name, OPTIONS, n=1, cutoff=0.8)):
                 raise UsageError(
@@ -122,7 +123,7 @@ def entry_of_call(
             f"{both[0]}= is an option of an enqueue and a parameter of {task.name}. Separate them: "
             f"harness.enqueue(session, {task.__name__}.s(…), {both[0]}=…)."
         )
-    return make_entry(task, args, kwargs, EnqueueOptions(**options))
+    return make_entry(task, args, kwargs, EnqueueOptions(**options) if options else NO_OPTIONS)
 
 
 def resolve_task(app: Any, task: Any) -> Any:
@@ -198,7 +199,8 @@ def _message_of(
     shadow = passed.pop("shadow", None) or task.shadow_name(args, kwargs, passed)
     links, errbacks = _as_list(passed.pop("link", None)), _as_list(passed.pop("link_error", None))
     try:
-        validate_callbacks({"callbacks": links, "errbacks": errbacks})
+        if links or errbacks:
+            validate_callbacks({"callbacks": links, "errbacks": errbacks})
     except InvalidCallback as error:
         raise UsageError(f"A next step of {task.name} could never be sent: {error}.") from error
     if options.priority is not None:

@@ -5,7 +5,7 @@ this app becomes an ordinary inbox row. Any other message goes to the outbox (se
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
@@ -22,7 +22,7 @@ from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.text import bounded, uuid7
 from harness.db.transaction import JobTransaction, current_transaction
-from harness.jobs.caller import is_async, run_steps, unscoped
+from harness.jobs.caller import is_async, is_django, run_steps, unscoped
 from harness.runtime import Runtime
 from harness.store.enqueue import Enqueued, Entry, Steps
 from harness.store.inbox import Arrival, outside_consumer
@@ -36,6 +36,8 @@ class _Block:
     harness: Runtime
     sink: Sink | None
     transaction: Any
+    #: The Django database whose transaction `sink` writes to, if any.
+    django_alias: str | None
     #: An asyncio task that was created inside the block inherits it, and may outlive it.
     active: bool = True
 
@@ -44,9 +46,9 @@ _BLOCKS: ContextVar[tuple[_Block, ...]] = ContextVar("harness_sending", default=
 
 
 @contextmanager
-def redirect(harness: Runtime, sink: Sink | None) -> Iterator[None]:
+def redirect(harness: Runtime, sink: Sink | None, django_alias: str | None = None) -> Iterator[None]:
     """Pass the app's messages to `sink` inside the block. With None, publish them immediately."""
-    block = _Block(harness, sink, current_transaction())
+    block = _Block(harness, sink, current_transaction(), django_alias)
     _BLOCKS.set((*(outer for outer in _BLOCKS.get() if outer.active), block))
     try:
         yield
@@ -84,8 +86,34 @@ def _current_block(harness: Runtime) -> _Block | None:
     return None
 
 
-def transaction_sink(harness: Runtime, session: Any) -> Sink:
-    """Return a sink that writes to the transaction of `session`. Raises UsageError if it cannot be used."""
+def redirect_to_session(harness: Runtime, session: Any) -> AbstractContextManager[None]:
+    """Write the app's messages to the transaction of `session`. Raises UsageError if it cannot be used."""
+    sink, alias = _build_sink(harness, session), None
+    if is_django(session):
+        capture_on_commit()
+        alias = session.alias
+    elif (transaction := job_transaction(harness)) and transaction.django_alias and session is transaction.handle:
+        alias = transaction.django_alias
+    return redirect(harness, sink, alias)
+
+
+def capture_on_commit() -> None:
+    """Extend transactional sending to `delay_on_commit()` and `apply_async_on_commit()`."""
+    from harness.jobs import on_commit  # Django is optional
+
+    on_commit.install(_is_stored)
+
+
+def _is_stored(app: Any, alias: str) -> bool:
+    """Return whether a message that `app` sends now is written to the transaction of Django's database `alias`."""
+    if not hasattr(app, "harness_find_sink") or app.harness_find_sink() is None:
+        return False
+    harness = Runtime.of(app)
+    target = _current_block(harness) or job_transaction(harness)
+    return target is not None and target.django_alias == alias
+
+
+def _build_sink(harness: Runtime, session: Any) -> Sink:
     if (transaction := job_transaction(harness)) and transaction.is_async:
         return partial(_send_in_job, harness, transaction)  # the job's sessions never commit by themselves
     if is_async(session) and not hasattr(unscoped(session), "sync_session"):

@@ -14,6 +14,7 @@ from celery import Task
 from harness.core.errors import ConfigError, SignatureError, UsageError
 from harness.core.validation import Signature
 from harness.db.session import WorkSession
+from harness.jobs.sending import capture_on_commit
 
 LockName = Callable[[tuple[Any, ...], dict[str, Any]], str | None]
 
@@ -44,6 +45,8 @@ def build_spec_fields(task: Task) -> dict[str, Any]:
             f"Job {task.name} takes a {session_type.__module__}.{session_type.__name__}. Pass its factory or engine as "
             "Harness(app, sessions=...)."
         )
+    if adapters.django_alias is not None:
+        capture_on_commit()
     return {
         "transaction": partial(adapters.create_transaction, is_async=is_async(job)),
         "defer_commits": task.defer_commits,

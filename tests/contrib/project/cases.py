@@ -2,7 +2,7 @@
 
 import io
 import json
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 from django.contrib.auth.models import Permission, User
@@ -18,7 +18,7 @@ from sqlalchemy import text
 from harness import ConflictingJob
 from harness.admin import identity
 from harness.contrib.django.admin import DeadLetterAdmin
-from tests.contrib.project.tasks import flaky, login
+from tests.contrib.project.tasks import flaky, login, thank
 
 EMAIL = "buyer@example.com"
 LIST = "/admin/harness/deadletter/"
@@ -69,6 +69,28 @@ def test_job_sends_only_what_it_commits(harness_jobs):
     harness_jobs.drain()
     assert Account.objects.get().points == 1
     harness_jobs.assert_enqueued(send_receipt, times=1)
+
+
+@pytest.mark.parametrize("block", [None, "sending"])
+def test_delay_on_commit_is_stored_before_the_job_commits(transactional_db, block):
+    assert thank.apply([EMAIL, block], throw=True).result == [send_receipt.name, credit_points.name]
+
+
+def test_delay_on_commit_is_stored_by_sending(db, django_capture_on_commit_callbacks):
+    with django_capture_on_commit_callbacks() as callbacks, harness.sending():
+        assert thank(EMAIL) == [send_receipt.name, credit_points.name]
+    assert callbacks == []
+
+
+@pytest.mark.parametrize("case", ["no block", "opted out", "eager", "other connection"])
+def test_delay_on_commit_otherwise_waits_for_the_commit(db, django_capture_on_commit_callbacks, monkeypatch, case):
+    monkeypatch.setitem(harness.app.conf.changes, "CELERY_TASK_ALWAYS_EAGER", case == "eager")
+    with ExitStack() as stack, django_capture_on_commit_callbacks() as callbacks:
+        if case != "no block":
+            session = stack.enter_context(harness.database.begin()) if case == "other connection" else None
+            stack.enter_context(harness.sending(session))
+        assert thank(EMAIL, "send_immediately" if case == "opted out" else None) == []
+    assert len(callbacks) == 2
 
 
 @pytest.mark.parametrize("repeat", range(2))

@@ -1,6 +1,6 @@
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
-from django.db import transaction
+from django.db import connection, transaction
 from pydantic import SecretStr
 from shop.celery import harness
 from shop.tasks import credit_points, send_receipt
@@ -18,6 +18,19 @@ def flaky(job: Job, email: str):
     if job.attempt == 1:
         raise ConnectionError("first attempt")
     return "sent"
+
+
+@harness.job(name="thank")
+def thank(email: str, block: str | None = None):
+    with getattr(harness, block)() if block else nullcontext():
+        send_receipt.delay_on_commit(email, 1)
+        credit_points.apply_async_on_commit([email, 1])
+        with suppress(KeyError), transaction.atomic():
+            send_receipt.delay_on_commit(email, 100)
+            raise KeyError
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT task FROM core.inbox ORDER BY id")
+        return [task for (task,) in cursor]
 
 
 @harness.job(name="login", retry=())
