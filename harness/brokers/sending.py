@@ -242,10 +242,27 @@ def transport_class(usual: Any) -> Any:
 # -- a task's message --------------------------------------------------------------------------------------------------
 
 
+class Producer(kombu.Producer):  # type: ignore[misc]
+    """A producer that checks kombu's declaration cache first. kombu copies the queue for each message before that."""
+
+    def maybe_declare(self, entity: Any, *args: Any, **kwargs: Any) -> Any:
+        client = getattr(self.channel.connection, "client", None)
+        if entity and client and entity.can_cache_declaration and hash(entity) in client.declared_entities:
+            return False
+        return super().maybe_declare(entity, *args, **kwargs)
+
+
 class AMQP(CeleryAMQP):  # type: ignore[misc]
     """Celery's `app.amqp`, whose tasks are sent by `publish`."""
 
     Connection = Connection
+
+    @property
+    def producer_pool(self) -> Any:
+        pool = super().producer_pool
+        if pool.Producer is kombu.Producer:
+            pool.Producer = Producer
+        return pool
 
     def _create_task_sender(self) -> Callable[..., Any]:
         send = super()._create_task_sender()

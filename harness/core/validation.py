@@ -225,6 +225,8 @@ class Signature:
                 args, kwargs = self.each(args, kwargs, stored, first)
             finally:
                 STORE.reset(token)
+        if is_json((args, kwargs)):
+            return tuple(args), dict(kwargs)
         return self.each(args, kwargs, write, first)
 
     def each(

@@ -257,12 +257,12 @@ def _insert_one(inbox: str, fences: str | None, names: tuple[str, ...]) -> TextC
     values = {name: f":{name}" for name in names}
     if values.pop("delay", None):
         values["available_at"] = "clock_timestamp() + make_interval(secs => :delay)"
-    insert = f"INSERT INTO {inbox} ({', '.join(values)}) SELECT {', '.join(values.values())}"
+    insert, row = f"INSERT INTO {inbox} ({', '.join(values)})", ", ".join(values.values())
     if fences is None:
-        return text(insert)
+        return text(f"{insert} VALUES ({row})")
     same_job = "consumer = :consumer AND job_id = :job_id"
     return text(
-        f"{insert} WHERE NOT EXISTS (SELECT FROM {inbox} WHERE {same_job}) "
+        f"{insert} SELECT {row} WHERE NOT EXISTS (SELECT FROM {inbox} WHERE {same_job}) "
         f"AND NOT EXISTS (SELECT FROM {fences} WHERE {same_job} AND state IN ('done', 'dead')) "
         "ON CONFLICT (consumer, job_id) DO NOTHING RETURNING job_id, consumer"
     )

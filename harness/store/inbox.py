@@ -592,7 +592,7 @@ def dumps(value: dict[str, Any]) -> bytes:
 
     AMQP headers can hold bytes, decimals and datetimes. These are encoded as objects such as `{"$bytes": ...}`.
     """
-    return json.dumps(_wrap(value), separators=(",", ":")).encode("ascii")
+    return _encode(_wrap(value)).encode("ascii")
 
 
 def loads(data: bytes) -> dict[str, Any]:
@@ -605,8 +605,21 @@ def loads(data: bytes) -> dict[str, Any]:
     return value
 
 
+_encode = json.JSONEncoder(separators=(",", ":")).encode
+_SCALARS = frozenset((str, int, float, bool, type(None)))
+
+
 def _wrap(value: Any) -> Any:
     match value:
+        case dict():
+            plain = all(isinstance(key, str) for key in value) and not (
+                len(value) == 1 and next(iter(value)).startswith("$")
+            )
+            if plain:
+                return {key: item if type(item) in _SCALARS else _wrap(item) for key, item in value.items()}
+            return {"$dict": [[_wrap(key), _wrap(item)] for key, item in value.items()]}
+        case list() | tuple() | set() | frozenset():
+            return [_wrap(item) for item in value]
         case None | bool() | int() | float() | str():
             return value
         case bytes() | bytearray() | memoryview():
@@ -617,15 +630,6 @@ def _wrap(value: Any) -> Any:
             return {"$decimal": str(value)}
         case UUID():
             return {"$uuid": str(value)}
-        case dict():
-            plain = all(isinstance(key, str) for key in value) and not (
-                len(value) == 1 and next(iter(value)).startswith("$")
-            )
-            if plain:
-                return {key: _wrap(item) for key, item in value.items()}
-            return {"$dict": [[_wrap(key), _wrap(item)] for key, item in value.items()]}
-        case list() | tuple() | set() | frozenset():
-            return [_wrap(item) for item in value]
         case _:
             return repr(value)
 
