@@ -17,6 +17,8 @@ from harness.store.migrations import upgrade
 
 #: fsync, synchronous_commit and full_page_writes are on: a job is done when its commit is on the disk.
 SETTINGS = {"track_commit_timestamp": "on", "log_line_prefix": "%a|%p|", "synchronous_commit": "on"}
+# All contenders keep their pools open between rounds, and together they exceed the default of 100.
+SETTINGS["max_connections"] = "300"
 
 TABLES = """
     CREATE SCHEMA bench;

@@ -28,7 +28,7 @@ def columns(rows: list[dict[str, Any]]) -> dict[str, list[Any]]:
     return {name: [row[name] for row in rows] for name in ("account_id", "points", "sent")}
 
 
-def new_engine() -> Engine:
-    """An engine of one connection per process, as the harness has."""
+def new_engine(pool_size: int = 1) -> Engine:
+    """Create an engine. By default it keeps one connection per process, like the harness."""
     url = make_url(os.environ["HARNESS_DATABASE_URL"])
-    return create_engine(url.set(drivername="postgresql+psycopg2"), pool_size=1)
+    return create_engine(url.set(drivername="postgresql+psycopg2"), pool_size=pool_size)

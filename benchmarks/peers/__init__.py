@@ -1,4 +1,4 @@
-"""The same job in other projects: each module has a worker's app, and sends jobs when it is run.
+"""The benchmark job on other queues. Each module defines a worker, and sends jobs when run as a script.
 
-They run in an environment of their own, without the harness: see requirements.txt.
+They run in their own virtual environment, without the harness. See requirements.txt.
 """

@@ -1,4 +1,4 @@
-"""`python -m benchmarks.peers`, what `make bench-peers` runs."""
+"""The command behind `make bench-peers`."""
 
 import json
 import os
@@ -24,27 +24,29 @@ from benchmarks.variants import candidates, waiting
 from harness.dev.process import ServiceError
 
 RESULTS = Path(__file__).with_name("results.json")
-#: Plain Celery, which all are compared with.
+#: The baseline: plain Celery.
 BASE = "unfenced"
 PROCESSES = 2
 CELERY = (BASE, "handwritten", "harness", "together", "lists", "batches")
 #: These get their best prefetch multiplier. The harness keeps Celery's default.
 TUNED = (BASE, "handwritten", "batches")
-#: How many times as long the backlogs of some are: they are so fast that the others' would end at once.
-LONGER = {"harness": 2, "together": 4, "lists": 4, "batches": 4, "pgbench": 4}
+#: Backlog multipliers for contenders that would otherwise finish too quickly to measure.
+LONGER = {"harness": 2, "together": 4, "lists": 4, "batches": 4, "pgqueuer": 4, "pgbench": 4}
 
-#: Whose version is told, and the package where it has another name.
+#: The contenders whose version is reported, and their package names where those differ.
 OTHERS = {"batches", *COMMANDS}
 PACKAGES = {"batches": "celery-batches"}
+
+CONNECTIONS = "SELECT application_name, count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' GROUP BY 1"
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--broker", type=click.Choice(["redis", "rabbitmq"]), default="rabbitmq", show_default=True)
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True)
-@click.option("--jobs", type=click.IntRange(100, 100_000), default=1000, show_default=True, help="Of plain Celery.")
-@click.option("--only", multiple=True, type=click.Choice([*CELERY, *COMMANDS]), help="Beside plain Celery; repeatable.")
-@click.option("--accidents/--no-accidents", default=True, help="See what becomes of a job when something goes wrong.")
-@click.option("--results", type=click.Path(dir_okay=False, path_type=Path), default=RESULTS, help="Where they go.")
+@click.option("--jobs", type=click.IntRange(100, 100_000), default=1000, show_default=True, help="Jobs per round.")
+@click.option("--only", multiple=True, type=click.Choice([*CELERY, *COMMANDS]), help="Queue to include. Repeatable.")
+@click.option("--accidents/--no-accidents", default=True, help="Inject failures and count the effects.")
+@click.option("--results", type=click.Path(dir_okay=False, path_type=Path), default=RESULTS, help="Output file.")
 def main(broker: str, rounds: int, jobs: int, only: tuple[str, ...], accidents: bool, results: Path) -> None:
     """Compare the harness with plain Celery, a hand-written fence and other job queues.
 
@@ -58,27 +60,31 @@ def main(broker: str, rounds: int, jobs: int, only: tuple[str, ...], accidents: 
         click.echo(f"bench-peers: {error}", err=True)
         sys.exit(3)
     results.write_text(json.dumps(found, indent=2) + "\n")
-    told = (f"{name}={one['ratio'][0]:.2f}" for name, one in found["contenders"].items())
-    click.echo(f"bench-peers: {' '.join(told)}")
+    ratios = (f"{name}={one['ratio'][0]:.2f}" for name, one in found["contenders"].items())
+    click.echo(f"bench-peers: {' '.join(ratios)}")
 
 
 def measure(broker: str, rounds: int, jobs: int, names: set[str], accidents: bool) -> dict[str, Any]:
-    """What goes to results.json. Everything that was started has ended when it returns or raises."""
+    """Return the content of results.json. All servers and workers are stopped before this returns or raises."""
     load = os.getloadavg()[0]
     celery = [name for name in CELERY if name in names]
     specs = [spec for kind in celery for spec in (candidates(kind) if kind in TUNED else [Spec(kind)])]
     with prepared(broker) as stage, waiting(specs, stage, PROCESSES) as workers, ExitStack() as stack:
         variants = {kind: fastest([one for one in workers if one.spec.kind == kind], jobs) for kind in celery}
+        for slower in set(workers) - set(variants.values()):
+            slower.stop()
         peers = []
         for name in [name for name in COMMANDS if name in names]:
             peers.append(Peer(name, stage, PROCESSES))
             stack.callback(peers[-1].stop)
+            peers[-1].tune(jobs)
         alone = Pgbench(stage)
         stack.callback(alone.stop)
         contenders = {**variants, **{one.name: one for one in (*peers, alone)}}
         turns = [Turn(name, one, jobs * LONGER.get(name, 1)) for name, one in contenders.items()]
         click.echo("Measuring throughput.", err=True)
         measured, ends = in_turn(turns, rounds), {}
+        click.echo(f"Open connections: {dict(stage.sql.rows(CONNECTIONS))}", err=True)
         if accidents:
             click.echo("Injecting failures: about two minutes.", err=True)
             ends = effects([*variants.values(), *peers], stage.sql)
@@ -90,14 +96,14 @@ def measure(broker: str, rounds: int, jobs: int, names: set[str], accidents: boo
         "servers": f"PostgreSQL {server}, {broker}",
         "rounds": rounds,
         "contenders": {
-            turn.name: _shown(measured, turn.name)
+            turn.name: _summarize(measured, turn.name)
             | {"effects": ends.get(turn.contender.name, {}), "version": versions.get(turn.name, "")}
             for turn in turns
         },
     }
 
 
-def _shown(rounds: Rounds, name: str) -> dict[str, Any]:
+def _summarize(rounds: Rounds, name: str) -> dict[str, Any]:
     def three(value: Median) -> list[float]:
         return [round(number, 3) for number in (value.value, value.low, value.high)]
 

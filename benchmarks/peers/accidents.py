@@ -1,16 +1,20 @@
-"""One accident of each kind for everybody, and how often its job has taken effect in the end."""
+"""Inject one failure of each kind into every queue, and count how often each job took effect."""
 
+import json
 import time
 from collections.abc import Sequence
+
+from kombu import Connection
 
 from benchmarks.apps.accidents import KINDS
 from benchmarks.peers.workers import Peer
 from benchmarks.servers import Sql
 from benchmarks.variants import Variant
+from harness.brokers.connection import waiting_in
 
-#: Longer than anybody's first retry, and than what PgQueuer and the harness wait for a worker that is silent.
+#: Seconds to wait for recovery. Exceeds every queue's first retry delay and heartbeat timeout.
 RECOVERY = 80.0
-#: After a restart of all workers, which gives a broker's messages back.
+#: Seconds to wait after restarting all workers, which requeues unacknowledged messages.
 AFTER_RESTART = 15.0
 
 
@@ -29,39 +33,55 @@ def score(effects: dict[str, int], retained: int) -> dict[str, str]:
     return {kind: {0: missing, 1: "once"}.get(count, "repeated") for kind, count in effects.items()}
 
 
-def effects(everybody: Sequence[Variant | Peer], sql: Sql) -> dict[str, dict[str, str]]:
+def effects(contenders: Sequence[Variant | Peer], sql: Sql) -> dict[str, dict[str, str]]:
     """Return each contender's outcome for each accident. Takes two minutes, mostly waiting.
 
     Processes that exit are restarted, as by a supervisor. At the end all are restarted, as by a deploy.
     """
     sql.rows("TRUNCATE bench.ledger, bench.tried")
-    for one in everybody:
+    for one in contenders:
+        if isinstance(one, Peer):
+            one.environment["BENCH_FAILURES"] = "1"  # for the processes that replace killed ones
         one.consume(True)
     numbers: dict[tuple[str, str], int] = {}
     for kind in KINDS:
-        for one in everybody:
+        for one in contenders:
             number = numbers[one.name, kind] = len(numbers) + 1
             one.accident(kind, number)
-        _supervise(everybody, 5.0)  # so that no list of celery-batches has two of them
-    _supervise(everybody, RECOVERY)
-    for one in everybody:
+        _supervise(contenders, 5.0)  # so that celery-batches never puts two failures in one batch
+    _supervise(contenders, RECOVERY)
+    for one in contenders:
         one.restart()
-    _supervise(everybody, AFTER_RESTART)
+    _supervise(contenders, AFTER_RESTART)
+    for one in contenders:
+        one.stop()
     done = dict(sql.rows("SELECT account_id, count(*) FROM bench.ledger GROUP BY account_id"))
     return {
-        one.name: score(
-            {kind: done.get(numbers[one.name, kind], 0) for kind in KINDS},
-            sql.value(RETAINED[one.name]) if one.name in RETAINED else sql.value(RETAINED_BY_HARNESS, f"{one.name}/"),
-        )
-        for one in everybody
+        one.name: score({kind: done.get(numbers[one.name, kind], 0) for kind in KINDS}, count_retained(one))
+        for one in contenders
     }
 
 
-def _supervise(everybody: Sequence[Variant | Peer], seconds: float) -> None:
-    """Let time pass, and start processes that have ended, as systemd or Kubernetes would."""
+def count_retained(contender: Variant | Peer) -> int:
+    """Count the jobs that a stopped queue still stores in PostgreSQL or the broker."""
+    name, sql, url = contender.name, contender.sql, contender.stage.broker.url
+    if name in RETAINED:
+        return int(sql.value(RETAINED[name]))
+    queues = ["bench", "bench.DQ", "bench.XQ"] if name == "dramatiq" else [f"bench.{name}"]
+    stored = int(sql.value(RETAINED_BY_HARNESS, f"{name}/"))
+    with Connection(url) as connection:
+        if url.startswith("redis"):
+            client = connection.default_channel.client
+            stored += sum(client.hlen(f"dramatiq:{queue}.msgs") for queue in queues)
+            stored += sum(json.loads(entry)[2] in queues for entry in client.hvals("unacked"))
+        return stored + sum(waiting_in(connection.channel(), queue) for queue in queues)
+
+
+def _supervise(contenders: Sequence[Variant | Peer], seconds: float) -> None:
+    """Wait, restarting processes that exit, as systemd or Kubernetes would."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
-        for one in everybody:
+        for one in contenders:
             if isinstance(one, Peer):
                 one.start()
         time.sleep(0.5)

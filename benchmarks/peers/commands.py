@@ -1,4 +1,4 @@
-"""What the benchmark asks of a project: `python -m benchmarks.peers.NAME install`, `send 1000`, `accident KIND 7`."""
+"""A peer's commands: `python -m benchmarks.peers.NAME install`, `send 1000`, `accident KIND 7`."""
 
 import sys
 import time
@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 
 def run(install: Callable[[], object], send: Callable[[str, list[dict[str, object]]], object]) -> None:
-    """Do what the command line says. `send` gets the task's name, and the arguments of each job."""
+    """Run the command in `sys.argv`. `send` receives the task name and the arguments of each job."""
     match sys.argv[1:]:
         case ["install"]:
             install()

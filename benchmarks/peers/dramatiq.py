@@ -1,4 +1,4 @@
-"""dramatiq: actors, as its guide writes them."""
+"""Dramatiq with its default middleware, which retries failed messages."""
 
 import os
 
@@ -12,10 +12,14 @@ from benchmarks.apps.ledger import LEDGER, new_engine
 from benchmarks.peers.commands import run
 
 url = os.environ["CELERY_BROKER_URL"]
-# Without heartbeats: the benchmark stops the workers while others are measured.
-broker = RedisBroker(url=url) if url.startswith("redis") else RabbitmqBroker(url=f"{url.rstrip('/')}/%2F?heartbeat=0")
+if url.startswith("redis"):
+    # One command in a thousand requeues the messages of dead workers. The failure phase is too quiet for that.
+    broker = RedisBroker(url=url, **({"maintenance_chance": 1_000_000} if "BENCH_FAILURES" in os.environ else {}))
+else:
+    # No heartbeats, because the workers are suspended while a backlog is sent.
+    broker = RabbitmqBroker(url=f"{url.rstrip('/')}/%2F?heartbeat=0")
 dramatiq.set_broker(broker)
-engine = new_engine()
+engine = new_engine(pool_size=8)
 
 
 @dramatiq.actor(queue_name="bench")

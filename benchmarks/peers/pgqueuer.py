@@ -25,7 +25,7 @@ RELIABLE = {"executor_factory": DatabaseRetryEntrypointExecutor, "on_failure": "
 
 @asynccontextmanager
 async def main() -> AsyncIterator[PgQueuer]:
-    """What `pgq run` starts."""
+    """Create the worker for `pgq run`."""
     pgq = PgQueuer(AsyncpgDriver(await asyncpg.connect(URL)))
     pool = await asyncpg.create_pool(URL, min_size=1, max_size=10)
     engine = new_engine()

@@ -1,4 +1,4 @@
-"""The worker processes of the other projects, started in their environment, and the means to give them work."""
+"""Run the workers of the other job queues in their own virtual environment, and send them jobs."""
 
 import os
 import signal
@@ -10,14 +10,16 @@ from benchmarks.servers import Stage
 from benchmarks.variants import Contender
 from harness.dev.process import ProcessTree, ServiceError
 
-#: What starts one process that works, but for dramatiq, which starts as many as it is told.
+#: The command for one worker process. Dramatiq starts all of its processes itself.
 COMMANDS = {
-    "dramatiq": "-m dramatiq --threads 1 --processes {processes} benchmarks.peers.dramatiq",
-    "procrastinate": "-m procrastinate --app benchmarks.peers.procrastinate.app worker --concurrency 10",
+    "dramatiq": "-m dramatiq --threads {concurrency} --processes {processes} benchmarks.peers.dramatiq",
+    "procrastinate": "-m procrastinate --app benchmarks.peers.procrastinate.app worker --concurrency {concurrency}",
     "pgqueuer": "-m pgqueuer run benchmarks.peers.pgqueuer:main",
     "dbos": "-m benchmarks.peers.dbos work",
 }
-#: Whether a queue in PostgreSQL has noted the end of all its jobs.
+#: The numbers of concurrent jobs per process to try. Each list includes the project's default.
+CONCURRENCIES = {"dramatiq": (1, 8), "procrastinate": (1, 10)}
+#: Queries for whether a PostgreSQL-based queue has recorded the end of all its jobs.
 IDLE = {
     "procrastinate": "SELECT NOT EXISTS (SELECT FROM procrastinate_jobs WHERE status IN ('todo', 'doing'))",
     "pgqueuer": "SELECT NOT EXISTS (SELECT FROM pgqueuer)",
@@ -26,7 +28,7 @@ IDLE = {
 
 
 def version(package: str) -> str:
-    """What is installed in the environment of the other projects."""
+    """Return the version installed in the peers' environment."""
     code = f"import importlib.metadata as found; print(found.version({package!r}))"
     return subprocess.run([PEERS, "-c", code], capture_output=True, text=True, check=True).stdout.strip()
 
@@ -36,26 +38,40 @@ class Peer(Contender):
 
     def __init__(self, name: str, stage: Stage, processes: int) -> None:
         super().__init__(name, stage)
-        self._ask("install")
-        command = [str(PEERS), *COMMANDS[name].format(processes=processes).split()]
-        self._commands = [command] * (1 if name == "dramatiq" else processes)
+        self._run("install")
+        self.processes, self.concurrency = processes, 1
+        self.environment: dict[str, str] = {}
         self._running: dict[int, ProcessTree] = {}
-        self.start()
+
+    def tune(self, jobs: int) -> None:
+        """Start the workers with the concurrency that is fastest in a trial round."""
+
+        def trial(concurrency: int) -> float:
+            self.concurrency = concurrency
+            self.restart()
+            self.work_off(20)
+            return self.work_off(max(jobs * 2 // 5, 20)).rate
+
+        self.concurrency = max(CONCURRENCIES.get(self.name, ()), key=trial, default=1)
+        self.restart()
+        self.work_off(20)
 
     def start(self) -> None:
-        """Start what does not run, as a supervisor does."""
-        for number, command in enumerate(self._commands):
+        """Start any process that is not running, as a supervisor would."""
+        arguments = COMMANDS[self.name].format(processes=self.processes, concurrency=self.concurrency)
+        command = [str(PEERS), *arguments.split()]
+        for number in range(1 if self.name == "dramatiq" else self.processes):
             if number not in self._running or self._running[number].poll() is not None:
-                env = os.environ | {"BENCH_PROCESS": str(number)}
+                env = os.environ | self.environment | {"BENCH_PROCESS": str(number), "PGAPPNAME": self.name}
                 self._running[number] = ProcessTree(command, folder=ROOT, log=self.log, env=env)
 
     def restart(self) -> None:
-        """A warm shutdown, and new processes, as at a deploy."""
+        """Shut down gracefully and start new processes, as a deploy would."""
         self.stop()
         self.start()
 
     def stop(self) -> None:
-        """A warm shutdown; SIGKILL after 15 s."""
+        """Shut down gracefully, or with SIGKILL after 15 seconds."""
         self._signal(signal.SIGCONT)
         for process in self._running.values():
             process.end(15)
@@ -65,11 +81,11 @@ class Peer(Contender):
 
     def send(self, jobs: int) -> None:
         self._signal(signal.SIGSTOP)
-        self._ask("send", str(jobs))
+        self._run("send", str(jobs))
 
     def accident(self, kind: str, number: int) -> None:
-        """Send a job that meets an accident: see `benchmarks.apps.accidents`."""
-        self._ask("accident", kind, str(number))
+        """Send a job that fails once. See `benchmarks.apps.accidents`."""
+        self._run("accident", kind, str(number))
 
     def consume(self, on: bool) -> None:
         # Idle workers keep running: a long suspension would expire their heartbeats.
@@ -85,11 +101,9 @@ class Peer(Contender):
             if process.poll() is None:
                 os.killpg(process.pid, number)
 
-    def _ask(self, *words: str) -> None:
-        """Have the project's own producer do it."""
+    def _run(self, *words: str) -> None:
+        """Run a command of the project's producer."""
         command = [str(PEERS), "-m", f"benchmarks.peers.{self.name}", *words]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
         if done.returncode:
-            raise ServiceError(
-                f"{self.name} {words[0]} has ended with status {done.returncode}:\n{done.stderr[-2000:]}"
-            )
+            raise ServiceError(f"{self.name} {words[0]} exited with status {done.returncode}:\n{done.stderr[-2000:]}")
