@@ -10,7 +10,7 @@ from benchmarks.apps.accidents import KINDS
 from benchmarks.peers.workers import Peer
 from benchmarks.servers import Sql
 from benchmarks.variants import Variant
-from harness.brokers.connection import waiting_in
+from harness.brokers.connection import get_queue_length
 
 #: Seconds to wait for recovery. Exceeds every queue's first retry delay and heartbeat timeout.
 RECOVERY = 80.0
@@ -74,7 +74,7 @@ def count_retained(contender: Variant | Peer) -> int:
             client = connection.default_channel.client
             stored += sum(client.hlen(f"dramatiq:{queue}.msgs") for queue in queues)
             stored += sum(json.loads(entry)[2] in queues for entry in client.hvals("unacked"))
-        return stored + sum(waiting_in(connection.channel(), queue) for queue in queues)
+        return stored + sum(get_queue_length(connection.channel(), queue) for queue in queues)
 
 
 def _supervise(contenders: Sequence[Variant | Peer], seconds: float) -> None:
