@@ -31,6 +31,7 @@ from harness.canvas.publishing import (
     call_with_retry,
     retrying_producer,
 )
+from harness.canvas.redis_results import store_if_absent
 from harness.canvas.step import FinishedJob, assign_ids
 from harness.canvas.unsent import UnsentRecorder
 from harness.core.failpoints import failpoint
@@ -63,11 +64,12 @@ class Callbacks:
         Raises:
             Unpublished: A callback is still unsent, so the message must not be acknowledged.
         """
-        if isinstance(outcome, Deferred) or outcome == Stale(dead=False):
-            return
-        if outcome == Stale(conflict=True) or (isinstance(outcome, Dead) and outcome.reason is Reason.conflict):
-            self._clear_request()  # callbacks and result belong to the job that first used this ID
-            return
+        match outcome:
+            case Deferred() | Stale(dead=False, conflict=False):
+                return
+            case Stale(dead=False) | Dead(Reason.conflict):
+                self._clear_request()  # callbacks and result belong to the job that first used this ID
+                return
         try:
             with correlated(self.delivery.arrival.correlation_id):
                 match outcome:
@@ -234,7 +236,9 @@ def store_result(job: FinishedJob, result: Any, is_duplicate: bool) -> None:
     request = job.request
 
     def put() -> None:
-        if job.is_stored() and not (is_duplicate and job.has_result()):
+        if not job.is_stored() or (is_duplicate and job.has_result()):
+            return
+        if getattr(job.task, "track_started", False) or not store_if_absent(job.backend, request, result):
             job.backend.store_result(request.id, result, states.SUCCESS, request=request)
 
     if request.chord:
@@ -250,6 +254,8 @@ _MAX_CLOCK_SKEW = timedelta(days=1)
 def _send_callbacks(job: FinishedJob, result: Any, is_duplicate: bool) -> Iterator[Exception | None]:
     """Send each link and the next chain step, yielding its permanent error or None."""
     request = job.request
+    if not (request.callbacks or request.chain):
+        return
     priority = None
     if job.harness.app.conf.task_inherit_parent_priority:
         priority = (request.delivery_info or {}).get("priority")

@@ -6,6 +6,7 @@
 import contextlib
 import logging
 import struct
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
@@ -113,14 +114,25 @@ def call_with_retry(operation: Callable[[], T], seconds: float, description: str
         Unpublished: `seconds` elapsed, or the soft time limit was reached.
         CantBeSent: The broker is reachable but keeps rejecting the message.
     """
+    deadline = time.monotonic() + seconds
+    try:
+        return call_backend(operation)
+    except Exception as error:
+        first = [error]
+
+    def attempt() -> T:
+        if first:
+            raise first.pop()  # tenacity is only set up after a failure, because that is slow
+        return call_backend(operation)
+
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception(_is_transient),
         wait=tenacity.wait_random_exponential(multiplier=0.1, max=3),
-        stop=tenacity.stop_any(tenacity.stop_after_delay(seconds), _StopIfRejected()),
+        stop=tenacity.stop_any(tenacity.stop_after_delay(deadline - time.monotonic()), _StopIfRejected()),
         before_sleep=lambda state: _log_first(state, description),
     )
     try:
-        return retrying(lambda: call_backend(operation))
+        return retrying(attempt)
     except tenacity.RetryError as error:
         cause = error.last_attempt.exception()
         if _may_be_at_fault(cause) or isinstance(unwrapped(cause), _QUEUE_FULL):
@@ -223,7 +235,7 @@ class RetryingProducer:
     @property
     def connection(self) -> Any:
         """An unopened connection, from which Celery reads the transport's error types."""
-        return self.app.connection_for_write()
+        return self.app.pool.connection
 
     def revive(self, _: Any) -> None:
         """Do nothing: each publish acquires a fresh producer."""

@@ -1,0 +1,69 @@
+"""A result stored in one command is the one that Celery would have stored."""
+
+from unittest.mock import patch
+
+import pytest
+from celery import Celery, states
+from celery.app.task import Context
+
+from harness.canvas.redis_results import store_if_absent
+from tests.rigs.workers import until
+
+REQUEST = Context(id="j", task="pay", args=[1], kwargs={}, group="g", parent_id="p", delivery_info={})
+
+
+@pytest.fixture
+def app(redis_url):
+    with Celery(backend=redis_url, set_as_current=False) as app:
+        yield app
+        app.backend.client.connection_pool.disconnect()
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"result_expires": None, "result_extended": True},
+        {"result_serializer": "pickle", "result_accept_content": ["pickle"], "result_compression": "zlib"},
+        {"result_backend_transport_options": {"global_keyprefix": "shop"}},
+    ],
+)
+def test_value_expiry_and_notification_match_celery(app, settings):
+    app.conf.update(settings)
+    backend, result = app.backend, {"name": "Zoë"}
+    key, client = backend.get_key_for_task("j"), backend.client
+    with client.pubsub() as subscriber:
+        subscriber.subscribe(key)
+        until(subscriber.get_message)
+
+        def observe():
+            value, hours = client.get(key), round(client.ttl(key) / 3600)
+            assert until(subscriber.get_message)["data"] == value
+            client.delete(key)
+            return backend.decode_result(value) | {"date_done": None}, hours
+
+        backend.store_result("j", result, states.SUCCESS, request=REQUEST)
+        expected = observe()
+        assert store_if_absent(backend, REQUEST, result)
+        assert observe() == expected
+
+
+@pytest.mark.parametrize("state", [states.SUCCESS, "PROGRESS"])
+def test_existing_state_is_left_to_celery(app, state):
+    app.backend.store_result("j", 1, state)
+    assert not store_if_absent(app.backend, REQUEST, 2)
+    assert app.backend.get_result("j") == 1
+
+
+@pytest.mark.parametrize("method", ["store_result", "_store_result", "set", "_set"])
+def test_patched_backend_is_not_bypassed(app, method):
+    with patch.object(type(app.backend), method, lambda *args, **kwargs: None):
+        assert not store_if_absent(app.backend, REQUEST, 1)
+
+
+def test_server_without_scripts_is_asked_once(app, own_redis):
+    app.backend_cls = own_redis.url
+    client = app.backend.client
+    client.execute_command("ACL", "SETUSER", "default", "-eval")
+    assert [store_if_absent(app.backend, REQUEST, 1) for _ in range(3)] == [False] * 3
+    assert client.info("commandstats")["cmdstat_eval"]["rejected_calls"] == 1
