@@ -35,8 +35,8 @@ def take_ownership(
     ordered = delivery.ordered is not None and state is not FenceState.WAITING
     removes = state is FenceState.DONE and removes_row(ticket)
     row, turn = None, Turn.ours
-    if generation is not None and removes and not ordered:
-        taken, row = store.inbox.claim_with_fence(sql, store.fence, request, generation)
+    if generation is not None and removes and not ordered and store.claim_function.is_available(sql):
+        taken, row = store.claim_function.call(sql, request, generation)
     elif (taken := store.fence.acquire(sql, request)) and generation is not None:
         session = sql.get_session()
         # The relay sent the row in its turn, but it may since have lost it to a replay or an expired lease.

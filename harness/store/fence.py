@@ -84,6 +84,20 @@ class FenceRequest(NamedTuple):
     timeouts: Timeouts
     result: bytes | None = None
 
+    def get_parameters(self) -> dict[str, Any]:
+        """Return the bind parameters for taking the fence."""
+        return {
+            "job_id": self.key.job_id,
+            "consumer": self.key.consumer,
+            "state": str(self.state),
+            "digest": self.digest,
+            "result": self.result,
+            "wait": str(self.timeouts.lock_ms),
+            "idle": str(self.timeouts.idle_ms),
+            "usual": str(self.timeouts.handler_lock),
+            "remember": self.remember,
+        }
+
 
 class Taken(NamedTuple):
     """A fence that this transaction holds. `result` is its checkpoint or the requested result, if any."""
@@ -127,12 +141,12 @@ class Fence:
         column, value, change = "", "", ""
         if remembers:
             column, value, change = ", remember", ", %(remember)s", "remember = excluded.remember, "
-        # WHERE sets the timeouts before the row is written. RETURNING runs after any wait, and restores lock_timeout
+        # CASE sets the timeouts before the row is written. RETURNING runs after any wait, and restores lock_timeout
         # for the handler. All in one round trip.
         insert = (
             f"INSERT INTO {self.table.fullname} AS fence (job_id, consumer, state, digest, result{column}) "
-            f"SELECT %(job_id)s, %(consumer)s, %(state)s, %(digest)s, %(result)s{value} "
-            f"WHERE {_SET_TIMEOUTS} "
+            f"VALUES (%(job_id)s, %(consumer)s, CASE WHEN {_SET_TIMEOUTS} THEN %(state)s END, "
+            f"%(digest)s, %(result)s{value}) "
             "ON CONFLICT (job_id, consumer) DO "
         )
         claim = (
@@ -165,22 +179,8 @@ class Fence:
 
         Raises `lock_not_available` (55P03) if another delivery's uncommitted fence outlasts the lock timeout.
         """
-        row = sql.first_row(*self.build_statement(request))
+        row = sql.first_row(self._sql[request.relayed, request.remember > 0], request.get_parameters())
         return None if row is None else Taken(row[0])
-
-    def build_statement(self, request: FenceRequest) -> tuple[str, dict[str, Any]]:
-        """Return the SQL and parameters of `acquire`."""
-        return self._sql[request.relayed, request.remember > 0], {
-            "job_id": request.key.job_id,
-            "consumer": request.key.consumer,
-            "state": str(request.state),
-            "digest": request.digest,
-            "result": request.result,
-            "wait": str(request.timeouts.lock_ms),
-            "idle": str(request.timeouts.idle_ms),
-            "usual": str(request.timeouts.handler_lock),
-            "remember": request.remember,
-        }
 
     def take_all(
         self, session: Session, consumer: str, digests: Mapping[str, bytes | None], timeouts: Timeouts, remember: float

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from decimal import Decimal
-from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -35,8 +34,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
 from harness.core.message import Message, MessageChanges
-from harness.db.direct import DirectSql
-from harness.store.fence import Fence, FenceRequest, Key, Taken
+from harness.store.fence import Key
 from harness.store.key_locks import KeyLocks
 from harness.store.leases import Caps, Cursor, Dispatch
 from harness.store.ordering import Order, Position
@@ -207,23 +205,6 @@ class Inbox:
             delete(t).where(*self._is(key), t.c.generation == generation).returning(*self._columns)
         ).first()
         return None if row is None else self._row(row)
-
-    def claim_with_fence(
-        self, direct: DirectSql, fence: Fence, request: FenceRequest, generation: int
-    ) -> tuple[Taken | None, InboxRow | None]:
-        """`Fence.acquire` and then `claim`, in one round trip."""
-        names = [column.name for column in self._columns]
-        take, parameters = fence.build_statement(request)
-        sql = (
-            f"WITH taken AS ({take}), claimed AS (DELETE FROM {self.table.fullname} WHERE consumer = %(consumer)s "
-            "AND job_id = %(job_id)s AND generation = %(generation)s AND EXISTS (SELECT FROM taken) "
-            f"RETURNING {', '.join(names)}) SELECT taken.result, claimed.* FROM taken LEFT JOIN claimed ON true"
-        )
-        found = direct.first_row(sql, parameters | {"generation": generation})
-        if found is None:
-            return None, None
-        row: Any = SimpleNamespace(**dict(zip(names, found[1:], strict=True)))
-        return Taken(found[0]), None if row.id is None else self._row(row)
 
     def keep_running(self, session: Session, job: InboxRow | Arrival, *, deliveries: int, lease: float) -> None:
         """Write the row of a job that continues after a checkpoint, so that it resumes if its worker vanishes."""

@@ -9,6 +9,7 @@ from harness.store.alerts import Alerts
 from harness.store.audit import AuditLog
 from harness.store.bulk import Bulk
 from harness.store.causes import Causes
+from harness.store.claim import ClaimFunction
 from harness.store.console import Requests, Tokens
 from harness.store.dead_letters import DeadLetters
 from harness.store.enqueue import Conflicts, Enqueueing
@@ -38,6 +39,7 @@ class Store:
         self.wake = Wake(self.order, schema)
         self.pauses = Pauses(tables.pauses, tables.inbox)
         self.inbox = Inbox(tables.inbox, tables.processed_jobs, self.order, self.key_locks, self.pauses)
+        self.claim_function = ClaimFunction(schema)
         self.audit = AuditLog(tables.audit_log, tables.audit_messages)
         self.dead_letters = DeadLetters(tables.dead_letters, self.audit)
         self.causes = Causes(tables)

@@ -1,0 +1,73 @@
+"""Take a relayed job's fence and inbox row in one round trip, through the `claim_job` function (revision 0027).
+
+Planning the two statements costs PostgreSQL more than running them. A function's plans are cached, and unlike prepared
+statements they also work behind a pooler.
+"""
+
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from sqlalchemy.exc import DBAPIError
+
+from harness.core.message import Message
+from harness.db.direct import DirectSql
+from harness.db.drivers import unwrap
+from harness.db.errors import DatabaseUnavailable, sqlstate
+from harness.store.fence import FenceRequest, Taken
+from harness.store.inbox import InboxRow, loads
+
+_UNDEFINED_FUNCTION = "42883"
+_MAY_CALL = "SELECT has_function_privilege(to_regproc(%(name)s), 'EXECUTE')"
+
+
+class ClaimFunction:
+    """The equivalent of `Fence.acquire` as done, followed by `Inbox.claim`."""
+
+    def __init__(self, schema: str) -> None:
+        self._name = f"{schema}.claim_job"
+        self._call = (
+            f"SELECT * FROM {self._name}(%(job_id)s, %(consumer)s, %(generation)s, %(digest)s, %(result)s, "
+            "%(remember)s, %(wait)s, %(idle)s, %(usual)s)"
+        )
+        self._available: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+
+    def is_available(self, sql: DirectSql) -> bool:
+        """Return whether the schema has the function and this role may call it. Checked once per connection."""
+        driver = unwrap(sql.raw)
+        if (known := self._available.get(driver)) is None:
+            known = self._available[driver] = bool(sql.first_row(_MAY_CALL, {"name": self._name})[0])
+        return known
+
+    def call(self, sql: DirectSql, request: FenceRequest, generation: int) -> tuple[Taken | None, InboxRow | None]:
+        """Return the fence and the deleted row, each None if it belongs to another delivery."""
+        try:
+            found = sql.first_row(self._call, request.get_parameters() | {"generation": generation})
+        except DBAPIError as error:
+            if sqlstate(error) != _UNDEFINED_FUNCTION:
+                raise
+            self._available[unwrap(sql.raw)] = False
+            raise DatabaseUnavailable(f"{self._name} was removed by a downgrade") from error
+        if found is None:
+            return None, None
+        return Taken(found[0]), None if found[1] is None else _build_row(request, generation, found[1:])
+
+
+def _build_row(request: FenceRequest, generation: int, values: Any) -> InboxRow:
+    row_id, service, task, body, content_type, encoding, headers, properties, queue, digest, *others = values
+    return InboxRow(
+        id=row_id,
+        service=service,
+        consumer=request.key.consumer,
+        task=task,
+        job_id=request.key.job_id,
+        message=Message(bytes(body), content_type, encoding, loads(bytes(headers)), loads(bytes(properties)), queue),
+        digest=None if digest is None else bytes(digest),
+        generation=generation,
+        **dict(zip(_OTHER_COLUMNS, others, strict=True)),
+    )
+
+
+_OTHER_COLUMNS = (
+    *("ordering_key", "sequence", "tenant", "priority", "correlation_id", "attempts", "deliveries", "dispatches"),
+    *("failures", "letter_id", "created_at", "available_at"),
+)

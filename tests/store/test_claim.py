@@ -1,0 +1,68 @@
+"""The `claim_job` function agrees with the statements that older schemas use."""
+
+import pytest
+from sqlalchemy import text
+
+from harness.db.direct import DirectSql
+from harness.db.errors import DatabaseUnavailable
+from harness.store.fence import FenceRequest, FenceState, Key, Timeouts
+from tests.rigs.dead_letters import arrival
+
+KEY = Key("j", "billing/pay")
+REQUEST = FenceRequest(KEY, FenceState.DONE, True, b"digest", 0.0, Timeouts(1000, 77_000, "3s"), b"null")
+STATE = text("SELECT state, digest, result, remember, (SELECT count(*) FROM core.inbox) FROM core.processed_jobs")
+SETTINGS = text("SELECT name, setting FROM pg_settings WHERE name !~ '^plpgsql' ORDER BY name")
+
+
+@pytest.mark.parametrize("state", [None, *FenceState])
+@pytest.mark.parametrize(("offset", "remember"), [(0, 0.0), (0, float("inf")), (1, 60.0)])
+def test_function_matches_the_separate_statements(place, state, offset, remember):
+    store, request = place.store, REQUEST._replace(remember=remember)
+    if state:
+        place.fence("j", state)
+    with place.database.begin() as session:
+        job = arrival("j", tenant="acme", priority=3, correlation_id="c", ordering_key="k", digest=b"d")
+        store.inbox.add(session, job, fresh=True, attempts=2, failures=[{"kind": "transient"}])
+        generation, sql = store.inbox.find(session, KEY).generation + offset, DirectSql.of(session)
+
+        def observe(taken, row):
+            return taken, row, session.execute(STATE).all(), session.execute(SETTINGS).all()
+
+        session.execute(text("SAVEPOINT before"))
+        taken = store.fence.acquire(sql, request)
+        expected = observe(taken, taken and store.inbox.claim(session, KEY, generation))
+        session.execute(text("ROLLBACK TO before"))
+        assert store.claim_function.is_available(sql)
+        assert observe(*store.claim_function.call(sql, request, generation)) == expected
+        assert bool(expected[1]) == (offset == 0 and state in (None, FenceState.WAITING))
+
+
+def test_plan_made_on_an_empty_inbox_does_not_scan_a_backlog(place):
+    place.database.execute_autocommit("VACUUM ANALYZE core.inbox", {})
+    rows_read = text(
+        "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE starts_with(relname, 'inbox')"
+    )
+    with place.database.begin() as session:
+        sql, call = DirectSql.of(session), place.store.claim_function.call
+        call(sql, REQUEST, 1)
+        session.execute(
+            text(
+                "INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, generation)"
+                " SELECT 'billing', 'billing/pay', 'pay', n, '', '{}', '{}', 'q', 1 FROM generate_series(1, 2000) n"
+            )
+        )
+        before = session.scalar(rows_read)
+        _, row = call(sql, REQUEST._replace(key=KEY._replace(job_id="999")), 1)
+        assert row.id == 999
+        assert 0 < session.scalar(rows_read) - before < 10
+
+
+def test_downgrade_under_a_running_worker_consumes_no_attempt(place):
+    function = place.store.claim_function
+    with place.database.begin() as session:
+        assert function.is_available(DirectSql.of(session))
+        session.execute(text("DROP FUNCTION core.claim_job"))
+    with pytest.raises(DatabaseUnavailable), place.database.begin() as session:
+        function.call(DirectSql.of(session), REQUEST, 1)
+    with place.database.begin() as session:
+        assert not function.is_available(DirectSql.of(session))
