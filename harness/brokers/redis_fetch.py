@@ -174,8 +174,7 @@ class Fetch:
         capacity = qos.can_consume_max_estimate()
         return min(max(1, (MAX_BATCH if capacity is None else capacity) // len(self.channel.active_queues)), MAX_BATCH)
 
-    def _deliver(self, item: bytes, queue: str, tag: str) -> None:
-        payload = loads(item.decode("utf-8"))
+    def _deliver(self, payload: dict[str, Any], queue: str, tag: str) -> None:
         self._delivering = payload, tag
         self.channel.connection._deliver(payload, queue)
         if self._delivering is not None:  # a no_ack consumer
@@ -198,7 +197,7 @@ class Fetch:
         self._delivering = None
         return True
 
-    def _read_reply(self, connection: Any) -> tuple[str, list[bytes]]:
+    def _read_reply(self, connection: Any) -> tuple[str, list[dict[str, Any]]]:
         """Return the queue and its fetched messages, all readable and recorded as unacknowledged. Raises Empty."""
         try:
             if self._delay:
@@ -224,7 +223,7 @@ class Fetch:
         self.tracker.record_reply(connection, key)
         if recorded:
             return queue, [
-                self._readable(connection, *one, queue) for one in zip(self._tags(len(items)), items, strict=True)
+                self._parse(connection, *one, queue) for one in zip(self._tags(len(items)), items, strict=True)
             ]
         [item] = items  # it is still in its list
         message = item if is_readable(item) else wrapped(item, queue)
@@ -232,16 +231,16 @@ class Fetch:
         connection.send_command("EVAL", *take, check_health=False)
         if not connection.read_response():
             raise Empty
-        return queue, [message]
+        return queue, [loads(message)]
 
-    def _readable(self, connection: Any, tag: str, item: bytes, queue: str) -> bytes:
-        """Return the item. If it is unreadable, wrap it and update its unacked entry."""
-        if is_readable(item):
-            return item
+    def _parse(self, connection: Any, tag: str, item: bytes, queue: str) -> dict[str, Any]:
+        """Parse an item. If it is unreadable, wrap it and update its unacked entry."""
+        if (envelope := _parse_envelope(item)) is not None:
+            return envelope
         message = wrapped(item, queue)
         connection.send_command("HSET", self._keys()[0], tag, build_entry(message, queue), check_health=False)
         connection.read_response()
-        return message
+        return dict(loads(message))
 
     def _keys(self, *lists: str) -> list[str]:
         channel = self.channel
@@ -416,12 +415,16 @@ class LostFetches:
 
 def is_readable(item: bytes | str) -> bool:
     """Return whether kombu can parse this list item without crashing the worker."""
+    return _parse_envelope(item) is not None
+
+
+def _parse_envelope(item: bytes | str) -> dict[str, Any] | None:
     try:
         # Decode first: given bytes, json also accepts encodings that kombu does not.
         text = item.decode("utf-8") if isinstance(item, bytes) else item
         # kombu's slower parser differs only for its type markers, which may be escaped.
         data = as_bytes(item)
-        envelope = loads(text) if b"__type__" in data or b"\\u" in data else json.loads(text)
+        envelope: dict[str, Any] = loads(text) if b"__type__" in data or b"\\u" in data else json.loads(text)
         properties = envelope["properties"]
         info = properties["delivery_info"]
         body = envelope["body"]
@@ -430,15 +433,16 @@ def is_readable(item: bytes | str) -> bool:
         if (body_encoding := properties.get("body_encoding")) == "base64":
             base64.b64decode(body, validate=True)
         elif body_encoding not in (None, ""):
-            return False
-        return (
+            return None
+        is_valid = (
             type(body) is type(tag) is type(exchange) is type(routing_key) is str
             and (content_type is None or type(content_type) is str)
             and (encoding is None or type(encoding) is str)
             and isinstance(envelope.get("headers"), dict | None)
         )
     except Exception:  # kombu's type decoders can raise anything
-        return False
+        return None
+    return envelope if is_valid else None
 
 
 def wrapped(item: bytes | str, queue: str) -> bytes:

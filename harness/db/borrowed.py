@@ -4,6 +4,7 @@ import inspect
 import itertools
 from collections.abc import Callable
 from contextlib import closing
+from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -19,6 +20,8 @@ from harness.db.guard import Guard
 _numbers = itertools.count(1)
 #: For each of the application's engines, one with the same dialect and no listeners.
 _bare_engines: "WeakKeyDictionary[Engine, Engine]" = WeakKeyDictionary()
+#: The connection that a bare engine's pool is about to return.
+_lent: ContextVar["BorrowedConnection | None"] = ContextVar("harness_lent_connection", default=None)
 
 
 def new_savepoint_name() -> str:
@@ -45,13 +48,15 @@ class BorrowedConnection(CursorOwner):
 
     def checkout(self, engine: Engine) -> PoolProxiedConnection:
         """Wrap this proxy as if it had come from the engine's pool."""
-        return NullPool(lambda: self, dialect=engine.dialect, reset_on_return=None).connect()
+        token = _lent.set(self)
+        try:
+            return _get_bare_engine(engine).pool.connect()
+        finally:
+            _lent.reset(token)
 
     def connect(self, engine: Engine) -> Connection:
         """Return a SQLAlchemy connection with the engine's dialect, but without its listeners and options."""
-        if (bare := _bare_engines.get(engine)) is None:
-            bare = _bare_engines[engine] = Engine(NullPool(_no_connection), engine.dialect, engine.url)
-        return Connection(bare, self.checkout(bare))
+        return Connection(_get_bare_engine(engine), self.checkout(engine))
 
     def cursor(self, *args: Any, **kwargs: Any) -> Any:
         if not isinstance(self.raw, PgConnection):
@@ -135,5 +140,14 @@ class SavepointConnection(BorrowedConnection):
         self.run(f"RELEASE SAVEPOINT {self._savepoint}")
 
 
-def _no_connection() -> Any:
-    raise ConnectionError("The job's database connection is closed.")
+def _get_bare_engine(engine: Engine) -> Engine:
+    if (bare := _bare_engines.get(engine)) is None:
+        pool = NullPool(_get_lent, dialect=engine.dialect, reset_on_return=None)
+        bare = _bare_engines[engine] = Engine(pool, engine.dialect, engine.url)
+    return bare
+
+
+def _get_lent() -> Any:
+    if (connection := _lent.get()) is None:
+        raise ConnectionError("The job's database connection is closed.")
+    return connection
