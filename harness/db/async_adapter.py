@@ -33,7 +33,6 @@ class AsyncTransaction(SessionsTransaction):
     """A job's transaction that the application's `AsyncSession`s join."""
 
     is_async = True
-    _timeout: BaseException | None = None
     _unawaited = 0
 
     def run(self, body: Callable[[], T]) -> T:
@@ -123,7 +122,9 @@ class AsyncTransaction(SessionsTransaction):
                 if asyncio.current_task(loop) is not None:
                     raise  # blocking code is running
                 self._timeout = error
-                loop.call_soon_threadsafe(lambda: self.guard.active and not self.finishing and task.cancel())
+                loop.call_soon_threadsafe(
+                    lambda: self._timeout and self.guard.active and not self.finishing and task.cancel()
+                )
 
         signal.signal(_SOFT_LIMIT, forward)
         try:

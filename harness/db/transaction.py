@@ -16,7 +16,7 @@ from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.orm import Session
 
 from harness.core.errors import HarnessError, TransactionRefused
-from harness.core.failure import is_application_file
+from harness.core.failure import Kind, classify, is_application_file
 from harness.db import errors
 from harness.db.after_commit import defer_after_commit
 from harness.db.borrowed import BorrowedConnection
@@ -98,6 +98,8 @@ class JobTransaction(ABC):
     engine: Engine
     _connection: Connection | None = None
     _session: Session | None = None
+    #: A soft time limit that has not reached the handler yet.
+    _timeout: BaseException | None = None
     session_class: type[Session] = WorkSession
     #: Whether a write that bypasses the transaction fails the job. If not, it is logged.
     strict = True
@@ -282,7 +284,7 @@ class JobTransaction(ABC):
             if not guard.committed:
                 self.discard |= is_lost(self.raw)
                 return Unknown(error) if is_lost(self.raw) else RolledBack(error)
-            self._report_after_commit()
+            self._report_after_commit(error)
             Session.close(self.session)
         finally:
             guard.active = guard.committing = False
@@ -294,8 +296,8 @@ class JobTransaction(ABC):
         while self.after_commit:
             try:
                 self.after_commit.pop(0)()
-            except Exception:
-                self._report_after_commit()
+            except Exception as error:
+                self._report_after_commit(error)
         return Committed()
 
     def _send_commit(self) -> None:
@@ -467,7 +469,15 @@ class JobTransaction(ABC):
             + self.guard.describe_error()
         )
 
-    def _report_after_commit(self) -> None:
+    def raise_pending_timeout(self) -> None:
+        """Raise a soft time limit that fired during a commit in the middle of the handler."""
+        error, self._timeout = self._timeout, None
+        if error is not None:
+            raise error
+
+    def _report_after_commit(self, error: Exception) -> None:
+        if classify(error).kind is Kind.timed_out:
+            self._timeout = error
         log.exception("An after-commit callback of job %s failed. The job's writes are committed.", self.options.task)
 
 

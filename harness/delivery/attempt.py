@@ -216,6 +216,7 @@ class FencedAttempt(Attempt):
         transaction.resume()
         transaction.execute(text("SET TRANSACTION READ ONLY"))
         self._configure()
+        transaction.raise_pending_timeout()
 
     def _fail_after_commit(self, error: BaseException) -> Result:
         if self.call.eager:
@@ -251,6 +252,7 @@ class FencedAttempt(Attempt):
             self._configure()
         except Exception as error:  # such as a soft time limit: a handler that caught it would continue unfenced
             self._interrupt_on(explain_error(self.context, self.transaction, error))
+        self.transaction.raise_pending_timeout()
 
     def _readmit(self) -> Result | Exception | None:
         try:

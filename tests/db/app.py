@@ -7,7 +7,7 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import psycopg2
 import tenacity
@@ -15,6 +15,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from sqlalchemy import create_engine, event, orm, text
 
 from harness import Permanent, Policy
+from harness.db.transaction import current_transaction
 from tests.db import backends
 from tests.db.backends import KIND, URL, AlchemyDb, Entry, SessionLocal, scenario, settle
 
@@ -185,6 +186,16 @@ async def times_out_in_checkpoint(db, job):
             await settle(job.checkpoint(1))
     except SoftTimeLimitExceeded:
         await db.add("unfenced")
+
+
+@scenario(policy=quickly(1))
+async def times_out_in_callback(db, job):
+    current_transaction().after_commit.append(Mock(side_effect=SoftTimeLimitExceeded))
+    await db.add("a")
+    try:
+        await settle(job.checkpoint(1))
+    except SoftTimeLimitExceeded:
+        await db.add("caught")
 
 
 @scenario(together=10)

@@ -38,6 +38,7 @@ CASES = [
     ("checkpoints_in_savepoint", ALL, [], "cannot be called inside"),
     ("writes_after_failed_checkpoint", ALL, [], "deferred_n_key"),
     ("times_out_in_checkpoint", ALL, ["a"], "timed_out"),
+    ("times_out_in_callback", ALL, ["a", "caught"], None),
     ("shares_and_commits", OWN, [], "together="),
     ("shows_idle_timeout", ALL, ["101s"], None),
     ("catches_time_limit", ASYNC, ["caught"], None),
