@@ -31,7 +31,7 @@ def job_options(facts: Facts) -> Iterator[Observation]:
     "`consumer=` of a job, task names",
     Diagnosis(
         Severity.broken,
-        means="They share fences, so an ID used for one job counts as a duplicate for the other.",
+        means="The jobs share fences, so an ID used for one job counts as a duplicate for the other.",
         do="Give each job its own consumer=. Reuse a name only for a renamed job.",
     ),
 )

@@ -312,7 +312,7 @@ def order_held(facts: Facts) -> Iterator[Observation]:
     "jobs with an ordering key that came from another PostgreSQL server",
     Diagnosis(
         Severity.broken,
-        means="New jobs would overtake them. This happens after logical replication, which does not copy sequences.",
+        means="New jobs would overtake the waiting ones. Logical replication does not copy sequences.",
         do="Stop workers and producers, then: celery -A yourapp harness reorder --yes",
     ),
     start=AtStartup.skipped,
@@ -333,7 +333,7 @@ def order_restored(facts: Facts) -> Iterator[Observation]:
     ),
     UNREADABLE := Diagnosis(
         Severity.unknown,
-        means="They may be behind if the tables were moved by logical replication.",
+        means="The sequences may be behind if the tables were moved by logical replication.",
         do="Have the tables' owner run the GRANTs from: celery -A yourapp harness migrate --grants ROLE",
     ),
     start=AtStartup.skipped,

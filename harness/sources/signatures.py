@@ -238,7 +238,7 @@ def _standard_key(secret: str) -> bytes:
     try:
         return base64.b64decode(secret.removeprefix("whsec_") + "==")
     except binascii.Error as error:
-        raise UsageError("Hmac.standard: a secret is not base64. Copy the full value, from whsec_ on.") from error
+        raise UsageError("Hmac.standard: a secret is not base64. Expected a value like whsec_MfKQ9r…") from error
 
 
 def _github_ping(headers: Mapping[str, str], body: bytes) -> bytes | None:

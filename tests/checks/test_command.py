@@ -61,7 +61,7 @@ def test_command_fails_without_a_traceback(empty_database: str, tmp_path: Path) 
 def test_output_fits_80_columns(sound_database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     conf = {"task_always_eager": True, "accept_content": ["pickle"], "task_acks_on_failure_or_timeout": False}
-    with checked_app(sound_database, "redis://:secret@127.0.0.1:1/0", conf) as checked:
+    with checked_app(sound_database, "redis://:secret@127.0.0.1:1/0", conf | {"harness_watch": "off"}) as checked:
         text = checked.run().stdout
     lines = text.splitlines()
     assert max(map(len, lines)) <= 80
@@ -78,7 +78,7 @@ def test_exit_codes(sound_database: str) -> None:
     with checked_app(sound_database, "memory://") as checked:
         assert checked.run().exit_code == 0
         assert checked.run("--strict").exit_code == 1
-        assert checked.run("--strict", "--accept", "broker-transport", "--accept", "beat-seen").exit_code == 0
+        assert checked.run("--strict", "--accept", "broker-transport").exit_code == 0
         assert checked.run("--accept", "nonsense").exit_code == 2
         checked.app.conf.task_always_eager = True
         assert checked.run().exit_code == 1

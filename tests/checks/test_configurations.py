@@ -141,7 +141,7 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
     ("time-limit", "warning", "memory", {}, job(soft_time_limit=300), "other (soft 300 s, hard 300 s)"),
     ("time-limit", "warning", "memory", {}, job(time_limit=30), "other (soft 240 s, hard 30 s)"),
     ("prefetch", "warning", "memory", {"worker_prefetch_multiplier": 0}, None, "is 0"),
-    ("prefetch", "warning", "redis", {"worker_prefetch_multiplier": 4}, None, "longer than the 600 s"),
+    ("prefetch", "warning", "redis", {"worker_prefetch_multiplier": 4}, None, "timeout of 600 s"),
     (
         "cancel-on-connection-loss",
         "warning",

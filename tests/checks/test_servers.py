@@ -167,7 +167,7 @@ def test_unsupported_schema_is_reported(
 ) -> None:
     downgrade(place.url, revision="0001")
     monkeypatch.setattr("harness.store.revisions.OLDEST", "0002")
-    assert_named(place.url, "schema", "broken", "works on 0002 and newer", caplog)
+    assert_named(place.url, "schema", "broken", "requires 0002 or newer", caplog)
 
 
 def test_fsync_off_is_reported_but_the_worker_starts(database: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -347,7 +347,7 @@ def test_redis_eviction_and_persistence_are_checked(redis_patient: tuple[Redis, 
 
     client.execute_command("ACL", "SETUSER", "default", "-config")
     assert look("redis-persistence") == ("unknown", look("redis-persistence")[1])
-    assert "CONFIG is refused" in look("redis-persistence")[1]
+    assert "CONFIG failed" in look("redis-persistence")[1]
     assert look("redis-eviction")[0] == "ok"  # INFO says as much
     client.execute_command("ACL", "SETUSER", "default", "-info")
     assert look("redis-eviction")[0] == "unknown"

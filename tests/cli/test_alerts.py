@@ -52,5 +52,5 @@ def test_a_variable_that_is_missing_is_found(place: Place) -> None:
     shell = Shell(place.url, alerts=[{"type": "apprise", "url": "$NOT_THERE"}])
     [finding] = [finding for finding in diagnose(shell.harness) if finding.name == "alerts"]
     assert "needs NOT_THERE" in finding.what
-    assert "no NOT_THERE" in shell("alerts", "test", "apprise", code=1).stderr
+    assert "NOT_THERE is not set" in shell("alerts", "test", "apprise", code=1).stderr
     shell.close()

@@ -269,7 +269,7 @@ def test_services_start_from_the_main_thread_only(tmp_path: Path) -> None:
 def test_without_any_server_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(postgres, "_wheel", lambda: None)
     monkeypatch.setattr(postgres, "_system", lambda: iter(()))
-    with pytest.raises(ServiceError, match=r"pip install '/path/to/celery-job-harness\[dev-server\]'"):
+    with pytest.raises(ServiceError, match=r"pip install 'celery-job-harness\[dev-server\]'"):
         postgres.find_binaries(None)
 
 

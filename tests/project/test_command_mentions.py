@@ -22,8 +22,8 @@ PACKAGE = Path(__file__).resolve().parents[2] / "harness"
 #: Stands for what is only known when the text is made.
 FILLED = "{}"
 WHOLE = re.compile(r"`celery -A yourapp ([^`]+)`|celery -A yourapp ([^\n]+)")
-#: The name of a connection to PostgreSQL.
-NAMES = ("harness migrate",)
+#: Not commands: a PostgreSQL application name, and the prefix that `with_app` replaces.
+NAMES = ("harness migrate", "celery -A yourapp harness")
 GROUPS = {name: command for name, command in commands.commands.items() if isinstance(command, click.Group)}
 SUBCOMMANDS = [f"{group} {name}" for group, command in GROUPS.items() for name in command.commands]
 #: The beginning of a command that is not whole.
@@ -59,8 +59,10 @@ def is_command(decorator: ast.expr) -> bool:
 
 def faults(text: str) -> list[str]:
     """The commands in a text that nobody can paste."""
+    if text in NAMES:
+        return []
     found = [why for each in WHOLE.finditer(text) if (why := fault(each[1] or each[2]))]
-    rest = "" if text in NAMES else WHOLE.sub("", text)
+    rest = WHOLE.sub("", text)
     return found + [f"not whole: {each[0]}" for each in PART.finditer(" ".join(rest.split()))]
 
 

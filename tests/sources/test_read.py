@@ -142,7 +142,7 @@ def harness() -> Harness:
         ({"routing_keys": ["a"]}, "requires exchange="),
         ({"exchange": "e", "routing_keys": "a"}, r"Expected a list: \['a'\]"),
         ({"exchange": "e"}, "needs routing_keys="),
-        ({"exchange": "e", "exchange_type": "topics"}, "Known: direct"),
+        ({"exchange": "e", "exchange_type": "topics"}, "one of: direct"),
         ({"read": 7}, "Pass Fields"),
         ({"read": Fields}, "Pass Fields"),
         ({"read": lambda m: Incoming(id="1"), "job": print}, "is not a job of this app"),
@@ -171,9 +171,9 @@ def test_invalid_paths_and_arguments_are_rejected(harness: Any) -> None:
 
 def test_conflicting_sources_are_rejected(harness: Any) -> None:
     harness.source("s", job=harness.told, queue="q")
-    with pytest.raises(UsageError, match="a source 's' already"):
+    with pytest.raises(UsageError, match="named 's' already"):
         harness.source("s", job=harness.told, queue="other")
-    with pytest.raises(UsageError, match="read by the source 's' already"):
+    with pytest.raises(UsageError, match="already read by the source 's'"):
         harness.source("t", job=harness.told, queue="q")
     with pytest.raises(ConfigError, match=r"no source 'x'. Its sources: s"):
         chosen_sources(harness, ["x"])

@@ -101,7 +101,10 @@ def test_plugin_works_in_a_separate_project(tmp_path: Path, database: str, redis
     out = run(tmp_path, "-n", "1", "--dist", "loadfile", HARNESS_DATABASE_URL=database, CELERY_BROKER_URL=redis_url)
     assert "1 failed, 2 passed, 1 error" in out, out
     assert "FAILED test_shop.py::test_that_fails" in out
-    assert "'dead' of shop/shop.buy: dead (permanent) after 1 try, last harness.core.errors.Permanent: too many" in out
+    assert (
+        "'dead' of shop/shop.buy: dead (permanent) after 1 attempt, last error harness.core.errors.Permanent: too many"
+        in out
+    )
     assert "harness worker's log, the last 100 lines" in out
     assert "a test cannot also use a real worker" in out
     assert run_sql(database, "SELECT n FROM bought") == [(5,)]

@@ -100,7 +100,7 @@ def fill(place: Place) -> str:
 #: What was done to the tables by hand, and what `verify` says first. None: only a head that was kept elsewhere tells.
 TAMPERING = {
     "change": ("UPDATE core.audit_log SET actor = 'bob' WHERE id = 3", "row 3: the row or its seal was changed"),
-    "change a time": ("UPDATE core.audit_log SET at = at + interval '1 microsecond' WHERE id = 3", "row 3: it was c"),
+    "change a time": ("UPDATE core.audit_log SET at = at + interval '1 microsecond' WHERE id = 3", "row 3: the row"),
     "change a detail": (
         "UPDATE core.audit_log SET details = '{\"n\": 1}' WHERE id = 2",
         "row 2: the row or its seal was changed",
@@ -353,7 +353,7 @@ def test_row_suffices_after_its_dead_letter_is_gone(place: Place, shell: Shell) 
     said = shell("audit", "show", 1).stdout
     assert "order-4711" in said
     assert "Timeout: no answer" in said
-    assert "no row 99" in shell("audit", "show", 99, code=1).stderr
+    assert "no entry 99" in shell("audit", "show", 99, code=1).stderr
 
     assert "erased 1 message" in shell("audit", "erase", 1, "--reason", "he asked", "--actor", "bob").stdout
     assert "body" not in shell.json("audit", "show", 1)
@@ -524,7 +524,7 @@ def test_export_is_checked_by_the_script_of_the_docs(place: Place, shell: Shell)
 
     lines = shell("audit", "export").stdout.splitlines()
     done = check(lines)
-    assert (done.returncode, done.stdout) == (0, f"6 rows are as they were sealed, 2 not sealed yet; head {head}\n")
+    assert (done.returncode, done.stdout) == (0, f"6 rows match their seals, 2 not sealed yet; head {head}\n")
     assert [json.loads(line)["row"] is None for line in lines] == [False, False, True, *[False] * 5]
     *with_messages, own_entry = shell("audit", "export", "--messages").stdout.splitlines()
     assert json.loads(own_entry)["row"]["action"] == "revealed"

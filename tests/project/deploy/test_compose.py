@@ -161,7 +161,7 @@ def test_make_env_overwrites_nothing(tmp_path: Path) -> None:
     assert {os.stat(tmp_path / "secrets" / name).st_mode & 0o077 for name in files} == {0}
     again = subprocess.run(script, capture_output=True, text=True)
     assert again.returncode == 1
-    assert "is there already" in again.stderr
+    assert "already exists" in again.stderr
     assert {path.name: path.read_text() for path in (tmp_path / "secrets").iterdir()} == files
     password = re.search(r"POSTGRES_PASSWORD=(\w{36})", files["postgres.env"])
     assert password
