@@ -95,7 +95,10 @@ class UnsentRecorder:
         """Record a signature from which Celery could not build a message. Raises Unpublished."""
         options = signature.get("options") or {}
         own = self.delivery.arrival
+        custom = options.get("headers")
         headers = {
+            **({} if options.get("tenant") is None else {TENANT: str(options["tenant"])}),
+            **(custom if isinstance(custom, Mapping) else {}),
             "id": options.get("task_id"),
             "task": signature.get("task"),
             "lang": "py",

@@ -1,5 +1,6 @@
 """An unsendable callback becomes a dead letter, does not block the others, and can be replayed if it has a message."""
 
+import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -132,7 +133,7 @@ def check_unserializable_result(desk: Desk, operator: Harness) -> None:
         assert "nothing to replay" in letter.error_message
         assert letter.error_type == "EncodeError"
         assert "object object" in letter.payload["args"][0]
-        with pytest.raises(NoMessage, match="by hand"):
+        with pytest.raises(NoMessage, match="manually"):
             replay(operator, letter)
 
 
@@ -354,3 +355,17 @@ def test_callback_that_needs_unstored_result_is_dead_lettered(
         assert state.effects(step) == 0
     assert (state.effects(lead), state.effects(free)) == (1, 1)
     assert len(state.letters()) == 2
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"tenant": "acme", "headers": {"region": "eu"}}, {"headers": {"harness_tenant": "acme", "region": "eu"}}],
+)
+def test_unsendable_callback_keeps_tenant_and_headers(operator, state, options):
+    message = Message(b"[]", "application/json", "utf-8", {"id": "parent", "task": "step"}, {}, "jobs")
+    delivery = build_delivery(BrokerMessage(message, redelivered=False), "tests")
+    link = {"task": "step", "args": [], "kwargs": {}, "options": {"expires": INVALID_EXPIRES, **options}}
+    callbacks.Callbacks(operator, None, delivery, Context(id="parent", callbacks=[link])).follow(Completed(1))
+    [dead_letter] = state.letters()
+    assert dead_letter.tenant == "acme"
+    assert json.loads(bytes(dead_letter.headers)).items() >= {"harness_tenant": "acme", "region": "eu"}.items()

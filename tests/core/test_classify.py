@@ -20,7 +20,15 @@ from harness.core.errors import (
     TransactionRefused,
     UsageError,
 )
-from harness.core.failure import MESSAGE_BYTES, TRACEBACK_BYTES, ErrorMatchers, Kind, classify, request_retry
+from harness.core.failure import (
+    MESSAGE_BYTES,
+    TRACEBACK_BYTES,
+    ErrorMatchers,
+    Kind,
+    application_frames,
+    classify,
+    request_retry,
+)
 from harness.core.validation import Signature
 
 
@@ -397,3 +405,9 @@ def test_any_message_can_be_stored(text: str) -> None:
     for stored in (failure.message, failure.traceback):
         assert "\0" not in stored
         stored.encode("utf-8")
+
+
+@pytest.mark.parametrize("package", ["db", "delivery", "canvas", "store"])
+def test_application_frames_omit_harness_source_checkout(package):
+    own = 'File "/src/shop/tasks.py", line 3, in pay'
+    assert application_frames(f'  File "/src/harness/{package}/x.py", line 1, in call\n  {own}\n') == own

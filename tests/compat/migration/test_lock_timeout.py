@@ -50,7 +50,7 @@ def test_it_gives_up_and_says_who_is_in_its_way(place: Place, next_release: Call
     next_release(NOVELTY)
     workers = Workers(place)
     with report(place.url) as pid, workers.at_work():
-        with pytest.raises(MigrationBlocked, match="in each of 3 tries") as raised:
+        with pytest.raises(MigrationBlocked, match="in 3 tries") as raised:
             migrations.upgrade(place.url, timeouts=QUICK)
         assert [blocker.pid for blocker in raised.value.blockers] == [pid]
         said = str(raised.value)
