@@ -72,9 +72,7 @@ def report(database: Database, store: Store, events: Events, event: outcome.JobE
         with database.begin("alerted", event.job_id) as session:
             store.dead_letters.alerted(session, event.dead_letter_id)
     except (DatabaseUnavailable, DBAPIError) as error:
-        log.warning(
-            "dead letter %d: could not note that it was reported (%s)", event.dead_letter_id, type(error).__name__
-        )
+        log.warning("dead letter %d: could not mark it as reported (%s)", event.dead_letter_id, type(error).__name__)
     failpoint("after_alert", event.job_id)
 
 
@@ -83,13 +81,13 @@ def report_forgotten(database: Database, store: Store, service: str, events: Eve
     with database.begin("forgotten_alerts") as session:
         forgotten = store.dead_letters.unalerted(session, service, after=FORGOTTEN_AFTER, within=FORGOTTEN_WITHIN)
         for dead_letter in forgotten:
-            events.emit(_event_of_dead_letter(dead_letter))
+            events.emit(_build_dead_event(dead_letter))
         for dead_letter in forgotten:
             store.dead_letters.alerted(session, dead_letter.id)
     return len(forgotten)
 
 
-def event_of(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outcome.JobEvent:
+def build_event(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outcome.JobEvent:
     """Build the event for an outcome. `seconds` is the handler's duration."""
     job: dict[str, Any] = {
         "service": arrival.service,
@@ -120,7 +118,7 @@ def event_of(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outcome
             )
 
 
-def _event_of_dead_letter(dead_letter: DeadLetter) -> JobDead:
+def _build_dead_event(dead_letter: DeadLetter) -> JobDead:
     return JobDead(
         service=dead_letter.service,
         consumer=dead_letter.consumer,
@@ -198,14 +196,14 @@ def _needs_quotes(text: str) -> bool:
     return " " in text or '"' in text or "=" in text or not text.isprintable()
 
 
-def _fields_of(kind: type[Event]) -> tuple[str, ...]:
+def _get_fields(kind: type[Event]) -> tuple[str, ...]:
     """Return an event's field names in log order."""
     names = [field.name for field in fields(kind) if field.name not in _LEFT_OUT]
     names += [old for old, new in FIELDS.items() if new in names]
     return (*(name for name in _FIRST if name in names), *(name for name in names if name not in _FIRST))
 
 
-_FIELDS = {kind: _fields_of(kind) for kind in _NAMES}
+_FIELDS = {kind: _get_fields(kind) for kind in _NAMES}
 _READERS = {kind: attrgetter(*names) for kind, names in _FIELDS.items()}
 
 

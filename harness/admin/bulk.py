@@ -161,7 +161,7 @@ def _together(database: Database, store: Store, service: str, events: Events, ac
     replays = act.action == "replay"
     try:
         with database.begin(act.action) as session:
-            store.fence.bound_waits(session, WAIT_MS_OF_MANY)
+            store.fence.set_lock_timeout(session, WAIT_MS_OF_MANY)
             letters = store.bulk.take(session, act.id, most)
             if letters is None:
                 raise Ended("The bulk operation has ended.")

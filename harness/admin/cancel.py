@@ -17,7 +17,7 @@ from harness.db.errors import is_lock_timeout
 from harness.delivery.context import Context, Failed
 from harness.delivery.types import Delivery, Limits
 from harness.delivery.verdict import write_decision
-from harness.observe import event_of, report
+from harness.observe import build_event, report
 from harness.store.audit import Action
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
@@ -42,7 +42,7 @@ def cancel(
     look = f"celery -A yourapp harness job {quote_positional(row.job_id)}"
 
     def take(session: Session) -> InboxRow:
-        store.fence.bound_waits(session, WAIT_MS)
+        store.fence.set_lock_timeout(session, WAIT_MS)
         state = lock_fence(session, store, row.key, WAIT_MS)
         if state is FenceState.CLAIMED:
             raise NotWaiting(f"Job {escape(row.job_id)} is making an external call and cannot be cancelled.")
@@ -76,7 +76,7 @@ def cancel(
             raise
         raise JobBusy(f"Job {escape(row.job_id)} is running: its rows were locked for {WAIT_MS / 1000:g} s.") from error
     assert isinstance(ended, Dead), "`take` has the fence and the row"
-    report(database, store, events, event_of(row.arrival, ended))
+    report(database, store, events, build_event(row.arrival, ended))
     if row.position is not None and row.ordering_key is not None:
         store.wake.next_in_key(database, row.service, row.ordering_key)
     return ended

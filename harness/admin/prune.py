@@ -224,7 +224,7 @@ class _Run:
         try:
             with self.database.begin("prune") as session:
                 # A TRUNCATE or a migration that waits for this transaction blocks the workers.
-                self.store.fence.bound_waits(session, 5000)
+                self.store.fence.set_lock_timeout(session, 5000)
                 count = batch(session)
         except DatabaseUnavailable:
             raise

@@ -39,7 +39,7 @@ from harness.core.outcome import Discarded, Events, Replayed, Swept
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.db.session import WorkSession, guarded
-from harness.delivery.conflicts import evict_other_content
+from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.types import JobSpec
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Destination
@@ -359,7 +359,7 @@ def lock_dead_letter(
     """
     try:
         with database.begin(name) as session:
-            store.fence.bound_waits(session, wait_ms)
+            store.fence.set_lock_timeout(session, wait_ms)
             key = store.dead_letters.get_key(session, service, letter_id)
             if key is None:
                 raise no_such_dead_letter(service, letter_id)
@@ -408,7 +408,7 @@ def lock_fence(session: Session, store: Store, key: Key, wait_ms: int) -> FenceS
         if fence is not None:
             return fence.state
         taken = store.fence.take(session, key, FenceState.DEAD, relayed=False, wait_ms=wait_ms)
-        store.fence.bound_waits(session, wait_ms)
+        store.fence.set_lock_timeout(session, wait_ms)
         if taken:
             return FenceState.DEAD
 
@@ -416,7 +416,7 @@ def lock_fence(session: Session, store: Store, key: Key, wait_ms: int) -> FenceS
 def _clear_inbox(session: Session, store: Store, service: str, letter_id: int, key: Key) -> None:
     """Remove a stale delivery's inbox row. One with different arguments becomes its own dead letter."""
     letter = store.dead_letters.get(session, service, letter_id)
-    if letter is None or not evict_other_content(session, store, letter.arrival):
+    if letter is None or not evict_conflicting_row(session, store, letter.arrival):
         store.inbox.remove(session, key)
 
 

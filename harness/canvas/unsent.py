@@ -23,7 +23,7 @@ from harness.core.policy import GiveUp, Policy, decide
 from harness.core.text import bounded
 from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Limits
-from harness.observe import event_of
+from harness.observe import build_event
 from harness.runtime import Runtime
 from harness.store import inbox
 from harness.store.fence import FenceState, Key
@@ -197,7 +197,7 @@ class UnsentRecorder:
             f"the dead letter of a callback of job {self.delivery.key.job_id}",
         )
         if letter_id is not None:
-            harness.report(event_of(step.arrival, Dead(get_reason(failure), 0, failure, letter_id)))
+            harness.report(build_event(step.arrival, Dead(get_reason(failure), 0, failure, letter_id)))
 
     def _step(self, message: Message, view: Mapping[str, Any]) -> UnsentCallback:
         own, headers = self.delivery.arrival, message.headers

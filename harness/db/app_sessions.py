@@ -32,7 +32,7 @@ class SessionSource(NamedTuple):
     Attributes:
         create: Returns a `Session` or an `AsyncSession`.
         bind: The synchronous engine, or the connection of a test.
-        registry: That of a `scoped_session`.
+        registry: The registry of a `scoped_session`.
         context: Enters whatever `create` needs, such as Flask's application context.
     """
 

@@ -197,7 +197,7 @@ def _discard_changed(raw: Any, record: Any) -> None:
 
 
 def _detect_disconnect(context: ExceptionContext) -> None:
-    """Discard a connection that has broken or points to a former primary. SQLAlchemy would go by the error's text."""
+    """Discard a connection that has broken or points to a former primary. SQLAlchemy only checks the error message."""
     connection, error = context.connection, context.original_exception
     if connection is None or connection.closed or connection.invalidated or not isinstance(error, Exception):
         return

@@ -42,7 +42,7 @@ class Guard:
     on_unlock: Callable[[], object] | None = None
 
     def check(self, sql: str) -> None:
-        """Note a statement that is about to be sent. Raises TransactionRefused if the handler may not send it."""
+        """Check and record a statement before it is sent. Raises TransactionRefused if the handler may not send it."""
         if not self.active:
             return
         traits = inspect_sql(sql)

@@ -53,7 +53,7 @@ class JoinState:
         #: The harness is the caller: commits are allowed, and `SET LOCAL` applies to the whole job.
         self.privileged = False
         self.closed = False
-        #: Keeps the statements of concurrent coroutines apart.
+        #: Serializes the statements of concurrent coroutines.
         self.exclusive: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
@@ -107,7 +107,7 @@ class JoinedConnection(BorrowedConnection):
             savepoint.writers.add(self)
 
     def _call_function(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
-        """Send a SELECT for which only the server knows whether it writes."""
+        """Send a SELECT that calls a function, and ask the server whether it wrote."""
         stack, name = self.state.savepoints, self._name
         if stack and self in stack[-1].writers and self in self.state.dirty:
             return super().send(sql, parameters, execute)

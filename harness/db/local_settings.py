@@ -1,4 +1,4 @@
-"""Keep apart the settings of application transactions and connections that share a job's transaction."""
+"""Isolate the settings of application transactions and connections that share a job's transaction."""
 
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -40,7 +40,7 @@ class LocalSettings:
         self._owner: object = None
 
     def switch(self, owner: object) -> None:
-        """Put the values of `owner` in force."""
+        """Apply the settings of `owner`."""
         previous, self._owner = self._owner, owner
         if previous == owner or not self._initial:
             return
@@ -50,7 +50,7 @@ class LocalSettings:
             self._run(f"SELECT set_config({_quote(name)}, {_quote(value or '')}, true)")
 
     def track(self, sql: str, parameters: Any) -> None:
-        """Note the settings that the current owner is about to change."""
+        """Record the settings that the current owner is about to change."""
         for name in _find_names(_SET_LOCAL, sql, parameters):
             if name not in self._initial:
                 self._initial[name] = self._read(name)
@@ -77,13 +77,13 @@ class SessionSettings:
         self._undo: dict[object, dict[str, str]] = {}
 
     def switch(self, owner: object) -> None:
-        """Put the values of `owner` in force."""
+        """Apply the settings of `owner`."""
         values = self.displaced.get(owner)
         while values:
             self._set(owner, *values.popitem())
 
     def track(self, owner: object, sql: str, parameters: Any) -> None:
-        """Note the settings that `owner` is about to change."""
+        """Record the settings that `owner` is about to change."""
         for name in _find_names(_SET_SESSION, sql, parameters):
             self._undo.setdefault(owner, {}).setdefault(name, self._displace(owner, name))
 

@@ -25,8 +25,8 @@ def detach(descriptors: Iterable[int]) -> None:
 def open_connections() -> dict[int, tuple[int, int]]:
     """Map the descriptor of each open connection to an identity that forked processes share.
 
-    TCP and named Unix streams, no pipes and no listening sockets. Empty where the system lists no descriptors. Not to
-    be called while another thread opens sockets.
+    Includes TCP and named Unix stream sockets, but not pipes or listening sockets. The result is empty if the system
+    cannot list descriptors. Do not call this while another thread opens sockets.
     """
     found: dict[int, tuple[int, int]] = {}
     # With a default timeout, Python would make each socket non-blocking, in every process that shares it.

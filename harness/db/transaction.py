@@ -189,7 +189,7 @@ class JobTransaction(ABC):
         return self._session
 
     def begin(self) -> DirectSql:
-        """Return the means to run the harness's statements. The first one opens the transaction."""
+        """Return a `DirectSql` for the harness's statements. The first statement opens the transaction."""
         if self._session is not None:
             self._session.connection()  # SQLAlchemy's `begin` listeners precede the fence
         return DirectSql(self.raw, self.engine, lambda: self.session)
@@ -256,7 +256,7 @@ class JobTransaction(ABC):
         return self.discard or (self.guard.session_changed and not self.guard.committed) or self.guard.made_temp
 
     def pause(self) -> None:
-        """Take the transaction back from the handler, for a commit in its middle."""
+        """Take the transaction back from the handler for `job.commit()` or `job.checkpoint()`."""
         if self._in_savepoint():
             raise TransactionRefused(
                 "job.commit() and job.checkpoint() cannot be called inside begin_nested() or atomic(). Call them after "
@@ -268,7 +268,7 @@ class JobTransaction(ABC):
         self.guard.active = self.finishing = False
 
     def resume(self) -> None:
-        """Hand the transaction to the handler, at its start or after a commit in its middle."""
+        """Hand the transaction to the handler, when it starts or after it has requested a commit."""
         guard = self.guard
         guard.active, guard.ended, guard.committed, guard.wrote = True, False, False, False
 
@@ -317,7 +317,7 @@ class JobTransaction(ABC):
             if (session := self._session) is not None and (session.in_transaction() or session.identity_map):
                 Session.close(session)
             if self._connection is None or not self._connection.invalidated:
-                self.raw.rollback()  # SQLAlchemy does not after a failed COMMIT
+                self.raw.rollback()  # SQLAlchemy does not roll back after a failed COMMIT
         except Exception:
             self.discard = True
 

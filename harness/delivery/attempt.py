@@ -16,7 +16,7 @@ from harness.core.failure import Kind, classify
 from harness.core.outcome import Completed, Duplicate, Times
 from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout, is_unavailable
 from harness.db.transaction import Committed, JobTransaction, TransactionOptions
-from harness.delivery.conflicts import evict_other_content
+from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Call, Context, Failed, Held, Locked, Lost, NotOwner, Result
 from harness.delivery.protocol import check_age, settle_in, take_ownership
 from harness.delivery.types import CURRENT_ATTEMPT, LOCK_WAIT_SHARE, build_job
@@ -74,7 +74,7 @@ class Attempt(ABC):
 
 
 def explain_error(context: Context, transaction: JobTransaction, error: BaseException) -> Failed | Lost:
-    """Return the meaning of an exception from a handler or its COMMIT."""
+    """Convert an exception from a handler or its COMMIT into the attempt's result."""
     kind = transaction.classify(error)
     failure = context.spec.classify(error) if context.spec else classify(error)
     if kind is ErrorKind.DISCONNECTED and failure.kind is not Kind.timed_out:
@@ -268,7 +268,7 @@ class FencedAttempt(Attempt):
         store.fence.set_state(session, self.key, FenceState.WAITING)
         store.fence.keep_result(self.transaction.begin(), self.key, encoded)
         if self.row is None:
-            evict_other_content(session, store, context.delivery.arrival)
+            evict_conflicting_row(session, store, context.delivery.arrival)
         # A job that makes progress between crashes is not poison.
         advanced = Checkpoint.decode(encoded).state != self.progress.state
         deliveries = 1 if advanced or self.row is None else self.row.deliveries

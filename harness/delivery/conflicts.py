@@ -1,4 +1,4 @@
-"""One job ID with two sets of arguments.
+"""Record conflicts: messages that reuse a job ID with different arguments.
 
 The first job keeps the ID's fence, inbox row and dead letter. The second becomes a dead letter under a derived ID: the
 job ID, `#` and a prefix of its digest. The same conflict is therefore recorded only once.
@@ -48,23 +48,23 @@ def record_conflict(context: Context, conflict: Conflict, named: bytes | None = 
     """Write the dead letter of a conflicting delivery and delete its inbox row, if it has one."""
     store, delivery = context.store, context.delivery
     with context.begin("conflict") as session:
-        store.fence.bound_waits(session, context.limits.fence_wait_ms)
+        store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
         store.fence.get(session, delivery.key, lock=True)  # so that the row's owner cannot change
         report = _Report(named, delivery.worker, jsonable(context.payload))
         dead = _write(session, store, delivery.arrival, conflict, report)
         row = store.inbox.find(session, delivery.key)
-        if row and row.generation == delivery.generation and not is_other_content(store, row, delivery.arrival):
+        if row and row.generation == delivery.generation and not has_different_arguments(store, row, delivery.arrival):
             _remove_row(session, store, row, dead, delivery.worker)
     return dead or Stale(conflict=True)
 
 
-def evict_other_content(session: Session, store: Store, arrival: Arrival) -> bool:
+def evict_conflicting_row(session: Session, store: Store, arrival: Arrival) -> bool:
     """Turn an inbox row with the job's ID but other arguments into a dead letter. Return whether there was one.
 
     The transaction must hold the job's fence.
     """
     row = store.inbox.find(session, Key(arrival.job_id, arrival.consumer))
-    if row is None or not is_other_content(store, row, arrival):
+    if row is None or not has_different_arguments(store, row, arrival):
         return False
     reject_row(session, store, row, arrival, "harness")
     return True
@@ -104,7 +104,7 @@ def conflict_failure(job_id: str, known: bytes, mine: bytes) -> Failure:
     return Failure(Kind.conflict, "Conflict", text, fingerprint="conflict")
 
 
-def is_other_content(store: Store, row: InboxRow, arrival: Arrival) -> bool:
+def has_different_arguments(store: Store, row: InboxRow, arrival: Arrival) -> bool:
     """Return whether the row certainly has different arguments than `arrival`."""
     if _get_body(row.message) == _get_body(arrival.message):
         return False

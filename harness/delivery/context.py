@@ -125,7 +125,7 @@ class Locked:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """The job ID is known with the digest `known`, but this delivery's arguments have the digest `mine`."""
+    """The job ID was first used with the digest `known`, but this delivery's arguments have the digest `mine`."""
 
     known: bytes
     mine: bytes

@@ -217,7 +217,7 @@ class Executor:
         return result
 
     def _resolve_conflict(self, conflict: Conflict) -> Result:
-        """Record a conflict, unless the arguments are the known ones in another form."""
+        """Record a conflict, unless the arguments are an equivalent form of the original ones."""
         context, call = self.context, self.work
         if context.spec is None or not isinstance(call, Call):
             return record_conflict(context, conflict)

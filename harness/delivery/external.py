@@ -24,7 +24,7 @@ from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout
 from harness.db.transaction import Committed
 from harness.delivery.attempt import Attempt
-from harness.delivery.conflicts import evict_other_content
+from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Call, Context, Failed, Held, NotOwner, Result, Rollback
 from harness.delivery.protocol import check_age, take_claim, take_ownership
 from harness.delivery.types import Claim, Job, build_job
@@ -84,7 +84,7 @@ class ExternalAttempt(Attempt):
         self.row = held.row
         # A producer's transaction, or a delivery that found the fence busy, may have inserted a row.
         if self.row is None and not inbox.add(session, arrival, deliveries=1):
-            if evict_other_content(session, context.store, arrival):
+            if evict_conflicting_row(session, context.store, arrival):
                 inbox.add(session, arrival, deliveries=1)
             else:
                 self.row = inbox.find(session, self.key)
@@ -114,7 +114,7 @@ class ExternalAttempt(Attempt):
         self._returned = True
 
     def _classify(self, error: BaseException) -> Failure:
-        """Trouble with PostgreSQL does not show whether the handler had already made its external call."""
+        """Classify the handler's error. After a database failure, the external call may or may not have been made."""
         kind = self.transaction.classify(error)
         if classify(error).kind is Kind.transient:
             if kind is ErrorKind.DISCONNECTED:
@@ -179,7 +179,11 @@ class ExternalAttempt(Attempt):
                 store.fence.get(session, self.key, lock=True)
                 store.dead_letters.note(session, self.key, "came_late", handler=ended, worker=worker)
         except Exception as error:
-            log.warning("Could not add that to the dead letter of job %s: %s", self.key.job_id, type(error).__name__)
+            log.warning(
+                "Could not record the late result in the dead letter of job %s: %s",
+                self.key.job_id,
+                type(error).__name__,
+            )
 
 
 @contextmanager

@@ -17,7 +17,7 @@ def hold_during_outage(step: Callable[[], Outcome], get_timeout: Callable[[], fl
     try:
         return step()
     except DatabaseUnavailable as error:
-        log.warning("database away, holding the message: %s", error)
+        log.warning("database unavailable, holding the message: %s", error)
         first = [error]
 
     def repeat() -> Outcome:

@@ -4,7 +4,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.failure import Failure, Kind
 from harness.db.direct import DirectSql
-from harness.delivery.conflicts import evict_other_content, find_conflict, utc_now
+from harness.delivery.conflicts import evict_conflicting_row, find_conflict, utc_now
 from harness.delivery.context import Context, Held, NotOwner, Rollback
 from harness.delivery.protocol import take_ownership
 from harness.store.fence import FenceRow, FenceState
@@ -23,7 +23,7 @@ def count_delivery(context: Context) -> int | NotOwner:
         deliveries: int | None = 2  # the first delivery was not counted
         if generation is None:
             generation = delivery.generation or 0
-            store.fence.bound_waits(session, limits.fence_wait_ms)
+            store.fence.set_lock_timeout(session, limits.fence_wait_ms)
             deliveries = store.inbox.count_delivery(session, delivery.key, generation, lease=limits.recount_lease)
         if deliveries is None:
             return NotOwner()
@@ -53,7 +53,7 @@ def _move_to_inbox(context: Context, session: Session) -> int | None:
     """Insert the job's inbox row and return its generation, or None if a row exists."""
     store, delivery, lease = context.store, context.delivery, context.limits.recount_lease
     # Late deliveries of an evicted row still carry its generation, so the new row needs another one.
-    fresh = evict_other_content(session, store, delivery.arrival)
+    fresh = evict_conflicting_row(session, store, delivery.arrival)
     if not store.inbox.add(session, delivery.arrival, lease=lease, deliveries=2, dispatches=1, fresh=fresh):
         return None
     row = store.inbox.find(session, delivery.key) if fresh else None

@@ -13,7 +13,7 @@ from harness.core.failure import Failure, Kind
 from harness.core.outcome import Deferred, Duplicate, Stale
 from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
-from harness.delivery.conflicts import find_conflict, is_other_content, reject_row
+from harness.delivery.conflicts import find_conflict, has_different_arguments, reject_row
 from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, UnknownRow
 from harness.delivery.types import Delivery, parse_claim_number, with_row
 from harness.store.fence import FenceRequest, FenceState, Key
@@ -84,9 +84,9 @@ def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed 
 
 
 def settle(context: Context, *, check_arguments: bool = True) -> Result:
-    """Determine what a delivery is that does not own its job, in a transaction of its own."""
+    """Run `settle_in` in a separate transaction."""
     with context.begin("duplicate") as session:
-        context.store.fence.bound_waits(session, context.limits.fence_wait_ms)
+        context.store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
         return settle_in(context, session, check_arguments=check_arguments)
 
 
@@ -105,7 +105,7 @@ def settle_in(context: Context, session: Session, *, check_arguments: bool = Tru
         claim_abandoned=claimed and row is not None and _is_abandoned(session, delivery, row),
     )
     step, removes = admit(delivery.get_ticket(), stored)
-    if removes and row is not None and not is_other_content(store, row, delivery.arrival):
+    if removes and row is not None and not has_different_arguments(store, row, delivery.arrival):
         store.inbox.claim(session, delivery.key, row.generation)
     match step:
         case Step.CONFLICT if conflict:
@@ -121,7 +121,7 @@ def settle_in(context: Context, session: Session, *, check_arguments: bool = Tru
 
 
 def _is_abandoned(session: Session, delivery: Delivery, row: InboxRow) -> bool:
-    """The relay sends a claimed row once it has expired, and a worker sends the claim of its dead child."""
+    """Return whether the claim is abandoned: the relay found it expired, or the worker saw its process die."""
     if delivery.claim is not None and parse_claim_number(delivery.claim) == row.generation:
         return True
     return row.generation == delivery.generation and seconds_until(session, row.available_at) <= 0
@@ -135,7 +135,7 @@ def rekey(context: Context) -> Result:
     assert context.spec is not None
     store, delivery, consumer = context.store, context.delivery, context.spec.consumer
     with context.begin("rename") as session:
-        store.fence.bound_waits(session, context.limits.fence_wait_ms)
+        store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
         fence = store.fence.get(session, delivery.key, lock=True)
         row = store.inbox.lock(session, delivery.key, delivery.generation or 0)
         if row is None or (fence and fence.state in (FenceState.DONE, FenceState.DEAD)):
@@ -152,7 +152,7 @@ def _move_row(context: Context, session: Session, row: InboxRow, key: Key, check
     store, actor = context.store, context.delivery.worker
     arrival = replace(with_row(context.delivery.arrival, row), consumer=key.consumer)
     existing = store.inbox.find(session, key)
-    if existing is not None and is_other_content(store, existing, arrival):
+    if existing is not None and has_different_arguments(store, existing, arrival):
         reject_row(session, store, row, existing.arrival, actor)
         return
     if checkpoint and store.fence.take(session, key, FenceState.WAITING, relayed=False, digest=arrival.digest):

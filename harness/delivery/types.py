@@ -37,7 +37,7 @@ class Delivery:
     """One arrival of a job at a worker. Treat it as immutable: it is not frozen only because that is slow.
 
     Attributes:
-        generation: That of the inbox row when the relay sent it; None for a message from a producer.
+        generation: The generation of the inbox row when the relay sent it; None for a message from a producer.
         revoked: Why the job must not run, or None.
         has_callbacks: The job has callbacks, so its inbox row stays until they are sent.
         ordered: The ordering key, if the row has a position in it.
@@ -327,10 +327,12 @@ class JobSpec:
 
 @dataclass(frozen=True, slots=True)
 class External:
-    """Options of a job whose effects are outside of the database. Times in seconds.
+    """The options of a job with external effects.
 
-    `limit`: its hard time limit. `margin`: how long after that its claim is given up. `unknown`: exception types and
-    predicates which mean that the external call may or may not have taken effect.
+    Attributes:
+        limit: The hard time limit, in seconds.
+        margin: Seconds after that limit until the claim expires.
+        unknown: Exception types and predicates that mean the external call may or may not have taken effect.
     """
 
     limit: float
@@ -344,10 +346,12 @@ _FIRST_CLAIM = 10**17
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """The right to call the handler of a job with external effects, once.
+    """Permission to call the handler of a job with external effects once.
 
-    `number` is the generation of the inbox row during the claim, `limit` the hard time limit in seconds. `sent`:
-    the worker's parent made the claim. So it knows by the number whether its dead child had called the handler.
+    Attributes:
+        number: The inbox row's generation during the claim.
+        limit: The hard time limit, in seconds.
+        sent: The worker's main process created the claim, so after a crash it can tell whether the handler was called.
     """
 
     number: int

@@ -12,7 +12,7 @@ from harness.core.outcome import Dead, Deferred
 from harness.core.policy import GiveUp, Retry, decide
 from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
-from harness.delivery.conflicts import evict_other_content, utc_now
+from harness.delivery.conflicts import evict_conflicting_row, utc_now
 from harness.delivery.context import Context, Failed, Held, NotOwner, Rollback
 from harness.delivery.protocol import take_claim, take_ownership
 from harness.delivery.types import with_row
@@ -75,7 +75,7 @@ def defer(
         store.inbox.defer(session, row.id, delay=delay, attempts=attempts, failures=failures)
         return
     # An existing row was left by a delivery that found the fence busy.
-    evict_other_content(session, store, arrival)
+    evict_conflicting_row(session, store, arrival)
     store.inbox.add(session, arrival, delay=delay, attempts=attempts, failures=failures, fresh=True, replace=True)
 
 
@@ -84,7 +84,7 @@ def _write_dead_letter(
 ) -> int:
     store, delivery = context.store, context.delivery
     store.fence.set_state(session, delivery.key, FenceState.DEAD)
-    if row is not None or not evict_other_content(session, store, delivery.arrival):
+    if row is not None or not evict_conflicting_row(session, store, delivery.arrival):
         store.inbox.remove(session, delivery.key)
     letter_id = store.dead_letters.write(
         session,

@@ -12,7 +12,7 @@ from harness.core.outcome import Deferred, Stale
 from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
-from harness.delivery.conflicts import is_other_content
+from harness.delivery.conflicts import has_different_arguments
 from harness.delivery.context import Context, Held, NotOwner, Rollback
 from harness.delivery.protocol import take_ownership
 from harness.delivery.verdict import defer
@@ -81,9 +81,9 @@ def defer_as_busy(context: Context) -> Deferred | Stale:
     try:
         with context.begin("fence_busy") as session:
             if (row := store.inbox.find(session, delivery.key)) is None:
-                store.fence.bound_waits(session, context.limits.fence_wait_ms)
+                store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
                 store.inbox.add(session, delivery.arrival, delay=delay)
-            elif is_other_content(store, row, delivery.arrival):
+            elif has_different_arguments(store, row, delivery.arrival):
                 raise DatabaseUnavailable("the inbox has different arguments under this ID; waiting for the fence")
     except DBAPIError as error:
         if not is_lock_timeout(error):

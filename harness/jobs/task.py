@@ -215,7 +215,7 @@ class JobTask(Task):  # type: ignore[misc]
             wrapped=is_decorated(function) or overrides(cls, "__call__", JobTask),
         )
         if signature.batch_parameter is not None and cls.effects == "external":
-            raise SignatureError(f"Job {cls.name} can take no Batch: external jobs are claimed one by one.")
+            raise SignatureError(f"Job {cls.name} cannot take a Batch: external jobs are claimed one by one.")
         check_transaction_options(cls, signature)
         intercept_decorated(function)
         return signature.with_store(lambda: Runtime.of(cls.app).attachments)
@@ -442,26 +442,26 @@ def _unsupported(method: str) -> UsageError:
     )
 
 
-#: Names of the tasks of which `DualWrite` was given.
+#: The tasks for which a `DualWrite` warning was already issued.
 _warned: set[str] = set()
 
 
 def _warn_of_dual_write(task: JobTask) -> None:
-    """Once per task and process: the handler's transaction may still be rolled back, or may commit unsent."""
+    """Warn, once per task and process, that a job was sent outside the handler's transaction."""
     if task.name in _warned or not is_dual_write(task.harness) or task.app.conf.task_always_eager:
         return
     _warned.add(task.name)
     warnings.warn(
-        f"{task.name} is sent from inside of a handler, past its transaction: it is sent also where the handler is "
-        "rolled back, and again by each of its attempts. harness.enqueue(session, job, …) sends it with the commit "
-        "and only then; docs/howto/enqueue.md.",
+        f"{task.name} is sent from inside of a handler but outside its transaction, so it is sent on every attempt, "
+        "even one that rolls back. To send it once, on commit, use harness.enqueue(session, job, …) or set "
+        "send_on_commit=True.",
         DualWrite,
-        stacklevel=_outside_celery(),
+        stacklevel=_find_stacklevel(),
     )
 
 
-def _outside_celery() -> int:
-    """The `stacklevel` of the user's own line, for a warning that the caller of this function gives."""
+def _find_stacklevel() -> int:
+    """Return the `stacklevel` that attributes the caller's warning to application code."""
     frame, level = sys._getframe(2), 2
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("harness.", "celery.")):
         frame, level = frame.f_back, level + 1

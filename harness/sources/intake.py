@@ -26,7 +26,7 @@ from harness.delivery.context import Call, Context
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
 from harness.jobs.caller import run_steps
-from harness.observe import event_of
+from harness.observe import build_event
 from harness.runtime import Runtime
 from harness.sources.incoming import Received, ReceiveState, known_state, receive_steps
 from harness.sources.subscription import STORE_PAUSE, HeldMessage, NotReadYet, Source, Subscription, read_message
@@ -198,7 +198,7 @@ class Intake:
     def _write_jobs(self, batch: Sequence[HeldMessage]) -> None:
         entries = [held.content for held in batch if isinstance(held.content, Entry)]
         with self.harness.database.begin("receive", batch[0].job_id) as session:
-            self.harness.store.fence.bound_waits(session, self.limits.fence_wait_ms)
+            self.harness.store.fence.set_lock_timeout(session, self.limits.fence_wait_ms)
             messages = [held.received.message for held in batch]
             results = run_steps(self.harness, session, receive_steps(self.harness, entries, messages))
         for held, entry, result in zip(batch, entries, results, strict=True):
@@ -248,7 +248,7 @@ class Intake:
         if isinstance(outcome, Completed) and results:
             held.event = _build_event(held.source, entry.arrival, results[0])
         else:
-            held.event = event_of(delivery.arrival, outcome)
+            held.event = build_event(delivery.arrival, outcome)
 
     def _write_dead_letter(self, held: HeldMessage, failure: Failure, delivery: Delivery | None = None) -> None:
         """Write the dead letter, shortening the message step by step if PostgreSQL rejects it."""
@@ -273,7 +273,7 @@ class Intake:
         context = Context(self.harness.database, self.harness.store, delivery, self.limits, held.source.spec)
         failpoint("before_take_dead_letter", delivery.arrival.job_id)
         outcome = Executor(context, failure).run()
-        held.event = event_of(delivery.arrival, outcome)
+        held.event = build_event(delivery.arrival, outcome)
         failpoint("after_take_dead_letter", delivery.arrival.job_id)
 
     def _count_failure(self, held: HeldMessage, error: Exception) -> None:
@@ -358,7 +358,7 @@ def _truncate(received: BrokerMessage) -> BrokerMessage:
 def _build_event(source: Source, arrival: Arrival, result: Received) -> JobEvent:
     if result.dead_letter_id is not None:
         failure = conflict_failure(arrival.job_id, b"", arrival.digest or b"")
-        return event_of(arrival, Dead(Reason.conflict, 0, failure, result.dead_letter_id, result.job_id))
+        return build_event(arrival, Dead(Reason.conflict, 0, failure, result.dead_letter_id, result.job_id))
     who: dict[str, Any] = {
         "service": arrival.service,
         "consumer": arrival.consumer,

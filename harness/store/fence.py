@@ -39,13 +39,13 @@ class FenceState(StrEnum):
     """The state of a job, as recorded in its fence."""
 
     DONE = "done"
-    """Its effects are committed."""
+    """The job's writes are committed."""
     WAITING = "waiting"
-    """The inbox has it."""
+    """The job is in the inbox."""
     DEAD = "dead"
-    """It is a dead letter."""
+    """The job is a dead letter."""
     CLAIMED = "claimed"
-    """Its handler is running outside of any transaction; the inbox keeps its message."""
+    """The handler of a job with external effects is running, and the inbox holds its message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,20 +108,20 @@ class Taken(NamedTuple):
 class Expired(NamedTuple):
     """A selection of fences older than `ttl`, for a `service` or one `consumer`.
 
-    `remember` is the retention value to match, or None before revision 0007. `whose` is the SQL condition for the
-    service.
+    `remember` is the retention value to match, or None before revision 0007. `service_filter` is the SQL condition for
+    the service.
     """
 
     service: str
     ttl: timedelta
     remember: float | None
-    whose: str
+    service_filter: str
     consumer: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class KnownFence:
-    """A fence of a job id, and since when it is in its state."""
+    """One consumer's fence for a job ID, in its current state since `at`."""
 
     consumer: str
     state: FenceState
@@ -129,7 +129,7 @@ class KnownFence:
 
 
 class Fence:
-    """The SQL of `processed_jobs`."""
+    """Queries on `processed_jobs`."""
 
     def __init__(self, table: Table) -> None:
         self.table = table
@@ -185,10 +185,10 @@ class Fence:
     def take_all(
         self, session: Session, consumer: str, digests: Mapping[str, bytes | None], timeouts: Timeouts, remember: float
     ) -> set[str]:
-        """Take the fences of several jobs of one consumer as `done`, by id; returns the ids that were free.
+        """Take the fences of several jobs of one consumer as `done`, and return the IDs that were taken.
 
-        The order is the same everywhere, so that two of these can't deadlock. Every lock of the transaction, also those
-        that handlers wait for, is subject to the lock timeout.
+        Fences are locked in ID order to prevent deadlocks. The lock timeout applies to the whole transaction, including
+        the handlers.
         """
         column, value = (", remember", ", %(remember)s") if remember > 0 else ("", "")
         ids = sorted(digests)
@@ -209,12 +209,12 @@ class Fence:
         }
         return set(first_row(session.connection(), sql, parameters)[0] or ())
 
-    def bound_waits(self, session: Session, wait_ms: int) -> None:
-        """Wait at most `wait_ms` milliseconds for each lock of this transaction. Not for a handler's transaction."""
+    def set_lock_timeout(self, session: Session, wait_ms: int) -> None:
+        """Set this transaction's lock timeout, in milliseconds. Do not use it on a handler's transaction."""
         session.connection().exec_driver_sql(f"SET LOCAL lock_timeout = {int(wait_ms)}")
 
     def get(self, session: Session, key: Key, *, lock: bool = False) -> FenceRow | None:
-        """The committed fence, or None. `lock` holds it until this transaction ends."""
+        """Return the committed fence, or None. `lock` holds it until this transaction ends."""
         t = self.table
         known = select(t.c.state, t.c.processed_at, t.c.digest, t.c.result)
         query = known.where(t.c.job_id == key.job_id, t.c.consumer == key.consumer)
@@ -231,7 +231,7 @@ class Fence:
         return list(session.execute(query).scalars())
 
     def of_job(self, session: Session, service: str, job_id: str) -> list[KnownFence]:
-        """The committed fences of a job id, one for each consumer of the service."""
+        """Return the committed fences for a job ID, one per consumer of the service."""
         t = self.table
         mine = (t.c.job_id == job_id, t.c.consumer.startswith(f"{service}/", autoescape=True))
         rows = session.execute(select(t.c.consumer, t.c.state, t.c.processed_at).where(*mine))
@@ -249,7 +249,7 @@ class Fence:
         The inbox row identifies the claim's owner. Lock waits and errors are as in `take`.
         """
         t = self.table
-        self.bound_waits(session, wait_ms)
+        self.set_lock_timeout(session, wait_ms)
         claimed = update(t).where(
             t.c.job_id == key.job_id, t.c.consumer == key.consumer, t.c.state == FenceState.CLAIMED.value
         )
@@ -280,9 +280,10 @@ class Fence:
         """Apply a job's current retention to fences written before it was set. Locked rows are skipped."""
         if not self.has(session, "remember"):
             return
-        name, whose = self.table.fullname, self._whose(session)
+        name, service_filter = self.table.fullname, self._service_filter(session)
         statement = text(
-            f"UPDATE {name} SET remember = :remember WHERE ctid = ANY(ARRAY(SELECT f.ctid FROM {name} f WHERE {whose}"
+            f"UPDATE {name} SET remember = :remember WHERE ctid = ANY(ARRAY(SELECT f.ctid FROM {name} f"
+            f" WHERE {service_filter}"
             " AND f.remember = 0 AND f.processed_at < now() - CAST(:ttl AS interval) AND f.consumer = :consumer"
             " FOR UPDATE SKIP LOCKED))"
         )
@@ -291,20 +292,20 @@ class Fence:
 
     def expired(self, session: Session, service: str, ttl: timedelta) -> list[Expired]:
         """Return the selections to prune: fences older than `ttl`, or than their own retention."""
-        whose = self._whose(session)
+        service_filter = self._service_filter(session)
         if not self.has(session, "remember"):
-            return [Expired(service, ttl, None, whose)]
+            return [Expired(service, ttl, None, service_filter)]
         # Skip from one retention value to the next in the index, without reading rows.
-        least = f"SELECT min(f.remember) FROM {self.table.fullname} f WHERE {whose}"
+        least = f"SELECT min(f.remember) FROM {self.table.fullname} f WHERE {service_filter}"
         values = text(
             f"WITH RECURSIVE kept AS (SELECT ({least}) AS seconds UNION ALL"
             f" SELECT ({least} AND f.remember > kept.seconds) FROM kept"
             " WHERE kept.seconds < 'infinity') SELECT seconds FROM kept WHERE seconds < 'infinity'"
         )
         found = session.execute(values, {"service": service}).scalars()
-        return [Expired(service, timedelta(seconds=value) if value else ttl, value, whose) for value in found]
+        return [Expired(service, timedelta(seconds=value) if value else ttl, value, service_filter) for value in found]
 
-    def _whose(self, session: Session) -> str:
+    def _service_filter(self, session: Session) -> str:
         """Return the condition for the prunable rows of `:service`, in the index's form."""
         if not self.has(session, "closed"):
             return "split_part(f.consumer, '/', 1) = :service"
@@ -338,15 +339,15 @@ class Fence:
         return count, until - _TICK if until is not None and count == limit else until
 
     def consumers(self, session: Session, old: Expired) -> list[str]:
-        """The consumers of these fences."""
+        """Return the consumers of the selected fences."""
         condition, parameters = _condition(old)
         query = text(f"SELECT DISTINCT f.consumer FROM {self.table.fullname} f WHERE {condition}")
         return sorted(session.execute(query, parameters).scalars())
 
 
 def _condition(old: Expired) -> tuple[str, dict[str, object]]:
-    """The condition of `old` on a fence `f`, in the order of the index, and its parameters."""
-    terms = [old.whose, "f.processed_at < now() - CAST(:ttl AS interval)"]
+    """Return the SQL condition and parameters that select `old` from the fences aliased `f`."""
+    terms = [old.service_filter, "f.processed_at < now() - CAST(:ttl AS interval)"]
     if old.remember is not None:
         terms.insert(1, "f.remember = :remember")
     if old.consumer is not None:

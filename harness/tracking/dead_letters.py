@@ -14,7 +14,7 @@ from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, JobEvent
 from harness.core.reasons import tracked_consumer
-from harness.observe import event_of
+from harness.observe import build_event
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState, Key
 from harness.store.store import Store
@@ -62,7 +62,7 @@ def record_failure(session: Session, store: Store, run: Run, failure: Failure) -
         reason=str(reason),
         details={"attempts": run.attempt, "error_type": failure.error_type},
     )
-    return event_of(arrival, Dead(reason, run.attempt, failure, letter_id))
+    return build_event(arrival, Dead(reason, run.attempt, failure, letter_id))
 
 
 def withdraw(session: Session, store: Store, run: Run, *, redelivered: bool = False) -> None:
@@ -87,7 +87,7 @@ def _keys(run: Run) -> tuple[Key, Key]:
 
 
 def _lock(session: Session, store: Store, key: Key) -> DeadLetter | None:
-    store.fence.bound_waits(session, WAIT_MS)
+    store.fence.set_lock_timeout(session, WAIT_MS)
     lock_fence(session, store, key, WAIT_MS)
     return store.dead_letters.get_open(session, key)
 

@@ -102,7 +102,7 @@ class Collector:
 
     def _store(self, harness: Runtime) -> None:
         with harness.database.begin("task_profiles") as session:
-            harness.store.fence.bound_waits(session, 500)
+            harness.store.fence.set_lock_timeout(session, 500)
             for task, profile in sorted(self._profiles.items()):  # one lock order for all workers
                 harness.store.tracked.update_profile(session, harness.settings.service, task, profile.merged_with)
         self._profiles.clear()

@@ -42,10 +42,10 @@ from harness.delivery.context import Call
 from harness.delivery.executor import Executor, wait_if_early
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
 from harness.jobs.task import JobTask
-from harness.observe import event_of
+from harness.observe import build_event
 from harness.runtime import Runtime
 from harness.worker import monitoring
-from harness.worker.hooks import call_hooks, pool_is_ending, tracer_of
+from harness.worker.hooks import call_hooks, get_tracer, pool_is_ending
 
 log = logging.getLogger("harness")
 
@@ -94,13 +94,13 @@ def trace_job(
 
 
 def run_job(current: CurrentDelivery | Failure, name: str, received: BrokerMessage) -> Reply:
-    """Bring the result of `load_job` to its outcome."""
+    """Run a delivery that `load_job` returned, or record its failure."""
     if isinstance(current, Failure):
         return record_message(received, current, name)[1]
     harness, delivery = current.harness, current.delivery
     early = delivery.paused or delivery.eta is not None
     if early and (waits := wait_if_early(harness.build_context(delivery, current.task.spec))):
-        harness.report(event_of(delivery.arrival, waits))
+        harness.report(build_event(delivery.arrival, waits))
         return _reply(waits, None, 0.0)
     return current.trace()
 
@@ -150,7 +150,7 @@ def record_message(
     except Unrecorded as error:
         log.error("%s", error)
         return 0, Reply("unrecorded", str(error)), 0.0
-    harness.report(event_of(delivery.arrival, outcome))
+    harness.report(build_event(delivery.arrival, outcome))
     request = build_request(received, harness.accepts) if follow else None
     reply = _reply(outcome, None, 0.0)
     if request is not None:
@@ -246,7 +246,7 @@ class CurrentDelivery:
         self._begun = True
         if isinstance(self._attempted, Completed):
             self.outcome = self._attempted
-            self.harness.report(event_of(self.delivery.arrival, self.outcome, sum(self.outcome.times or ())))
+            self.harness.report(build_event(self.delivery.arrival, self.outcome, sum(self.outcome.times or ())))
             return
         started = time.perf_counter()
         harness, delivery = self.harness, self.delivery
@@ -262,8 +262,8 @@ class CurrentDelivery:
             # A lost connection or a checkpoint gave the job an inbox row, which is deleted after its callbacks.
             self.delivery = replace(delivery, redelivered=True)
         if isinstance(self.outcome, Dead) and self.outcome.reason is Reason.crashed:
-            self.error = None  # it is that of an earlier run, whose connection was lost
-        harness.report(event_of(delivery.arrival, self.outcome, time.perf_counter() - started))
+            self.error = None  # the error belongs to an earlier run, whose connection was lost
+        harness.report(build_event(delivery.arrival, self.outcome, time.perf_counter() - started))
 
     def follow(self, request: Any) -> None:
         """Send the callbacks and store the result. Called once per delivery."""
@@ -340,11 +340,11 @@ def _restore_request(request: dict[str, Any], received: BrokerMessage) -> None:
 
 def _run_in_celery(task: Any, uuid: str, args: Any, kwargs: Any, request: dict[str, Any]) -> None:
     try:
-        tracer_of(task)(uuid, args, kwargs, request)
+        get_tracer(task)(uuid, args, kwargs, request)
     except BaseException as error:
         if pool_is_ending(error):
             raise
-        log.warning("Celery raised %s around job %s; its outcome stands", type(error).__name__, uuid)
+        log.warning("Celery raised %s around job %s; its outcome is unchanged", type(error).__name__, uuid)
 
 
 def _reply(

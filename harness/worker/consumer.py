@@ -66,7 +66,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         loop: Callable[..., Any] = vars(self)["loop"]
         self.loop = self._reconnecting(loop)
 
-    # -- messages that no worker can run: Celery drops them --------------------------------------------------------
+    # Messages that no worker can run, which Celery would drop
 
     def on_unknown_task(self, body: Any, message: Any, exc: BaseException) -> None:
         name = _protocol_1_head(message).get("task", message.headers.get("task"))
@@ -162,7 +162,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
                 return
             self.call_soon_ack(message.ack_log_error, log, self.connection_errors)
             with contextlib.suppress(Exception):
-                for event in monitoring.events_of_message(received, reply.event):
+                for event in monitoring.build_message_events(received, reply.event):
                     self.event_dispatcher.send(event.type, **event.fields)
 
         Recorder(
@@ -184,7 +184,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
                 return str(queue.name)
         return str(key or self.app.conf.task_default_queue)
 
-    # -- the connection to the broker ------------------------------------------------------------------------------
+    # Broker connection
 
     def connection_for_read(self, heartbeat: float | None = None) -> Any:
         """Return a connection that uses the harness's transport, also after a failover."""
@@ -207,7 +207,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
 
     def register_with_event_loop(self, hub: Any) -> None:
         """Register with the event loop. The pool has already done so."""
-        notice_deaths(self.pool, hub)
+        detect_dead_processes(self.pool, hub)
         super().register_with_event_loop(hub)
 
     def on_close(self) -> None:
@@ -251,7 +251,7 @@ class _IfChannelIsOpen:
             log.warning("Could not acknowledge a message on a closed connection; it will be redelivered: %r", error)
 
 
-def notice_deaths(pool: Any, hub: Any) -> None:
+def detect_dead_processes(pool: Any, hub: Any) -> None:
     """Make a prefork pool detect a dead process promptly.
 
     The pool checks when the process's pipe closes. The exit status is often not available yet, and the next check is up
@@ -264,7 +264,7 @@ def notice_deaths(pool: Any, hub: Any) -> None:
 
     def maintain_pool(again: float = 0.01) -> None:
         usual()
-        # Its pipe has closed: the pool does not watch this child any more, but still has it.
+        # The pipe has closed, so the pool no longer watches this child but has not reaped it.
         if again < 5 and any(getattr(child, "_sentinel_poll", 0) is None for child in inner._pool):
             hub.call_later(again, maintain_pool, 2 * again)
 
@@ -300,9 +300,9 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
     """
     make_request = symbol_by_name(task.Request)
     eventer = consumer.event_dispatcher
-    warn_of_expiration = not is_redis(app.conf)  # Redis drops no message
+    warn_of_expiration = not is_redis(app.conf)  # Redis never expires messages
 
-    def request_of(message: Any, body: Any, ack: Any, reject: Any) -> Any:
+    def create_request(message: Any, body: Any, ack: Any, reject: Any) -> Any:
         body, headers, decoded, utc = _protocol_2(message, body, app)
         _check_headers(headers)
         return make_request(
@@ -330,7 +330,7 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
                 "if it expires in the queue. See 'Publishing' in docs/reference/celery.md",
                 task.name,
             )
-        request = request_of(message, body, ack, reject)
+        request = create_request(message, body, ack, reject)
         _log_received(request.id, request.name)
         signals.task_received.send(sender=consumer, request=request)
         if watches_tasks(eventer, task):

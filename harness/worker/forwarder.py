@@ -18,7 +18,7 @@ from harness.core.failure import Kind, classify
 from harness.core.outcome import Dead
 from harness.core.text import bounded
 from harness.delivery.executor import Executor
-from harness.observe import event_of
+from harness.observe import build_event
 from harness.relay import REFUSED_DELAY, UNROUTABLE_DELAY
 from harness.runtime import Runtime
 from harness.store.inbox import load_message, outside_consumer
@@ -114,7 +114,7 @@ class Forwarder:
         failure = replace(classify(error), kind=Kind.permanent)
         outcome = Executor(harness.build_context(delivery), failure).run()
         if isinstance(outcome, Dead):
-            harness.report(event_of(delivery.arrival, outcome))
+            harness.report(build_event(delivery.arrival, outcome))
 
 
 def _describe(error: Exception) -> str:

@@ -32,7 +32,7 @@ log = logging.getLogger("harness")
 _BUILD_LOCK = threading.Lock()
 
 
-def tracer_of(job: Any) -> Callable[..., Any]:
+def get_tracer(job: Any) -> Callable[..., Any]:
     """Return the job's Celery tracer. It is built on first use, after Sentry has wrapped `build_tracer`."""
     tracer: Any = job.__trace__
     if not hasattr(tracer, "is_job_tracer"):
@@ -162,7 +162,9 @@ def _log_errors(what: str, request: Any) -> Iterator[None]:
             raise
         last = traceback.extract_tb(error.__traceback__)[-1]
         place = f"{last.filename}:{last.lineno}"
-        log.error("%s raised %s for job %s (%s); its outcome stands", what, type(error).__name__, request.id, place)
+        log.error(
+            "%s raised %s for job %s (%s); its outcome is unchanged", what, type(error).__name__, request.id, place
+        )
 
 
 def pool_is_ending(error: BaseException) -> bool:

@@ -84,7 +84,7 @@ def send_received(eventer: Any, headers: Mapping[str, Any]) -> None:
     )
 
 
-def events_of_message(received: BrokerMessage, event: MonitorEvent | None) -> Iterator[MonitorEvent]:
+def build_message_events(received: BrokerMessage, event: MonitorEvent | None) -> Iterator[MonitorEvent]:
     """Yield the events for a message that never became a request, under its dead letter's job ID."""
     uuid = {"uuid": job_key(received.header("id"), received.message.body)}
     task = received.header("task")
@@ -124,7 +124,7 @@ def _time_in(seconds: float) -> str | None:
 
 def install_log_filters() -> None:
     """Add filters to the loggers of Celery's tracer and pool."""
-    for name, made in (("celery.app.trace", _NoPayload()), (billiard_logger, _DeathIsAWarning())):
+    for name, made in (("celery.app.trace", _NoPayload()), (billiard_logger, _ProcessDeathFilter())):
         logger = logging.getLogger(name)
         if not any(isinstance(present, type(made)) for present in logger.filters):
             logger.addFilter(made)
@@ -151,7 +151,7 @@ class _NoPayload(logging.Filter):
         return True
 
 
-class _DeathIsAWarning(logging.Filter):
+class _ProcessDeathFilter(logging.Filter):
     """Log a pool process's death as a warning. The harness reports the affected job itself."""
 
     def filter(self, record: logging.LogRecord) -> bool:

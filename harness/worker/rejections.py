@@ -8,7 +8,7 @@ from harness.core.outcome import Dead
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
-from harness.observe import event_of
+from harness.observe import build_event
 from harness.relay import Rejected
 from harness.runtime import Runtime
 from harness.store.fence import FenceState
@@ -29,5 +29,5 @@ def record_rejection(harness: Runtime, row: InboxRow, error: Rejected) -> bool:
         outcome = Executor(context, failure).run()
     except (DatabaseUnavailable, Unrecorded):
         return False
-    harness.report(event_of(row.arrival, outcome))
+    harness.report(build_event(row.arrival, outcome))
     return isinstance(outcome, Dead)

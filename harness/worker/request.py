@@ -73,7 +73,7 @@ class JobRequest(Request):  # type: ignore[misc]
         # A resubmitted job may have caused the outage itself, so it counts as a redelivery.
         return received if self._held_since is None else replace(received, redelivered=True)
 
-    # -- a child gets the job --------------------------------------------------------------------------------------
+    # Dispatching to the pool
 
     def execute_using_pool(self, pool: Any, **_: Any) -> Any:
         failpoint("before_pool", self.id)
@@ -115,7 +115,7 @@ class JobRequest(Request):  # type: ignore[misc]
         """Return False, so that a revoked job still reaches the pool and becomes a dead letter."""
         return False
 
-    # -- the child has replied: the acknowledgement ----------------------------------------------------------------
+    # Replies and acknowledgements
 
     def on_success(self, failed__retval__runtime: Any, **_: Any) -> None:
         """Handle the pool's result: a `Reply`, or a `Failure` that still has to be recorded."""
@@ -191,7 +191,7 @@ class JobRequest(Request):  # type: ignore[misc]
         task_reserved(self)
         self._consumer.on_task_request(self)
 
-    # -- the child died --------------------------------------------------------------------------------------------
+    # Process failures
 
     def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> None:
         """Record a crash, hard timeout or termination of the job's process."""
@@ -254,7 +254,7 @@ class ExternalRequest(JobRequest):
 
     def __init__(self, message: Any, **options: Any) -> None:
         super().__init__(message, **options)
-        # The limit that the pool gets: a message may bring its own, and remote control may change the task's.
+        # Use the limit that the pool will enforce: the message or remote control may override the task's.
         limit = self.time_limits[0] or self.task.time_limit or self.task.spec.external.limit
         self._claim = Claim.new(float(limit))
 

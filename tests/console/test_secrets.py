@@ -21,7 +21,7 @@ from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import build_view, jsonable
 from harness.core.outcome import Dead
 from harness.core.redaction import MASK, mask_by_hint, mask_by_repr
-from harness.observe import event_of, send_to_sentry
+from harness.observe import build_event, send_to_sentry
 from tests.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, arrival, message
 
@@ -163,6 +163,6 @@ def test_sentry_receives_no_sql_parameters_or_arguments(place):
     with sentry_sdk.isolation_scope() as scope:
         scope.set_client(client)
         scope.set_extra("celery-job", {"args": [KEY]})  # as Sentry's Celery integration does
-        send_to_sentry(event_of(arrival("a"), Dead(Reason.exhausted, 1, classify(raised.value), 1)))
+        send_to_sentry(build_event(arrival("a"), Dead(Reason.exhausted, 1, classify(raised.value), 1)))
     client.close()
     assert ("dummy-" in str(events), "place.run(" in str(events)) == (False, True)

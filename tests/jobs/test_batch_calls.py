@@ -85,7 +85,7 @@ def test_jobs_run_passes_batch_of_one(app: Celery, database: str) -> None:
 
 
 def test_batch_with_external_effects_is_rejected(app: Celery) -> None:
-    with pytest.raises(SignatureError, match="take no Batch"):
+    with pytest.raises(SignatureError, match="cannot take a Batch"):
 
         @app.task(base=JobTask, effects="external", time_limit=3, lazy=False, shared=False)
         def charge(session: Session, credits: Batch[Credit]) -> None: ...

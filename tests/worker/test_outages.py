@@ -89,7 +89,7 @@ def test_postgres_away_for_longer_than_the_time_limit(
     job_id = uuid4().hex
     own_postgres.kill()
     sender.send_task("credit", task_id=job_id, time_limit=8, soft_time_limit=6)
-    until(lambda: worker.text().count("database away, holding the message") > 1, 60, "it was given out again")
+    until(lambda: worker.text().count("database unavailable, holding the message") > 1, 60, "it was given out again")
     time.sleep(5)
     own_postgres.start()
     until(lambda: own_state.settled(job_id), 60, "the job ends")
@@ -112,7 +112,7 @@ def test_postgres_killed_while_a_dead_childs_verdict_is_due(
     until(lambda: own_state.sql(at_work), 20, "its last statement is done")
     own_postgres.kill()
     until(lambda: worker.has_logged("exited with 'signal 9 (SIGKILL)'"), 20, "the child died")
-    until(lambda: worker.has_logged("database away, holding the message"), 20, "the verdict is held")
+    until(lambda: worker.has_logged("database unavailable, holding the message"), 20, "the verdict is held")
     own_postgres.start()
     until(lambda: own_state.settled(job_id), 60, "the job ends")
     assert (own_state.fence(job_id), own_state.effects(job_id)) == ("done", 1)

@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from harness.worker.consumer import notice_deaths
+from harness.worker.consumer import detect_dead_processes
 from tests.rigs.workers import State, Worker, until
 
 DEAD = [
@@ -122,7 +122,7 @@ def test_a_death_is_noticed_although_the_system_reports_it_late() -> None:
     pool = type("Pool", (), {"_pool": [dying, well], "maintain_pool": lambda self: maintain_pool()})()
     hub = SimpleNamespace(call_later=lambda *timer: timers.append(timer))
     for _ in range(2):  # again after the connection to the broker was lost
-        notice_deaths(SimpleNamespace(_pool=pool), hub)
+        detect_dead_processes(SimpleNamespace(_pool=pool), hub)
     pool.maintain_pool()
     while timers:
         after, look, *arguments = timers.pop()
