@@ -159,7 +159,7 @@ def verdicts(doctor, check, accepted):
 
 def test_old_check_names_map_to_existing_results():
     for check, verdict, _ in names.CHECKS.values():
-        assert verdict in {"ok", *(answer.verdict for answer in CHECKS[check].answers)}, check
+        assert verdict in {"ok", *(each.verdict for each in CHECKS[check].diagnoses)}, check
 
 
 def test_old_check_name_accepts_only_its_own_finding(empty_database):

@@ -40,7 +40,7 @@ def harness(database: str) -> Iterator[Harness]:
         ({"effects": "external"}, "time_limit=None"),
         ({"effects": "external", "time_limit": 0}, "time_limit=0"),
         ({"effects": "external", "time_limit": float("inf")}, "time_limit=inf"),
-        ({"effects": "outside"}, "effects='outside' is none of"),
+        ({"effects": "outside"}, "effects must be .* got 'outside'"),
         ({"effects": "external", "time_limit": 30, "claim_margin": 0}, "claim_margin=0"),
         ({"unknown": (OSError,)}, "unknown= is for jobs"),
     ],
