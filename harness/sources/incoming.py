@@ -87,7 +87,13 @@ class ReceiveState(StrEnum):
 @with_old_fields
 @dataclass(frozen=True, slots=True)
 class Received:
-    """The result of `harness.receive`. A conflict has its own `job_id` and, if it is new, a `dead_letter_id`."""
+    """The result of `harness.receive`.
+
+    Attributes:
+        job_id: The job's ID. A conflict gets a derived one.
+        state: `received`, `waiting`, `done`, `dead` or `conflict`.
+        dead_letter_id: The dead letter of a new conflict, otherwise None.
+    """
 
     job_id: str
     state: ReceiveState = ReceiveState.received

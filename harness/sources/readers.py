@@ -105,7 +105,14 @@ class Delivered:
             raise Unreadable(f"the body is not valid {encoding or 'utf-8'}: {type(error).__name__}") from error
 
     def header(self, name: str) -> Any:
-        """Return a header by its case-insensitive name, or None."""
+        """Look up a header.
+
+        Args:
+            name: The header's name, in any case.
+
+        Returns:
+            Its value, or None if it is missing.
+        """
         found = self.headers.get(name)
         if found is None:
             lower = name.lower()
@@ -183,8 +190,15 @@ class Fields:
 class CloudEvents:
     """Read CloudEvents 1.0: `CloudEvents(arguments={"kind": "attributes.type", "order": "data"})`.
 
-    The options are those of `Fields`, with the extra paths `attributes.<name>` and `data`. The job ID is `source|id`.
+    Paths are those of `Fields`, plus `attributes.<name>` and `data`. The job ID is `source|id`.
     Batches and events that lack a required attribute become `invalid_payload` dead letters.
+
+    Args:
+        arguments: Maps the job's parameters to paths, or is one path to an object of all arguments.
+        ordering_key: The path of the ordering key. Defaults to the `partitionkey` extension.
+        tenant: The path of the tenant.
+        correlation_id: The path of the correlation ID. Defaults to the `correlationid` extension.
+        priority: The path of the priority.
 
     Raises:
         UsageError: A path is invalid.

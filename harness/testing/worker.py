@@ -134,7 +134,11 @@ class Worker:
         return self.process is not None and self.process.poll() is None
 
     def stop(self, seconds: float = 15.0) -> None:
-        """Request a warm shutdown, and kill whatever remains after `seconds`."""
+        """Request a warm shutdown.
+
+        Args:
+            seconds: The time to wait before killing any remaining processes.
+        """
         if self.process is not None:
             self.process.end(seconds)
 
