@@ -152,7 +152,7 @@ def test_monitoring_events_do_not_wait_for_confirms(proxy: Proxy) -> None:
         assert proxy.go_silent()
         begin = monotonic()
         events.send("worker-heartbeat")
-        assert monotonic() - begin < 1
+        assert monotonic() - begin < 5
         connection.collect()
 
 

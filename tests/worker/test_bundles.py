@@ -56,54 +56,53 @@ def test_each_job_of_a_bundle_has_its_own_outcome(
     until(lambda: state.sql("SELECT count(*) FROM core.inbox")[0][0] == 0, 30, "nothing left")
 
 
-def test_nobody_waits_behind_a_slow_job(start_worker: Callable[..., Worker], sender: Celery, state: State) -> None:
+def test_slow_job_does_not_delay_its_bundle(start_worker, sender, state, tmp_path) -> None:
     start_worker(worker_prefetch_multiplier=16)
-    send(sender, 60)
-    until(lambda: done(state, 60), 30, "the first ones")
-    [slow] = send(sender, 1, pause=2.5)
-    send(sender, 30)
-    until(lambda: done(state, 90), 2, "all but the slow one")
+    send(sender, 60, "gated")
+    until(lambda: done(state, 60), 60, "the first ones")
+    gate = tmp_path / "gate"
+    [slow] = send(sender, 1, "gated", gate=str(gate))
+    send(sender, 30, "gated")
+    until(lambda: gate.exists() and done(state, 90), 30, "all but the slow one")
     assert state.effects(slow) == 0
-    until(lambda: done(state, 91), 10, "the slow one")
+    gate.unlink()
+    until(lambda: done(state, 91), 30, "the slow one")
 
 
 @on_one_broker
-def test_a_job_that_is_revoked_while_it_waits_is_a_dead_letter(
-    start_worker: Callable[..., Worker], sender: Celery, state: State
-) -> None:
+def test_revoking_a_waiting_job_creates_a_dead_letter(start_worker, sender, state, tmp_path) -> None:
     start_worker(worker_prefetch_multiplier=16, concurrency=1)
-    [running] = send(sender, 1, pause=2.5)
-    waiting = send(sender, 5)
+    gate = tmp_path / "gate"
+    [running] = send(sender, 1, "gated", gate=str(gate))
+    until(gate.exists)
+    waiting = send(sender, 5, "gated")
     worker = sender.control.inspect(timeout=2, limit=1)
-    until(lambda: ids_in(worker.reserved()) == set(waiting), 10, "they wait")
-    assert ids_in(worker.active()) == {running}
-    sender.control.revoke(waiting[2])
-    until(lambda: state.letter(waiting[2]), 20, "its dead letter")
-    assert state.letter(waiting[2]).reason == "revoked"
-    until(lambda: done(state, 5), 20, "the others")
+    until(lambda: ids_in(worker.reserved()) == set(waiting), 30, "they wait")
+    assert until(lambda: ids_in(worker.active())) == {running}
+    assert sender.control.revoke(waiting[2], reply=True, timeout=30, limit=1)
+    gate.unlink()
+    assert until(lambda: state.letter(waiting[2])).reason == "revoked"
+    until(lambda: done(state, 5), 30, "the others")
 
 
 @on_one_broker
-def test_terminating_one_job_spares_the_others(
-    start_worker: Callable[..., Worker], sender: Celery, state: State
-) -> None:
+def test_terminating_one_job_spares_the_others(start_worker, sender, state, tmp_path) -> None:
     start_worker(worker_prefetch_multiplier=16, concurrency=1)
-    send(sender, 40)
+    send(sender, 40, "gated")
     until(lambda: done(state, 40), 30, "the first ones")
-    ids = send(sender, 1) + send(sender, 1, pause=2.0) + send(sender, 8)
+    gate = tmp_path / "gate"
+    ids = send(sender, 1, "gated") + send(sender, 1, "gated", gate=str(gate)) + send(sender, 8, "gated")
     worker = sender.control.inspect(timeout=2, limit=1)
-    until(lambda: ids[1] in ids_in(worker.active()), 10, "at work")
-    time.sleep(0.3)
+    until(lambda: gate.exists() and ids[1] in ids_in(worker.active()), 30, "the job is running")
     sender.control.revoke(ids[1], terminate=True, signal="SIGKILL")
-    until(lambda: state.letter(ids[1]), 20, "its dead letter")
-    assert state.letter(ids[1]).reason == "revoked"
-    until(lambda: done(state, 49), 20, "the others")
+    assert until(lambda: state.letter(ids[1])).reason == "revoked"
+    until(lambda: done(state, 49), 30, "the others")
 
 
 @on_one_broker
 def test_jobs_that_share_a_transaction(start_worker: Callable[..., Worker], sender: Celery, state: State) -> None:
     state.sql("CREATE TABLE hot AS SELECT 0 AS n")
-    start_worker(worker_prefetch_multiplier=40)
+    start_worker(worker_prefetch_multiplier=40, options=["-I", "tests.rigs.apps.patient_bundles"])
     send(sender, 40, "shares")
     until(lambda: done(state, 40), 30, "the first ones")
     ids = send(sender, 60, "shares") + send(sender, 1, "shares", what="fails") + send(sender, 60, "shares")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 import pytest
@@ -37,9 +36,13 @@ def test_a_job_goes_back_to_the_queue_that_it_came_from(
     start_worker: Callable[..., Worker], sender: Celery, state: State, read: str, exchange: str, key: str
 ) -> None:
     worker = start_worker(concurrency=1, task_queues=QUEUES, options=["-Q", read])
-    if read == "told":
-        time.sleep(3)  # on Redis it is a subscription, which begins a little later and gets nothing from before
     where = Exchange(exchange, TYPES[exchange])
+
+    def is_subscribed() -> bool:
+        sender.send_task("plain", [1], task_id="probe", exchange=where, routing_key=key, declare=[where])
+        return worker.has_logged("[probe] received")
+
+    until(is_subscribed)  # Redis drops fanout messages that are sent before the worker subscribes.
     for job in ("fails_until", "permanent"):
         args = [2] if job == "fails_until" else []
         sender.send_task(job, args, task_id=job, exchange=where, routing_key=key, declare=[where])

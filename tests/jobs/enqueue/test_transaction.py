@@ -12,6 +12,7 @@ from uuid import uuid4
 
 import pytest
 from kombu import Queue
+from sqlalchemy import text
 
 from harness.brokers.publisher import Publisher
 from harness.worker.sidecars import relay_of
@@ -101,16 +102,18 @@ def test_one_job_by_two_ways_has_one_effect(
     with shop.begin() as session:
         shop.harness.enqueue(session, shop.first.s(fail=1), job_id=said, delay=600)
     sender.send_task("first", args=("", 1), task_id=said)
+    until(lambda: state.settled(job) and state.settled(said), 60)
     at_work = ids("at work")
-    with shop.begin() as session:
-        shop.harness.enqueue(session, shop.slow.s(pause=4.0), job_id=at_work)
-    until(lambda: state.sql("SELECT 1 FROM pg_stat_activity WHERE query ~ 'INSERT INTO ledger'"), 30, "it is at work")
-    until(lambda: state.sql("SELECT 1 FROM core.inbox WHERE job_id = :id AND leased_until > now()", id=at_work))
-    began = time.monotonic()
-    with shop.begin() as session:
-        assert shop.harness.enqueue(session, shop.slow.s(pause=4.0), job_id=at_work).state == "waiting"
-    assert time.monotonic() - began < 2, "it waited for the handler"
-    until(lambda: state.settled(job) and state.settled(at_work) and state.settled(said), 30)
+    blocked = "SELECT FROM pg_locks WHERE relation = 'ledger'::regclass AND NOT granted"
+    with shop.begin() as blocker:
+        blocker.execute(text("LOCK TABLE ledger IN SHARE MODE"))
+        with shop.begin() as session:
+            shop.harness.enqueue(session, shop.slow.s(pause=0.0), job_id=at_work)
+        until(lambda: state.sql(blocked), 30, "the handler is running")
+        with shop.begin() as session:
+            session.execute(text("SET LOCAL lock_timeout = '10s'"))  # fails if enqueue waits for the handler
+            assert shop.harness.enqueue(session, shop.slow.s(pause=0.0), job_id=at_work).state == "waiting"
+    until(lambda: state.settled(at_work), 30)
     with shop.begin() as session:
         assert shop.harness.enqueue(session, shop.credit.s(points=1), job_id=job).state == "done"
         with pytest.raises(ConflictingJob, match="other arguments"):

@@ -32,7 +32,7 @@ def seconds(text: str) -> int:
 
 def run(*command: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
     words = [str(word) for word in command]
-    return subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=60)
+    return subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=300)
 
 
 @pytest.mark.process

@@ -5,6 +5,7 @@ import signal
 import sys
 import time
 from datetime import timedelta
+from pathlib import Path
 
 from celery.exceptions import Ignore, Reject
 from sqlalchemy import text
@@ -31,6 +32,16 @@ def mixed(session: Session, job: Job, what: str = "", pause: float = 0.0) -> Non
         session.execute(text("SET application_name = 'changed'"))
     if what == "hangs":
         time.sleep(60)
+
+
+@harness.job(name="gated", policy=quick)
+def gated(session: Session, job: Job, gate: str = "") -> None:
+    """If `gate` is given, create that file and keep running until the test removes it."""
+    effect(session, job)
+    if gate:
+        Path(gate).touch()
+        while Path(gate).exists():
+            time.sleep(0.02)
 
 
 @harness.job(name="shares", policy=quick, together=40)
