@@ -273,16 +273,18 @@ def test_better_stack_is_searched_before_a_post_is_repeated(place: Place, make: 
 
 
 def test_slow_channel_holds_up_no_other(place: Place, make: Make) -> None:
-    with Receiver(answer=lambda _: "slow") as slow, Receiver() as hook:
+    released = threading.Event()
+    with Receiver(answer=lambda _: released.wait(60) and 200) as slow, Receiver() as hook:
         harness = make(webhook(slow, name="slow"), webhook(hook))
         place.dead("a")
         evaluate(harness)
         deliver(harness, timeout=0.2)
         place.dead("b", reason=Reason.permanent)
         evaluate(harness)
-        deliver(harness, timeout=0.2)
+        until(lambda: deliver(harness, timeout=0.2) and slow.requests and len(hook.requests) == 2)
+        assert len(slow.requests) == 1
+        released.set()
         deliver(harness, timeout=30)
-        until(lambda: len(hook.requests) == 2)
 
 
 def test_mutes_quiet_hours_and_severity_suppress_notifications(place: Place, make: Make) -> None:
@@ -394,7 +396,7 @@ def test_apprise_delivers_and_masks_secrets(place: Place, make: Make, monkeypatc
         harness = make({"type": "apprise", "url": "$CHAT", "name": "chat"})
         place.dead("a", task="a\r\nBcc: all@example.com" + 300 * "x")  # nobody knows this task
         assert run(harness) == {"sent": 0, "failed": 1}
-        assert "no CHAT" in place.one("SELECT error FROM core.alert_deliveries")
+        assert "CHAT is not set" in place.one("SELECT error FROM core.alert_deliveries")
         monkeypatch.setenv("CHAT", hook.url.replace("http://", "json://user:hidden-word@"))
         later(place, 60)
         hook.answers = [500]
