@@ -45,7 +45,7 @@ def _nothing_in_the_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path)
 )
 def test_misspelt_setting_is_rejected_in_every_form(namespace: str | None, name: str) -> None:
     with pytest.raises(
-        ConfigError, match=rf"Unknown settings: {name} \(did you mean harness_processed_ttl\?\)\. Known"
+        ConfigError, match=rf"Unknown settings: {name} \(did you mean harness_processed_ttl\?\)\. Valid"
     ):
         _ = app(namespace, **{name: 1}).settings
 
@@ -127,7 +127,7 @@ def test_engine_url_is_accepted(driver: str) -> None:
 
 def test_masked_password_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     masked = str(make_url("postgresql://me:secret@db/shop"))
-    with pytest.raises(ConfigError, match=r"harness_database_url = …: its password is \*\*\*, which str\(url\) writes"):
+    with pytest.raises(ConfigError, match=r"harness_database_url = …: its password is \*\*\*, the mask"):
         _ = Harness(Celery("shop", set_as_current=False), database_url=masked).settings
     monkeypatch.setenv("HARNESS_DATABASE_URL", masked)
     with pytest.raises(ConfigError, match=r"HARNESS_DATABASE_URL = …: its password is"):

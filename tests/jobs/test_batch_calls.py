@@ -22,6 +22,7 @@ from harness.core.message import Message
 from harness.db.database import Database
 from harness.testing import Jobs
 from harness.worker import child_bundles, shared
+from harness.worker.child import Reply
 from harness.worker.child_bundles import run_bundle
 from harness.worker.progress import Progress, map_progress_memory
 
@@ -49,7 +50,7 @@ def run(name, accounts, **headers):
         received = BrokerMessage(Message(body, "application/json", "utf-8", own, {}, "q"), redelivered=False)
         calls.append((name, own["id"], {**own, "delivery_info": {}}, received, json.loads(body)))
     _, replies, _ = run_bundle(calls, Progress.allocate().slot, True)
-    return {position: reply.outcome for position, _, reply, _ in map(pickle.loads, replies)}
+    return {position: Reply.unpack(*reply).outcome for position, _, reply, _ in map(pickle.loads, replies)}
 
 
 def test_batch_is_one_call_with_on_begin_for_its_tenant(app: Celery) -> None:
