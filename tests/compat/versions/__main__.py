@@ -46,6 +46,8 @@ LONG = (
     *(f"tests/canvas/test_{name}.py" for name in ("canvas", "map", "outages")),
     *(f"tests/worker/test_{name}.py" for name in ("bundles", "kills", "pauses", "shutdown")),
 )
+#: Given a folder and a test inside it, pytest 8.0 runs only that test.
+FULL = (*(path for path in SHORT if not path.startswith(LONG)), *LONG)
 
 
 class Unavailable(Exception):
@@ -121,7 +123,7 @@ def main(lanes, short):
     for name in lanes or LANES:
         click.echo(f"== {name}: {LANES[name]}")
         try:
-            run_lane(name, (*SHORT, "-m", "not rabbitmq") if short else SHORT + LONG)
+            run_lane(name, (*SHORT, "-m", "not rabbitmq") if short else FULL)
             results[name] = "passed"
         except Unavailable as error:
             results[name] = f"not run: {error}"
