@@ -101,6 +101,8 @@ class _Step:
     """The copy as it is between two steps of its delivery."""
 
     sent: Sent
+    #: The connection broke in the handler. The next count adds that to the row's failures.
+    lost: bool = False
 
 
 class Laws:
@@ -232,8 +234,9 @@ class Laws:
         self, sent: Sent, own: str, doing: str, revoked: bool = False, rival: Callable[[Laws], Said] | None = None
     ) -> Said:
         """One delivery to a worker that knows the task; `own` is the job's consumer, `doing` what its handler does."""
+        step = _Step(sent)
         while True:
-            step = _Step(sent)
+            step.sent = sent
             try:
                 try:
                     return self.step(step, own, doing, revoked, rival)
@@ -247,7 +250,7 @@ class Laws:
             except NotRelayed:
                 sent = sent.plain(own)
             except LostAtWork:
-                sent = sent._replace(redelivered=True)
+                sent, step.lost = sent._replace(redelivered=True), True
             except Away:
                 continue
             except Busy:
@@ -260,10 +263,10 @@ class Laws:
         if at.sent.consumer != own:
             return self.rekey(at.sent, own)
         if at.sent.suspicious:
-            counted = self.count(at.sent)
+            counted = self.count(at.sent, at.lost)
             if counted[0] != "counted":
                 return counted
-            at.sent = at.sent.adopted(counted[2])
+            at.sent, at.lost = at.sent.adopted(counted[2]), False
             if counted[1] > LIMITS.max_deliveries:
                 return self.verdict(at.sent, "crashed", final="crashed")
         sent = at.sent
@@ -297,7 +300,7 @@ class Laws:
             except Away:
                 continue
 
-    def count(self, sent: Sent) -> Said:
+    def count(self, sent: Sent, lost: bool = False) -> Said:
         world = self.world
 
         def act() -> Said:
@@ -312,6 +315,7 @@ class Laws:
                             fresh,
                             deliveries=2,
                             dispatches=1,
+                            failures=int(lost),
                             leased=world.now + LIMITS.recount_lease,
                         )
                         return ("counted", 2, fresh)
@@ -326,6 +330,7 @@ class Laws:
             if row is None:
                 return self.settle(sent)
             row.deliveries += 1
+            row.failures += lost
             row.dispatches = max(row.dispatches, 1)
             row.leased = max(row.leased or 0.0, world.now + LIMITS.recount_lease)
             return ("counted", row.deliveries, 0)

@@ -6,6 +6,9 @@ import logging
 
 import pytest
 
+from tests.campaigns.state_machine.faults import Plan
+from tests.campaigns.state_machine.place import connected
+from tests.campaigns.state_machine.rules import Machine
 from tests.campaigns.state_machine.running import run
 from tests.campaigns.state_machine.variants import VARIANTS, Break
 
@@ -49,3 +52,17 @@ def test_a_broken_law_is_found(broken: Break, database: str, monkeypatch: pytest
     broken(monkeypatch)
     with pytest.raises(AssertionError):
         run(database, examples=60, steps=40, shrink=False, of_seed=SOON)
+
+
+def test_connection_lost_in_the_handler_is_recorded(database):
+    class Scripted(Machine):
+        pass
+
+    plans = [Plan("lose", at) for at in range(3)]
+    with connected(database) as Scripted.at:
+        for plan in plans:
+            machine = Scripted()
+            machine.send(which=0, eta=None, expires=None, has_callbacks=True, content=0)
+            machine.deliver_with_a_fault(which=0, does="ok", plan=plan)
+            machine.teardown()
+    assert any(plan.at_work for plan in plans)
