@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import tempfile
 from contextlib import closing
@@ -31,6 +32,13 @@ PAGE = Path(__file__).parents[3] / "build" / "failures.md"
 @click.option(
     "--lanes", "side_by_side", type=click.IntRange(1, 32), default=6, show_default=True, help="Workers at once."
 )
+@click.option(
+    "--profile",
+    type=click.Choice(["bare", "production"]),
+    default="bare",
+    show_default=True,
+    help="'production' adds Sentry, task events, Redis results, receivers and max_tasks_per_child to both sides.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 @click.option("--list", "listed", is_flag=True, help="Print the cases and run none.")
 @click.option(
@@ -51,6 +59,7 @@ def main(
     broker: tuple[str, ...],
     side: tuple[str, ...],
     side_by_side: int,
+    profile: str,
     as_json: bool,
     listed: bool,
     logs: Path | None,
@@ -76,7 +85,7 @@ def main(
     if "rabbitmq" in brokers and (missing := rabbitmq_missing()):
         click.echo(f"failures: {missing}; or --broker redis", err=True)
         sys.exit(3)
-    kept = Kept(keep, cases)
+    kept = Kept(keep and _for_profile(keep, profile), cases)
     todo = lanes(cases, brokers, side or SIDES, kept.has)
     total = sum(len(lane.cases) for lane in todo)
     console = Console(stderr=True)
@@ -90,6 +99,8 @@ def main(
     ):
         task = bar.add_task("servers", total=total)
         servers.databases()
+        if profile == "production":
+            os.environ["FAILURES_RESULTS_URL"] = servers.own_redis().url
         for name in brokers:
             servers.rabbitmq_url() if name == "rabbitmq" else servers.redis_url()
 
@@ -105,8 +116,9 @@ def main(
     rows = [row for row in kept.rows.values() if row.broker in brokers and row.side in (side or SIDES)]
     complete = not (only or broker or side)
     if page or complete:
-        (page or PAGE).parent.mkdir(parents=True, exist_ok=True)
-        (page or PAGE).write_text(report.markdown(rows))
+        page = page or _for_profile(PAGE, profile)
+        page.parent.mkdir(parents=True, exist_ok=True)
+        page.write_text(report.markdown(rows))
     if as_json:
         click.echo(report.as_json(rows))
     else:
@@ -116,6 +128,11 @@ def main(
         click.echo(report.plain_line(rows))
         click.echo(report.last_line(rows))
     sys.exit(1 if report.faults(rows) else 0)
+
+
+def _for_profile(file: Path, profile: str) -> Path:
+    """Keep the results of different profiles in different files."""
+    return file if profile == "bare" else file.with_stem(f"{file.stem}-{profile}")
 
 
 def _short(row: Row) -> str:

@@ -59,6 +59,10 @@ app.conf.update(
     task_serializer="json",
     accept_content=["json"],
 )
+if results_url := os.environ.get("FAILURES_RESULTS_URL"):
+    from tests.campaigns.failures import production
+
+    production.install(app, results_url)
 app.conf.update(SETTINGS)
 
 if HARNESS:
