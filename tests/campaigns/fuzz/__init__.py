@@ -1,1 +1,1 @@
-"""Mutated messages into a real worker: it stays up, and each of them is accounted for."""
+"""Send mutated messages to a real worker, which must stay up and account for each one."""

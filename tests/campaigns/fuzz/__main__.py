@@ -14,7 +14,7 @@ from tests.rigs.servers import Servers, end_on_sigterm
 
 
 def main() -> int:
-    """0 if every message is accounted for, 1 if not: then the messages in question are in a file."""
+    """Return 0 if every message is accounted for. Otherwise save the missing ones to a file and return 1."""
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.fuzz", description=__doc__)
     parser.add_argument("--messages", type=int, default=10_000, help="how many, over all brokers (default: 10000)")
     parser.add_argument("--seed", type=int, default=None, help="of the messages (default: drawn, and printed)")
@@ -33,7 +33,7 @@ def main() -> int:
 
 
 def once(servers: Servers, broker: str, seed: int, count: int, replay: Path | None) -> bool:
-    """One broker; prints what became of the messages."""
+    """Run on one broker and print the outcomes."""
     amqp = broker == "rabbitmq"
     url, database = (servers.rabbitmq_url() if amqp else servers.redis_url()), servers.databases().make()
     items = run.load(replay) if replay else run.make(seed, count, amqp)

@@ -1,4 +1,4 @@
-"""What became of each message: the checker computes the key that the product gives it, and looks for the evidence."""
+"""Compute each message's job ID as the harness would, and find its outcome in the database."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.rigs.workers import State
 
 
 def bodies_of(item: Item) -> set[bytes]:
-    """The bytes that its evidence may hold: its body or, for what is no message, all that lay in the list."""
+    """Return the bodies that may be stored for the item. A malformed Redis entry is stored whole."""
     found = {item.body}
     if item.raw is not None:
         found.add(item.raw)
@@ -38,7 +38,7 @@ def bodies_of(item: Item) -> set[bytes]:
 
 
 def keys_of(item: Item) -> set[str]:
-    """The ids under which the product may keep it: of its headers, of its protocol 1 body, or the hash of its bytes."""
+    """Return the item's possible job IDs: from its headers, its protocol 1 body or its hash."""
     headers = item.headers if item.raw is None else _envelope(item.raw).get("headers")
     ids = [headers.get("id")] if isinstance(headers, dict) else []
     for body in bodies_of(item):
@@ -59,7 +59,7 @@ def _envelope(raw: bytes) -> dict[str, Any]:
 
 
 def _unpacked(body: bytes) -> list[bytes]:
-    """The body, and what it is decompressed."""
+    """Return the body in its raw and decompressed forms."""
     found = [body]
     for decompress in (zlib.decompress, bz2.decompress, lzma.decompress):
         try:
@@ -79,7 +79,7 @@ def _json(body: bytes) -> Any:
 
 
 class Looked:
-    """An item with what it is looked for by: computed once, for a body may be large and packed."""
+    """An item with its lookup keys, cached because bodies can be large and compressed."""
 
     def __init__(self, item: Item) -> None:
         self.item = item
@@ -88,7 +88,7 @@ class Looked:
 
 
 class Books:
-    """What stands in the database at one moment, of all jobs or of those with `ids`."""
+    """A snapshot of the database, for all jobs or those in `ids`."""
 
     def __init__(self, state: State, ids: Iterable[str] | None = None) -> None:
         def rows(query: str) -> list[Any]:
@@ -111,7 +111,7 @@ class Books:
         return [f"{n} effects of {job_id!r} by {task}" for (job_id, task), n in self.effects.items() if n > 1]
 
     def unfounded(self) -> list[str]:
-        """Fences that say done of a job without effect, and effects without such a fence."""
+        """Return completed fences without an effect, and effects without a completed fence."""
         has_effect = {job_id for job_id, _ in self.effects}
         done = {job_id for job_id, found in self.fences.items() if "done" in found.values()}
         return [f"{job_id!r}: done without effect" for job_id in done - has_effect] + [
@@ -119,7 +119,7 @@ class Books:
         ]
 
     def of(self, item: Item | Looked) -> str:
-        """done, letter, waiting; other, where its key is known by another message; or empty: unaccounted for."""
+        """Return "done", "letter", "waiting", "other" (another message has its ID) or "" (no record)."""
         looked = item if isinstance(item, Looked) else Looked(item)
         hashes, keys = looked.hashes, looked.keys
         for key in keys:
@@ -140,7 +140,7 @@ _EFFECTS = "SELECT job_id, task, count(*) AS n FROM ledger{} GROUP BY job_id, ta
 
 
 def missing(state: State, items: Iterable[Looked]) -> list[Looked]:
-    """Those of which there is no trace."""
+    """Return the items that left no record."""
     items = list(items)
     books = Books(state, {key for item in items for key in item.keys})
     return [item for item in items if not books.of(item)]

@@ -1,4 +1,4 @@
-"""Messages to send: valid ones with something wrong in them. The same seed and number make the same message."""
+"""Mutate valid messages. The same seed and number give the same message."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ class Item:
 
 @dataclass
 class Tools:
-    """What a mutation needs."""
+    """The state that mutations share."""
 
     random: Random
     amqp: bool
@@ -236,12 +236,12 @@ def _other_body(it: Item, tools: Tools) -> None:
 
 
 def tools_json(tools: Tools) -> Any:
-    """An odd value that JSON takes."""
+    """Return an unusual value that is valid JSON."""
     return odd.value(tools.random, False)
 
 
 def _part(it: Item, tools: Tools) -> None:
-    """Something in the decoded body is something else."""
+    """Replace part of the decoded body."""
     try:
         whole = json.loads(it.body)
         at = whole
@@ -308,7 +308,7 @@ def _property(it: Item, tools: Tools) -> None:
 
 
 def _after(it: Item, tools: Tools) -> None:
-    """Garbage where the next steps stand."""
+    """Corrupt the callbacks."""
     try:
         whole = json.loads(it.body)
         name = tools.random.choice(("callbacks", "errbacks", "chain", "chord"))
@@ -361,7 +361,7 @@ _MUTATIONS: list[tuple[int, Callable[[Item, Tools], None]]] = [
 
 
 def _in_redis(it: Item, tools: Tools) -> None:
-    """The envelope; and in some cases something wrong with it."""
+    """Build the Redis envelope, and sometimes corrupt it."""
     random = tools.random
     info = {"exchange": "", "routing_key": "jobs"} | it.properties.pop("delivery_info", {})
     properties: dict[str, Any] = {

@@ -1,4 +1,4 @@
-"""Values that no producer in its right mind sends."""
+"""Unusual and invalid values."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ TIMES = (
 
 
 def scalar(random: Random, amqp: bool) -> Any:
-    """One value without parts."""
+    """Return a scalar."""
     kind = random.randrange(10 if amqp else 7)
     match kind:
         case 0:
@@ -79,7 +79,7 @@ def scalar(random: Random, amqp: bool) -> Any:
 
 
 def value(random: Random, amqp: bool, depth: int = 3) -> Any:
-    """A value, most often one without parts."""
+    """Return a value, usually a scalar."""
     kind = random.randrange(8)
     if depth == 0 or kind < 5:
         return scalar(random, amqp)
@@ -91,7 +91,7 @@ def value(random: Random, amqp: bool, depth: int = 3) -> Any:
 
 
 def nested(random: Random, amqp: bool) -> Any:
-    """Lists or objects in each other, deeply."""
+    """Return deeply nested lists or objects."""
     inner: Any = scalar(random, amqp)
     for _ in range(random.choice((5, 40, 150))):
         inner = [inner] if random.random() < 0.5 else {"a": inner}
@@ -99,5 +99,5 @@ def nested(random: Random, amqp: bool) -> Any:
 
 
 def key(random: Random) -> str:
-    """The name of something."""
+    """Return a dictionary key."""
     return random.choice((*TEXTS, "a", "b", "__type__", "$bytes", "task", "id"))[:60]

@@ -1,4 +1,4 @@
-"""A run: a real worker, messages in batches, and the books after each."""
+"""Send batches of messages to a real worker and check the database after each."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ GROWTH = 150.0
 
 
 class Broken(AssertionError):
-    """The worker has not kept a promise. `items` are those in question."""
+    """The worker violated a guarantee for `items`."""
 
     def __init__(self, text: str, items: Sequence[Item] = ()) -> None:
         super().__init__(text)
@@ -78,7 +78,7 @@ class Run:
         self.state.close()
 
     def send(self, items: Sequence[Item]) -> None:
-        """All of them, a batch at a time. Raises Broken."""
+        """Send the items in batches. Raises Broken."""
         before = self.memory()
         for start in range(0, len(items), BATCH):
             batch = [one for one in items[start : start + BATCH] if self.sender.send(one)]
@@ -94,7 +94,7 @@ class Run:
         self.assert_still_consuming(self.sent)
 
     def account_for(self, batch: Sequence[Item]) -> None:
-        """Wait until there is a trace of each."""
+        """Wait until each item has a record."""
         left, moved = [Looked(one) for one in batch], time.monotonic()
         while left:
             self.must_live(batch)
@@ -108,7 +108,7 @@ class Run:
             time.sleep(0.1)
 
     def assert_still_consuming(self, items: Sequence[Item]) -> None:
-        """The queue gets empty, a valid job runs on every slot, and the books are right."""
+        """Check that the queue drains, each pool process still runs jobs, and the records are consistent."""
         deadline = time.monotonic() + PATIENCE
         while self.wires.left():
             self.must_live(items)
@@ -132,8 +132,7 @@ class Run:
         self.ends.update(books.of(one) for one in items)
 
     def ends_well(self, items: Sequence[Item]) -> None:
-        """After its end nothing that was in its hands has come back, but for what goes on by itself: the relay's copies
-        of jobs that wait, and next steps."""
+        """Check that shutdown requeues nothing but relayed jobs and callbacks."""
         self.worker.stop()
         ids = {key for one in items for key in account.keys_of(one)}
         while (raw := self.wires.take()) is not None:
@@ -155,7 +154,7 @@ class Run:
         return self.parent.memory_info().rss / 1e6
 
     def troubles(self) -> Counter[str]:
-        """Log lines that tell of a child's death, or of an error that nobody foresaw."""
+        """Return the log lines that report a crashed child or an unexpected error."""
         found = re.findall(
             r"(recording the outcome of|WorkerLostError|exited with|Unrecoverable|Error in timer|"
             r"the callbacks of job \S+ failed: \w+|can't be sent now)",
@@ -177,5 +176,5 @@ def save(items: Sequence[Item], why: str, folder: Path | None = None) -> Path:
 
 
 def load(path: Path) -> list[Item]:
-    """What `save` wrote."""
+    """Read a file that `save` wrote."""
     return [pickle.loads(base64.b64decode(one)) for one in json.loads(path.read_text())["items"]]

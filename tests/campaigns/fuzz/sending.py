@@ -1,4 +1,4 @@
-"""Sends an item exactly as it is, also what no client of the broker would send."""
+"""Send items verbatim, including those that a broker client would reject."""
 
 from __future__ import annotations
 
@@ -29,8 +29,7 @@ class Sender:
         Queue("jobs", channel=self.channel, durable=True, routing_key="jobs").declare()
 
     def send(self, item: Item) -> bool:
-        """Over AMQP, an item is changed first to what its tables and properties can hold. False where the broker itself
-        refuses it, and so nobody has it."""
+        """Send the item, adapted to AMQP's types if necessary. Return False if the broker rejects it."""
         if item.raw is not None:
             self.channel.client.lpush("jobs", item.raw)
             return True
@@ -49,7 +48,7 @@ class Sender:
 
 
 def fit(item: Item) -> tuple[dict[str, Any], dict[Any, Any]]:
-    """Properties and headers that can travel; what can't is sent as text. Changes the item to what is sent."""
+    """Convert the item's unsendable properties and headers to strings, in place."""
     headers = {key: _travels(value) for key, value in item.headers.items() if _key_travels(key)}
     # As they are read on the other side, where bytes may be a text, and a time has no zone.
     item.headers = loads("F", dumps("F", [headers]), 0)[0][0]

@@ -1,4 +1,4 @@
-"""Signatures of next steps: right ones, and such that nobody can send."""
+"""Valid and invalid callback signatures."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ CHOSEN: dict[str, tuple[Any, ...]] = {
 
 
 def signature(random: Random, amqp: bool, name: str, depth: int = 2) -> dict[Any, Any]:
-    """One step; half of them as they should be."""
+    """Return a signature. Half of them are valid."""
     made: dict[Any, Any] = {
         "task": random.choice(("credit", "step", "errback", "total", "nobody.knows")),
         "args": [],
@@ -91,7 +91,7 @@ def signature(random: Random, amqp: bool, name: str, depth: int = 2) -> dict[Any
 
 
 def embed(random: Random, amqp: bool, name: str) -> dict[str, Any]:
-    """What stands third in the body."""
+    """Return the third element of a message body, which holds the callbacks."""
     made: dict[str, Any] = {"callbacks": None, "errbacks": None, "chain": None}
     for key in random.sample(("callbacks", "errbacks", "chain", "chord"), random.randrange(1, 3)):
         if key == "chord":

@@ -1,4 +1,4 @@
-"""A part of `make fuzz`, always the same one; and the fuzzer's own eyes."""
+"""A fixed sample of `make fuzz`, and tests of its checker."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_each_message_is_accounted_for(made: run.Run) -> None:
     assert min(made.ends[end] for end in ("done", "letter", "waiting")) > MESSAGES / 50, "messages of every kind"
 
 
-def test_the_books_see_what_is_missing(database: str) -> None:
+def test_checker_detects_missing_records(database: str) -> None:
     state = State(database)
     try:
         assert Books(state).of(Item(1, b"[[], {}, {}]", {"id": "lost", "task": "credit"})) == ""

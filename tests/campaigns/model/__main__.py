@@ -20,7 +20,7 @@ SMALL: dict[str, Any] = {
 
 
 def main() -> int:
-    """Return 0 when the design holds and every known-bad variant breaks its promise."""
+    """Return 0 if the design holds and every known-bad variant violates its invariant."""
     wrong = 0
     for world in DESIGN + (DEEP if "--deep" in sys.argv[1:] else ()):
         began = time.monotonic()
@@ -36,9 +36,9 @@ def main() -> int:
 
 
 def search_small(model: Any, name: str) -> int:
-    """Search every world of one of the small models; returns how many surprise.
+    """Search every world of a small model and return the number of unexpected results.
 
-    A known-bad variant may break several promises. Which one comes first does not count, only that its own is broken.
+    A known-bad variant must violate its own invariant, but may violate others first.
     """
     wrong = 0
     for world, promise in (*((one, "") for one in model.DESIGN), *model.BAD):

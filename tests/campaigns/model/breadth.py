@@ -1,4 +1,4 @@
-"""Every state of a small world, breadth first: the shortest way to one that breaks a promise."""
+"""Search a small world breadth first for the shortest path to a violation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def search(
     look_for: Container[str],
     limit: int = 400_000,
 ) -> tuple[str, int, list[str]]:
-    """The first promise that is broken or '', how many states there are, and the labels of the way there."""
+    """Return the first violated invariant or "", the number of states, and the path to the violation."""
     came: dict[S, tuple[S | None, str]] = {start: (None, "start")}
     todo = [start]
     for s in todo:

@@ -8,7 +8,7 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def _no_collector() -> Iterator[None]:
-    """A search keeps each state that it finds. To look for garbage among them takes an eighth of its time."""
+    """Disable garbage collection, which takes an eighth of the time although a search keeps every state."""
     gc.disable()
     yield
     gc.enable()

@@ -1,8 +1,7 @@
-"""A model of its own for one id that stands for two contents: what comes second is a letter, and nobody's duplicate.
+"""A model of one job ID sent with two sets of arguments. The second must become a dead letter, not a duplicate.
 
-Contents are numbers. The fence keeps the first one's; the other one is filed under an id of its own, which is a job of
-its own from there on. The rest is as in the first model, with less of it: what a copy says of itself, which row is
-whose, and what is removed when.
+Arguments are numbers. The fence stores the first; the second becomes a separate job under a derived ID. The rest is a
+reduced form of the main model.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ class Row(NamedTuple):
 
 
 class Copy(NamedTuple):
-    """A message with the broker, or in a worker's hand: `at` is where it stands there."""
+    """A message in the broker or in a worker. `at` is its current step."""
 
     content: int
     generation: int
@@ -66,7 +65,7 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class Variant:
-    """Switches to what is known to be wrong. The defaults are the design."""
+    """Switches that introduce known faults. The defaults are the design."""
 
     compares: bool = True  # False: whatever finds the fence decided is a duplicate
     files_apart: bool = True  # False: the letter of the second is written under the first one's id
@@ -120,20 +119,20 @@ def without(copies: tuple[Copy, ...], one: Copy) -> tuple[Copy, ...]:
 
 
 def hand(s: State, old: Copy, new: Copy | None = None) -> State:
-    """One delivery goes on, or is acknowledged."""
+    """Advance or acknowledge one delivery."""
     hands = without(s.hands, old)
     return s._replace(hands=tuple(sorted((*hands, new))) if new else hands)
 
 
 def file(s: State, content: int) -> State:
-    """The letter of the second content; there may be one already."""
+    """Record the conflict's dead letter, unless it exists."""
     if s.effects[content]:
         s = s._replace(broken=APART)
     return s._replace(filed=put(s.filed, content, s.filed[content] or "pending"))
 
 
 def held(s: State) -> bool:
-    """A transaction that works holds the fence."""
+    """Return whether a running transaction holds the fence."""
     return any(copy.at == "work" for copy in s.hands)
 
 
@@ -161,7 +160,7 @@ def steps(s: State, world: World) -> Iterator[Step]:
 
 
 def _enqueue(s: State, content: int) -> State:
-    """New, the same again, or refused: then its producer has been told, and nothing of it is owed."""
+    """Enqueue a new job or a duplicate. A conflict is rejected, so it needs no record."""
     rest = list(s.enqueues)
     rest.remove(content)
     s = s._replace(enqueues=tuple(rest))
@@ -257,7 +256,7 @@ def _take(s: State, c: Copy, world: World) -> State:
 
 
 def _settle(s: State, c: Copy, world: World) -> State:
-    """The fence, or the row, is somebody else's: a conflict, a duplicate or stale."""
+    """Resolve a delivery that does not own the fence or row as a conflict, a duplicate or stale."""
     v = world.variant
     after = hand(s, c)
     row = s.row
@@ -292,7 +291,7 @@ def _done(s: State, c: Copy) -> State:
 
 
 def _began(s: State, c: Copy) -> State:
-    """The fence is taken; it keeps the content that it has."""
+    """Take the fence, keeping its stored arguments."""
     first = c.content if s.fence == "" else s.first
     return s._replace(first=first, broken=s.broken if first == c.content else UNTOUCHED)
 
@@ -311,7 +310,7 @@ def _verdict(s: State, c: Copy, world: World) -> State:
 
 
 def _aside(s: State, c: Copy) -> State:
-    """It has waited too long; the inbox keeps the job, without a look at the fence."""
+    """Move a delivery that timed out on the fence to the inbox."""
     if c.acts_as == BROKER:
         if s.row is None:
             return hand(s, c)._replace(row=Row(c.content, 0))
@@ -324,7 +323,7 @@ def _aside(s: State, c: Copy) -> State:
 
 
 def violations(s: State) -> list[str]:
-    """The promises that this state breaks."""
+    """Find the invariants that this state violates."""
     found = [s.broken] if s.broken else []
     if sum(s.effects) > 1 or max(s.others) > 1:
         found.append(ONCE)
@@ -339,7 +338,7 @@ def violations(s: State) -> list[str]:
 
 
 def search(world: World, look_for: tuple[str, ...] = PROMISES) -> tuple[str, int, list[str]]:
-    """Breadth first: the first promise that is broken or '', how many states there are, the way there."""
+    """Return the first violated invariant or "", the number of states, and the path to the violation."""
     return breadth.search(world.start(), lambda s: steps(s, world), violations, look_for)
 
 

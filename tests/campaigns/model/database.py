@@ -1,4 +1,4 @@
-"""What each transaction writes when it commits, and which locks an open one holds."""
+"""The writes and locks of each transaction."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def complete(s: State, acts_as: int, world: World) -> State:
 
 
 def void(s: State, acts_as: int, world: World) -> State:
-    """The fence says that the job is somebody else's: duplicate or stale. Tidy what nobody else will."""
+    """Clean up after a duplicate or stale delivery."""
     step, removes = admission(s, acts_as, world, world.variant.duplicate_sends and world.variant.row_outlives_work)
     if step is Step.DUPLICATE:
         return change(s, row=None if removes else s.row, letter="resolved" if s.letter in OPEN else s.letter)

@@ -1,7 +1,7 @@
-"""A model of one question: may the relay send the next job of a key, or may an open transaction put one before it?
+"""A model of key locks, which stop the relay while an open transaction could still enqueue an earlier job.
 
-Three transactions put a job into the same key. A relay looks again and again; between any two of its statements the
-others may do whatever they like. Numbers are drawn from one sequence.
+Three transactions enqueue under one key and draw numbers from one sequence. They may interleave freely between any
+two statements of the polling relay.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Transaction(NamedTuple):
 
 
 class Look(NamedTuple):
-    """What the relay has read so far: a number, the locks, the committed jobs."""
+    """The relay's reads so far: a number, the locks and the committed jobs."""
 
     drawn: int = 0
     locks: tuple[int, ...] | None = None
@@ -37,7 +37,7 @@ class Look(NamedTuple):
 
 
 class State(NamedTuple):
-    """Everything there is."""
+    """The complete state of the model."""
 
     transactions: tuple[Transaction, ...]
     look: Look = Look()
@@ -50,7 +50,7 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class Variant:
-    """Switches to what is known to be wrong. The defaults are the design."""
+    """Switches that introduce known faults. The defaults are the design."""
 
     locks_first: bool = True  # False: the job has its number before the transaction has its lock
     frees_last: bool = True  # False: the lock is gone before the job can be seen
@@ -61,7 +61,7 @@ class Variant:
 
 @dataclass(frozen=True)
 class World:
-    """How much may happen."""
+    """The bounds of a search."""
 
     name: str
     transactions: int = 3
@@ -73,7 +73,7 @@ class World:
 
 
 def steps(s: State, world: World) -> Iterator[tuple[str, State]]:
-    """All that may happen next."""
+    """Yield all possible next steps."""
     for number, transaction in enumerate(s.transactions):
         for label, after, draws in _enqueues(transaction, s.last + 1, world.variant):
             transactions = (*s.transactions[:number], after, *s.transactions[number + 1 :])
@@ -86,7 +86,7 @@ def steps(s: State, world: World) -> Iterator[tuple[str, State]]:
 
 
 def _plain(s: State) -> State:
-    """The same state with the lowest numbers that keep its order, and the transactions sorted: so there are fewer."""
+    """Normalize the numbers and sort the transactions, to merge equivalent states."""
     transactions = [
         Transaction(
             t.at,
@@ -168,7 +168,7 @@ def _decides(s: State, look: Look, jobs: tuple[int, ...], v: Variant) -> tuple[s
 
 
 def search(world: World, look_for: tuple[str, ...] = PROMISES) -> tuple[str, int, list[str]]:
-    """Breadth first: the first promise that is broken or '', how many states there are, the way there."""
+    """Return the first violated invariant or "", the number of states, and the path to the violation."""
     return breadth.search(world.start(), lambda s: steps(s, world), lambda s: [s.broken], look_for, limit=200_000)
 
 

@@ -1,11 +1,9 @@
-"""The second model: the jobs of one ordering key. Three jobs, their transactions, the relays, copies, letters, replays.
+"""A model of three jobs under one ordering key, with relays, duplicates, dead letters and replays.
 
-The number of a job is its position: it is drawn when the job is enqueued, and the transactions commit in any order. How
-the relay knows which of them are open is a model of its own, `key_locks`. What a copy does behind its own
-fence is the first model's; here it is enough that one copy of a job works at a time, and under its generation.
+A job's number is drawn when it is enqueued, and transactions commit in any order. `key_locks` models how the relay
+detects open transactions, and the main model covers the fence.
 
-A job with external effects has let its transaction go, and the key's lock with it, while its handler is at work: from
-its claim on only the row says so.
+An external job holds no lock while its handler runs, so only its inbox row records the claim.
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ class Job(NamedTuple):
 
 
 class State(NamedTuple):
-    """Everything there is."""
+    """The complete state of the model."""
 
     jobs: tuple[Job, ...]
     queue: tuple[tuple[int, int], ...] = ()  # (job, generation)
@@ -63,7 +61,7 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class Variant:
-    """Switches that turn the design into something known to be wrong."""
+    """Switches that introduce known faults. The defaults are the design."""
 
     waits_for_open: bool = True  # a transaction that may still commit an older job
     first_only: bool = True  # the oldest row of the key alone has its turn
@@ -79,7 +77,7 @@ class Variant:
 
 @dataclass(frozen=True)
 class World:
-    """How much may happen. With `blocks` a dead job blocks its key, and a person discards its letter at some time."""
+    """The bounds of a search. With `blocks`, a dead letter blocks its key until an operator discards it."""
 
     name: str
     jobs: int = 3
@@ -222,7 +220,7 @@ def _operator(s: State, number: int, world: World) -> Iterator[Step]:
 
 
 def _begin(s: State, message: tuple[int, int], world: World) -> State:
-    """A copy comes to a worker: duplicate, stale, at work already, out of turn; or it begins."""
+    """Start a delivery, unless it is a duplicate, stale, already running or out of turn."""
     number, generation = message
     s = s._replace(queue=_without(s.queue, message))
     job = s.jobs[number]
@@ -251,7 +249,7 @@ def _begin(s: State, message: tuple[int, int], world: World) -> State:
 
 
 def _unknown(s: State, number: int) -> State:
-    """A claim that nobody has completed becomes a letter."""
+    """Turn an abandoned claim into a dead letter."""
     return change(s, number, row=None, letter="pending")._replace(passing=min(s.passing + 1, 2))
 
 
@@ -301,7 +299,7 @@ def _oldest(s: State) -> int | None:
 
 
 def _unpark(s: State) -> State:
-    """The oldest row of the key is looked at again."""
+    """Make the key's oldest row due again."""
     first = _oldest(s)
     return s if first is None else change(s, first, row=row_of(s, first)._replace(stands_back=False))
 
@@ -324,7 +322,7 @@ def ended(s: State) -> bool:
 
 
 def search(world: World, look_for: tuple[str, ...] = PROMISES, limit: int = 600_000) -> tuple[str, int, list[str]]:
-    """Every interleaving: the first of these promises that is broken ("" for none), how many states, the way there."""
+    """Return the first violated invariant or "", the number of states, and the path to the violation."""
     start = world.start()
     came: dict[State, tuple[State | None, str]] = {start: (None, "start")}
     order = [start]

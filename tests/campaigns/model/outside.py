@@ -23,7 +23,7 @@ PROMISES = (CALLS, HONEST, ALIVE, DECIDED, KEPT)
 
 
 class Hand(NamedTuple):
-    """A delivery at work. `at`: claim, call, returned, failed, or dead: its process is, which its parent has to say."""
+    """A running delivery. `at` is claim, call, returned, failed or dead (a crash that the parent has yet to record)."""
 
     at: str
     generation: int
@@ -52,7 +52,7 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class Variant:
-    """Switches to what is known to be wrong. The defaults are the design."""
+    """Switches that introduce known faults. The defaults are the design."""
 
     expired: str = "letter"  # or "run", "done"
     waits: bool = True  # False: a copy need not wait for the claim's time
@@ -215,7 +215,7 @@ def _done(s: State, h: Hand, world: World) -> Iterator[tuple[str, State]]:
 
 
 def violations(s: State) -> list[str]:
-    """The promises that this state breaks."""
+    """Find the invariants that this state violates."""
     found = [s.broken] if s.broken else []
     if s.words < 0:
         found.append(CALLS)
@@ -231,7 +231,7 @@ def violations(s: State) -> list[str]:
 
 
 def search(world: World, look_for: tuple[str, ...] = PROMISES) -> tuple[str, int, list[str]]:
-    """Breadth first: the first promise that is broken or '', how many states there are, the way there."""
+    """Return the first violated invariant or "", the number of states, and the path to the violation."""
     return breadth.search(world.start(), lambda s: steps(s, world), violations, look_for, limit=200_000)
 
 

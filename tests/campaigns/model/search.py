@@ -12,7 +12,7 @@ from .steps import steps
 
 @dataclass(frozen=True)
 class Result:
-    """What a search found: a broken promise with the way there, or none."""
+    """The result of a search: a violated invariant and its path, if any."""
 
     world: World
     states: int
@@ -29,7 +29,7 @@ class Result:
 
 
 def describe(s: State) -> str:
-    """One line about what is committed and who is about."""
+    """Describe the committed rows and active deliveries in one line."""
     row = "none"
     if s.row:
         row = f"generation {s.row.generation}, {s.row.attempts} tries, {s.row.deliveries} deliveries"

@@ -54,7 +54,7 @@ class Message(NamedTuple):
 
 
 class Copy(NamedTuple):
-    """One delivery in a worker's hand."""
+    """One delivery in a worker."""
 
     message: Message
     at: str
@@ -73,7 +73,7 @@ class Detached(NamedTuple):
 
 
 class State(NamedTuple):
-    """Everything there is. ``effects``, ``era``, ``pruned`` and ``broken`` are the observer's, not the system's."""
+    """The complete state. Only the checker sees `effects`, `era`, `pruned` and `broken`."""
 
     fence: str = ""  # "" (no row), done, waiting, dead
     row: Row | None = None
@@ -110,7 +110,7 @@ def change(s: State, **changes: Any) -> State:
 
 @dataclass(frozen=True)
 class Variant:
-    """Switches that turn the design into something known to be wrong. The defaults are the design."""
+    """Switches that introduce known faults. The defaults are the design."""
 
     ack_first: bool = False
     fetch: str = "one step"  # or "two steps": a broker's client takes a message, and notes then that it holds it
@@ -133,7 +133,7 @@ class Variant:
 
 @dataclass(frozen=True)
 class World:
-    """What surrounds the job: how its handler behaves and how much may go wrong."""
+    """The handler's behaviour and the fault budget."""
 
     name: str
     # Each run ends in any of: ok, transient, permanent, invalid, not ready, kill child, kill worker.
@@ -177,7 +177,7 @@ def recorded(s: State) -> bool:
 
 
 def violations(s: State) -> list[str]:
-    """The promises that this state breaks."""
+    """Find the invariants that this state violates."""
     found = [s.broken] if s.broken else []
     if s.effects > 1:
         found.append(ONE_EFFECT)

@@ -69,7 +69,7 @@ def _receive(s: State, message: Message, world: World) -> Step:
 
 
 def _misfortune(s: State, c: Copy, world: World) -> Iterator[Step]:
-    """What the environment may do to a copy, while its budget lasts."""
+    """Inject faults into a delivery while the budget lasts."""
     if s.crashes:
         fewer = change(s, crashes=s.crashes - 1)
         if not (c.at == VERDICT and c.failure == "crashed"):  # that verdict is asked for until it is given
@@ -81,7 +81,7 @@ def _misfortune(s: State, c: Copy, world: World) -> Iterator[Step]:
 
 
 def _relayed(s: State) -> int:
-    """How many copies are about that work on the inbox row."""
+    """Count the active deliveries of the inbox row."""
     return sum(m.generation >= 0 for m in s.queue) + sum(c.acts_as >= 0 for c in s.hands)
 
 

@@ -6,7 +6,7 @@ from tests.campaigns.model.checkpoints import BAD, DESIGN, search
 
 
 @pytest.mark.parametrize("world", DESIGN, ids=lambda world: world.name)
-def test_design_keeps_every_promise(world):
+def test_design_satisfies_all_invariants(world):
     broken, states, way = search(world)
     assert not broken, "\n".join([broken, *way])
     assert states > 500

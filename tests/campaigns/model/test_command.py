@@ -1,4 +1,4 @@
-"""`make model` says of the small models what their tests say, and the same each time."""
+"""`make model` agrees with the small models' tests, and is deterministic."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.campaigns.model.__main__ import search_small
 from tests.campaigns.model.outside import BAD, DECIDED, HONEST
 
 
-def test_a_variant_may_break_another_promise_first(capsys: pytest.CaptureFixture[str]) -> None:
+def test_variant_may_violate_another_invariant_first(capsys: pytest.CaptureFixture[str]) -> None:
     twice = next(world for world, promise in BAD if promise == HONEST and world.stops)
     assert outside.search(twice)[0] == DECIDED
     assert search_small(outside, "outside") == 0

@@ -10,7 +10,7 @@ from .worlds import BAD, DESIGN
 
 
 @pytest.mark.parametrize("world", DESIGN, ids=lambda world: world.name)
-def test_the_design_keeps_every_promise(world: World) -> None:
+def test_design_satisfies_all_invariants(world: World) -> None:
     result = search(world)
     assert not result.broken, str(result)
     assert result.states > 2_000, "the world is too small to mean anything"
@@ -18,7 +18,7 @@ def test_the_design_keeps_every_promise(world: World) -> None:
 
 
 @pytest.mark.parametrize(("world", "promise"), BAD, ids=[world.name for world, _ in BAD])
-def test_a_known_bad_variant_breaks_its_promise(world: World, promise: str) -> None:
+def test_known_bad_variant_violates_its_invariant(world: World, promise: str) -> None:
     result = search(world, look_for=(promise,))
     assert result.broken == promise, str(result)
     assert len(result.trace) > 1 or promise.startswith("from everywhere"), "a counterexample has a way to it"

@@ -1,4 +1,4 @@
-"""The checker of traces knows a path of the model from what is none."""
+"""The trace checker accepts only paths of the model."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_a_path(name: str) -> None:
+def test_valid_trace_is_accepted(name: str) -> None:
     assert first_misfit(GOOD[name], world()) is None
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_no_path(name: str) -> None:
+def test_invalid_trace_is_rejected(name: str) -> None:
     trace, place = BAD[name]
     assert first_misfit(trace, world(), budgets=FEW) == place
 

@@ -1,7 +1,7 @@
-"""Is what really happened to a job a path of the model? What the model says happens unseen is filled in.
+"""Check that an observed trace is a path of the model.
 
-A trace is what stood committed after each transaction that changed it. Between two of them the model may take any steps
-that change none of it: a message is received, a lease ends, a worker dies.
+A trace lists the committed state after each transaction that changed it. In between, the model may take steps that
+commit nothing, such as receiving a message or losing a worker.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ S = TypeVar("S", bound=Hashable)
 
 
 class Seen(NamedTuple):
-    """What stands committed of one job. `tries`: those that its inbox row has spent; None without a row."""
+    """One job's committed state. `tries` counts the attempts in its inbox row, or is None without a row."""
 
     fence: str = ""
     tries: int | None = None
@@ -26,7 +26,7 @@ class Seen(NamedTuple):
 
 
 class TooMany(Exception):
-    """There are more states to look at than were allowed."""
+    """The search exceeded its state limit."""
 
 
 #: Misfortunes that a trace may need: crashes, losses of patience, answers lost; the likely ones first.
@@ -37,7 +37,7 @@ BUDGETS = (
 
 
 def seen(s: State) -> Seen:
-    """What an onlooker sees of a state."""
+    """Return the observable part of a state."""
     return Seen(s.fence, None if s.row is None else s.row.attempts, s.letter, s.effects)
 
 

@@ -1,4 +1,4 @@
-"""What a copy in a worker's hand may do next, and what may be done to it."""
+"""The steps and faults of a delivery inside a worker."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def work_steps(s: State, c: Copy, world: World) -> Iterator[Step]:
 
 
 def void_copy(s: State, c: Copy, world: World) -> State:
-    """A copy whose job somebody else has decided; where that is done, it may be its turn to send what comes after."""
+    """Handle a delivery of a finished job, which may still have to send the callbacks."""
     sends = s.fence == "done" and world.variant.duplicate_sends
     return with_hand(void(s, c.acts_as, world), c, c._replace(at=SEND if sends else REPLY, failure="", era=-1))
 
@@ -195,7 +195,7 @@ def _verdict(s: State, c: Copy, world: World) -> Iterator[Step]:
 
 
 def _busy(s: State, c: Copy, world: World) -> Iterator[Step]:
-    """Someone else had the fence for too long: leave an inbox row instead of waiting, spend no try."""
+    """Move the job to the inbox after a fence timeout, without using an attempt."""
     replied = c._replace(at=REPLY)
     if s.row is None:
         if not row_held(s):

@@ -24,7 +24,7 @@ _outside: dict[int, Any] = {}
 
 
 def outside() -> Any:
-    """A connection beside the work transaction: a run that fails, or is killed, has been seen all the same."""
+    """Return a separate connection, so that failed and killed runs are recorded too."""
     if os.getpid() not in _outside:
         connection = _outside[os.getpid()] = psycopg2.connect(os.environ["HARNESS_DATABASE_URL"])
         connection.autocommit = True

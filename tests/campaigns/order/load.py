@@ -16,7 +16,7 @@ from harness import Harness, Job
 
 
 class Producer:
-    """What a web process is: its own app, its own connections."""
+    """A producer with its own app and connections, like a web process."""
 
     def __init__(self, url: str) -> None:
         self.app = Celery("order-producer", broker="memory://", set_as_current=False)
@@ -79,7 +79,7 @@ def produce(
 def start(
     producer: Producer, keys: int, each: int, fails: float, seed: int, told: Callable[[int], None]
 ) -> list[threading.Thread]:
-    """Four of them, in threads."""
+    """Start four producers in threads."""
     names = [f"key-{number:03}" for number in range(keys)]
     threads = [
         threading.Thread(target=produce, args=(producer, names[part::4], each, fails, seed + part, told))

@@ -36,7 +36,7 @@ DOUBLED = "SELECT key, number, count(*) FROM order_effects GROUP BY 1, 2 HAVING 
 
 @dataclass
 class Verdict:
-    """What the checker has found."""
+    """The checker's findings."""
 
     jobs: int
     keys: int
@@ -58,7 +58,7 @@ class Verdict:
 
 
 def check(state: State, jobs: int, keys: int) -> Verdict:
-    """Hold what the runs have seen, and what is committed, against what was enqueued."""
+    """Compare the recorded runs and committed effects with the enqueued jobs."""
     verdict = Verdict(jobs, keys, runs=state.sql("SELECT count(*) FROM order_runs")[0][0])
     for key, number, seen, began, ended in state.sql(VIOLATIONS):
         verdict.violations.append(f"{key} {number}: began {began}, saw {seen}; the one before it ended {ended}")
@@ -150,7 +150,7 @@ def order(
     fault: str = "",
     told: Callable[[int, int], None] = lambda sent, done: None,
 ) -> Verdict:
-    """Run it; from the main thread. Ends when each job is done, or nothing was done for a minute and a half."""
+    """Run until all jobs are done or none has finished for 90 seconds. Call it from the main thread."""
     database = servers.databases().make()
     broker = servers.redis_url() if kind == "redis" else servers.rabbitmq_url()
     place = Place(database, broker, folder, fault)

@@ -24,7 +24,7 @@ BROKERS = [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("ra
 
 
 @pytest.mark.parametrize("kind", BROKERS)
-def test_a_short_run(servers: Servers, kind: str, tmp_path: Path) -> None:
+def test_order_holds_under_kills(servers: Servers, kind: str, tmp_path: Path) -> None:
     verdict = order(servers, kind, tmp_path, jobs=160, keys=8, seed=3, pause=(0.2, 1.0), longest=400)
     assert verdict.line == "order: jobs=160 keys=8 violations=0 lost=0 doubled=0", verdict
     assert verdict.runs >= 160
@@ -32,7 +32,7 @@ def test_a_short_run(servers: Servers, kind: str, tmp_path: Path) -> None:
 
 
 def test_a_planted_fault_is_found(servers: Servers, tmp_path: Path) -> None:
-    """Neither relay nor copies look whose turn it is."""
+    """Neither the relay nor the worker checks the order."""
     verdict = order(servers, "redis", tmp_path, jobs=100, keys=4, seed=3, pause=(99, 99), longest=120, fault="both")
     assert len(verdict.violations) > 5, verdict
     assert not verdict.good
@@ -65,10 +65,10 @@ def harness_command(database: str, broker: str, *arguments: str) -> Any:
 
 
 @on_one_broker
-def test_woken_blocked_and_let_go(
+def test_key_advances_without_polling_and_blocks_on_dead_letter(
     start_worker: Callable[..., Worker], producer: Producer, state: State, database: str, broker_url: str
 ) -> None:
-    """With a poll of 20 s: a key goes from one to the next at once, stops behind a dead job, and goes on after that."""
+    """The relay polls every 20 seconds, so progress depends on notifications."""
     state.sql(TABLES)
     start_worker(options=["-I", "tests.campaigns.order.jobs"], harness_relay_poll=20.0)
     key = f"account {uuid4().hex[:6]}"
@@ -117,7 +117,7 @@ def test_one_at_a_time_without_waiting_for_polls(
 
 
 @on_one_broker
-def test_two_transactions_of_one_key_at_once(
+def test_concurrent_transactions_keep_enqueue_order(
     start_worker: Callable[..., Worker], producer: Producer, state: State, broker_url: str
 ) -> None:
     """Neither waits for the other; the order is that of their calls. Other keys do not wait for either."""

@@ -69,7 +69,7 @@ class Release:
 
 
 def this() -> Release:
-    """The code under test, where it stands."""
+    """Return the code under test."""
     return Release("this release", ROOT, ROOT / "alembic")
 
 

@@ -1,4 +1,4 @@
-"""Everything that a release does with the tables, on real processes: workers, relay, and an operator's commands."""
+"""Exercise a release's workers, relay and commands against a database."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Broken(Exception):
 
 
 class Scene:
-    """One release on one database and one broker. `url`: the role of its processes; `admin`: who looks and prepares."""
+    """One release on one database and broker. Its processes connect to `url`, and the test to `admin`."""
 
     def __init__(
         self, release: Release, url: str, broker: str, folder: Path, *, admin: str = "", schema: str = "core"
@@ -89,13 +89,13 @@ class Scene:
         return self.log.read_text(errors="replace")
 
     def send(self, *jobs: tuple[str, str]) -> None:
-        """Ids with their tasks: as a producer does that knows names only."""
+        """Send jobs by task name."""
         with Celery("producer", broker=self.broker, set_as_current=False) as producer:
             for job_id, task in jobs:
                 producer.send_task(task, task_id=job_id, queue="rollout")
 
     def query(self, statement: str) -> list[Any]:
-        """In a connection that is kept: it is asked many times."""
+        """Run a query on a reused connection."""
         with self._connection.cursor() as cursor:
             cursor.execute(statement.replace("core.", f"{self.schema}."))
             return cursor.fetchall() if cursor.description else []
@@ -124,7 +124,7 @@ class Scene:
 
     @contextmanager
     def operator(self) -> Iterator[Callable[[str], Any]]:
-        """Someone at the command line of this release: takes a step, returns what was printed. Raises Broken."""
+        """Run operator commands with this release and return their output. Raises Broken."""
         if self.release.tree == ROOT:  # the code that these tests have imported
             yield from self._forked_operator()
             return

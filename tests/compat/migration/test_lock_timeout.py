@@ -1,4 +1,4 @@
-"""A migration behind a long transaction: it does not hold up the workers, tries again, and says who is in its way."""
+"""A migration behind a long transaction retries, reports the blocking session and does not stall workers."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def next_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[s
 
 @contextmanager
 def report(url: str, statement: str = "SELECT count(*) FROM core.processed_jobs") -> Iterator[int]:
-    """A session that has forgotten its transaction; its pid."""
+    """Leave a session idle in a transaction, and provide its PID."""
     with closing(psycopg2.connect(url, application_name="quarterly report")) as connection:
         with connection.cursor() as cursor:
             cursor.execute(statement)
@@ -46,7 +46,7 @@ def report(url: str, statement: str = "SELECT count(*) FROM core.processed_jobs"
 NOVELTY = "ALTER TABLE {schema}.processed_jobs ADD COLUMN novelty integer"
 
 
-def test_it_gives_up_and_says_who_is_in_its_way(place: Place, next_release: Callable[[str], None]) -> None:
+def test_timeout_names_the_blocking_session(place: Place, next_release: Callable[[str], None]) -> None:
     next_release(NOVELTY)
     workers = Workers(place)
     with report(place.url) as pid, workers.at_work():
@@ -63,7 +63,7 @@ def test_it_gives_up_and_says_who_is_in_its_way(place: Place, next_release: Call
     assert place.run("SELECT 1 FROM information_schema.columns WHERE column_name = 'novelty'") == []
 
 
-def test_it_tries_again_until_the_way_is_free(place: Place, next_release: Callable[[str], None]) -> None:
+def test_migration_retries_until_the_lock_is_free(place: Place, next_release: Callable[[str], None]) -> None:
     next_release(NOVELTY)
     with report(place.url) as pid:
         ender = threading.Timer(1.0, run_sql, (place.url, f"SELECT pg_terminate_backend({pid})"))
@@ -73,8 +73,8 @@ def test_it_tries_again_until_the_way_is_free(place: Place, next_release: Callab
     assert migrations.current_revision(place.url) == "9001"
 
 
-def test_a_migration_in_two_locks_takes_none_of_them_home(place: Place, next_release: Callable[[str], None]) -> None:
-    """What was done before the lock that was not to be had is rolled back in each try."""
+def test_timeout_releases_earlier_locks(place: Place, next_release: Callable[[str], None]) -> None:
+    """Each attempt rolls back the work done before the timeout."""
     next_release("ALTER TABLE {schema}.inbox ADD COLUMN novelty text; " + NOVELTY)
     with report(place.url), pytest.raises(MigrationBlocked):
         migrations.upgrade(place.url, timeouts=QUICK)
@@ -83,7 +83,7 @@ def test_a_migration_in_two_locks_takes_none_of_them_home(place: Place, next_rel
     assert len(place.run("SELECT 1 FROM information_schema.columns WHERE column_name = 'novelty'")) == 2
 
 
-def test_another_error_is_not_tried_again(place: Place, next_release: Callable[[str], None]) -> None:
+def test_other_errors_are_not_retried(place: Place, next_release: Callable[[str], None]) -> None:
     next_release("SELECT 1/0")
     began = time.monotonic()
     with pytest.raises(DBAPIError, match="division by zero"):
@@ -103,7 +103,7 @@ def test_a_deploy_waits_for_another_ones_migration(place: Place, next_release: C
 
 
 @pytest.mark.parametrize("isolation", ["read committed", "repeatable read", "serializable"])
-def test_it_sees_what_the_other_deploy_has_migrated(
+def test_waiting_migration_sees_the_new_revision(
     place: Place, next_release: Callable[[str], None], isolation: str
 ) -> None:
     """Whatever isolation level the database has by default. The second one has nothing to do."""
@@ -127,7 +127,7 @@ def test_it_sees_what_the_other_deploy_has_migrated(
     assert migrations.current_revision(place.url) == "9001"
 
 
-def test_the_command_ends_with_5(place: Place, next_release: Callable[[str], None]) -> None:
+def test_lock_timeout_exits_with_code_5(place: Place, next_release: Callable[[str], None]) -> None:
     before = migrations.current_revision(place.url)
     next_release(NOVELTY)
     shell = Shell(place.url)
@@ -139,7 +139,7 @@ def test_the_command_ends_with_5(place: Place, next_release: Callable[[str], Non
     shell.close()
 
 
-def test_a_role_that_may_not_see_others_is_told_the_pid(place: Place, next_release: Callable[[str], None]) -> None:
+def test_unprivileged_role_gets_the_blocking_pid(place: Place, next_release: Callable[[str], None]) -> None:
     next_release(NOVELTY)
     role = "owner_" + place.one("SELECT current_database()")
     run_sql(place.url, f"CREATE ROLE {role} LOGIN PASSWORD 'poor'")

@@ -1,4 +1,4 @@
-"""Which locks a migration takes: stated in its docstring, and no others; workers go on meanwhile."""
+"""A migration takes only the locks that its docstring lists, and workers keep running."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ def test_a_migration_takes_the_locks_that_it_states(growing: Place, revision: st
     assert taken(growing, revision) == stated(revision, revisions.scripts())
 
 
-def test_workers_go_on_while_migrations_run(empty_database: str, next_release: Callable[..., Path]) -> None:
+def test_workers_continue_during_migrations(empty_database: str, next_release: Callable[..., Path]) -> None:
     migrations.upgrade(empty_database, revision=KNOWN[0])
     place = Place(empty_database)
     fill(place)

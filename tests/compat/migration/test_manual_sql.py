@@ -1,4 +1,4 @@
-"""For a DBA: the SQL to be run by hand, the GRANTs of a role that owns nothing, and where a schema stands."""
+"""Migrating with plain SQL, grants for an unprivileged role, and `migrate --check`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def psql(url: str, statements: str) -> None:
 
 
 @pytest.mark.parametrize("schema", ["core", "elsewhere"])
-def test_the_sql_by_hand_makes_the_same_tables(empty_database: str, schema: str) -> None:
+def test_generated_sql_creates_the_same_tables(empty_database: str, schema: str) -> None:
     shell = Shell(empty_database, schema=schema)
     statements = shell("migrate", "--sql").stdout
     assert statements.startswith("SET lock_timeout = 3000;")
@@ -66,7 +66,7 @@ def test_the_sql_without_a_database() -> None:
     shell.close()
 
 
-def test_check_says_where_it_stands(empty_database: str) -> None:
+def test_check_reports_the_schema_status(empty_database: str) -> None:
     shell = Shell(empty_database)
     release = {"schema": "core", "before": None, "newest": KNOWN[-1], "oldest": revisions.OLDEST}
     assert shell.json("migrate", "--check", code=1) == release | {"current": None, "after": None, "status": "missing"}

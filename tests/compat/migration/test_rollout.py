@@ -1,6 +1,6 @@
-"""A roll-out: this release's code on older tables, the last release's code on newer ones, both at once.
+"""Run this code on older schemas, released code on newer ones, and both together.
 
-What a release must not do to the tables (rename, drop, demand) is tried as well: the same scene finds it broken.
+The same scenario must fail after a migration that breaks older code.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def test_released_code_runs_on_newer_revisions(name: str, empty_database: str, r
     play(Scene(last, empty_database, redis_url, tmp_path), then=others)
 
 
-def test_a_roll_out_under_load(empty_database: str, redis_url: str, tmp_path: Path) -> None:
+def test_rollout_under_load(empty_database: str, redis_url: str, tmp_path: Path) -> None:
     """Migrate while the old worker works; both work; the old one ends. Under a schema of another name."""
     newer = with_migration(tmp_path, ADDITIVE)
     migrations.upgrade(empty_database, "jobs")
