@@ -26,7 +26,8 @@ def record(name, scratch):
             "HARNESS_DATABASE_URL": postgres.url,
             "CELERY_BROKER_URL": valkey.url,
         }
-        for script, output in (("surface.py", target / "surface.json"), ("app/write_data.py", target)):
+        outputs = {"surface.py": target / "surface.json", "app/write_data.py": target, "app/write_values.py": target}
+        for script, output in outputs.items():
             subprocess.run([sys.executable, HERE / script, output], env=env, cwd=scratch, check=True)
 
 

@@ -1,5 +1,6 @@
 """Digests of arguments as kombu carried them match the same arguments, and only those."""
 
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
@@ -9,10 +10,15 @@ import pytest
 from kombu.utils import json
 from pydantic import BaseModel, RootModel
 
+from harness import ConflictingJob
+from harness.brokers.arguments import build_original_header
 from harness.core.digest import arguments_match
 from harness.core.message import digest
 from harness.core.validation import Signature
+from harness.deprecated.digests import ORIGINAL_DIGEST
+from tests.compat.app import shop
 from tests.compat.app.shop import BRIEF, NOON, ORDERS, Order
+from tests.rigs.servers import run_sql
 
 PRICE = Decimal("2.50")
 
@@ -41,7 +47,7 @@ def matches(annotation, before, after):
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
-        *((Order, order) for order in ORDERS.values()),
+        *((Order, order) for name, order in ORDERS.items() if name != "coerced"),
         (list[Order] | None, [BRIEF, BRIEF | {"weight": 1.5}] * 200),
         (dict[int, Order], {1: BRIEF}),
         (list[datetime], [NOON, NOON.replace(tzinfo=None)]),
@@ -69,3 +75,22 @@ def test_identical_resend_matches(annotation, value):
 def test_different_arguments_still_conflict(change):
     assert not matches(Order, BRIEF, BRIEF | change)
     assert not matches(Order, BRIEF | change, BRIEF)
+
+
+def test_enqueue_recognises_a_dict_that_validation_changes(database):
+    order = ORDERS["coerced"]
+    with closing(shop.build(database, "memory://")) as harness:
+
+        def enqueue(value, **options):
+            with harness.database.begin() as session:
+                return harness.enqueue(session, harness.app.tasks["book"].s(value).set(**options), job_id="old")
+
+        enqueue(order)
+        run_sql(database, "UPDATE core.inbox SET digest = %s", digest([order], {}))
+        copied = build_original_header(([order], {}), harness.app.tasks["book"].spec.signature.write([order], {}))
+        assert ORIGINAL_DIGEST in copied
+        assert not enqueue(order).is_new
+        with pytest.raises(ConflictingJob):
+            enqueue(order | {"amount": Decimal(9)})
+        with pytest.raises(ConflictingJob):
+            enqueue(ORDERS["json"], headers=copied)

@@ -5,9 +5,7 @@ import os
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-import psycopg2
 import pytest
-import redis
 
 from harness.store import migrations
 from tests.compat.app import commands, shop
@@ -22,38 +20,6 @@ HERE = Path(__file__).parent
 STARTS = [*((name, release.revision) for name, release in RELEASED.items()), ("d6581f3", "0022")]
 #: Lists in d6581f3, objects since. docs/howto/upgrades.md gives the upgrade step.
 RESHAPED = {("d6581f3", "dead-letters list"), ("d6581f3", "inbox")}
-
-
-@pytest.fixture
-def restore(empty_database, redis_url):
-    harness = shop.build(empty_database, redis_url)
-
-    def load(release, revision):
-        migrations.upgrade(empty_database, revision=revision)
-        records = map(json.loads, (HERE / "releases" / release / "data.jsonl").read_text().splitlines())
-        with closing(psycopg2.connect(empty_database)) as connection, redis.Redis.from_url(redis_url) as broker:
-            cursor = connection.cursor()
-            cursor.execute(f"{shop.TABLES}; SET session_replication_role = replica")
-            for record in records:
-                match record:
-                    case {"table": table, "row": row}:
-                        columns = ", ".join(f'"{name}"' for name in row)
-                        cursor.execute(
-                            f"INSERT INTO core.{table} ({columns}) OVERRIDING SYSTEM VALUE "
-                            f"SELECT {columns} FROM json_populate_record(NULL::core.{table}, %s)",
-                            [json.dumps(row)],
-                        )
-                    case {"sequence": name, "value": value}:
-                        cursor.execute("SELECT setval(%s, %s)", [f"core.{name}", value])
-                    case {"message": message}:
-                        broker.rpush("shop", json.dumps(message))
-            cursor.execute("UPDATE core.inbox SET available_at = now(), leased_until = NULL")
-            connection.commit()
-        return harness
-
-    yield load
-    harness.close()
-    harness.app.close()
 
 
 @contextmanager

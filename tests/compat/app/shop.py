@@ -49,6 +49,7 @@ ORDERS = {
     "unset": ORDER.model_dump(exclude_unset=True),
     "no-none": ORDER.model_dump(exclude_none=True),
     "brief": BRIEF,
+    "coerced": BRIEF | {"unknown": 1, "weight": "2"},
     "mixed": BRIEF | {"id": str(BRIEF["id"]), "at": NOON.isoformat(), "due": date(2026, 4, 1)},
     "numbers": BRIEF | {"amount": 3, "weight": 2, "at": NOON.astimezone(timezone(timedelta(hours=2)))},
 }
