@@ -75,8 +75,8 @@ ROWS ?= 10
 bench-scale: $(READY) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
 	$(BIN)/python -m benchmarks.scale --rows $(ROWS)
 
-failures: $(READY) ## Compare failure scenarios with plain Celery on both brokers
-	$(BIN)/python -m tests.campaigns.failures
+failures: $(READY) ## Compare failure scenarios with plain Celery on both brokers [PROFILE=production]
+	$(BIN)/python -m tests.campaigns.failures $(if $(PROFILE),--profile $(PROFILE))
 
 model: $(READY) ## Model-check the delivery protocol
 	$(BIN)/python -m tests.campaigns.model

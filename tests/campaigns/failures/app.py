@@ -29,6 +29,7 @@ from sqlalchemy.orm import Session
 from harness import Harness, Job, Policy, backoff
 from harness.db.database import with_driver
 from harness.db.errors import is_unavailable
+from harness.worker import bundles
 from harness.worker.child_bundles import run_bundle
 
 if sys.platform == "linux":
@@ -289,6 +290,10 @@ def grows(session: Session, job: Job, megabytes: int) -> int:
 def no_job(*args: Any, **kwargs: Any) -> None:
     """A task, but no job: nothing of the harness."""
 
+
+if os.environ.get("FAILURES_BUNDLES"):
+    # On a loaded machine no job looks short enough for a bundle. Time limits and recovery do not depend on this.
+    bundles.BUDGET = 1.0
 
 if os.environ.get("FAILURES_HOOKS"):
     from tests.campaigns.failures import hooks

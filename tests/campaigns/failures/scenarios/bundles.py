@@ -29,6 +29,7 @@ def in_backlog(name: str, way: int, how: str) -> Case:
         before=Place.stop_worker,
         wrong=work_off_backlog,
         settings={"worker_prefetch_multiplier": 4},
+        environment={"FAILURES_BUNDLES": "1"},
         seconds=90,
     )
 
