@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 from celery import Celery
 from hypothesis import settings
 
@@ -189,6 +190,28 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
             patch.setattr(subprocess.Popen, "__init__", refuse)
             patch.setattr(BaseProcess, "start", refuse)
         return (yield)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _close_redis_sockets() -> Iterator[None]:
+    """Keep each Redis socket referenced until its connection closes it, and close the rest at the end.
+
+    Celery's result backend never closes its connections, and a closing kombu channel reconnects to restore messages.
+    Both rely on redis-py's finalizer. Within a reference cycle the socket may be finalized first, and its
+    ResourceWarning would fail whichever test is running.
+    """
+    sockets, connect = [], redis.Connection._connect
+
+    def connect_and_record(connection: redis.Connection) -> Any:
+        sockets.append(opened := connect(connection))
+        return opened
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(redis.Connection, "_connect", connect_and_record)
+        yield
+        gc.collect()
+    for opened in sockets:
+        opened.close()
 
 
 @pytest.fixture(scope="session")

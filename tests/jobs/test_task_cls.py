@@ -72,13 +72,14 @@ def test_exception_passed_to_retry_becomes_job_error(project: Celery, worker: Wo
 
 def test_task_states_and_request_match_celery(project: Celery, worker: Worker, state: State) -> None:
     tasks = project.tasks
-    eta = datetime.now(UTC) + timedelta(seconds=2)
+    eta = datetime.now(UTC) + timedelta(seconds=300)
     early = tasks["due"].apply_async(eta=eta, expires=600)
     rejected, killed = tasks["hands_back"].delay("rejects"), tasks["hands_back"].delay("dies")
-    revoked = tasks["due"].apply_async(countdown=1)
+    revoked = tasks["due"].apply_async(countdown=300)
     until(lambda: state.inbox(early.id) and state.inbox(revoked.id), 20, "both wait in the inbox")
     assert (early.state, revoked.state) == ("PENDING", "PENDING")
-    revoked.revoke()
+    assert project.control.revoke(revoked.id, reply=True, timeout=30, limit=1)
+    state.sql("UPDATE core.inbox SET available_at = now() WHERE job_id = ANY(:ids)", ids=[early.id, revoked.id])
     late = tasks["due"].apply_async(expires=datetime.now(UTC) - timedelta(seconds=5))
     with pytest.raises(TypeError, match="missing a required argument: 'seconds'"):
         tasks["sleeps"].delay()
