@@ -1,4 +1,4 @@
-"""The flaws that the model found, on the real tables: what a copy does that finds its job at work too long."""
+"""Deliveries that time out waiting for a running job's fence: the model's counterexamples, on real tables."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -48,7 +48,7 @@ def run(db: Database, store: Store) -> Run:
 
 
 def relay_copy(db: Database, store: Store) -> Delivery:
-    """What the relay would send now."""
+    """Return the delivery that the relay would send now."""
     with db.begin() as session:
         [row] = store.inbox.lease_due(session, "s", limit=10, lease=0.0, longest=0.0)
     return replace(PLAIN, generation=row.generation, dispatches=row.dispatches)
@@ -72,7 +72,7 @@ def while_at_work(run: Run, then: Callable[[], None], fails: bool = False) -> Ou
     return run(PLAIN, call)
 
 
-def test_a_waiting_copy_leaves_a_row_and_the_first_one_completes(db: Database, store: Store, run: Run) -> None:
+def test_blocked_duplicate_is_stored_and_original_completes(db: Database, store: Store, run: Run) -> None:
     def second() -> None:
         assert isinstance(run(PLAIN), Deferred)
 
@@ -84,19 +84,19 @@ def test_a_waiting_copy_leaves_a_row_and_the_first_one_completes(db: Database, s
     assert row_of(db, store) is None
 
 
-def test_a_row_left_beside_a_dead_fence_does_not_stay(db: Database, store: Store, run: Run) -> None:
+def test_inbox_row_of_dead_job_is_removed(db: Database, store: Store, run: Run) -> None:
     def second() -> None:
         assert isinstance(run(PLAIN), Deferred)
 
     assert isinstance(while_at_work(run, second, fails=True), Dead)
     with db.begin() as session:
-        # The late row of a copy that looked before the verdict and wrote after it.
+        # A duplicate read the fence before the failure was recorded, and wrote its row afterwards.
         store.inbox.add(session, ARRIVAL)
     assert isinstance(run(relay_copy(db, store)), Stale)
     assert row_of(db, store) is None
 
 
-def test_waiting_for_the_fence_is_no_crash(db: Database, store: Store, run: Run) -> None:
+def test_waiting_for_fence_does_not_count_as_crash(db: Database, store: Store, run: Run) -> None:
     def waiting() -> None:
         assert isinstance(run(PLAIN), Deferred)
         for _ in range(LIMITS.max_deliveries + 2):
@@ -108,7 +108,7 @@ def test_waiting_for_the_fence_is_no_crash(db: Database, store: Store, run: Run)
     assert isinstance(run(relay_copy(db, store)), Duplicate)
 
 
-def test_a_relay_copy_without_a_row_puts_none_in(db: Database, store: Store, run: Run) -> None:
+def test_relayed_delivery_does_not_recreate_its_row(db: Database, store: Store, run: Run) -> None:
     def late() -> None:
         assert isinstance(run(replace(PLAIN, generation=7)), Stale)
 
@@ -123,7 +123,7 @@ def test_false_marks_of_the_relay_do_not_lose_a_job(db: Database, store: Store, 
     assert isinstance(record_failure(db, store, other, failure, Policy(), LIMITS), Dead)
 
 
-def test_a_replay_takes_the_place_of_a_late_row(db: Database, store: Store, run: Run) -> None:
+def test_replay_replaces_late_row(db: Database, store: Store, run: Run) -> None:
     def permanent(*_: Any) -> None:
         raise KeyError("x")
 
@@ -141,7 +141,7 @@ def test_a_replay_takes_the_place_of_a_late_row(db: Database, store: Store, run:
     assert isinstance(run(replace(PLAIN, generation=0)), Stale)
 
 
-def test_a_late_verdict_of_a_dead_child_is_void(db: Database, store: Store, run: Run) -> None:
+def test_late_crash_report_is_ignored(db: Database, store: Store, run: Run) -> None:
     crash = Failure(Kind.crashed, "WorkerLost", "killed")
     assert isinstance(run(PLAIN), Completed)
     assert isinstance(record_failure(db, store, PLAIN, crash, Policy(), LIMITS), Duplicate)

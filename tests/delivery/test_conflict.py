@@ -1,4 +1,4 @@
-"""The same id with other content: a letter of its own, by whatever way it comes; the first job stays as it is."""
+"""Reusing a job ID with different arguments creates a separate dead letter and leaves the original job unchanged."""
 
 import json
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ POLICY = Policy(stop=tenacity.stop_after_attempt(2), wait=tenacity.wait_fixed(0)
 
 
 def handler(a: int, b: int = 5) -> None:
-    """For its signature."""
+    """Provide the job's signature."""
 
 
 SPEC = JobSpec("s", "t", "s/own", Signature.of(handler, {}), POLICY)
@@ -87,7 +87,7 @@ class Place:
     def letters(self) -> list[DeadLetter]:
         with self.db.begin() as session:
             found = self.store.dead_letters.find(session, "s", Filter())[::-1]
-        # Whoever has written it, a person sees what the job was given.
+        # The dead letter shows the arguments, whichever process wrote it.
         assert all(one.payload["kwargs"] == json.loads(one.message.body)[1] for one in found)
         return found
 
@@ -116,7 +116,7 @@ def is_conflict(place: Place, outcome: Outcome, a: int) -> None:
     assert place.fence(own_id(a)) is FenceState.DEAD
 
 
-def test_beside_a_job_that_is_done(place: Place) -> None:
+def test_conflict_with_completed_job(place: Place) -> None:
     assert isinstance(place.run(copy(1), 1), Completed)
     is_conflict(place, place.run(copy(2), 2), 2)
     assert isinstance(place.run(copy(1), 1), Duplicate)
@@ -127,7 +127,7 @@ def test_beside_a_job_that_is_done(place: Place) -> None:
     assert [row["details"]["conflicts_with"] for row in place.audit()] == ["j1", "j1"]
 
 
-def test_beside_a_job_that_waits(place: Place) -> None:
+def test_conflict_with_waiting_job(place: Place) -> None:
     assert isinstance(place.run(copy(1), 1, ValueError("once more")), Deferred)
     is_conflict(place, place.run(copy(2), 2), 2)
     assert place.run(copy(1), 1) == Stale()
@@ -135,15 +135,15 @@ def test_beside_a_job_that_waits(place: Place) -> None:
     assert isinstance(place.run(place.relayed(copy(1)), 1), Completed)
 
 
-def test_beside_a_job_that_is_dead(place: Place) -> None:
+def test_conflict_with_dead_job(place: Place) -> None:
     assert isinstance(place.run(copy(1), 1, Permanent("no")), Dead)
     is_conflict(place, place.run(copy(2), 2), 2)
     assert [letter.job_id for letter in place.letters()] == ["j1", own_id(2)]
     assert place.run(copy(1), 1) == Stale(dead=True)
 
 
-def test_redelivered_revoked_crashed_and_late(place: Place) -> None:
-    """Whatever else is to be said of the copy: its id is another job's."""
+def test_conflict_takes_precedence_over_other_outcomes(place: Place) -> None:
+    """The delivery may also be redelivered, revoked, crashed or late."""
     place.run(copy(1), 1)
     is_conflict(place, place.run(copy(2, redelivered=True), 2), 2)
     is_conflict(place, place.run(copy(3, revoked="revoked"), 3), 3)
@@ -152,8 +152,8 @@ def test_redelivered_revoked_crashed_and_late(place: Place) -> None:
     assert place.ran == [("j1", 1)]
 
 
-def test_a_row_that_another_content_overtook(place: Place) -> None:
-    """Enqueued, then overtaken by a message: the row is not removed with the first job, and becomes a letter."""
+def test_overtaken_inbox_row_becomes_a_dead_letter(place: Place) -> None:
+    """Completing the message that overtook the row must not delete the row silently."""
     place.enqueue(copy(2))
     assert isinstance(place.run(copy(1), 1), Completed)
     assert isinstance(place.run(copy(1), 1), Duplicate)
@@ -164,7 +164,7 @@ def test_a_row_that_another_content_overtook(place: Place) -> None:
 
 @pytest.mark.parametrize("known", [True, False])
 @pytest.mark.parametrize("fails", [ValueError("once more"), Permanent("no")])
-def test_a_row_in_the_way_of_a_verdict(place: Place, fails: Exception, known: bool) -> None:
+def test_conflicting_row_when_recording_failure(place: Place, fails: Exception, known: bool) -> None:
     place.enqueue(copy(2, known=known))
     outcome = place.run(copy(1), 1, fails)
     assert isinstance(outcome, Deferred if isinstance(fails, ValueError) else Dead)
@@ -174,15 +174,15 @@ def test_a_row_in_the_way_of_a_verdict(place: Place, fails: Exception, known: bo
     assert message is None if isinstance(fails, Permanent) else message is not None and message.body == body(1)
 
 
-def test_a_row_in_the_way_of_a_copy_that_is_counted(place: Place) -> None:
+def test_conflicting_row_when_counting_redelivery(place: Place) -> None:
     place.enqueue(copy(2))
     assert isinstance(place.run(copy(1, redelivered=True), 1), Completed)
     assert [letter.job_id for letter in place.letters()] == [own_id(2)]
     assert (place.ran, place.row()) == ([("j1", 1)], None)
 
 
-def test_the_same_said_otherwise_is_no_conflict(place: Place) -> None:
-    """By position, with the default written out; and what nobody can compare."""
+def test_equivalent_arguments_do_not_conflict(place: Place) -> None:
+    """Covers positional arguments, explicit defaults and arguments that cannot be compared."""
     assert isinstance(place.run(copy(1), 1), Completed)
     said: list[tuple[list[Any], dict[str, Any]]] = [
         ([1], {}),
@@ -206,9 +206,9 @@ def test_the_same_said_otherwise_is_no_conflict(place: Place) -> None:
     assert isinstance(place.run(replace(copy(1), arrival=unknown), 1), Duplicate)
 
 
-# -- the same, said otherwise ----------------------------------------------------------------------------------------
+# Equivalent arguments
 
-#: What `copy(1)` says by name.
+#: Equivalent to the keyword arguments of `copy(1)`.
 OTHERWISE: list[tuple[list[Any], dict[str, Any]]] = [([1], {}), ([1, 5], {}), ([], {"a": 1, "b": 5})]
 
 
@@ -233,8 +233,8 @@ def knowing(place: Place) -> Place:
 
 @pytest.mark.parametrize("known", [True, False])
 @pytest.mark.parametrize("fails", [ValueError("once more"), Permanent("no")])
-def test_a_row_that_says_the_same_is_in_nobodys_way(place: Place, fails: Exception, known: bool) -> None:
-    """It is the job's own: enqueued by name, and sent by position."""
+def test_equivalent_inbox_row_does_not_conflict(place: Place, fails: Exception, known: bool) -> None:
+    """The same job is enqueued with keyword arguments and sent with positional ones."""
     knowing(place).enqueue(copy(1, known=known))
     outcome = place.run(said([1], {}), 1, fails, kwargs={}, args=[1])
     assert isinstance(outcome, Deferred if isinstance(fails, ValueError) else Dead)
@@ -243,7 +243,7 @@ def test_a_row_that_says_the_same_is_in_nobodys_way(place: Place, fails: Excepti
 
 
 @pytest.mark.parametrize(("args", "kwargs"), OTHERWISE)
-def test_what_says_the_same_by_every_way(place: Place, args: list[Any], kwargs: dict[str, Any]) -> None:
+def test_equivalent_arguments_match_on_every_path(place: Place, args: list[Any], kwargs: dict[str, Any]) -> None:
     """Counted, claimed, waiting for another copy, and when its process has died."""
     knowing(place).enqueue(copy(1))
     crashed = Failure(Kind.crashed, "WorkerLost", "died")
@@ -256,7 +256,7 @@ def test_what_says_the_same_by_every_way(place: Place, args: list[Any], kwargs: 
     assert (place.ran, place.letters(), place.row()) == ([("j1", 1)], [], None)
 
 
-def test_a_claim_keeps_a_row_that_says_the_same(place: Place) -> None:
+def test_claim_keeps_equivalent_row(place: Place) -> None:
     knowing(place).enqueue(copy(1))
     external = replace(SPEC, external=External(limit=20.0))
     outcome = deliver(place.db, place.store, said([1], {}), external, (1,), {}, lambda *_: None, LIMITS)
@@ -264,7 +264,7 @@ def test_a_claim_keeps_a_row_that_says_the_same(place: Place) -> None:
 
 
 @pytest.mark.parametrize("does", ["replay", "discard"])
-def test_what_says_the_same_is_not_in_the_way_of_a_replay(place: Place, does: str) -> None:
+def test_equivalent_row_does_not_block_replay(place: Place, does: str) -> None:
     dead = knowing(place).run(copy(1), 1, Permanent("no"))
     assert isinstance(dead, Dead)
     place.enqueue(said([1], {}))
@@ -277,7 +277,7 @@ def test_what_says_the_same_is_not_in_the_way_of_a_replay(place: Place, does: st
     assert place.row() is None
 
 
-def test_one_conflict_has_one_letter_however_it_is_said(place: Place) -> None:
+def test_equivalent_conflicts_share_one_dead_letter(place: Place) -> None:
     knowing(place)
     crashed = Failure(Kind.crashed, "WorkerLost", "died")
     assert isinstance(place.run(copy(1), 1), Completed)
@@ -288,7 +288,7 @@ def test_one_conflict_has_one_letter_however_it_is_said(place: Place) -> None:
     assert len(place.letters()) == 3
 
 
-def test_a_replay_runs_under_its_own_id(place: Place) -> None:
+def test_replay_runs_under_its_own_id(place: Place) -> None:
     place.run(copy(1), 1)
     dead = place.run(copy(2), 2)
     assert isinstance(dead, Dead)
@@ -297,14 +297,14 @@ def test_a_replay_runs_under_its_own_id(place: Place) -> None:
     assert isinstance(place.run(place.relayed(again), 2), Completed)
     assert place.ran == [("j1", 1), (own_id(2), 2)]
     assert all(letter.resolved_at for letter in place.letters())
-    assert place.run(copy(2), 2) == Stale(conflict=True)  # it has been done, as what it is
+    assert place.run(copy(2), 2) == Stale(conflict=True)
 
 
-# -- rows that come in between ---------------------------------------------------------------------------------------
+# Concurrently inserted rows
 
 
-def test_a_counted_copy_is_not_taken_for_the_one_that_waits(place: Place) -> None:
-    """The first was counted, and its worker died; then the other content is redelivered."""
+def test_conflicting_redelivery_is_not_mistaken_for_waiting_job(place: Place) -> None:
+    """The first delivery was counted and its worker died. Then different arguments are redelivered."""
     assert count_delivery(Context(place.db, place.store, copy(1, redelivered=True), LIMITS)) == 2
     is_conflict(place, place.run(copy(2, redelivered=True), 2), 2)
     crashed = Failure(Kind.crashed, "WorkerLost", "died")
@@ -314,7 +314,7 @@ def test_a_counted_copy_is_not_taken_for_the_one_that_waits(place: Place) -> Non
     assert place.ran == [("j1", 1)]
 
 
-def test_a_late_copy_of_an_evicted_row_does_not_take_its_successor(place: Place) -> None:
+def test_late_copy_of_an_evicted_row_does_not_take_its_successor(place: Place) -> None:
     place.enqueue(copy(2))
     late = place.relayed(copy(2))
     counted = Context(place.db, place.store, copy(1, redelivered=True), LIMITS)
@@ -326,8 +326,8 @@ def test_a_late_copy_of_an_evicted_row_does_not_take_its_successor(place: Place)
 
 @pytest.mark.parametrize("fails", [None, Permanent("no")])
 @pytest.mark.parametrize("other", [1, 3])
-def test_a_late_copy_leaves_a_row_with_another_content(place: Place, fails: Exception | None, other: int) -> None:
-    """It was put there without a look at the fence, by a copy that had waited too long."""
+def test_late_duplicate_keeps_conflicting_row(place: Place, fails: Exception | None, other: int) -> None:
+    """A delivery that timed out inserted the row without reading the fence."""
     place.run(copy(1), 1, fails)
     place.enqueue(copy(2))
     late = place.run(copy(other, generation=0, dispatches=1), other)
@@ -339,7 +339,7 @@ def test_a_late_copy_leaves_a_row_with_another_content(place: Place, fails: Exce
 
 
 @pytest.mark.parametrize("does", ["replay", "discard"])
-def test_what_is_in_the_way_of_a_replay_becomes_a_letter(place: Place, does: str) -> None:
+def test_row_conflicting_with_replay_becomes_a_dead_letter(place: Place, does: str) -> None:
     dead = place.run(copy(1), 1, Permanent("no"))
     assert isinstance(dead, Dead)
     place.enqueue(copy(2))
@@ -355,8 +355,8 @@ def test_what_is_in_the_way_of_a_replay_becomes_a_letter(place: Place, does: str
 
 
 @pytest.mark.parametrize("replayed", [False, True])
-def test_what_is_in_the_way_of_a_job_that_moves_becomes_a_letter(place: Place, replayed: bool) -> None:
-    """A job comes under its task's name, where another content of its id is already under the job's own."""
+def test_row_conflicting_with_rekey_becomes_a_dead_letter(place: Place, replayed: bool) -> None:
+    """The job's ID already exists under its new consumer name, with different arguments."""
     moving = copy(1)
     moving = replace(moving, arrival=replace(moving.arrival, consumer="s/t"))
     unknown = Failure(Kind.unknown_task, "LookupError", "no such task")
@@ -381,8 +381,8 @@ def test_what_is_in_the_way_of_a_job_that_moves_becomes_a_letter(place: Place, r
     assert all(letter.resolved_at for letter in others)
 
 
-def test_a_row_in_the_way_of_a_claim(place: Place) -> None:
-    """A job with external effects has its message kept by the inbox: its own."""
+def test_conflicting_row_when_claiming(place: Place) -> None:
+    """The inbox must hold the claimed job's own message."""
     place.enqueue(copy(2))
     external = replace(SPEC, external=External(limit=20.0))
     seen = []

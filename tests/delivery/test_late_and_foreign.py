@@ -1,4 +1,4 @@
-"""What an attack on the promises found: late copies by side doors, another database's outage, one bad row."""
+"""Late duplicates, outages of other databases, and rows that the relay cannot publish."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -49,17 +49,17 @@ def run(db: Database, store: Store) -> Run:
 
 
 @pytest.mark.parametrize("late", [{}, {"redelivered": True}, {"generation": 3, "dispatches": 2}])
-def test_a_copy_older_than_its_fence_may_be_does_not_run(run: Run, late: dict[str, Any]) -> None:
+def test_message_older_than_fence_retention_does_not_run(run: Run, late: dict[str, Any]) -> None:
     outcome = run(replace(Delivery(ARRIVAL, sent_at=OLD), **late))
     assert isinstance(outcome, Dead)
     assert outcome.reason is Reason.too_old
 
 
-def test_a_young_redelivered_copy_runs(run: Run) -> None:
+def test_recent_redelivery_runs(run: Run) -> None:
     assert isinstance(run(Delivery(ARRIVAL, sent_at=datetime.now(UTC), redelivered=True)), Completed)
 
 
-def test_another_databases_outage_is_a_failed_try(run: Run) -> None:
+def test_outage_of_another_database_is_a_failed_attempt(run: Run) -> None:
     elsewhere = create_engine("postgresql+psycopg2://nobody@127.0.0.1:1/gone")
 
     def call(*_: Any) -> None:
@@ -80,9 +80,7 @@ def raising(code: str) -> Any:
 
 
 @pytest.mark.parametrize("code", ["53100", "25006", "58030"])
-def test_a_database_that_can_not_write_spends_neither_try_nor_delivery(
-    code: str, run: Run, db: Database, store: Store
-) -> None:
+def test_unwritable_database_consumes_no_attempt_or_delivery(code: str, run: Run, db: Database, store: Store) -> None:
     copy = Delivery(ARRIVAL)
     for _ in range(2 * LIMITS.max_deliveries):
         outcome = run(copy, raising(code))
@@ -99,13 +97,13 @@ def test_a_database_that_can_not_write_spends_neither_try_nor_delivery(
 
 
 @pytest.mark.parametrize("code", ["53200", "53400"])
-def test_a_job_that_takes_too_much_of_the_server_has_failed(code: str, run: Run) -> None:
+def test_exceeding_server_resources_is_a_failed_attempt(code: str, run: Run) -> None:
     outcome = run(Delivery(ARRIVAL), raising(code))
     assert isinstance(outcome, Deferred)
     assert outcome.spends_attempt
 
 
-def test_a_handler_that_ends_the_transaction_leaves_no_half_done_work(db: Database, run: Run) -> None:
+def test_handler_that_ends_the_transaction_leaves_no_half_done_work(db: Database, run: Run) -> None:
     def call(args: Any, kwargs: Any, session: Session, job: Any) -> None:
         session.execute(text("CREATE TABLE half (n int)"))
         session.connection().commit()
@@ -117,7 +115,7 @@ def test_a_handler_that_ends_the_transaction_leaves_no_half_done_work(db: Databa
         assert session.scalar(text("SELECT state FROM core.processed_jobs")) == "dead"
 
 
-def test_one_row_that_cannot_be_sent_does_not_hold_up_the_others(db: Database, store: Store) -> None:
+def test_unpublishable_row_does_not_block_others(db: Database, store: Store) -> None:
     sent: list[str] = []
 
     def publish(row: InboxRow) -> None:
@@ -129,7 +127,7 @@ def test_one_row_that_cannot_be_sent_does_not_hold_up_the_others(db: Database, s
         for job_id in ("bad", "good1", "good2"):
             store.inbox.add(session, replace(ARRIVAL, job_id=job_id))
     relay = Relay(db, store, "s", in_turn(publish), Events())
-    for _ in range(2):  # all at once, then row by row: now it is known which one it is
+    for _ in range(2):  # the batch fails, then row-by-row publishing finds the bad row
         with pytest.raises(ValueError, match="refused"):
             relay.step()
         assert sent == []
@@ -145,7 +143,7 @@ class Killed(BaseException):
     """The process dies here."""
 
 
-def test_a_relay_that_dies_while_it_connects_holds_up_no_job(db: Database, store: Store) -> None:
+def test_relay_that_dies_while_it_connects_holds_up_no_job(db: Database, store: Store) -> None:
     def dies() -> None:
         raise Killed
 
@@ -159,7 +157,9 @@ def test_a_relay_that_dies_while_it_connects_holds_up_no_job(db: Database, store
     assert sent == ["j1"]
 
 
-def test_rows_say_that_the_relay_can_not_connect(db: Database, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relay_connection_error_is_recorded_on_rows(
+    db: Database, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("harness.relay.REFUSED_DELAY", 0.0)
     away, sent = [ConnectionRefusedError("no broker")] * 3, list[str]()
 

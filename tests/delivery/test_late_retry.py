@@ -1,4 +1,4 @@
-"""A late copy, whose fence may have been pruned, is not run by way of the inbox either."""
+"""A late duplicate whose fence may have been pruned cannot run through a retry either."""
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -23,7 +23,7 @@ STORE = Store.of("core")
 
 
 @pytest.mark.parametrize("kind", [Kind.crashed, Kind.timed_out, Kind.unknown_task])
-def test_a_late_copy_whose_first_delivery_failed_in_the_parent(database: str, kind: Kind) -> None:
+def test_late_duplicate_does_not_run_after_failure_in_parent(database: str, kind: Kind) -> None:
     db, ran = Database(database), []
     late = Delivery(ARRIVAL, sent_at=datetime.now(UTC) - timedelta(days=2))
     try:

@@ -1,4 +1,4 @@
-"""Is it our own connection that broke, or does an error only say so? What breaks at COMMIT counts, too."""
+"""Distinguish a lost connection from errors that only resemble one, including at COMMIT."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -40,7 +40,7 @@ def db(database: str) -> Iterator[Database]:
 
 
 class Calls:
-    """A handler that writes, counts its calls and does what the test says."""
+    """A handler that writes, counts its calls and runs the test's action."""
 
     def __init__(self, then: Callable[[Session], Any] = lambda session: None) -> None:
         self.count, self.then = 0, then
@@ -56,7 +56,7 @@ def run(db: Database, calls: Calls, delivery: Delivery = FRESH, hold_timeout=Non
 
 
 def trigger_at_commit(db: Database, code: str) -> None:
-    """What is written into `effects` fails, but only at COMMIT."""
+    """Make writes to `effects` fail at COMMIT."""
     with db.begin() as session:
         session.execute(
             text(
@@ -79,10 +79,10 @@ def waits_too_long(session: Session) -> None:
     time.sleep(0.1)
 
 
-# -- another server's connection broke -----------------------------------------------------------------------------
+# Connections to other servers
 
 
-def test_another_server_that_is_away_is_a_failed_attempt_with_its_error(db: Database) -> None:
+def test_remote_server_outage_is_a_failed_attempt(db: Database) -> None:
     with db.begin() as session:
         session.execute(text("CREATE EXTENSION dblink"))
     ask = "SELECT n FROM dblink('host=127.0.0.1 port=1 dbname=gone', 'SELECT 1') AS other (n int)"
@@ -94,8 +94,8 @@ def test_another_server_that_is_away_is_a_failed_attempt_with_its_error(db: Data
 
 
 @pytest.mark.parametrize("code", ["08001", "08006", "08P01", "57P01", "57P03", "25P03", "58P01"])
-def test_what_an_error_says_of_another_server_does_not_count_as_our_loss(db: Database, code: str) -> None:
-    # SQLAlchemy takes this text for the loss of the connection that it came over.
+def test_remote_disconnect_message_is_not_a_lost_connection(db: Database, code: str) -> None:
+    # SQLAlchemy interprets this message as a disconnect.
     calls = Calls(raising(code, "server closed the connection unexpectedly"))
     outcome = run(db, calls)
     assert isinstance(outcome, Deferred)
@@ -103,7 +103,7 @@ def test_what_an_error_says_of_another_server_does_not_count_as_our_loss(db: Dat
     assert "server closed the connection" in outcome.failure.message
 
 
-def test_a_handler_may_go_on_without_the_other_server(db: Database) -> None:
+def test_handler_can_recover_from_remote_server_error(db: Database) -> None:
     def goes_on(session: Session) -> None:
         with pytest.raises(DBAPIError), session.begin_nested():
             raising("08006", "server closed the connection unexpectedly")(session)
@@ -112,11 +112,11 @@ def test_a_handler_may_go_on_without_the_other_server(db: Database) -> None:
     assert isinstance(run(db, Calls(goes_on)), Completed)
 
 
-# -- what breaks at COMMIT -----------------------------------------------------------------------------------------
+# Errors at COMMIT
 
 
 @pytest.mark.parametrize("code", ["P0001", "08006", "57P01", "53200"])
-def test_a_trigger_that_fails_at_commit_is_a_failed_attempt(db: Database, code: str) -> None:
+def test_trigger_that_fails_at_commit_is_a_failed_attempt(db: Database, code: str) -> None:
     trigger_at_commit(db, code)
     calls = Calls()
     outcome = run(db, calls)
@@ -125,7 +125,7 @@ def test_a_trigger_that_fails_at_commit_is_a_failed_attempt(db: Database, code: 
     assert "no server there" in outcome.failure.message
 
 
-def test_a_disk_that_is_full_at_commit_is_waited_for(db: Database) -> None:
+def test_full_disk_at_commit_is_treated_as_an_outage(db: Database) -> None:
     trigger_at_commit(db, "53100")
     outcome = run(db, Calls())
     assert isinstance(outcome, Deferred)
@@ -133,7 +133,7 @@ def test_a_disk_that_is_full_at_commit_is_waited_for(db: Database) -> None:
 
 
 @pytest.mark.parametrize("where", ["at COMMIT", "in the handler"])
-def test_a_job_that_loses_its_connection_each_time_is_dead_with_the_error(db: Database, where: str) -> None:
+def test_repeated_connection_loss_becomes_a_dead_letter(db: Database, where: str) -> None:
     def then(session: Session) -> None:
         waits_too_long(session)
         if where == "in the handler":
@@ -150,9 +150,7 @@ def test_a_job_that_loses_its_connection_each_time_is_dead_with_the_error(db: Da
     assert [failure["message"] for failure in letter.failures] == [outcome.failure.message]
 
 
-def test_a_verdict_that_can_not_be_written_does_not_let_the_job_run_again(
-    db: Database, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failure_to_record_outcome_does_not_rerun_job(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     failed = []
 
     def away_at_first(*args: Any, **options: Any) -> Any:
@@ -168,7 +166,7 @@ def test_a_verdict_that_can_not_be_written_does_not_let_the_job_run_again(
     assert (outcome.reason, calls.count, failed) == (Reason.crashed, LIMITS.max_deliveries, [True])
 
 
-def test_a_long_job_that_loses_its_connection_begins_again_with_whole_time_limits(db: Database) -> None:
+def test_long_job_restarts_with_full_time_limits_after_disconnect(db: Database) -> None:
     calls, delivery = Calls(waits_too_long), FRESH
     for number in range(1, LIMITS.max_deliveries):
         outcome = run(db, calls, delivery, iter([3.0, 0.0]).__next__)

@@ -1,4 +1,4 @@
-"""`NotReady`: waits without spending tries, up to a deadline by the database's clock, and does not fill its row."""
+"""`NotReady` waits without consuming attempts, until a deadline measured by the database's clock."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -66,7 +66,7 @@ def relayed(db: Database) -> Delivery:
     return Delivery(ARRIVAL, generation=row(db).generation, dispatches=1)
 
 
-def test_it_waits_without_spending_tries_and_dies_at_the_deadline(db: Database) -> None:
+def test_not_ready_consumes_no_attempts_and_fails_at_deadline(db: Database) -> None:
     outcome = run(db, Delivery(ARRIVAL))
     for _ in range(6):
         assert isinstance(outcome, Deferred)
@@ -77,7 +77,7 @@ def test_it_waits_without_spending_tries_and_dies_at_the_deadline(db: Database) 
     assert (outcome.reason, outcome.attempts) == (Reason.not_ready, 1)
 
 
-def test_what_it_says_again_and_again_is_one_entry(db: Database) -> None:
+def test_repeated_reason_is_recorded_once(db: Database) -> None:
     run(db, Delivery(ARRIVAL))
     for _ in range(4):
         passes(db, 600)
@@ -87,7 +87,7 @@ def test_what_it_says_again_and_again_is_one_entry(db: Database) -> None:
     assert entry["first_at"] < entry["at"]
 
 
-def test_the_last_wait_ends_at_the_deadline_and_then_it_applies(db: Database) -> None:
+def test_last_wait_ends_at_deadline(db: Database) -> None:
     run(db, Delivery(ARRIVAL))
     passes(db, 3300)
     outcome = run(db, relayed(db))
@@ -97,7 +97,7 @@ def test_the_last_wait_ends_at_the_deadline_and_then_it_applies(db: Database) ->
     assert isinstance(run(db, relayed(db), lambda *_: None), Completed)
 
 
-def test_an_eta_is_no_part_of_the_deadline(db: Database) -> None:
+def test_eta_does_not_count_towards_deadline(db: Database) -> None:
     run(db, replace(Delivery(ARRIVAL), eta=datetime.now(UTC) + timedelta(days=2)))
     passes(db, 2 * 86_400 + 10)
     assert isinstance(run(db, relayed(db)), Deferred)
@@ -109,7 +109,7 @@ def test_an_eta_is_no_part_of_the_deadline(db: Database) -> None:
     assert outcome.reason is Reason.not_ready
 
 
-def test_an_error_in_between_does_not_begin_the_deadline_again(db: Database) -> None:
+def test_intervening_error_does_not_reset_deadline(db: Database) -> None:
     def fail(*_: Any) -> None:
         raise ValueError("once")
 
@@ -124,7 +124,7 @@ def test_an_error_in_between_does_not_begin_the_deadline_again(db: Database) -> 
     assert outcome.reason is Reason.not_ready
 
 
-def test_the_list_is_bounded_whatever_is_said() -> None:
+def test_error_history_is_bounded() -> None:
     failures: list[dict[str, Any]] = []
     for number in range(300):
         entry = {"kind": "not_ready", "error_type": "E", "fingerprint": str(number), "attempt": 1, "at": str(number)}

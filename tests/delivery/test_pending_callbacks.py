@@ -1,4 +1,4 @@
-"""A job with a next step: its inbox row, and its kept result, outlive the work until the step has been sent."""
+"""A job's inbox row and stored result remain until its callbacks have been sent."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -56,7 +56,7 @@ def row(db: Database) -> InboxRow | None:
         return STORE.inbox.find(session, FRESH.key)
 
 
-def test_the_row_stays_until_the_step_is_sent(db: Database) -> None:
+def test_row_remains_until_callback_is_sent(db: Database) -> None:
     call = Once()
     assert isinstance(run(db, FRESH, call), Deferred)
     waiting = row(db)
@@ -73,7 +73,7 @@ def test_the_row_stays_until_the_step_is_sent(db: Database) -> None:
     assert row(db) is None
 
 
-def test_without_a_next_step_it_goes_with_the_work(db: Database) -> None:
+def test_row_without_callbacks_is_deleted_on_commit(db: Database) -> None:
     call, alone = Once(), replace(FRESH, has_callbacks=False)
     run(db, alone, call)
     waiting = row(db)
@@ -82,7 +82,7 @@ def test_without_a_next_step_it_goes_with_the_work(db: Database) -> None:
     assert row(db) is None
 
 
-def test_a_stale_copy_says_whose_the_job_is(db: Database) -> None:
+def test_stale_delivery_reports_who_owns_the_job(db: Database) -> None:
     assert isinstance(run(db, FRESH, Once()), Deferred)
     assert run(db, FRESH, Once()) == Stale(dead=False)
     with db.begin() as session:
@@ -91,11 +91,11 @@ def test_a_stale_copy_says_whose_the_job_is(db: Database) -> None:
 
 
 @pytest.mark.parametrize("result", [None, 0, {"a": [1, 2.5, None]}, "ü\0"])
-def test_a_result_is_kept_as_it_was(result: object) -> None:
+def test_stored_result_round_trips(result: object) -> None:
     assert kept.decode_result(kept.encode_result(result)) == result
 
 
-def test_what_is_not_kept_is_no_none() -> None:
+def test_missing_result_differs_from_none() -> None:
     circle: list[Any] = []
     circle.append(circle)
     for odd in (object(), circle, {1: object()}):

@@ -1,4 +1,4 @@
-"""A job moves to its task's own consumer name, where a copy of it may have been before: its letter goes with it."""
+"""Moving a job to its task's consumer name also moves its dead letter, even if a duplicate is already there."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -26,7 +26,7 @@ LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
 POLICY = Policy(stop=tenacity.stop_after_attempt(2), wait=tenacity.wait_fixed(0), reason="tests")
 HERE = Arrival("s", "s/own", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 SPEC = JobSpec("s", "t", "s/own", Signature.of(lambda: None, {}), POLICY)
-#: A copy in the hand of a worker that does not know the task, and one that does.
+#: Deliveries to a worker that does not know the task, and to one that does.
 UNKNOWN, KNOWN = Delivery(replace(HERE, consumer="s/t")), Delivery(HERE)
 
 
@@ -42,7 +42,7 @@ class Place:
             return self.store.inbox.find(session, copy.key)
 
     def again(self, copy: Delivery) -> Delivery:
-        """The relay's copy of the row that this one has."""
+        """Return the relay's next delivery of this job."""
         row = self.row(copy)
         assert row is not None
         return replace(copy, generation=row.generation, dispatches=1)
@@ -53,7 +53,7 @@ class Place:
             return self.store.dead_letters.find(session, "s", Filter())[::-1]
 
     def dead_and_replayed(self) -> DeadLetter:
-        """No worker knew the task until the last try; then a person has replayed the letter."""
+        """Exhaust an unknown task's attempts, then replay its dead letter."""
         failure = Failure(Kind.unknown_task, "LookupError", "no such task")
         assert isinstance(record_failure(self.db, self.store, UNKNOWN, failure, POLICY, LIMITS), Deferred)
         dead = record_failure(self.db, self.store, self.again(UNKNOWN), failure, POLICY, LIMITS)
@@ -77,7 +77,7 @@ def once_more(*_: Any) -> None:
     raise ValueError("once more")
 
 
-def test_the_letter_goes_with_its_job(place: Place) -> None:
+def test_dead_letter_moves_with_its_job(place: Place) -> None:
     place.dead_and_replayed()
     assert isinstance(place.run(place.again(UNKNOWN)), Deferred)
     assert isinstance(place.run(place.again(KNOWN)), Completed)
@@ -85,8 +85,8 @@ def test_the_letter_goes_with_its_job(place: Place) -> None:
     assert (letter.consumer, letter.resolved_at is not None) == ("s/own", True)
 
 
-def test_a_row_that_is_there_learns_of_the_letter(place: Place) -> None:
-    """A second copy of the message waits for its next try already."""
+def test_existing_row_is_linked_to_dead_letter(place: Place) -> None:
+    """A duplicate is already awaiting a retry."""
     place.dead_and_replayed()
     assert isinstance(place.run(KNOWN, once_more), Deferred)
     assert isinstance(place.run(place.again(UNKNOWN)), Deferred)
@@ -96,7 +96,7 @@ def test_a_row_that_is_there_learns_of_the_letter(place: Place) -> None:
     assert letter.resolved_at is not None
 
 
-def test_a_try_of_another_copy_does_not_forget_the_letter(place: Place) -> None:
+def test_attempt_of_duplicate_keeps_dead_letter_link(place: Place) -> None:
     """It takes the place of the row that has just been moved."""
     place.dead_and_replayed()
     assert isinstance(place.run(place.again(UNKNOWN)), Deferred)
@@ -106,8 +106,8 @@ def test_a_try_of_another_copy_does_not_forget_the_letter(place: Place) -> None:
     assert letter.resolved_at is not None
 
 
-def test_of_two_letters_of_one_job_one_stays_open(place: Place) -> None:
-    """Else the moved one would say `replayed` for ever, of a job that nobody has."""
+def test_only_one_of_two_dead_letters_stays_open(place: Place) -> None:
+    """Otherwise the moved dead letter would remain `replayed` forever."""
     first = place.dead_and_replayed()
     dead = place.run(KNOWN, permanent)
     assert isinstance(dead, Dead)
@@ -123,8 +123,8 @@ def test_of_two_letters_of_one_job_one_stays_open(place: Place) -> None:
     assert isinstance(place.run(KNOWN), Duplicate)
 
 
-def test_a_row_that_stands_for_next_steps_only_runs_nothing(place: Place) -> None:
-    """The job is done; its task was given a consumer name of its own before its next steps were sent."""
+def test_callback_only_row_does_not_run_handler(place: Place) -> None:
+    """The job completed, and its task's consumer name changed before its callbacks were sent."""
     old = replace(UNKNOWN, has_callbacks=True)
     failure = Failure(Kind.unknown_task, "LookupError", "no such task")
     assert isinstance(record_failure(place.db, place.store, old, failure, POLICY, LIMITS), Deferred)

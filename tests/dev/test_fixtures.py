@@ -37,7 +37,7 @@ def collect_without_programs(*tests: str, **env: str) -> subprocess.CompletedPro
 
 
 HERE = "tests/dev/test_fixtures.py"
-A_PAGE = "tests/worker/flower/test_flower.py::test_a_login_is_needed"
+A_PAGE = "tests/worker/flower/test_flower.py::test_login_is_required"
 NOT_RUN = "not run: 1 RabbitMQ tests: rabbitmq-server is not installed (apt-get install rabbitmq-server)"
 NO_BROWSER = "not run: 1 browser tests: chromium is not installed (apt-get install chromium)"
 

@@ -1,4 +1,4 @@
-"""No outcome, no ack: also where a job asks Celery to acknowledge before it runs."""
+"""A message is acknowledged only after its outcome is recorded, even with `acks_late=False`."""
 
 from collections.abc import Callable
 from uuid import uuid4

@@ -1,4 +1,4 @@
-"""The process that gave a verdict dies before it can tell of it: its log line and Sentry event come all the same."""
+"""A dead letter is reported even if its process dies right after recording it."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +10,7 @@ from harness.testing import failpoints
 from tests.rigs.workers import State, Worker, until
 
 
-def test_a_process_that_dies_right_after_the_verdict(
+def test_sweep_reports_dead_letter_of_killed_process(
     start_worker: Callable[..., Worker],
     sender: Celery,
     state: State,

@@ -1,4 +1,4 @@
-"""Short jobs go to a process in bundles. Whatever one of them does, the others do not suffer."""
+"""Short jobs reach a pool process in bundles, and one job's failure does not affect the others."""
 
 import functools
 import time
@@ -26,14 +26,14 @@ def done(state: State, count: int) -> bool:
 
 
 def ids_in(answer: Any) -> set[str]:
-    """Of `inspect`: the tasks of all workers that have answered."""
+    """Return the task IDs in an `inspect` reply."""
     return {one["id"] for tasks in (answer or {}).values() for one in tasks}
 
 
 def test_each_job_of_a_bundle_has_its_own_outcome(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:
-    # What has failed is written down at the end of its bundle, so nobody behind it may kill the process.
+    # Failures are recorded when the bundle ends, so no later job may kill the process.
     ways = ("kills", "cuts", "sets", "hangs", "fails", "")
     worker = start_worker(worker_prefetch_multiplier=16)
     send(sender, 30)  # now the worker knows that they are short
@@ -50,7 +50,7 @@ def test_each_job_of_a_bundle_has_its_own_outcome(
     for job_id, what in bad.items():
         expected = {"fails": ["2", "1"], "kills": ["2", "1"], "hangs": ["2", "1"], "cuts": ["1", "2"]}
         assert tries[job_id] == expected.get(what, ["1", "1"]), what
-    # Nobody else has lost a delivery.
+    # The other jobs needed only one delivery.
     assert {tuple(tries[job_id]) for job_id in good} == {("1", "1")}
     assert state.letters() == []
     until(lambda: state.sql("SELECT count(*) FROM core.inbox")[0][0] == 0, 30, "nothing left")
@@ -100,7 +100,7 @@ def test_terminating_one_job_spares_the_others(start_worker, sender, state, tmp_
 
 
 @on_one_broker
-def test_jobs_that_share_a_transaction(start_worker: Callable[..., Worker], sender: Celery, state: State) -> None:
+def test_together_jobs_share_a_transaction(start_worker: Callable[..., Worker], sender: Celery, state: State) -> None:
     state.sql("CREATE TABLE hot AS SELECT 0 AS n")
     start_worker(worker_prefetch_multiplier=40, options=["-I", "tests.rigs.apps.patient_bundles"])
     send(sender, 40, "shares")
@@ -110,7 +110,7 @@ def test_jobs_that_share_a_transaction(start_worker: Callable[..., Worker], send
     rows = state.sql("SELECT job_id, note FROM ledger")
     assert len(rows) == len({row.job_id for row in rows}) == 161
     assert len({row.note for row in rows if row.job_id in ids}) < 121, "some have shared one"
-    # Two processes want one row, again and again: they do not wait for each other's whole transaction.
+    # Two processes contend for one row.
     send(sender, 200, "shares", what="hot")
     until(lambda: done(state, 361), 30, "all have written the row")
     assert state.sql("SELECT n FROM hot")[0].n == 200
@@ -118,7 +118,7 @@ def test_jobs_that_share_a_transaction(start_worker: Callable[..., Worker], send
 
 
 @on_one_broker
-def test_a_handler_that_takes_many_jobs_at_once(
+def test_batch_failure_costs_other_jobs_no_attempt(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:
     worker = start_worker(worker_prefetch_multiplier=40, options=["-I", "tests.rigs.apps.patient_bundles"])
@@ -147,7 +147,7 @@ def test_a_handler_that_takes_many_jobs_at_once(
 
 
 @on_one_broker
-def test_a_call_for_many_jobs_can_be_terminated(
+def test_terminating_one_batch_job_spares_the_others(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:
     worker = start_worker(worker_prefetch_multiplier=40, concurrency=1)

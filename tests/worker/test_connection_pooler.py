@@ -18,7 +18,9 @@ REDIS = pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytes
 
 
 @REDIS
-def test_a_worker_behind_a_pooler(broker_url: str, database: str, state: State, sender: Celery, tmp_path: Path) -> None:
+def test_jobs_run_behind_a_transaction_pooler(
+    broker_url: str, database: str, state: State, sender: Celery, tmp_path: Path
+) -> None:
     with pooled(database) as pooler:
         worker = ForkedWorker(broker_url, pooler.url, tmp_path / "worker.log", concurrency=3)
         worker.start()
@@ -31,10 +33,10 @@ def test_a_worker_behind_a_pooler(broker_url: str, database: str, state: State, 
 
 
 @REDIS
-def test_a_worker_behind_pgbouncer(
+def test_jobs_run_behind_pgbouncer(
     broker_url: str, pgbouncer: PgBouncer, state: State, sender: Celery, tmp_path: Path
 ) -> None:
-    """More processes than it has connections; and it is started again under them."""
+    """The worker has more processes than PgBouncer has connections, and PgBouncer restarts."""
     worker = ForkedWorker(broker_url, pgbouncer.url, tmp_path / "worker.log", concurrency=5)
     worker.start()
     try:
@@ -51,7 +53,7 @@ def test_a_worker_behind_pgbouncer(
 
 
 def jobs_of_every_kind(url: str, state: State, sender: Celery, folder: Path) -> None:
-    """Each has its one effect, or its letter. `url`: through the pooler."""
+    """Assert that each kind of job leaves one effect or a dead letter. `url` is the pooler's."""
     ids = {name: new() for name in ("good", "twice", "until", "dead", "killed", "due", "replayed")}
     sender.send_task("credit", kwargs={"pause": 0.3}, task_id=ids["good"])
     for _ in range(3):
@@ -75,12 +77,12 @@ def jobs_of_every_kind(url: str, state: State, sender: Celery, folder: Path) -> 
 
 
 def nothing_stays(url: str, connections: int) -> None:
-    """Each connection of the pool is as it was when it was opened."""
+    """Assert that no pooled connection retains session state."""
     engine = create_engine(with_driver(url), poolclass=NullPool)
     query = text("SELECT pg_backend_pid() AS pid, array(SELECT name FROM pg_settings WHERE source = 'session') AS set")
     usual = {"client_encoding", "application_name", "DateStyle", "TimeZone"}
     with ExitStack() as stack:
-        # Each in a transaction of its own, all at once: so every connection has its turn.
+        # Concurrent transactions reach every connection.
         rows = [stack.enter_context(engine.connect()).execute(query).one() for _ in range(connections)]
     engine.dispose()
     assert {name for row in rows for name in row.set} <= usual

@@ -1,4 +1,4 @@
-"""A job that kills its worker each time, under a supervisor that starts the worker again each time."""
+"""A job that kills its worker on every delivery, under a supervisor that restarts the worker."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -35,7 +35,7 @@ def supervised(worker: Worker) -> Iterator[None]:
         thread.join()
 
 
-def test_a_job_that_kills_its_worker_ends_as_a_letter(
+def test_job_that_kills_its_worker_becomes_a_dead_letter(
     start_worker: Callable[..., Worker], sender: Celery, state: State, tmp_path: Path, broker_url: str
 ) -> None:
     worker = start_worker(concurrency=1)

@@ -1,4 +1,4 @@
-"""A job that expires while no worker is there: a letter says so, the broker does not drop it."""
+"""A job that expires in the queue becomes a dead letter instead of being dropped by the broker."""
 
 import time
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from harness.brokers.messages import is_amqp
 from tests.rigs.workers import State, Worker, client, until
 
 
-def test_a_job_that_expires_in_the_queue(
+def test_job_expired_in_queue_becomes_a_dead_letter(
     start_worker: Callable[..., Worker], broker_url: str, database: str, state: State
 ) -> None:
     app = client(broker_url)
@@ -39,7 +39,7 @@ def test_a_job_that_expires_in_the_queue(
     foreign.close()
 
 
-def test_the_message_of_a_plain_task_keeps_its_time_to_live(rabbitmq_url: str) -> None:
+def test_plain_task_keeps_its_message_ttl(rabbitmq_url: str) -> None:
     app = Celery("plain", broker=rabbitmq_url, set_as_current=False)
 
     @app.task(name="plain", shared=False)

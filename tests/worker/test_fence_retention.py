@@ -1,4 +1,4 @@
-"""How long an id is remembered: a job says it, its rows keep it, and whoever prunes goes by them."""
+"""A job's `remember` option is stored in its rows, so any app can prune them correctly."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -20,7 +20,7 @@ def prune_as_stranger(database: str) -> None:
     stranger.close()
 
 
-def test_ids_are_remembered_as_their_jobs_say(
+def test_pruning_honours_remember_option(
     start_worker: Callable[..., Worker], sender: Celery, state: State, database: str
 ) -> None:
     worker = start_worker()
@@ -34,7 +34,7 @@ def test_ids_are_remembered_as_their_jobs_say(
         sender.send_task(task, kwargs=kwargs, task_id=job_id, headers=headers, link=link)
 
     def after(days: int) -> set[str]:
-        """Prune so many days later, send all jobs again, and say which have run again."""
+        """Advance time, prune, resend all jobs and return those that ran again."""
         state.sql("UPDATE core.processed_jobs SET processed_at = now() - :days * interval '1 day'", days=days)
         before = {job_id: state.effects(job_id) for job_id in jobs}
         seen = worker.text()
@@ -60,7 +60,7 @@ def test_ids_are_remembered_as_their_jobs_say(
     assert after(8) == {"event-4"}
     assert after(400) == {"event-3", "event-4"}
 
-    # A message that is older than the usual fences: only where the id would be known can it be told that it is new.
+    # A message older than the default retention can be recognised as new only if its fence would still exist.
     for job_id, task, days in (("late-1", "for_ever", 400), ("late-2", "for_a_month", 20), ("late-3", "credit", 20)):
         send(job_id, task, days)
         until(lambda job_id=job_id: state.settled(job_id), 60, job_id)
@@ -68,8 +68,8 @@ def test_ids_are_remembered_as_their_jobs_say(
     until(lambda: state.settled("late-4"), 60, "late-4")
     assert [state.effects(f"late-{n}") for n in (1, 2, 3, 4)] == [1, 1, 0, 0]
 
-    # What comes after a job comes once, also where the job is known for longer than its next steps. After the first
-    # message itself, which the broker gives out once more, nobody can tell.
+    # Callbacks run once even if their fences expire before the job's. A redelivery of the original message is the
+    # undetectable exception.
     assert {letter.job_id: letter.reason for letter in state.letters()} == {"late-3": "too_old", "late-4": "too_old"}
     send("event-1", "for_ever", 500)
     until(lambda: len(state.letters()) == 3, 60, "the dead letter of its link")

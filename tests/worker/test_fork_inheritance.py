@@ -1,4 +1,4 @@
-"""What a process that is forked late, when its worker is connected, has of its worker; what outlives a worker."""
+"""Processes forked from a connected worker neither hold its connections nor outlive it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Start = Callable[..., Worker]
 
 
 def sockets(pid: int) -> set[tuple[object, object]]:
-    """The connections that a process has in hand, each by both of its ends."""
+    """Return both endpoints of each of a process's connections."""
     return {(one.laddr, one.raddr) for one in psutil.Process(pid).net_connections("inet") if one.raddr}
 
 
@@ -31,10 +31,10 @@ def parent(worker: Worker) -> psutil.Process:
 
 
 def publisher(worker: Worker, database: str) -> psutil.Process | None:
-    """The relay: of all that runs beside the pool, what has the database open."""
+    """Find the relay: the only sidecar that is connected to the database."""
     port = int(database.rpartition(":")[2].partition("/")[0])
     for child in parent(worker).children():
-        with suppress(psutil.NoSuchProcess):  # it has ended meanwhile: that is what a test may wait for
+        with suppress(psutil.NoSuchProcess):  # the process has exited
             if any(end.port == port for _, end in sockets(child.pid) if hasattr(end, "port")):
                 return child
     return None
@@ -51,7 +51,7 @@ def replace_pool(sender: Celery, state: State, worker: Worker) -> None:
 
 @contextmanager
 def left(state: State, job: str) -> Iterator[None]:
-    """With the process that the job has left behind; it is ended."""
+    """Yield the process that the job left behind, then kill it."""
     until(lambda: state.settled(job), 60)
     pid = int(state.sql("SELECT note FROM ledger WHERE job_id = :id", id=job)[0][0])
     try:
@@ -62,7 +62,7 @@ def left(state: State, job: str) -> Iterator[None]:
         os.kill(pid, signal.SIGKILL)
 
 
-def test_a_process_forked_late_has_none_of_its_workers_connections(
+def test_replacement_process_inherits_no_connections(
     start_worker: Start, sender: Celery, state: State, database: str
 ) -> None:
     worker = start_worker(options=["--max-tasks-per-child", "1"])
@@ -83,10 +83,8 @@ def test_a_process_forked_late_has_none_of_its_workers_connections(
 
 
 @pytest.mark.usefixtures("odd_jobs")
-def test_a_process_that_a_handler_leaves_behind_does_not_keep_the_jobs_of_a_dead_worker(
-    start_worker: Start, sender: Celery, state: State
-) -> None:
-    """The broker gives them to another worker when the dead one's connection is closed, in every process."""
+def test_orphan_process_does_not_hold_dead_workers_messages(start_worker: Start, sender: Celery, state: State) -> None:
+    """The broker redelivers only after every process has closed the connection."""
     worker = start_worker(options=["--max-tasks-per-child", "1"])
     replace_pool(sender, state, worker)
     sender.send_task("leaves_process", (120,), task_id="leaves")
@@ -99,8 +97,8 @@ def test_a_process_that_a_handler_leaves_behind_does_not_keep_the_jobs_of_a_dead
         second.kill()
 
 
-def test_a_worker_without_processes_does_not_end_with_its_parent() -> None:
-    """Celery's pool `solo` calls the worker itself a process of the pool."""
+def test_solo_worker_survives_its_parent() -> None:
+    """The `solo` pool treats the worker itself as a pool process."""
     pid = os.fork()
     if not pid:
         sidecars.remember_worker()
@@ -109,10 +107,8 @@ def test_a_worker_without_processes_does_not_end_with_its_parent() -> None:
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 7
 
 
-def test_nothing_outlives_a_worker_that_is_killed(
-    start_worker: Start, sender: Celery, state: State, tmp_path: Path
-) -> None:
-    """Beat would go on for ever, beside that of the next worker; a process of the pool would end its job."""
+def test_killed_worker_leaves_no_processes(start_worker: Start, sender: Celery, state: State, tmp_path: Path) -> None:
+    """An orphaned beat would run forever, and an orphaned pool process would finish its job."""
     worker = start_worker(options=["-B", "-s", str(tmp_path / "schedule")])
     sender.send_task("credit", kwargs={"pause": 120}, task_id="in Python")
     sender.send_task("sleeps", ("database",), task_id="in SQL", time_limit=120)
@@ -131,10 +127,8 @@ def test_nothing_outlives_a_worker_that_is_killed(
 
 
 @pytest.mark.usefixtures("odd_jobs")
-def test_a_process_that_a_handler_leaves_behind_does_not_keep_a_transaction_open(
-    start_worker: Start, sender: Celery, state: State
-) -> None:
-    """It has the connection of a later job in its hand; when that one's process dies, its fence must be free."""
+def test_orphan_process_does_not_hold_a_transaction_open(start_worker: Start, sender: Celery, state: State) -> None:
+    """The orphan inherits a connection that a later job uses. That job's crash must still release its fence."""
     start_worker(concurrency=1)
     sender.send_task("leaves_process", (120,), task_id="leaves")
     with left(state, "leaves"):
@@ -171,8 +165,8 @@ print(os.waitstatus_to_exitcode(status))
 
 @pytest.mark.process
 @pytest.mark.parametrize("by", ["thread", "main"])
-def test_a_process_does_not_end_with_the_thread_that_has_forked_it(by: str, tmp_path: Path) -> None:
-    """As the supervisor of a pool without an event loop does: to the system, that thread is the parent."""
+def test_process_survives_the_thread_that_forked_it(by: str, tmp_path: Path) -> None:
+    """Pools without an event loop fork from a thread, which the kernel treats as the parent."""
     (tmp_path / "forks.py").write_text(FORKED_BY_A_THREAD)
     done = celery(["forks.py", by], os.environ, tmp_path)
     assert done.stdout == "7\n", done.stderr

@@ -1,4 +1,4 @@
-"""What a project's hooks and signals are told of a job: of its death once, whatever killed it."""
+"""Hooks and signals report a job's final failure exactly once, whatever caused it."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -20,7 +20,7 @@ from tests.rigs.raw_messages import Raw, Wires, body
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
 EXPIRED = (datetime.now(UTC) - timedelta(hours=1)).isoformat()
-#: What kills the job: its task, its arguments, the reason of its dead letter, and the type and text that are told.
+#: For each cause: the task, its arguments, the dead letter's reason, and the reported error type and text.
 DEATHS: dict[str, tuple[str, dict[str, Any], str, str, str]] = {
     "an error that is final": ("permanent", {}, "permanent", "Permanent", "this can never work"),
     "the last attempt": ("fails", {}, "exhausted", "ValueError", "try 5 failed"),
@@ -46,13 +46,13 @@ def names(told_to: Path, job_id: str) -> Counter[str]:
 
 @pytest.mark.usefixtures("odd_jobs")
 @on_one_broker
-def test_a_death_is_told_once(
+def test_final_failure_is_reported_once(
     start_worker: Callable[..., Worker], sender: Celery, state: State, broker_url: str, told_to: Path
 ) -> None:
     worker = start_worker(harness_max_deliveries=2, concurrency=3)
     wires = Wires(broker_url)
     jobs = {f"{name}-{uuid4().hex}": death for name, death in DEATHS.items()}
-    # The hook ends its process, or tries to: the job is dead all the same, and nobody is told again.
+    # A hook that exits its process changes neither the outcome nor the number of reports.
     jobs |= {
         f"{how}-{uuid4().hex}": DEATHS[name] for how in ("exits", "dies") for name in ("the hard limit", "sys.exit")
     }
@@ -105,7 +105,7 @@ def test_a_death_is_told_once(
 
 
 @on_one_broker
-def test_an_attempt_that_fails_is_a_retry_and_a_wait_is_nothing(
+def test_failed_attempt_reports_retry_but_wait_does_not(
     start_worker: Callable[..., Worker], sender: Celery, state: State, told_to: Path
 ) -> None:
     start_worker(result_backend="tests.rigs.apps.observed:Failing", task_track_started=True)
@@ -115,7 +115,7 @@ def test_an_attempt_that_fails_is_a_retry_and_a_wait_is_nothing(
         "killed": ("kills_child", {"times": 1}, {"on_retry": 1, "task_retry": 1, **success}),
         "later": ("later", {}, {"on_retry": 1, "task_retry": 1, **success}),
         "eta": ("credit", {}, success),
-        # What goes wrong around a job is not the job's failure.
+        # An observer's error is not a job failure.
         "before_start-fails": ("credit", {}, {}),
         "store_result-fails": ("credit", {}, {}),
         "mark_as_done-fails": ("credit", {}, {}),
@@ -136,7 +136,7 @@ def test_an_attempt_that_fails_is_a_retry_and_a_wait_is_nothing(
     assert "WorkerLostError" in killed["types"]
 
 
-def test_an_outage_of_the_database_is_no_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_database_outage_is_not_reported_as_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     """The message is held and comes again. Celery would call `on_failure` each time."""
     app = Celery("outage", broker="memory://", set_as_current=False)
     harness = Harness(app, database_url="postgresql://nobody@127.0.0.1:1/x", outage_hold=0.01)

@@ -1,4 +1,4 @@
-"""A database whose transactions are isolated more strictly by default: outcomes are the same."""
+"""A stricter default isolation level does not change outcomes."""
 
 from collections.abc import Callable
 from uuid import uuid4
@@ -11,10 +11,9 @@ from tests.rigs.workers import State, Worker, on_one_broker, until
 
 
 @on_one_broker
-def test_copies_race_under_another_isolation_level(
+def test_duplicates_race_under_stricter_isolation(
     start_worker: Callable[..., Worker], sender: Celery, state: State, database: str
 ) -> None:
-    """Which transaction has which level, `store/test_begin_with_the_fence.py` says."""
     name = make_url(database).database
     run_sql(database, f"ALTER DATABASE {name} SET default_transaction_isolation = 'serializable'")
     assert run_sql(database, "SHOW transaction_isolation") == [("serializable",)]

@@ -1,4 +1,4 @@
-"""SIGKILL at every step: of a child, and of the whole worker. In the end there is one effect, and never a half."""
+"""SIGKILL to a pool process or the whole worker, at any step, leaves exactly one effect."""
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,10 +17,9 @@ WORK = ("before_fence", "after_fence", "before_commit", "after_commit")
 VERDICT = ("before_verdict", "verdict_before_commit", "verdict_after_commit")
 RELAY = ("relay_leased", "relay_published")
 RETRIED = ("fails_until", {"good": 2})
-#: Its child dies without a fail point; the point is then met in the verdict that the parent has a child record.
+#: This job kills its own process. The fail point is reached while another process records the crash.
 DIES = ("kills_child", {"times": 1})
-#: (point, or points one after the other; who is killed there; task; its arguments): the job comes to each point once,
-#: and must succeed in the end.
+#: Fail points in order, the process to kill, the task and its arguments. Each job must eventually succeed.
 CASES: list[Case] = [
     *((point, "process", "credit", {}) for point in WORK),
     *((point, "process", *RETRIED) for point in (*VERDICT, *RELAY)),
@@ -28,16 +27,15 @@ CASES: list[Case] = [
     *((point, "worker", "credit", {}) for point in (*WORK, "before_ack", "after_ack")),
     *((point, "worker", *RETRIED) for point in (*VERDICT, *RELAY)),
     *((point, "worker", *DIES) for point in VERDICT[1:]),
-    # The second delivery is one that the broker marks, which is counted before it works.
+    # A message marked as redelivered is counted before it runs.
     ("after_fence before_count", "worker", "credit", {}),
     ("before_commit after_count", "worker", "credit", {}),
 ]
 
-#: Workers side by side: they wait, for the broker and for Celery, more than they work.
+#: Concurrent workers. They spend most of their time waiting.
 LANES = 3
 
-#: Whatever a transaction has done to a job, PostgreSQL looks as it commits: an effect without its `done` fence, the
-#: reverse, or two effects.
+#: Checked at each commit: an effect without a `done` fence, a `done` fence without an effect, or two effects.
 WATCH = """
 CREATE TABLE broken (job_id text, effects int, fence text);
 CREATE SEQUENCE looks;
@@ -62,7 +60,7 @@ CREATE CONSTRAINT TRIGGER look AFTER INSERT OR UPDATE OR DELETE ON core.processe
 
 @contextmanager
 def watched(state: State) -> Iterator[None]:
-    """Each commit is looked at: each effect has its fence, and each fence its effect."""
+    """Check at every commit that effects and fences match."""
     state.sql(WATCH)
     state.sql("INSERT INTO ledger (job_id) VALUES ('half')")
     assert [tuple(row) for row in state.sql("SELECT * FROM broken")] == [("half", 1, None)], "it finds what is broken"
@@ -84,7 +82,7 @@ class Lane:
         )
 
     def run(self, case: Case, state: State) -> str:
-        """Send a job, let the point kill, start the worker again where it is dead; returns the id of the ended job."""
+        """Run a job through the fail point, restarting the worker if it dies. Return the job ID."""
         points, who, task, kwargs = case
         job_id = uuid4().hex
         armed = [failpoints.arm(self.points, point, f"kill_{who}", job_id) for point in points.split()]
@@ -99,17 +97,17 @@ class Lane:
         return job_id
 
     def drain(self, broker_url: str) -> None:
-        """Stop; nothing is left with the broker."""
+        """Stop the worker and assert that the queue is empty."""
         self.worker.stop()
         if messages(broker_url, self.name):
-            # A copy was held, for the child that was to record its end had died: it went back to the broker.
+            # A message returned to the broker because the process recording its outcome died.
             self.worker.start()
             until(lambda: messages(broker_url, self.name) == 0, 20, "the queue is drained")
             self.worker.stop()
         assert messages(broker_url, self.name) == 0
 
 
-def test_kills(
+def test_kill_at_each_fail_point_leaves_one_effect(
     start_worker: Callable[..., Worker], sender: Celery, state: State, tmp_path: Path, broker_url: str
 ) -> None:
     def drive(number: int) -> tuple[Lane, list[tuple[Case, str]]]:

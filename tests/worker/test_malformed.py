@@ -1,4 +1,4 @@
-"""Messages that no worker can run: each leaves its evidence, and the worker goes on."""
+"""A malformed message becomes a dead letter, and the worker keeps running."""
 
 import json
 import pickle
@@ -25,7 +25,7 @@ from tests.rigs.servers import Servers
 from tests.rigs.workers import ForkedWorker, State, Worker, client, until
 
 UNDECODABLE, INVALID = "undecodable", "invalid_payload"
-#: What a job named in its headers can still have wrong with it, and the reason of its letter.
+#: Defects of messages whose headers identify a job, and the resulting dead letter reasons.
 LETTERS: dict[str, tuple[Raw, str]] = {
     "body null": (Raw(b"null"), UNDECODABLE),
     "body a number": (Raw(b"42"), UNDECODABLE),
@@ -88,7 +88,7 @@ ODD_HEADERS: dict[str, Any] = {
 
 @dataclass
 class Place:
-    """One worker for all the tests of this module: none of these messages may end it."""
+    """One worker that must survive all of this module's tests."""
 
     worker: Worker
     wires: Wires
@@ -162,7 +162,7 @@ def assert_exact(letter: Any, raw: Raw) -> None:
     assert codec.loads(bytes(letter.headers)) == raw.headers
 
 
-def test_every_malformed_message_leaves_a_letter(place: Place) -> None:
+def test_every_malformed_message_becomes_a_dead_letter(place: Place) -> None:
     sent = {name: (addressed(name, raw), reason) for name, (raw, reason) in LETTERS.items()}
     for raw, _ in sent.values():
         place.wires.send(raw)
@@ -180,7 +180,7 @@ def test_every_malformed_message_leaves_a_letter(place: Place) -> None:
     for name, (raw, reason) in sent.items():
         job_id = raw.headers["id"]
         if reason == UNDECODABLE and name.startswith(("eta", "expires")):
-            # Of these a replay drops what could not be read.
+            # Replay drops the unreadable parts of these.
             until(lambda job_id=job_id: place.state.effects(job_id) == 1, 30, f"{name} runs when it is replayed")
             continue
         until(lambda job_id=job_id: place.state.letter(job_id).status == "pending_review", 30, f"{name} comes back")
@@ -189,7 +189,7 @@ def test_every_malformed_message_leaves_a_letter(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_a_message_without_a_name_is_found_by_its_bytes(place: Place) -> None:
+def test_anonymous_message_is_identified_by_its_bytes(place: Place) -> None:
     marks = iter(range(100))
 
     def unique() -> bytes:
@@ -228,8 +228,7 @@ def test_a_message_without_a_name_is_found_by_its_bytes(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_odd_headers_do_no_harm(place: Place) -> None:
-    """Headers that decide nothing may be anything: the job runs, or is a letter; the worker stays."""
+def test_unusual_headers_do_not_stop_the_worker(place: Place) -> None:
     sent = {name: addressed(f"odd-{name}", Raw(body(), {name: value})) for name, value in ODD_HEADERS.items()}
     for raw in sent.values():
         place.wires.send(raw)
@@ -276,7 +275,7 @@ def test_protocol_1(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_an_eta_in_the_far_future_waits_in_the_inbox(place: Place) -> None:
+def test_distant_eta_waits_in_the_inbox(place: Place) -> None:
     etas = ["9999-12-31T23:59:59+00:00", "9999-12-31T23:59:59.999999-12:00", "9999-01-01T00:00:00"]
     sent = [addressed(f"far{n}", Raw(body(), {"eta": eta})) for n, eta in enumerate(etas)]
     for raw in sent:
@@ -290,10 +289,10 @@ def test_an_eta_in_the_far_future_waits_in_the_inbox(place: Place) -> None:
     assert all(place.state.inbox(raw.headers["id"]) for raw in sent)
 
 
-def test_what_is_no_message_at_all(place: Place) -> None:
-    """On a Redis-protocol broker anybody can push anything onto the list of a queue."""
+def test_worker_survives_garbage_in_redis_list(place: Place) -> None:
+    """Any Redis client can push arbitrary bytes onto a queue's list."""
     if place.wires.amqp:
-        return  # there the protocol sees to it
+        return  # AMQP prevents this
     tag = iter(range(1, 100))
 
     def envelope(**changes: Any) -> bytes:
@@ -337,8 +336,8 @@ def test_what_is_no_message_at_all(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_properties_that_can_not_be_read(place: Place) -> None:
-    """On RabbitMQ: a text that is no UTF-8 once ended every worker that was given the message."""
+def test_worker_survives_undecodable_amqp_properties(place: Place) -> None:
+    """A property that is not UTF-8 could otherwise crash every worker that receives the message."""
     if not place.wires.amqp:
         return  # there the envelope is JSON
     sent = {
@@ -361,11 +360,11 @@ def test_properties_that_can_not_be_read(place: Place) -> None:
 
 
 def come_due(state: State, job_id: str) -> None:
-    """Not in 5 to 60 s but now."""
+    """Make the job's retry due immediately."""
     state.sql("UPDATE core.inbox SET available_at = now() WHERE job_id = :id AND leased_until IS NULL", id=job_id)
 
 
-def test_an_unknown_task_is_tried_again_and_then_dead(place: Place) -> None:
+def test_unknown_task_is_retried_then_dead_lettered(place: Place) -> None:
     raw = addressed("unknown", Raw(body([], {"n": 1})), task="nobody.knows")
     job_id = raw.headers["id"]
     place.wires.send(raw)
@@ -410,10 +409,10 @@ def test_nothing_is_acknowledged_before_it_is_recorded(
     wires.empty()
 
 
-def test_expired(place: Place) -> None:
+def test_expired_job_becomes_a_dead_letter(place: Place) -> None:
     now = datetime.now(UTC)
     past = addressed("past", Raw(body(), {"expires": (now - timedelta(hours=1)).isoformat()}))
-    # The producer's clock is 5 minutes behind: what it means to expire in a minute has expired for the database.
+    # The producer's clock is five minutes behind, so a one-minute expiry has already passed.
     behind = addressed("behind", Raw(body(), {"expires": (now - timedelta(minutes=4)).isoformat()}))
     good = addressed("good", Raw(body(), {"expires": (now + timedelta(hours=1)).isoformat()}))
     retried = addressed("retried", Raw(body([], {"good": 3}), {"expires": (now + timedelta(seconds=60)).isoformat()}))
@@ -434,7 +433,7 @@ def test_expired(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_an_expiry_holds_while_a_job_waits_for_its_eta(place: Place) -> None:
+def test_expiry_applies_while_waiting_for_eta(place: Place) -> None:
     now = datetime.now(UTC)
     eta, expires = now + timedelta(seconds=3), now + timedelta(seconds=2)
     raw = addressed("both", Raw(body(), {"eta": eta.isoformat(), "expires": expires.isoformat()}))
@@ -444,7 +443,7 @@ def test_an_expiry_holds_while_a_job_waits_for_its_eta(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_revoked(place: Place) -> None:
+def test_revoked_job_becomes_a_dead_letter(place: Place) -> None:
     raw = addressed("revoked", Raw(body()))
     job_id = raw.headers["id"]
     place.revoke(job_id)
@@ -459,8 +458,7 @@ def test_revoked(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_revoked_while_it_waits(place: Place) -> None:
-    """A job that waits for its next try can be revoked as one that waits with the broker."""
+def test_job_can_be_revoked_while_awaiting_retry(place: Place) -> None:
     raw = addressed("waits", Raw(body(), {"eta": (datetime.now(UTC) + timedelta(hours=1)).isoformat()}))
     job_id = raw.headers["id"]
     place.wires.send(raw)
@@ -472,7 +470,7 @@ def test_revoked_while_it_waits(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_terminated_while_it_runs(place: Place) -> None:
+def test_running_job_can_be_terminated(place: Place) -> None:
     raw = addressed("terminated", Raw(body([], {"pause": 4.0})))
     job_id = raw.headers["id"]
     place.wires.send(raw)

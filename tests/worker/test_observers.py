@@ -1,4 +1,4 @@
-"""Who watches does not decide: result backend, hooks, signals, Sentry, log and Flower's events."""
+"""Result backends, hooks, signals, Sentry, logging and task events never change a job's outcome."""
 
 import json
 import re
@@ -65,7 +65,7 @@ def assert_outcomes(state: State, sent: dict[str, tuple[str, dict[str, Any], int
 
 @pytest.mark.usefixtures("observed")
 @on_one_broker
-def test_hooks_signals_and_backend_that_raise(
+def test_failing_observers_do_not_change_outcomes(
     start_worker: Callable[..., Worker], sender: Celery, state: State, wires: Wires
 ) -> None:
     worker = start_worker(result_backend="tests.rigs.apps.observed:Failing", task_track_started=True)
@@ -138,14 +138,14 @@ def test_sentry_has_one_event_per_dead_letter(
 
 @pytest.mark.usefixtures("observed")
 @on_one_broker
-def test_sentry_that_hangs_and_a_backend_that_is_away(
+def test_jobs_finish_when_sentry_and_backend_are_unavailable(
     start_worker: Callable[..., Worker],
     sender: Celery,
     state: State,
     wires: Wires,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Sentry takes the connection and never answers; nobody listens at the result backend's address."""
+    """Sentry accepts connections but never responds, and the result backend's port is closed."""
     once = {"max_retries": 1, "interval_start": 0, "interval_step": 0, "interval_max": 0}
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         monkeypatch.setenv("SENTRY_DSN", f"http://key@127.0.0.1:{server.getsockname()[1]}/1")
@@ -168,7 +168,7 @@ def test_sentry_that_hangs_and_a_backend_that_is_away(
 
 @pytest.mark.usefixtures("observed")
 @on_one_broker
-def test_the_log_has_one_line_per_event_and_no_payload(
+def test_log_has_one_line_per_event_and_no_payload(
     start_worker: Callable[..., Worker], sender: Celery, state: State, wires: Wires
 ) -> None:
     worker = start_worker()

@@ -1,4 +1,4 @@
-"""PostgreSQL or the broker goes away, or a connection breaks: nothing is lost, nothing doubled, no try is spent."""
+"""Database and broker outages lose no job, duplicate no effect and consume no attempt."""
 
 import threading
 import time
@@ -40,7 +40,7 @@ def own_state(own_database: str) -> Iterator[State]:
     state.close()
 
 
-def test_postgres_away_under_load(
+def test_jobs_survive_postgres_outage_under_load(
     start_on: Start, own_postgres: Postgres, own_database: str, own_state: State, broker_url: str, sender: Celery
 ) -> None:
     worker = start_on(broker_url, own_database)
@@ -56,7 +56,7 @@ def test_postgres_away_under_load(
     load.start()
     try:
         until(lambda: own_state.sql("SELECT 1 FROM ledger"), 30, "the first effects")
-        # In good order on one broker, by force on the other.
+        # Stop gracefully on one broker and kill on the other.
         (own_postgres.kill if broker_url.startswith("redis") else own_postgres.stop)()
         over.wait(AWAY)
         own_postgres.start()
@@ -76,15 +76,15 @@ def test_postgres_away_under_load(
     text = worker.text()
     deferred = [line for line in text.splitlines() if " deferred job_id=" in line]
     assert [line for line in deferred if "error_type=Busy" not in line] == [], "no try was spent"
-    # Each job once; the two that were held can come again, by the visibility time-out or by the count.
+    # Only the two held jobs may be delivered again, after the visibility timeout or a recount.
     assert text.count("] received") <= len(sent) + 10
     assert len(text.splitlines()) <= 4 * len(sent) + 200
 
 
-def test_postgres_away_for_longer_than_the_time_limit(
+def test_postgres_outage_does_not_count_towards_time_limit(
     start_on: Start, own_postgres: Postgres, own_database: str, own_state: State, broker_url: str, sender: Celery
 ) -> None:
-    """The limit is the job's own: it is not spent on waiting, and the message does not go through the broker again."""
+    """The worker holds the message instead of returning it to the broker."""
     worker = start_on(broker_url, own_database)
     job_id = uuid4().hex
     own_postgres.kill()
@@ -97,12 +97,12 @@ def test_postgres_away_for_longer_than_the_time_limit(
     text = worker.text()
     assert "imeLimitExceeded" not in text
     assert " deferred job_id=" not in text
-    if broker_url.startswith("amqp"):  # the visibility time-out of these tests is shorter than the outage
+    if broker_url.startswith("amqp"):  # the tests' visibility timeout is shorter than the outage
         assert text.count("] received") == 1
     until(lambda: messages(broker_url) == 0, 20, "the queue is drained")
 
 
-def test_postgres_killed_while_a_dead_childs_verdict_is_due(
+def test_postgres_killed_before_crash_is_recorded(
     start_on: Start, own_postgres: Postgres, own_database: str, own_state: State, broker_url: str, sender: Celery
 ) -> None:
     worker = start_on(broker_url, own_database)
@@ -122,19 +122,16 @@ def test_postgres_killed_while_a_dead_childs_verdict_is_due(
 
 @pytest.fixture(scope="module")
 def own_rabbitmq(servers: Servers) -> Iterator[RabbitMQ]:
-    """One for the two tests that can't share the others': it needs five seconds of a processor to boot.
-
-    It closes the channel of a consumer after four seconds, and looks for that every second instead of every minute.
-    """
+    """A private RabbitMQ for two tests, with a four-second consumer timeout that is checked every second."""
     server = servers.own_rabbitmq("{consumer_timeout, 4000}, {channel_tick_interval, 1000}")
     yield server
     servers.discard(server)
 
 
-def test_a_job_that_takes_longer_than_rabbitmqs_consumer_timeout(
+def test_job_survives_rabbitmq_consumer_timeout(
     start_on: Start, own_rabbitmq: RabbitMQ, database: str, state: State
 ) -> None:
-    """RabbitMQ closes the channel; the job goes on, and the worker opens another one."""
+    """RabbitMQ closes the channel. The job continues and the worker opens a new one."""
     url = own_rabbitmq.url
     worker = start_on(url, database)
     sender = client(url)
@@ -154,10 +151,10 @@ def test_a_job_that_takes_longer_than_rabbitmqs_consumer_timeout(
     sender.close()
 
 
-def test_broker_away_while_a_retry_is_due_and_a_job_at_work(
+def test_running_job_and_due_retry_survive_broker_outage(
     start_on: Start, own_broker: Service, database: str, state: State
 ) -> None:
-    """Killed once, for both: RabbitMQ needs five seconds of a processor to start."""
+    """Both cases share one restart, because RabbitMQ is slow to boot."""
     worker = start_on(own_broker.url, database)
     sender = client(own_broker.url)
     retried, working, after = (uuid4().hex for _ in range(3))
@@ -197,7 +194,9 @@ def proxy(database: str) -> Iterator[Proxy]:
     made.close()
 
 
-def test_lost_answer_to_commit(start_on: Start, broker_url: str, sender: Celery, state: State, proxy: Proxy) -> None:
+def test_lost_commit_response_leaves_one_effect(
+    start_on: Start, broker_url: str, sender: Celery, state: State, proxy: Proxy
+) -> None:
     worker = start_on(broker_url, proxy.url)
     cases = [
         ("credit", {}, "INTO ledger", "done"),
@@ -221,7 +220,7 @@ def test_lost_answer_to_commit(start_on: Start, broker_url: str, sender: Celery,
 
 
 @pytest.mark.usefixtures("odd_jobs", "worker")
-def test_a_connection_lost_in_the_handler_counts_a_delivery_and_no_try(sender: Celery, state: State) -> None:
+def test_lost_connection_counts_a_delivery_but_no_attempt(sender: Celery, state: State) -> None:
     twice, ever, elsewhere = uuid4().hex, uuid4().hex, uuid4().hex
     sender.send_task("kills_connection", kwargs={"times": 2}, task_id=twice)
     sender.send_task("kills_connection", task_id=ever)
@@ -239,7 +238,7 @@ def test_a_connection_lost_in_the_handler_counts_a_delivery_and_no_try(sender: C
 
 
 @pytest.mark.usefixtures("worker")
-def test_a_duplicate_that_waits_too_long_is_put_off_without_a_try(
+def test_blocked_duplicate_is_deferred_without_an_attempt(
     sender: Celery, state: State, worker: Worker, broker_url: str
 ) -> None:
     job_id = uuid4().hex

@@ -1,4 +1,4 @@
-"""What becomes of a job, on real workers: each way to end, with what it leaves behind."""
+"""Each outcome of a job on a real worker, and the rows that it leaves."""
 
 import os
 import signal
@@ -80,10 +80,10 @@ def test_every_way_to_end(sender: Celery, state: State) -> None:
 
 
 @pytest.mark.usefixtures("odd_jobs")
-def test_a_soft_limit_that_is_not_below_the_hard_one_is_not_used(
+def test_soft_limit_at_or_above_hard_limit_is_ignored(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:
-    """The hard one strikes in time, wherever the two come from: the configuration, the job or its message."""
+    """The hard limit applies whether the limits come from the configuration, the job or the message."""
     worker = start_worker(concurrency=3, task_soft_time_limit=60)
     sender.send_task("sleeps", ("handler",), task_id="of_the_job")
     sender.send_task("race", (30,), task_id="of the message", time_limit=1)
@@ -94,14 +94,14 @@ def test_a_soft_limit_that_is_not_below_the_hard_one_is_not_used(
     until(lambda: worker.has_logged(" deferred job_id=of_the_job "), 20, "its first attempt is ended")
 
 
-def test_a_child_that_dies_just_before_its_time_limit_has_crashed(sender: Celery, state: State, worker: Worker) -> None:
+def test_death_just_before_time_limit_counts_as_crash(sender: Celery, state: State, worker: Worker) -> None:
     job_id = uuid4().hex
     sender.send_task("kills_child", kwargs={"times": 1, "pause": 0.5}, task_id=job_id, time_limit=1)
     at_work = "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE 'INSERT INTO ledger%'"
     until(lambda: state.sql(at_work), 20, "it is at work")
     assert worker.process is not None
     os.kill(worker.process.pid, signal.SIGSTOP)
-    # When the worker's parent goes on, the time is up and the child is dead. It looks at the time first.
+    # When the parent resumes, the limit has passed and the child is dead. It checks the limit first.
     time.sleep(1.5)
     os.kill(worker.process.pid, signal.SIGCONT)
     until(lambda: state.settled(job_id), 30, "the second attempt ends")
@@ -109,8 +109,8 @@ def test_a_child_that_dies_just_before_its_time_limit_has_crashed(sender: Celery
     assert "error_type=WorkerLostError" in line
 
 
-def test_a_death_is_noticed_although_the_system_reports_it_late() -> None:
-    """The pool looks when the child's pipe closes. Then nothing would make it look again for 5 s."""
+def test_late_exit_status_is_noticed() -> None:
+    """The pool checks when the child's pipe closes, and otherwise not for another five seconds."""
     dying, well = SimpleNamespace(_sentinel_poll=None), SimpleNamespace(_sentinel_poll=7)
     looks, timers = [], list[Any]()
 
@@ -132,7 +132,7 @@ def test_a_death_is_noticed_although_the_system_reports_it_late() -> None:
 
 
 @pytest.mark.usefixtures("worker")
-def test_a_redelivery_after_the_verdict_runs_nothing(sender: Celery, state: State) -> None:
+def test_redelivery_after_recorded_failure_does_not_run(sender: Celery, state: State) -> None:
     job_id = uuid4().hex
     sender.send_task("fails", task_id=job_id)
     until(lambda: state.letter(job_id), 30, "dead letter")
@@ -147,7 +147,7 @@ def test_a_redelivery_after_the_verdict_runs_nothing(sender: Celery, state: Stat
 
 
 @pytest.mark.usefixtures("worker")
-def test_an_eta_waits_in_the_inbox(sender: Celery, state: State) -> None:
+def test_eta_waits_in_the_inbox(sender: Celery, state: State) -> None:
     job_id = uuid4().hex
     sender.send_task("credit", task_id=job_id, countdown=2)
     row = until(lambda: state.inbox(job_id), 20, "waits in the inbox")
@@ -157,7 +157,7 @@ def test_an_eta_waits_in_the_inbox(sender: Celery, state: State) -> None:
     assert state.effects(job_id) == 1
 
 
-def test_two_services_keep_apart(start_worker: Callable[..., Worker], sender: Celery, state: State) -> None:
+def test_services_are_isolated(start_worker: Callable[..., Worker], sender: Celery, state: State) -> None:
     job_id = uuid4().hex
     for service in ("one", "two"):
         start_worker(service=service, concurrency=1, task_default_queue=service)

@@ -1,4 +1,4 @@
-"""Pauses, with real workers: what is paused does not run, and after the pause each job runs once."""
+"""Paused jobs do not run on real workers, and each runs once after resuming."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.rigs.workers import State, Worker, on_one_broker, until
 
 @pytest.fixture
 def harness(database: str) -> Iterator[Harness]:
-    """An operator's."""
+    """The operator's harness."""
     app = Celery("tests", broker="memory://", set_as_current=False)
     made = Harness(app, service="tests", database_url=database, sentry=False)
 
@@ -35,7 +35,7 @@ def harness(database: str) -> Iterator[Harness]:
 
 
 @on_one_broker
-def test_what_is_paused_waits_and_runs_once(
+def test_paused_jobs_wait_and_run_once(
     harness: Harness, start_worker: Callable[..., Worker], sender: Celery, state: State, tmp_path: Path
 ) -> None:
     """A job, then a queue; processes, the worker and its relay are killed in between."""

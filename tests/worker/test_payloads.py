@@ -1,4 +1,4 @@
-"""Awkward payloads: the evidence is what was sent, byte for byte, and so is what a replay sends."""
+"""Dead letters and replays preserve unusual payloads byte for byte."""
 
 import json
 import zlib
@@ -104,7 +104,7 @@ def here(broker_url: str, database: str) -> Iterator[Harness]:
     app.close()
 
 
-def test_evidence_and_replay_are_what_was_sent(
+def test_dead_letter_and_replay_preserve_bytes(
     start_worker: Callable[..., Worker], wires: Wires, state: State, here: Harness
 ) -> None:
     worker = start_worker(accept_content=["json", "application/x-msgpack"])
@@ -148,7 +148,7 @@ def test_evidence_and_replay_are_what_was_sent(
 
 
 @pytest.mark.usefixtures("worker")
-def test_a_second_letter_has_the_same_bytes(wires: Wires, state: State, here: Harness) -> None:
+def test_second_dead_letter_preserves_bytes(wires: Wires, state: State, here: Harness) -> None:
     names = ["lone surrogates", "big integers", "not UTF-8", "compressed", "no body", "bytes in headers"]
     sent = dict(ready(name, CASES[name][0]) for name in names)
     for raw in sent.values():
@@ -171,8 +171,8 @@ def test_a_second_letter_has_the_same_bytes(wires: Wires, state: State, here: Ha
 
 @pytest.mark.rabbitmq
 @pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True)
-def test_a_message_that_cannot_travel_holds_up_no_other(wires: Wires, here: Harness, state: State) -> None:
-    """A row from a transactional enqueue or another broker may have a header for which AMQP has no form."""
+def test_unpublishable_message_does_not_block_others(wires: Wires, here: Harness, state: State) -> None:
+    """An enqueued row, or one from another broker, may have a header that AMQP cannot encode."""
     wires.send(Raw(b"declares the queue"))
     store = Store.of("core")
     for job_id, header in (("first", 1), ("poison", 2**70), ("last", 2)):
@@ -188,7 +188,7 @@ def test_a_message_that_cannot_travel_holds_up_no_other(wires: Wires, here: Harn
     assert state.inbox("poison") is None
 
 
-def test_the_view_of_a_payload_is_readable(
+def test_payload_view_is_readable(
     start_worker: Callable[..., Worker], wires: Wires, state: State, sender: Celery
 ) -> None:
     start_worker()

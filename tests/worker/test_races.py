@@ -1,7 +1,4 @@
-"""Two copies of one job at the same moment, on two workers: one effect, and never two verdicts.
-
-For longer: make races.
-"""
+"""Concurrent duplicates on two workers leave one effect and one outcome. `make races` runs more of them."""
 
 import os
 from collections.abc import Callable
@@ -18,9 +15,9 @@ pytestmark = pytest.mark.usefixtures("odd_jobs")
 
 RACES = int(os.environ.get("RACES", "80"))
 PAUSE = 0.02
-#: How many races must be proven ones: the second copy waited for the first one's fence.
+#: The required number of races in which the second delivery provably waited for the fence.
 OVERLAPPED = RACES // 2
-#: On a busy machine fewer of a batch overlap: further batches are raced then, so many at most.
+#: The maximum number of batches. A busy machine needs more, because fewer deliveries overlap.
 BATCHES = 4
 
 
@@ -67,7 +64,7 @@ def workers(start_worker: Callable[..., Worker]) -> tuple[Worker, Worker]:
 
 
 @on_one_broker
-def test_both_copies_are_good(workers: tuple[Worker, Worker], sender: Celery, state: State) -> None:
+def test_racing_duplicates_leave_one_effect(workers: tuple[Worker, Worker], sender: Celery, state: State) -> None:
     for _ in range(BATCHES):
         rows = race(sender, workers, state)
         assert {tuple(row)[1:] for row in rows} == {("done", 1, 0, 0)}
@@ -77,16 +74,16 @@ def test_both_copies_are_good(workers: tuple[Worker, Worker], sender: Celery, st
 
 
 @on_one_broker
-def test_the_first_copy_fails_its_last_try(
+def test_duplicate_races_with_final_failure(
     workers: tuple[Worker, Worker], sender: Celery, state: State, tmp_path: Path
 ) -> None:
-    """It does so while the second one waits for the fence, and then commits."""
+    """The first delivery fails its last attempt while the second waits for the fence."""
     (switches := tmp_path / "switches").mkdir()
     overlapped = second_commits = 0
     for _ in range(BATCHES):
         rows = race(sender, workers, state, switches)
         ends = {tuple(row)[1:] for row in rows}
-        # Where the first copy's verdict came before the second copy, the job is dead and the second one stale.
+        # If the failure was recorded first, the job is dead and the second delivery is stale.
         assert ends <= {("done", 1, 0, 0), ("dead", 0, 1, 0)}, ends
         overlapped += sum((switches / row.job_id).read_text() == "1" for row in rows)
         second_commits += sum(row.state == "done" for row in rows)

@@ -1,4 +1,4 @@
-"""Dead letters that a person settles, with a real worker: edited, sent to another task, replayed together."""
+"""A real worker runs edited, redirected and bulk-replayed dead letters."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.rigs.workers import State, Worker, until
 
 @pytest.fixture
 def console(database: str) -> Iterator[Harness]:
-    """What the console's process knows of the service: its jobs, and no broker."""
+    """The console's harness, which has the jobs but no broker."""
     harness = Harness(Celery("tests", broker="memory://", set_as_current=False), database_url=database, sentry=False)
 
     @harness.job(name="credit", shared=False)
@@ -31,7 +31,7 @@ def console(database: str) -> Iterator[Harness]:
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
-def test_what_a_person_decides_is_what_the_worker_does(
+def test_worker_runs_edited_redirected_and_bulk_replays(
     start_worker: Callable[..., Worker], state: State, sender: Celery, console: Harness, tmp_path: Path
 ) -> None:
     start_worker(harness_watch="worker")

@@ -1,4 +1,4 @@
-"""A roll-out: messages of a task that only the new release knows reach a worker of the old one first."""
+"""During a rollout, an old worker receives a task that only the new release defines."""
 
 from collections.abc import Callable
 from uuid import uuid4
@@ -9,7 +9,7 @@ from celery import Celery
 from tests.rigs.workers import State, Worker, until
 
 
-def test_an_unknown_task_waits_for_the_worker_that_knows_it(
+def test_unknown_task_waits_for_an_upgraded_worker(
     start_worker: Callable[..., Worker], sender: Celery, state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job_id = uuid4().hex
@@ -31,10 +31,10 @@ def test_an_unknown_task_waits_for_the_worker_that_knows_it(
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
-def test_an_unknown_task_that_turns_out_to_be_no_job_is_handed_over_once(
+def test_unknown_plain_task_is_handed_over_once(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:
-    """It takes no row out of the inbox: its message would be sent again after each lease, for ever."""
+    """A plain task never deletes its inbox row, so the relay would otherwise resend it forever."""
     job_id = uuid4().hex
     old = start_worker(concurrency=1)
     sender.send_task("plain_step", task_id=job_id)

@@ -1,4 +1,4 @@
-"""What a healthy job costs on its first delivery, as the server's own log tells it."""
+"""Count a successful job's statements in PostgreSQL's log."""
 
 import json
 from collections.abc import Iterator
@@ -76,7 +76,7 @@ def test_fence_handler_commit_in_three_round_trips_and_one_row(app: Celery, logg
     assert rows == [2, 0, 0, 0]
 
 
-def test_a_result_that_somebody_may_ask_for_costs_one_statement(app: Celery, logging_postgres: Postgres) -> None:
+def test_storing_a_result_costs_one_statement(app: Celery, logging_postgres: Postgres) -> None:
     """An ignored result and None cost nothing."""
     app.conf.result_backend = "cache+memory://"
     for ignored, n, kept in ((True, 1, []), (False, 0, []), (False, 1, ["UPDATE core.processed_jobs SET result"])):
@@ -90,7 +90,7 @@ def test_a_result_that_somebody_may_ask_for_costs_one_statement(app: Celery, log
         assert app.AsyncResult(job_id).state == ("PENDING" if ignored else "SUCCESS")
 
 
-def test_the_handler_has_its_own_lock_timeout(app: Celery) -> None:
+def test_handler_has_its_own_lock_timeout(app: Celery) -> None:
     SEEN.clear()
     deliver(uuid7())
     Harness.of(app).close()

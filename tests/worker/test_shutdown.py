@@ -1,4 +1,4 @@
-"""A worker is told to end when a process has been given a job, and has not said yet that it has it."""
+"""Warm shutdown while a pool process has been sent a job but has not accepted it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.rigs.workers import State, Worker, until
 
 
 def given(start_worker: Callable[..., Worker], sender: Celery, job: str, task: str, **kwargs: object) -> Worker:
-    """A worker that has been told to end, whose only process is stopped and has a job that it has not read."""
+    """Return a worker in warm shutdown whose only process is suspended with an unread job."""
     worker = start_worker(concurrency=1, harness_relay="off")
     _pool(worker, signal.SIGSTOP)
     sender.send_task(task, kwargs=kwargs, task_id=job)
@@ -31,10 +31,10 @@ def _pool(worker: Worker, number: int) -> None:
         child.send_signal(number)
 
 
-def test_what_it_accepts_at_once_is_ended_and_the_worker_as_well(
+def test_job_accepted_during_shutdown_is_acknowledged(
     start_worker: Callable[..., Worker], sender: Celery, state: State, broker_url: str
 ) -> None:
-    """Celery would forget it, run it nevertheless, end half a minute later, and give the message back."""
+    """Plain Celery would run the job, wait half a minute and return the message to the broker."""
     worker = given(start_worker, sender, "just given", "credit")
     time.sleep(0.1)
     _pool(worker, signal.SIGCONT)
@@ -44,7 +44,7 @@ def test_what_it_accepts_at_once_is_ended_and_the_worker_as_well(
     assert messages(broker_url) == 0, "it is acknowledged"
 
 
-def test_what_it_never_reads_goes_back_and_no_try_is_spent(
+def test_unread_job_is_redelivered_without_an_attempt(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:
     worker = given(start_worker, sender, "unread", "credit")

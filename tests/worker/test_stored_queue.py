@@ -1,4 +1,4 @@
-"""The queue that a message came from is what its job is sent to again, however the message got there."""
+"""A job is resent to the queue that it came from, however it was routed there."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ TYPES = {"orders": "direct", "events": "topic", "news": "fanout"}
         ("told", "news", "told"),
     ],
 )
-def test_a_job_goes_back_to_the_queue_that_it_came_from(
+def test_retry_returns_to_original_queue(
     start_worker: Callable[..., Worker], sender: Celery, state: State, read: str, exchange: str, key: str
 ) -> None:
     worker = start_worker(concurrency=1, task_queues=QUEUES, options=["-Q", read])

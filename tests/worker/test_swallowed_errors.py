@@ -1,4 +1,4 @@
-"""A handler that swallows the error of a statement: what it swallowed is said, at once and not after 5 tries."""
+"""A database error that a handler swallows is reported immediately, without five retries."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -15,11 +15,11 @@ from harness.core.errors import TransactionRefused
 
 
 class Base(DeclarativeBase):
-    """Of this file alone."""
+    pass
 
 
 class Effect(Base):
-    """A row that may be there once."""
+    """A row with a unique key."""
 
     __tablename__ = "effects"
     n: Mapped[int] = mapped_column(primary_key=True)
@@ -94,12 +94,12 @@ def in_bulk(session: Session) -> None:
 @pytest.mark.parametrize(
     "handler", [swallows_sql_error, goes_on_twice, writes_it_down, below_sqlalchemy, after_a_savepoint, in_bulk]
 )
-def test_what_was_swallowed_is_said(run: Callable[..., Any], handler: Callable[[Session], None]) -> None:
+def test_swallowed_error_is_reported(run: Callable[..., Any], handler: Callable[[Session], None]) -> None:
     with pytest.raises(TransactionRefused, match=r"begin_nested\(\):`. The error was DivisionByZero: division by"):
         run(handler)
 
 
-def test_a_flush_that_failed(run: Callable[..., Any]) -> None:
+def test_swallowed_flush_error_is_reported(run: Callable[..., Any]) -> None:
     def flushes(session: Session) -> None:
         session.add(Effect(n=1))
         session.flush()
@@ -115,7 +115,7 @@ def test_a_flush_that_failed(run: Callable[..., Any]) -> None:
         run(flushes)
 
 
-def test_a_deadlock_that_was_swallowed_is_tried_again(run: Callable[..., Any]) -> None:
+def test_swallowed_deadlock_is_retried(run: Callable[..., Any]) -> None:
     tries = []
 
     def deadlock(session: Session) -> None:
@@ -127,7 +127,7 @@ def test_a_deadlock_that_was_swallowed_is_tried_again(run: Callable[..., Any]) -
         run(deadlock)
 
 
-def test_to_begin_a_transaction_is_refused_and_a_savepoint_is_not(run: Callable[..., Any]) -> None:
+def test_begin_is_rejected_but_savepoint_is_allowed(run: Callable[..., Any]) -> None:
     def begins(session: Session) -> None:
         session.execute(text("INSERT INTO effects VALUES (1)"))
         with session.begin():

@@ -1,4 +1,4 @@
-"""What a monitor is told, played into Celery's own state keeper, which is the one that Flower shows."""
+"""Task events, fed into the Celery event state that Flower displays."""
 
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -17,7 +17,7 @@ LOST = Failure(Kind.revoked, "Terminated", "terminated while it ran")
 
 
 class Job:
-    """One job, as the state keeper sees it."""
+    """One job in the event state."""
 
     def __init__(self) -> None:
         self.state, self.clock = State(), 0
@@ -54,7 +54,7 @@ DEFERRED, DEAD = Deferred(1, 30.0, BOOM, True), Dead(Reason.exhausted, 5, BOOM, 
         ([DEFERRED, Dead(Reason.revoked, 1, LOST, 1)], "REVOKED"),
     ],
 )
-def test_the_state_is_that_of_the_row(deliveries: list[Outcome], state: str) -> None:
+def test_event_state_matches_database(deliveries: list[Outcome], state: str) -> None:
     job = Job()
     for outcome in deliveries:
         shown = job.delivered(outcome)
@@ -66,7 +66,7 @@ def test_the_state_is_that_of_the_row(deliveries: list[Outcome], state: str) -> 
 
 
 @pytest.mark.parametrize("dead", [DEAD, Dead(Reason.expired, 1, BOOM, 1), Dead(Reason.revoked, 1, LOST, 1)])
-def test_a_replay_takes_it_back(dead: Dead) -> None:
+def test_replay_resets_event_state(dead: Dead) -> None:
     for outcome, state in ((DEFERRED, "RETRY"), (Completed(7), "SUCCESS"), (DEAD, "FAILURE")):
         job = Job()
         job.delivered(dead)
@@ -77,13 +77,13 @@ def test_a_replay_takes_it_back(dead: Dead) -> None:
     assert job.state.tasks["j"].state == "RECEIVED"
 
 
-def test_when_it_is_tried_again() -> None:
+def test_retry_event_includes_next_attempt_time() -> None:
     told = monitor_event(DEFERRED, None, "", 0.0).fields["eta"]
     assert abs(datetime.fromisoformat(told) - datetime.now(UTC) - timedelta(seconds=30)) < timedelta(seconds=20)
     assert monitor_event(Deferred(1, 1e15, BOOM, True), None, "", 0.0).fields["eta"] is None
 
 
-def test_an_error_that_has_no_text() -> None:
+def test_error_without_message_is_reported() -> None:
     class Mute(Exception):
         def __repr__(self) -> str:
             raise RuntimeError

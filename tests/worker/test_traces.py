@@ -1,4 +1,4 @@
-"""The spans of a job in OpenTelemetry and Sentry say what those of a plain task say."""
+"""A job's OpenTelemetry and Sentry spans match those of a plain task."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +18,7 @@ TRACE = "0af7651916cd43dd8448eb211c80319c"
 
 
 class Run(NamedTuple):
-    """What the tracers show of one attempt: OpenTelemetry first, then Sentry's transaction and its span of the task."""
+    """One attempt's OpenTelemetry span, Sentry transaction and Sentry task span."""
 
     status: str
     exceptions: list[str]
@@ -61,7 +61,7 @@ def test_spans_are_those_of_a_plain_task(
         assert runs(told_to, job_id, len(expected)) == expected, job_id
     (invalid,) = runs(told_to, "invalid", 1)
     assert (invalid.status, len(invalid.exceptions), invalid.transaction) == ("ERROR", 1, "internal_error")
-    # A next step, and a replay, are in the same trace; `_run` looks at that.
+    # `_run` checks that callbacks and replays stay in the same trace.
     after = sender.signature("credit", task_id="after", immutable=True)
     sender.send_task("credit", task_id="before", headers=headers, link=after)
     assert runs(told_to, "after", 1) == [DONE]

@@ -1,4 +1,4 @@
-"""Which rows the relay hands over once: those of tasks that no worker knew, and not those of jobs that were tried."""
+"""The relay hands a row over to a plain task only if no worker has attempted it as a job."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Old:
             store.inbox.add(session, arrival, failures=failures, attempts=len(failures), letter_id=number)
 
     def relayed(self) -> tuple[bool, FenceState | None]:
-        """After one step of the relay: is the row there, and the fence?"""
+        """Run one relay step and return whether the inbox row and the fence remain."""
         assert relay_of(self.harness).step() == 1
         with self.harness.database.begin() as session:
             fence = self.harness.store.fence.get(session, KEY)
@@ -67,24 +67,24 @@ def old(redis_url: str, database: str) -> Old:
 
 
 @pytest.mark.parametrize("kinds", [[Kind.transient], [Kind.unknown_task, Kind.transient], []])
-def test_a_job_that_was_tried_stays(old: Old, kinds: list[Kind]) -> None:
-    """A newer worker has put it in: a plain task of the old release would take it, and fail without a word."""
+def test_attempted_job_is_not_handed_over(old: Old, kinds: list[Kind]) -> None:
+    """A newer worker wrote the row. The old release's plain task could fail without a record."""
     old.put(kinds)
     assert old.relayed() == (True, FenceState.WAITING)
 
 
-def test_its_replay_stays(old: Old) -> None:
+def test_replayed_job_is_not_handed_over(old: Old) -> None:
     old.put([], letter=Reason.exhausted)
     assert old.relayed() == (True, FenceState.WAITING)
 
 
-def test_a_claim_stays(old: Old) -> None:
+def test_claimed_job_is_not_handed_over(old: Old) -> None:
     """Without its fence the call of an external job would be made again."""
     old.put([Kind.unknown_task], fence=FenceState.CLAIMED)
     assert old.relayed() == (True, FenceState.CLAIMED)
 
 
 @pytest.mark.parametrize("letter", [None, Reason.unknown_task])
-def test_what_no_worker_knew_goes(old: Old, letter: Reason | None) -> None:
+def test_never_attempted_task_is_handed_over(old: Old, letter: Reason | None) -> None:
     old.put([] if letter else [Kind.unknown_task], letter=letter)
     assert old.relayed() == (False, None)

@@ -1,4 +1,4 @@
-"""A project with OpenTelemetry and Sentry, as their manuals say. Each span and event is a line of the file TOLD."""
+"""A standard OpenTelemetry and Sentry setup that appends each span and event to the file that $TOLD names."""
 
 import json
 from collections.abc import Sequence

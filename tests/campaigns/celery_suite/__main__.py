@@ -1,7 +1,7 @@
 """`make celery-suite`: run Celery's integration suite with plain tasks and with jobs, and compare the results.
 
-Prints the tests that pass plain and fail with jobs, twice, by cause. Exit code 0: each of them meets only what a job
-refuses on purpose.
+Lists, by cause, the tests that pass with plain tasks and fail twice with jobs. Exits with 0 if every cause is a
+deliberate restriction.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The test modules of the installed Celery: from its source distribution, as its wheel has none."""
+"""Fetch the installed Celery's tests from its source distribution. The wheel has none."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the campaign makes of the record of its tests."""
+"""Classification of the results of Celery's suite."""
 
 import json
 from pathlib import Path

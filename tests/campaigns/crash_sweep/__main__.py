@@ -1,6 +1,6 @@
 """`make crash-sweep`: inject every fault at every fail point, on both brokers.
 
-Exit code 0: no promise was broken; 1: at least one was, and the logs of those runs are kept.
+Exits with 1 and keeps the logs if an invariant is violated.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What must hold at every moment, and at the end of each job."""
+"""Invariants that must hold throughout each job and at its end."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages that bring a job to a point: each sends one and says how its jobs must end."""
+"""Scenarios that drive a job to a fail point and return its expected outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A worker with a service, a broker's place, a queue and fail points of its own, which goes through pair after pair."""
+"""An isolated worker that runs one pair of fail point and fault after another."""
 
 from __future__ import annotations
 

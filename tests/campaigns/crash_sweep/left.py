@@ -1,4 +1,4 @@
-"""What a broker still has, with what was delivered and not acknowledged."""
+"""Count the messages left in a broker, including unacknowledged ones."""
 
 from __future__ import annotations
 

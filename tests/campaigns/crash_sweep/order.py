@@ -1,4 +1,4 @@
-"""Jobs with an ordering key, and somebody who holds a key, for one lane."""
+"""Ordered jobs, and a transaction that holds their key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job of the sweep that calls the other side: a table, over a connection of its own that no fault touches."""
+"""A job whose external effect is a write on a separate connection that faults do not affect."""
 
 import psycopg2
 from sqlalchemy.engine import make_url

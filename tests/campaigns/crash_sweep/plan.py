@@ -1,4 +1,4 @@
-"""How a job comes to each fail point, and which faults cannot be there."""
+"""The scenario that reaches each fail point, and the faults that cannot occur there."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""A producer: `python -m tests.campaigns.crash_sweep.producer <job id>` enqueues `credit` and commits.
-
-Exit code 0: it has.
-"""
+"""`python -m tests.campaigns.crash_sweep.producer JOB_ID`: enqueue `credit`, and exit with 0 once committed."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Goes through pairs of point and fault, several lanes side by side."""
+"""Run pairs of fail point and fault in parallel lanes."""
 
 from __future__ import annotations
 

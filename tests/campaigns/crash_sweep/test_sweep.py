@@ -1,4 +1,4 @@
-"""A part of the sweep on each broker, and that neither plan nor checks have a hole. All of it: make crash-sweep."""
+"""A sample of `make crash-sweep` on each broker, and tests that its plan and checks are complete."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.failures`, what `make failures` runs."""
+"""The command line of `make failures`."""
 
 from __future__ import annotations
 

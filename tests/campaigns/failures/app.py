@@ -1,7 +1,7 @@
-"""The app of the worker, in two forms by FAILURES_SIDE: `harness`, or `plain` with the settings recommended for Celery.
+"""The worker's app. FAILURES_SIDE selects `harness`, or `plain` Celery with its recommended settings.
 
-The handlers are the same functions. On plain Celery each runs in a transaction of its own. Each effect is a row of
-`ledger`; each delivery, whatever becomes of it, a byte in the file FAILURES_DELIVERIES.
+Both use the same handlers, each in one transaction. An effect is a row in `ledger`, and every delivery appends a byte
+to the file FAILURES_DELIVERIES.
 """
 
 from __future__ import annotations

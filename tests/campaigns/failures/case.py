@@ -1,4 +1,4 @@
-"""One case, as plain data: what is sent, what goes wrong, what is expected of the harness."""
+"""The definition of a case: its messages, its fault and the expected outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A worker whose clock is wrong: every time that its Python code asks for is off by so many seconds."""
+"""Skew the clock that a worker's Python code sees."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a case has left behind, counted: jobs with an effect, dead letters, what waits; and so what is lost."""
+"""Count a case's effects, dead letters, waiting jobs and lost jobs."""
 
 from __future__ import annotations
 

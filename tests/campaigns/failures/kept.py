@@ -1,4 +1,4 @@
-"""Rows in a file, a line each as they come: a run that was cut off, or spoilt by a busy machine, goes on there."""
+"""Save results as they arrive, so that an interrupted run can resume."""
 
 from __future__ import annotations
 

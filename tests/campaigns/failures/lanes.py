@@ -1,4 +1,4 @@
-"""All cases on all brokers and both sides, several at a time, each lane with a place of its own."""
+"""Run all cases in isolated parallel lanes, on each broker, with and without the harness."""
 
 from __future__ import annotations
 

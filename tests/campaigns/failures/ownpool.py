@@ -1,4 +1,4 @@
-"""A pool of the project's own: nothing of the harness was proven with it."""
+"""A custom pool that the harness does not support."""
 
 from celery.concurrency.solo import TaskPool as Solo
 

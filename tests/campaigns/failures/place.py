@@ -1,4 +1,4 @@
-"""Where cases happen: a broker and a database of their own on shared servers, and a worker of one side."""
+"""The isolated broker, database and worker that a case runs on."""
 
 from __future__ import annotations
 

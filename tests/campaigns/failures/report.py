@@ -1,4 +1,4 @@
-"""The table: for a terminal, as Markdown, as JSON."""
+"""Format the results as text, Markdown or JSON."""
 
 from __future__ import annotations
 

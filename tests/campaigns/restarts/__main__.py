@@ -1,7 +1,7 @@
 """`python -m tests.campaigns.restarts`: restart PostgreSQL and the broker repeatedly under a mixed load.
 
-Exit code 0: no worker had to be started again, each job has its one effect or its letter, and each key its order; 1:
-not so, and logs and history are kept.
+Exits with 0 if every worker survived, each job has one effect or a dead letter, and each key kept its order. Otherwise
+exits with 1 and keeps the logs and history.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Servers are ended and started again under load of every kind; then each job is accounted for.
-
-Nobody helps meanwhile: no worker is started again, nothing is sent again. The load is the soak's.
-"""
+"""Restart servers under the soak's load, then account for every job. The rig restarts no worker and resends nothing."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Each server ends and comes back under load of every kind, and all work goes on by itself.
-
-For longer: python -m tests.campaigns.restarts.
-"""
+"""A short run of the restart campaign: all work resumes without intervention."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`make soak`: kill workers and servers under load, then check the ledger.
 
-Exit code 0: every job has its one effect, or its one letter, and what happened to it is a path of the model; 1: at
-least one has not, and logs and history are kept.
+Exits with 0 if each job has one effect or one dead letter, and a history that the model allows. Otherwise exits with 1
+and keeps the logs and history.
 """
 
 from __future__ import annotations

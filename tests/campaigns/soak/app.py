@@ -1,6 +1,6 @@
 """The soak workers' app: the standard test jobs, plus ordered jobs, sources and external effects.
 
-What is noted beside the work transaction (`order_runs`, `calls`) stays where that is rolled back.
+`order_runs` and `calls` are written outside the job's transaction, so they survive a rollback.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What goes wrong, drawn from a seeded schedule: one thing after the other, in the main thread."""
+"""Inject faults one at a time, following a seeded schedule."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Enqueues jobs in transactions of its own, through connections that break: both the order and its job, or neither."""
+"""Enqueue jobs over unreliable connections. An order and its job must commit together or not at all."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Somebody else, who publishes plain JSON to the source's queue."""
+"""A third-party producer that publishes plain JSON to the source's queue."""
 
 from __future__ import annotations
 

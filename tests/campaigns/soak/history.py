@@ -1,4 +1,4 @@
-"""What the producer was told of each job: the history that the ledger is checked against."""
+"""The result of each send, against which the ledger is checked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks the history against the tables, in the style of Jepsen: what was acknowledged must be there, once."""
+"""Check the history against the tables, Jepsen-style: every acknowledged job must appear exactly once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Is what happened to a job of some kind a path of the model? Of jobs with external effects, of their own model."""
+"""Check that a job's history is a path in the model. Jobs with external effects have their own model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Servers, proxies before them, and the workers of one soak."""
+"""The servers, proxies and workers of one soak."""
 
 from __future__ import annotations
 

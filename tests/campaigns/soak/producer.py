@@ -1,4 +1,4 @@
-"""Sends jobs by a seeded schedule, through connections that break, and notes what it was told."""
+"""Send jobs on a seeded schedule over unreliable connections, and record each result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One soak: load and chaos for some minutes, then quiet, then the ledger is checked."""
+"""Run one soak: apply load and faults, let the jobs drain and check the ledger."""
 
 from __future__ import annotations
 

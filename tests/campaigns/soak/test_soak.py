@@ -1,4 +1,4 @@
-"""A short soak on each broker, and that the ledger's checker finds what is wrong. A long one: make soak MINUTES=5."""
+"""A short run of `make soak` on each broker, and tests that the ledger check detects violations."""
 
 from pathlib import Path
 

@@ -1,8 +1,6 @@
-"""The database itself keeps what each transaction does to a job, with its commit's time; then that is replayed
-against the model: what happened to every job must be a path of it.
+"""Record each job's committed state changes, to be replayed against the model.
 
-Triggers write what they see into a table of the same transaction: what is rolled back leaves no trace. The order is
-that of the commits (`track_commit_timestamp`).
+Triggers write the trace in the same transaction, so rollbacks leave none. `track_commit_timestamp` gives the order.
 """
 
 from __future__ import annotations

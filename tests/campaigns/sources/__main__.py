@@ -1,7 +1,4 @@
-"""`python -m tests.campaigns.sources`: every case for every kind of source; ends with one line of figures.
-
-Exit code 0: each message was accounted for.
-"""
+"""`make sources`: run every case on every kind of source. Exits with 0 if all messages are accounted for."""
 
 from __future__ import annotations
 

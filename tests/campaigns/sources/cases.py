@@ -1,6 +1,6 @@
-"""What every kind of source has to stand, and how it is found out: each message that was sent is accounted for.
+"""The faults that every kind of source must survive without losing a message.
 
-The receiver is a real process. No relay and no worker run, so that each message that was taken in is still to be seen.
+The receiver is a real process. No relay or worker runs, so ingested messages stay in the inbox.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The kinds of source, as the one who sends sees them: to each of them the same cases apply.
-
-A new kind is one class here, and its source in `app`.
-"""
+"""A sender for each kind of source. To add a kind, add a class here and its source in `app`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """`python -m tests.campaigns.sources.million`: ingest a million Redis stream entries with one or more receivers.
 
-The last line has the speed, and the most memory that a receiver took. Exit code 0: each entry is a job, once.
+Prints the throughput and peak memory. Exits with 0 if each entry became exactly one job.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The short form of `make sources`: each kind of source, a killed receiver, PostgreSQL away."""
+"""A short run of `make sources`: a killed receiver and a database outage for each kind of source."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""A state machine over a real database: every step is done by the product and by a small model of its laws."""
+"""A state machine that applies each step to both a real database and a reference model."""

@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.state_machine`: the machine for longer than the suite takes for it."""
+"""`python -m tests.campaigns.state_machine`: a longer run of the state machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Is what stands in the database what the laws say? And the promises that hold without any model."""
+"""Compare the database with the reference model, and check the invariants that need no model."""
 
 from __future__ import annotations
 

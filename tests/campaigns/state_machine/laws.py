@@ -1,7 +1,7 @@
-"""The laws as a model: what every transaction of the product leaves behind, and what is said of it.
+"""The reference model: the rows and outcome that each transaction must produce.
 
-One world holds what is committed for all jobs of an example. Every method of `Laws` is one verb of the product, as a
-sequence of transactions; a fault strikes at one of them.
+A world holds the committed state of all jobs in an example. Each method of `Laws` models one operation as a sequence of
+transactions, any of which a fault can hit.
 """
 
 from __future__ import annotations

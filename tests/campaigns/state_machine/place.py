@@ -1,4 +1,4 @@
-"""The real side: a database, what lies with the broker, and the product's own verbs on them."""
+"""The system under test: a real database, the messages in flight and the harness's operations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The machine: every rule is one thing that can happen to the jobs of a service."""
+"""The state machine's rules, one for each event that can affect a job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The machine runs; and it finds what is wrong with products that break a law."""
+"""The state machine accepts the harness and detects deliberately broken variants."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Products that break one law each. The machine has to find every one of them, or it proves nothing.
+"""Variants of the harness that each violate one invariant. The state machine must detect them all.
 
-What takes three rare things in a row is in tests/campaigns/model, which tries every interleaving.
+Bugs that need three rare events in a row are covered by the exhaustive search in tests/campaigns/model.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""The vocabulary of the laws: times, messages, and what is committed.
+"""The reference model's times, messages and committed state.
 
-Times are seconds on a clock that only moves when it is told to; all are multiples of a UNIT, but for thresholds, so
-that the seconds a test takes never decide.
+The clock is simulated. All times except thresholds are multiples of UNIT, so real elapsed time cannot affect a result.
 """
 
 from __future__ import annotations

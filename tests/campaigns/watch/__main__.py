@@ -1,8 +1,7 @@
 """`make watch-e2e`: fail jobs in bursts while alert channels fail and watch processes are killed, then replay.
 
-On both brokers, with a real Prometheus, for some minutes at most. Then causes come and go at random (`campaign`), and
-the audit log is tampered with in each way. Exit code 0: each alert was told of and closed once, the gauge is 0 at the
-end, and no tampering was missed.
+Runs on both brokers with a real Prometheus, then randomises failures and tampers with the audit log. Exits with 0 if
+each alert was sent and closed once, the gauge returns to 0 and all tampering is detected.
 """
 
 from __future__ import annotations

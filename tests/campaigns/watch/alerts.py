@@ -1,6 +1,4 @@
-"""Alerts under fire: dead letters of several causes come and go, the processes that watch are killed, and the channels
-refuse messages or lose their answers. Then each alert is accounted for.
-"""
+"""Create and resolve dead letters while watch processes are killed and channels fail, then account for every alert."""
 
 from __future__ import annotations
 

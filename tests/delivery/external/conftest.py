@@ -22,7 +22,7 @@ def service() -> Iterator[Service]:
 
 @pytest.fixture
 def calls(service: Service) -> Callable[[str, str], int]:
-    """How often the other side was called for a job: `(task, job_id)`."""
+    """Return a function that counts the remote calls for `(task, job_id)`."""
 
     def count(task: str, job_id: str) -> int:
         return service.calls[idempotency_key(f"tests/{task}", job_id)]

@@ -1,4 +1,4 @@
-"""The Celery app of the external tests: jobs that call the other side, and note it in the database afterwards."""
+"""Jobs that call a remote service and then record the call in the database."""
 
 import signal
 import time
@@ -16,7 +16,7 @@ __all__ = ["app"]
 
 
 def call(url: str, job: Job) -> None:
-    """The other side, in the middle of which this process may be killed."""
+    """Call the remote service. The process may be killed during the call."""
     request = urllib.request.Request(url, data=b"{}", headers={"Idempotency-Key": job.idempotency_key})
     with urllib.request.urlopen(request, timeout=60) as answer:
         answer.read()
@@ -33,14 +33,14 @@ def charge(session: Session, job: Job, url: str, before: float = 0.0, after: flo
 
 @harness.job(name="notify", policy=quick, effects="external", time_limit=30, claim_margin=3)
 def notify(job: Job, url: str, after: float = 0.0) -> None:
-    """It has nothing to note."""
+    """Call the service without writing to the database."""
     call(url, job)
     time.sleep(after)
 
 
 @harness.job(name="brief", policy=quick, effects="external", time_limit=8, claim_margin=1)
 def brief(session: Session, job: Job, url: str, before: float = 0.0, after: float = 0.0) -> None:
-    """As `charge`, with less time."""
+    """Like `charge`, with a shorter time limit."""
     charge(session, job, url, before, after)
 
 
@@ -59,7 +59,7 @@ def soft_outside(job: Job, url: str) -> None:
 
 @harness.job(name="stopped", policy=quick, effects="external", time_limit=4, claim_margin=1)
 def stopped(session: Session, job: Job, url: str, seconds: float) -> None:
-    """Goes on after its time, as a process that was stopped and let go: nothing ends it, and it is blind meanwhile."""
+    """Keep running past the time limit, like a process that was suspended and resumed."""
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
     effect(session, job)
     call(url, job)
@@ -98,7 +98,7 @@ def fails_outside(session: Session, job: Job, url: str, how: str, good: int = 2)
 
 @harness.job(name="second_thought", policy=quick)
 def second_thought(session: Session, job: Job, url: str = "") -> None:
-    """It wants a person's word first."""
+    """Require an operator's decision before succeeding."""
     if job.replay_of is None:
         raise Permanent("not before somebody has looked")
     effect(session, job)
@@ -106,7 +106,7 @@ def second_thought(session: Session, job: Job, url: str = "") -> None:
 
 @harness.job(name="second_call", policy=quick, effects="external", time_limit=30, claim_margin=3)
 def second_call(session: Session, job: Job, url: str) -> None:
-    """The same, and its effect is outside."""
+    """Like `second_thought`, with an external effect."""
     if job.replay_of is None:
         raise Permanent("not before somebody has looked")
     call(url, job)
@@ -123,7 +123,7 @@ def create(session: Session, job: Job, account: str) -> None:
 
 @harness.job(name="modify", policy=impatient)
 def modify(session: Session, job: Job, account: str) -> None:
-    """It may overtake the job that creates what it changes."""
+    """Modify a record that another job may not have created yet."""
     if not session.scalar(
         text("SELECT count(*) FROM ledger WHERE task = 'create' AND note = :account"), {"account": account}
     ):

@@ -1,4 +1,4 @@
-"""The other side: a server that counts the calls of each idempotency key, and can keep one waiting."""
+"""A mock remote service that counts calls per idempotency key and can delay its responses."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Service:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Let calls come, and answer none before the end."""
+        """Accept calls, but respond only when the block exits."""
         self.answers.clear()
         try:
             yield
@@ -57,7 +57,7 @@ class Service:
                     self.send_header("Content-Length", "0")
                     self.end_headers()
                 except OSError:
-                    pass  # who asked is dead
+                    pass  # the caller was killed
 
             def log_message(self, format: str, *args: object) -> None:
                 pass

@@ -1,4 +1,4 @@
-"""Killed before, during and after the call: never called twice without a person's word; each unknown has its row."""
+"""Kills before, during and after a remote call never repeat it. Each unknown outcome becomes a dead letter."""
 
 import os
 import signal
@@ -17,7 +17,7 @@ from tests.delivery.external.service import Service
 from tests.rigs.workers import State, Worker, until
 
 Calls = Callable[[str, str], int]
-#: (point, fault, task) → how it ends: fence, effects in the ledger, calls of the other side.
+#: Maps (point, fault, task) to the expected fence, effects and remote calls.
 DONE, QUIET, UNCALLED, CALLED = ("done", 1, 1), ("done", 0, 1), ("dead", 0, 0), ("dead", 0, 1)
 CASES: dict[tuple[str, str, str], tuple[str, int, int]] = {
     ("before_claim", "kill_process", "charge"): DONE,
@@ -35,7 +35,7 @@ CASES: dict[tuple[str, str, str], tuple[str, int, int]] = {
     ("before_done", "lose_database", "charge"): CALLED,
     ("done_written", "lose_database", "charge"): CALLED,
     ("done_committed", "lose_database", "charge"): DONE,
-    # What has written nothing loses nothing with its connection.
+    # A job that wrote nothing is unaffected by losing its connection.
     ("claim_committed", "lose_database", "notify"): QUIET,
     ("before_done", "lose_database", "notify"): QUIET,
     ("done_written", "lose_database", "notify"): QUIET,
@@ -43,7 +43,7 @@ CASES: dict[tuple[str, str, str], tuple[str, int, int]] = {
 }
 
 
-def test_a_child_or_its_connection_is_lost_at_each_step(
+def test_lost_process_or_connection_never_repeats_the_call(
     start: Callable[..., Worker], sender: Celery, state: State, service: Service, calls: Calls, tmp_path: Path
 ) -> None:
     points = tmp_path / "points"
@@ -56,7 +56,7 @@ def test_a_child_or_its_connection_is_lost_at_each_step(
         failpoints.arm(points, point, fault, jobs[case])
         sender.send_task(task, kwargs={"url": service.url}, task_id=jobs[case])
     for case, job_id in jobs.items():
-        # A child that is killed is given up at once: long before its claim of 33 s is over.
+        # A killed child's claim is abandoned immediately, well before it expires after 33 seconds.
         until(lambda job_id=job_id: state.settled(job_id), 60, f"{case} ends; see {worker.log}")
     assert not [*points.glob("*.armed")], "every fault has happened"
     seen = {case: (state.fence(job_id), state.effects(job_id), calls(case[2], job_id)) for case, job_id in jobs.items()}
@@ -68,7 +68,7 @@ def test_a_child_or_its_connection_is_lost_at_each_step(
     assert {letter.payload["kwargs"]["url"] for letter in letters} == {service.url}, "a person sees what was called"
 
 
-def test_the_whole_worker_is_killed_before_during_and_after_the_call(
+def test_killed_worker_never_repeats_the_call(
     start: Callable[..., Worker], sender: Celery, state: State, service: Service, calls: Calls
 ) -> None:
     worker = start(concurrency=3)
@@ -98,7 +98,7 @@ def test_the_whole_worker_is_killed_before_during_and_after_the_call(
     assert {job_id: letter.reason for job_id, letter in letters.items()} == dict.fromkeys(
         (before, during, after), "outcome_unknown"
     )
-    # A person's word: one is replayed and calls again, under the same key; one is discarded.
+    # The operator replays one job, which calls again with the same key, and discards another.
     operate(worker, "replay", str(letters[during].id), "--note", "the provider has no such charge")
     operate(worker, "discard", str(letters[after].id), "--note", "the provider has it")
     until(lambda: state.fence(during) == "done", 60, f"the replay is done; see {worker.log}")
@@ -108,14 +108,14 @@ def test_the_whole_worker_is_killed_before_during_and_after_the_call(
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
-def test_a_worker_that_is_stopped_past_the_deadline_can_change_nothing(
+def test_worker_suspended_past_deadline_cannot_commit(
     start: Callable[..., Worker], sender: Celery, state: State, service: Service, calls: Calls
 ) -> None:
     worker, job_id = start(concurrency=1), uuid4().hex
     assert worker.process is not None
     sender.send_task("stopped", kwargs={"url": service.url, "seconds": 6}, task_id=job_id)
     until(lambda: calls("stopped", job_id), 60, f"it has called; see {worker.log}")
-    # Only the child that works, and the parent that would kill it at its limit; the relay goes on.
+    # Suspend the child, and the parent that would kill it at its limit. The relay keeps running.
     [child] = {row.pid for row in state.sql(IN_TRANSACTION)}
     client = next(pid for pid in worker.children() if client_ports(pid) & child_ports(state, child))
     os.kill(worker.process.pid, signal.SIGSTOP)
@@ -135,7 +135,7 @@ def test_a_worker_that_is_stopped_past_the_deadline_can_change_nothing(
     assert len(state.letters()) == 1
 
 
-#: The handler's own: the relay has transactions as well.
+#: Matches the handler's transaction but not the relay's.
 IN_TRANSACTION = """
 SELECT pid FROM pg_stat_activity
 WHERE state = 'idle in transaction' AND datname = current_database() AND query LIKE 'INSERT INTO ledger%'

@@ -1,4 +1,4 @@
-"""One ordering key, and a job of it whose call of the other side lasts: nothing else of the key runs meanwhile."""
+"""A job holds its ordering key for the whole of a remote call."""
 
 import json
 from collections.abc import Callable
@@ -16,7 +16,7 @@ Calls = Callable[[str, str], int]
 
 @on_one_broker
 @pytest.mark.parametrize("older", ["second_thought", "second_call"])
-def test_a_replay_waits_for_the_call_of_a_younger_job(
+def test_replay_waits_for_remote_call_of_later_job(
     start: Callable[..., Worker], state: State, service: Service, calls: Calls, older: str
 ) -> None:
     worker = start(concurrency=3)

@@ -1,4 +1,4 @@
-"""What becomes of a job with external effects that is left in peace: done, failed, or unknown by its own word."""
+"""Outcomes of jobs with external effects when no fault is injected: done, failed or unknown."""
 
 from collections.abc import Callable
 from uuid import uuid4
@@ -25,7 +25,7 @@ ENDS = [
 ]
 
 
-def test_each_end(
+def test_external_job_outcomes(
     start: Callable[..., Worker],
     sender: Celery,
     state: State,
@@ -44,7 +44,7 @@ def test_each_end(
         reason = letter.reason if letter else None
         seen.append((task, kwargs, (state.fence(job_id), state.effects(job_id), calls(task, job_id), reason)))
     assert seen == [(task, kwargs, end) for task, _, kwargs, end in jobs]
-    # A duplicate of a job that is done, and a copy of one that is unknown, call nobody.
+    # Duplicates of completed and unknown jobs make no call.
     for task, job_id, kwargs, _ in jobs[:2] + jobs[6:7]:
         sender.send_task(task, kwargs={"url": service.url, **kwargs}, task_id=job_id)
     last = uuid4().hex
@@ -56,7 +56,7 @@ def test_each_end(
 
 
 @on_one_broker
-def test_a_modify_before_its_create_waits(start: Callable[..., Worker], sender: Celery, state: State) -> None:
+def test_update_waits_for_create(start: Callable[..., Worker], sender: Celery, state: State) -> None:
     worker = start(concurrency=2)
     early, never, first = uuid4().hex, uuid4().hex, uuid4().hex
     sender.send_task("modify", kwargs={"account": "a"}, task_id=early)
@@ -69,6 +69,6 @@ def test_a_modify_before_its_create_waits(start: Callable[..., Worker], sender: 
     assert (state.fence(early), state.effects(early), state.letter(early)) == ("done", 1, None)
     letter = state.letter(never)
     assert (letter.reason, letter.attempts, state.effects(never)) == ("not_ready", 1, 0)
-    # Nobody waits for ever: it was tried again and again, which is one line of its letter.
+    # The wait is bounded, and its repeated attempts collapse into one entry of the dead letter.
     [failure] = letter.failures
     assert failure["times"] > 3

@@ -1,4 +1,4 @@
-"""Jobs of one service in a real database, step by step: what the relay would send, and what their copies do."""
+"""Step through the relay and executor on a real database, without a broker."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ BLOCKS = replace(GOES_ON, on_dead="block")
 
 
 class Lane:
-    """`sent`: what the relay has published, by job id; each `relay()` returns the ids that are new."""
+    """`sent` holds published messages by job ID. Each `relay()` call returns the newly sent IDs."""
 
     def __init__(self, url: str) -> None:
         self.database, self.store = Database(url, pool_size=8), Store.of("core")
@@ -63,7 +63,7 @@ class Lane:
 
     @contextmanager
     def transaction(self) -> Any:
-        """A user's own, which stays open meanwhile; rolled back where nobody commits it."""
+        """Open a producer's transaction, which is rolled back unless the test commits it."""
         with self.database.engine.connect() as connection:
             yield connection
 
@@ -94,7 +94,7 @@ class Lane:
         )
 
     def copy_of_producer(self, name: str) -> Delivery:
-        """The same job, sent past the inbox."""
+        """Build a delivery of the same job that bypasses the inbox."""
         return Delivery(self.arrival(name))
 
     def run(
@@ -128,7 +128,7 @@ class Lane:
             return self.store.inbox.find(session, Key(name, f"s/{task}"))
 
     def error(self, name: str) -> str | None:
-        """What the relay has written of a row that it left where it is."""
+        """Return the error that the relay recorded on an unsent row."""
         return self.one("SELECT relay_error FROM core.inbox WHERE job_id = :id", id=name)
 
     def all(self, sql: str, **values: Any) -> list[Any]:

@@ -1,4 +1,4 @@
-"""Jobs of a key with external effects: the claim lets the key's lock go, and the key is not free all the same."""
+"""A claimed job with external effects holds its ordering key even after releasing the key's lock."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SPECS = [pytest.param(GOES_ON, id="plain"), pytest.param(CALLS, id="external")]
 
 
 def with_a_letter(lane: Lane) -> int:
-    """Three jobs of a key: a is dead, b is with the broker."""
+    """Create three jobs for one key: a is dead and b has been published."""
     lane.put("a", "b", "c")
     lane.relay()
     letter = dead(lane.run("a", fail=KeyError("no")))
@@ -32,7 +32,7 @@ def with_a_letter(lane: Lane) -> int:
 
 
 def dies_at_its_call(lane: Lane, name: str) -> None:
-    """Its claim is committed, its handler was called, and nothing is heard of it any more."""
+    """Commit the job's claim, call its handler and simulate a crash."""
     context = Context(lane.database, lane.store, lane.copy(name), LIMITS, spec_for(lane.copy(name), external=EXTERNAL))
     assert ExternalAttempt(context, Call((), {}, None), ((), {})).prepare() is None
 
@@ -42,7 +42,7 @@ def time_is_over(lane: Lane, name: str) -> None:
 
 
 @pytest.mark.parametrize("older", SPECS)
-def test_a_replay_is_not_sent_beside_a_claimed_job(lane: Lane, older: JobSpec) -> None:
+def test_replay_is_not_sent_while_key_is_claimed(lane: Lane, older: JobSpec) -> None:
     letter = with_a_letter(lane)
 
     def meanwhile() -> None:
@@ -57,7 +57,7 @@ def test_a_replay_is_not_sent_beside_a_claimed_job(lane: Lane, older: JobSpec) -
 
 
 @pytest.mark.parametrize("older", SPECS)
-def test_a_copy_that_was_sent_before_the_claim_stands_aside(lane: Lane, older: JobSpec) -> None:
+def test_delivery_sent_before_claim_is_deferred(lane: Lane, older: JobSpec) -> None:
     letter = with_a_letter(lane)
 
     def meanwhile() -> None:
@@ -73,7 +73,7 @@ def test_a_copy_that_was_sent_before_the_claim_stands_aside(lane: Lane, older: J
     assert (lane.ran, lane.row("a").attempts) == (["a", "b"], 0)  # type: ignore[union-attr]
 
 
-def test_a_younger_one_does_not_pass_a_claimed_job(lane: Lane) -> None:
+def test_later_job_does_not_overtake_claimed_job(lane: Lane) -> None:
     lane.put("a", "b")
     lane.put("x", key="other")
     assert lane.relay() == ["a", "x"]
@@ -86,7 +86,7 @@ def test_a_younger_one_does_not_pass_a_claimed_job(lane: Lane) -> None:
     assert lane.relay() == ["b"]
 
 
-def test_a_replay_goes_first_when_the_claimed_one_has_to_wait_for_its_next_try(lane: Lane) -> None:
+def test_replay_runs_while_claimed_job_awaits_retry(lane: Lane) -> None:
     letter = with_a_letter(lane)
     assert isinstance(lane.run("b", then=lambda: lane.replay(letter), spec=CALLS, fail=ValueError("busy")), Deferred)
     for name in ("a", "b", "c"):
@@ -95,7 +95,7 @@ def test_a_replay_goes_first_when_the_claimed_one_has_to_wait_for_its_next_try(l
 
 
 @pytest.mark.parametrize("spec", [CALLS, CALLS_AND_BLOCKS], ids=["goes on", "blocks"])
-def test_an_uncompleted_claim_holds_its_key_until_its_letter_is_there(lane: Lane, spec: JobSpec) -> None:
+def test_abandoned_claim_holds_key_until_dead_lettered(lane: Lane, spec: JobSpec) -> None:
     lane.put("a", "b")
     lane.relay()
     dies_at_its_call(lane, "a")
@@ -113,13 +113,13 @@ def test_an_uncompleted_claim_holds_its_key_until_its_letter_is_there(lane: Lane
 
 
 @pytest.mark.parametrize("spec", [CALLS, CALLS_AND_BLOCKS], ids=["goes on", "blocks"])
-def test_the_letter_of_a_claim_whose_time_is_over_goes_before_a_replay(lane: Lane, spec: JobSpec) -> None:
+def test_expired_claim_is_dead_lettered_before_replay(lane: Lane, spec: JobSpec) -> None:
     letter = with_a_letter(lane)
     dies_at_its_call(lane, "b")
     lane.replay(letter)
     assert (lane.relay(), lane.mend(), lane.relay()) == ([], 0, [])
     time_is_over(lane, "b")
-    # Only the letter of b is to be written, which needs no turn: it would wait for as long as a does.
+    # Recording b's dead letter does not require its turn. Otherwise it would wait as long as a does.
     assert lane.relay() == ["b"]
     unknown = dead(lane.run("b", spec=spec))
     assert lane.relay() == ["a"]
@@ -132,8 +132,8 @@ def test_the_letter_of_a_claim_whose_time_is_over_goes_before_a_replay(lane: Lan
 
 
 @pytest.mark.parametrize("at_work", [False, True])
-def test_the_letter_of_a_claim_waits_for_nobody(lane: Lane, at_work: bool) -> None:
-    """For no older job that waits for its next try, nor for one that is at work."""
+def test_dead_lettering_a_claim_does_not_wait_for_its_turn(lane: Lane, at_work: bool) -> None:
+    """Earlier jobs do not delay it, whether they are running or awaiting a retry."""
     letter = with_a_letter(lane)
     dies_at_its_call(lane, "b")
     lane.replay(letter)
@@ -155,7 +155,7 @@ def test_the_letter_of_a_claim_waits_for_nobody(lane: Lane, at_work: bool) -> No
     assert (lane.row("b"), lane.ran) == (None, ["a", "a"] if at_work else ["a"])
 
 
-def test_a_claimed_job_is_in_flight(lane: Lane) -> None:
+def test_claimed_job_is_in_flight(lane: Lane) -> None:
     lane.put("a", key=None)
     lane.put("b", key=None)
     caps = Caps({"s/t": 1})

@@ -1,4 +1,4 @@
-"""One after another, in the order of the commits: what the relay sends, and what a copy does that comes out of turn."""
+"""Jobs with the same ordering key run one at a time, in commit order, even if delivered out of turn."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def aside(outcome: Outcome) -> bool:
     return isinstance(outcome, Deferred) and outcome.failure.error_type == "OutOfTurn" and not outcome.spends_attempt
 
 
-def test_one_after_another_and_keys_side_by_side(lane: Lane) -> None:
+def test_jobs_are_serial_per_key_and_parallel_across_keys(lane: Lane) -> None:
     lane.put("a", "b", "c")
     lane.put("x", key="other")
     lane.put("free 1", "free 2", key=None)
@@ -37,7 +37,7 @@ def test_one_after_another_and_keys_side_by_side(lane: Lane) -> None:
     assert lane.ran == ["a", "b", "c"]
 
 
-def test_two_transactions_at_once_wait_for_nobody_and_go_in_the_order_of_their_calls(lane: Lane) -> None:
+def test_concurrent_transactions_keep_call_order_without_blocking(lane: Lane) -> None:
     with lane.transaction() as first, lane.transaction() as second:
         for one in (first, second):
             one.exec_driver_sql("SET LOCAL lock_timeout = '200ms'")
@@ -58,7 +58,7 @@ def test_two_transactions_at_once_wait_for_nobody_and_go_in_the_order_of_their_c
     assert order == ["a1", "b1", "a2", "c1"]
 
 
-def test_a_held_job_is_looked_at_again_soon(lane: Lane) -> None:
+def test_held_job_is_rechecked_soon(lane: Lane) -> None:
     with lane.transaction() as user:
         lane.put_on(user, "before")
         lane.put("a", "b")
@@ -72,7 +72,7 @@ def test_a_held_job_is_looked_at_again_soon(lane: Lane) -> None:
     assert lane.relay() == ["a"]
 
 
-def test_a_savepoint_is_in_the_order_of_the_calls(lane: Lane) -> None:
+def test_savepoint_keeps_call_order(lane: Lane) -> None:
     with lane.transaction() as user:
         lane.put_on(user, "a")
         with user.begin_nested():
@@ -86,7 +86,7 @@ def test_a_savepoint_is_in_the_order_of_the_calls(lane: Lane) -> None:
 
 
 @pytest.mark.parametrize("error", [ValueError("no"), RetryLater(0.0, "soon"), NotReady("not yet")])
-def test_the_successor_waits_while_the_first_waits_for_its_next_try(lane: Lane, error: Exception) -> None:
+def test_successor_waits_for_retry(lane: Lane, error: Exception) -> None:
     lane.put("a", "b")
     assert lane.relay() == ["a"]
     assert isinstance(lane.run("a", fail=error), Deferred)
@@ -98,7 +98,7 @@ def test_the_successor_waits_while_the_first_waits_for_its_next_try(lane: Lane, 
     assert lane.relay() == ["b"]
 
 
-def test_after_a_dead_letter_the_key_goes_on(lane: Lane) -> None:
+def test_key_continues_after_dead_letter(lane: Lane) -> None:
     lane.put("a", "b")
     lane.relay()
     dead(lane.run("a", fail=KeyError("no")))
@@ -106,7 +106,7 @@ def test_after_a_dead_letter_the_key_goes_on(lane: Lane) -> None:
 
 
 @pytest.mark.parametrize("how", ["handler", "killed"])
-def test_a_dead_letter_may_block_its_key(lane: Lane, how: str) -> None:
+def test_dead_letter_may_block_its_key(lane: Lane, how: str) -> None:
     lane.put("a", "b", "c")
     lane.put("x", key="other")
     lane.relay()
@@ -128,7 +128,7 @@ def test_a_dead_letter_may_block_its_key(lane: Lane, how: str) -> None:
         assert lane.store.order.get_sequence(session, letter) is None
 
 
-def test_a_replay_goes_first_and_blocks_until_it_succeeds(lane: Lane) -> None:
+def test_replay_goes_first_and_blocks_until_it_succeeds(lane: Lane) -> None:
     lane.put("a", "b")
     lane.relay()
     letter = dead(lane.run("a", spec=BLOCKS, fail=KeyError("no")))
@@ -144,7 +144,7 @@ def test_a_replay_goes_first_and_blocks_until_it_succeeds(lane: Lane) -> None:
     assert lane.ran == ["a", "a", "a"]
 
 
-def test_a_letter_blocks_only_what_comes_after_it(lane: Lane) -> None:
+def test_dead_letter_blocks_only_later_jobs(lane: Lane) -> None:
     lane.put("a", "b", "c")
     lane.relay()
     first = dead(lane.run("a", fail=KeyError("no")))
@@ -158,7 +158,7 @@ def test_a_letter_blocks_only_what_comes_after_it(lane: Lane) -> None:
     assert lane.relay() == ["c"]
 
 
-def test_a_replay_takes_its_old_place_before_what_is_with_the_broker(lane: Lane) -> None:
+def test_replay_precedes_already_published_successor(lane: Lane) -> None:
     lane.put("a", "b", "c")
     lane.relay()
     letter = dead(lane.run("a", fail=KeyError("no")))
@@ -174,7 +174,7 @@ def test_a_replay_takes_its_old_place_before_what_is_with_the_broker(lane: Lane)
     assert lane.ran == ["a", "a", "b"]
 
 
-def test_a_replay_waits_for_what_is_at_work(lane: Lane) -> None:
+def test_replay_waits_for_running_job(lane: Lane) -> None:
     lane.put("a", "b")
     lane.relay()
     letter = dead(lane.run("a", fail=KeyError("no")))
@@ -184,7 +184,7 @@ def test_a_replay_waits_for_what_is_at_work(lane: Lane) -> None:
         lane.replay(letter)
         assert lane.relay() == []
         lane.all("UPDATE core.inbox SET leased_until = now() - interval '1 s' WHERE job_id = 'a'")
-        # Its lease has run out, which says nothing of the work: the copy finds out.
+        # An expired lease does not show that the job has stopped, so the delivery must check.
         lane.one("SELECT pg_sleep(0)")
         assert lane.relay() == []
 
@@ -192,8 +192,8 @@ def test_a_replay_waits_for_what_is_at_work(lane: Lane) -> None:
     assert lane.relay() == ["a"]
 
 
-def test_two_of_a_key_never_work_at_once_whatever_the_relay_does(lane: Lane) -> None:
-    """b's lease has run out while it works; the replay of a is sent, and stands aside."""
+def test_jobs_of_one_key_never_run_concurrently(lane: Lane) -> None:
+    """b's lease expires while it runs. The replay of a is sent and then deferred."""
     lane.put("a", "b")
     lane.relay()
     letter = dead(lane.run("a", fail=KeyError("no")))
@@ -210,7 +210,7 @@ def test_two_of_a_key_never_work_at_once_whatever_the_relay_does(lane: Lane) -> 
     assert lane.ran == ["a", "b", "a"]
 
 
-def test_a_late_second_copy_of_the_first_runs_not_out_of_order(lane: Lane) -> None:
+def test_late_duplicate_does_not_run_out_of_order(lane: Lane) -> None:
     lane.put("a", "b")
     lane.relay(lease=0.0)
     early = lane.copy("a")
@@ -226,8 +226,8 @@ def test_a_late_second_copy_of_the_first_runs_not_out_of_order(lane: Lane) -> No
     assert lane.ran == ["a", "a", "b"]
 
 
-def test_a_job_that_comes_under_its_own_name_keeps_its_place(lane: Lane) -> None:
-    """Put in under the task's name by who did not know its consumer; moved by the first worker that has it."""
+def test_rekeyed_job_keeps_its_position(lane: Lane) -> None:
+    """The producer did not know the consumer name, so the first worker moves the row."""
     lane.put("a", task="old")
     lane.put("b")
     assert lane.relay() == ["a"]
@@ -238,14 +238,14 @@ def test_a_job_that_comes_under_its_own_name_keeps_its_place(lane: Lane) -> None
     assert lane.relay() == ["b"]
 
 
-def test_a_job_that_is_also_sent_keeps_its_place(lane: Lane) -> None:
+def test_job_also_sent_directly_keeps_its_position(lane: Lane) -> None:
     lane.put("a", "b")
     assert isinstance(lane.run(lane.copy_of_producer("a"), fail=ValueError("no")), Deferred)
     assert lane.relay() == ["a"]
     assert lane.relay() == []
 
 
-def test_the_same_job_again_keeps_its_place(lane: Lane) -> None:
+def test_job_enqueued_twice_keeps_its_position(lane: Lane) -> None:
     lane.put("a", "b")
     with lane.transaction() as user:
         statement = lane.store.enqueueing.insert("s", [lane.entry("a")])
@@ -254,7 +254,7 @@ def test_the_same_job_again_keeps_its_place(lane: Lane) -> None:
     assert lane.relay() == ["a"]
 
 
-def test_who_dies_before_it_passes_the_turn_on_costs_a_moment(lane: Lane) -> None:
+def test_key_recovers_from_crash_before_waking_successor(lane: Lane) -> None:
     lane.put("a", "b")
     lane.relay()
     lane.relay()
@@ -272,7 +272,7 @@ def published_to(lane: Lane, published: list[str]) -> Any:
     return in_turn(publish)
 
 
-def test_many_relays_send_one_of_a_key(lane: Lane) -> None:
+def test_concurrent_relays_send_one_job_per_key(lane: Lane) -> None:
     for number in range(40):
         lane.put(*(f"{number}-{n}" for n in range(5)), key=f"key {number}")
     for _ in range(5):
@@ -295,7 +295,7 @@ def test_many_relays_send_one_of_a_key(lane: Lane) -> None:
     assert set(map(tuple, by_key.values())) == {("0", "1", "2", "3", "4")}
 
 
-def test_jobs_of_another_server_are_found_and_put_in_order(lane: Lane) -> None:
+def test_jobs_restored_from_another_server_are_reordered(lane: Lane) -> None:
     lane.put("a", "b", "c")
     lane.relay()
     letter = dead(lane.run("a", spec=BLOCKS, fail=KeyError("no")))

@@ -1,4 +1,4 @@
-"""Nobody's backlog starves another, no more is in flight than allowed, and no poll reads more than it needs."""
+"""The relay shares capacity fairly, honours in-flight limits and reads a bounded number of rows."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ def test_more_tenants_than_a_batch_are_served_in_turn(lane: Lane) -> None:
     assert set(served.values()) == {1}
 
 
-def test_urgent_ones_first_whoever_they_belong_to(lane: Lane) -> None:
+def test_priority_applies_across_tenants(lane: Lane) -> None:
     many(lane, "low", 200, tenant="a")
     many(lane, "high", 8, tenant="b", priority=7)
     assert marks(lane.relay(batch=10)) == {"high": 8, "low": 2}
 
 
-def test_no_more_than_so_many_in_flight_with_many_relays(lane: Lane) -> None:
+def test_in_flight_limit_holds_across_relays(lane: Lane) -> None:
     many(lane, "job", 200)
     many(lane, "tenant", 50, tenant="one")
     many(lane, "free", 50, consumer="s/free")
@@ -90,13 +90,13 @@ def test_no_more_than_so_many_in_flight_with_many_relays(lane: Lane) -> None:
     assert lane.one(in_flight) == 7
 
 
-def test_the_setting_is_for_every_job(lane: Lane) -> None:
+def test_default_in_flight_limit_applies_to_every_job(lane: Lane) -> None:
     for consumer in ("s/a", "s/b"):
         many(lane, consumer[2:], 20, consumer=consumer)
     assert marks(lane.relay(caps=Caps({"s/a": 2}, default=5))) == {"a": 2, "b": 5}
 
 
-def test_a_job_that_waits_for_its_turn_is_not_in_flight(lane: Lane) -> None:
+def test_job_that_waits_for_its_turn_is_not_in_flight(lane: Lane) -> None:
     lane.put("a", "b", "c", "d")
     caps = Caps({"s/t": 2})
     for _ in range(4):
@@ -105,7 +105,7 @@ def test_a_job_that_waits_for_its_turn_is_not_in_flight(lane: Lane) -> None:
     assert lane.relay(caps=caps) == ["free"]
 
 
-def test_a_backlog_of_one_key_is_looked_at_once(lane: Lane) -> None:
+def test_backlog_of_one_key_is_scanned_once(lane: Lane) -> None:
     many(lane, "hot", 2000, key="hot")
     many(lane, "free", 3)
     relay = lane.make_relay(batch=50)
@@ -119,8 +119,8 @@ def test_a_backlog_of_one_key_is_looked_at_once(lane: Lane) -> None:
 
 
 @pytest.mark.parametrize("keys", [1, 4000])
-def test_a_poll_reads_no_more_than_it_may_lease(lane: Lane, keys: int) -> None:
-    """By what PostgreSQL says of its own reads; figures for a million rows are in the documentation."""
+def test_poll_reads_no_more_than_it_may_lease(lane: Lane, keys: int) -> None:
+    """Uses PostgreSQL's own read counts."""
     lane.all(
         MANY.replace(":key,", f"'key' || (g % {keys}),").replace("CAST(:key AS text)", "'k'"),
         mark="j", count=20_000, consumer="s/t", tenant=None, priority=0,

@@ -1,5 +1,4 @@
-"""Only an open transaction that has put a job into a key holds that key: which locks say so, and what the relay makes
-of them."""
+"""An open transaction holds only the ordering keys that it has enqueued into."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ SQL = "SELECT * FROM core.enqueue('s', 't', 'q', job_id => :id, ordering_key => 
 
 
 def at_once(lane: Lane) -> list[str]:
-    """What the relay sends when it looks again at what was held."""
+    """Recheck the held jobs immediately and return those that the relay sends."""
     lane.all("UPDATE core.inbox SET leased_until = NULL WHERE relay_error = :held", held=HELD_BY_TRANSACTION)
     return sorted(lane.relay())
 
@@ -35,7 +34,7 @@ def held(lane: Lane, service: str = SERVICE) -> list[HeldKey]:
         return lane.store.key_locks.held(session, service)
 
 
-def test_a_transaction_holds_the_keys_into_which_it_has_enqueued_and_no_others(lane: Lane) -> None:
+def test_transaction_holds_only_its_own_keys(lane: Lane) -> None:
     with lane.transaction() as long:
         long.exec_driver_sql("CREATE TABLE report (line text)")
         long.exec_driver_sql("SELECT pg_advisory_xact_lock_shared(1), pg_advisory_xact_lock_shared(hashtext('k'))")
@@ -52,7 +51,7 @@ def test_a_transaction_holds_the_keys_into_which_it_has_enqueued_and_no_others(l
 
 
 @pytest.mark.parametrize("end", ["rollback", "savepoint"])
-def test_a_rollback_lets_the_key_go(lane: Lane, end: str) -> None:
+def test_rollback_releases_key(lane: Lane, end: str) -> None:
     with lane.transaction() as user:
         user.exec_driver_sql("SELECT pg_current_xact_id()")
         savepoint = user.begin_nested()
@@ -68,7 +67,7 @@ def test_a_rollback_lets_the_key_go(lane: Lane, end: str) -> None:
             assert lane.relay() == [], "it has taken the lock anew"
 
 
-def test_a_job_that_was_there_before_holds_nothing(lane: Lane) -> None:
+def test_enqueueing_an_existing_job_holds_no_key(lane: Lane) -> None:
     lane.put("a")
     with lane.transaction() as user:
         again = lane.store.enqueueing.insert(SERVICE, [lane.entry("a")])
@@ -80,7 +79,7 @@ def test_a_job_that_was_there_before_holds_nothing(lane: Lane) -> None:
         assert lane.relay() == ["b"]
 
 
-def test_who_comes_later_does_not_hold(lane: Lane) -> None:
+def test_later_transaction_does_not_hold_earlier_job(lane: Lane) -> None:
     with lane.transaction() as first, lane.transaction() as second:
         lane.put_on(first, "a")
         lane.put("b")
@@ -90,8 +89,8 @@ def test_who_comes_later_does_not_hold(lane: Lane) -> None:
         assert at_once(lane) == ["b"], "although the key is never without an open transaction"
 
 
-def test_the_lock_comes_before_the_number(lane: Lane) -> None:
-    """The functions of a schema that stands before PostgreSQL's own note in which order they are called."""
+def test_lock_is_taken_before_sequence_number(lane: Lane) -> None:
+    """Functions that shadow PostgreSQL's own record the order of their calls."""
     with lane.transaction() as spied:
         for name, takes, gives in (
             ("nextval", "regclass", "bigint"),
@@ -116,7 +115,7 @@ def test_the_lock_comes_before_the_number(lane: Lane) -> None:
             assert "pg_try_advisory_xact_lock_shared" not in called[3:]
 
 
-def test_a_job_that_came_after_the_locks_were_read_is_left_for_the_next_look(lane: Lane) -> None:
+def test_job_enqueued_after_lock_snapshot_waits_for_next_poll(lane: Lane) -> None:
     locks = lane.store.key_locks
     lane.put("first")
     with lane.transaction() as relay, lane.transaction() as user:
@@ -143,7 +142,7 @@ def test_sql_and_python_take_the_same_lock(lane: Lane) -> None:
 
 
 @pytest.mark.parametrize("key", [1, 2**23])
-def test_the_first_and_the_last_number_of_a_key_are_held(lane: Lane, key: int) -> None:
+def test_first_and_the_last_number_of_a_key_are_held(lane: Lane, key: int) -> None:
     """The lock of the last one is a negative number."""
     held = KeyLocks.holds(f"({key}::bigint << 40 | 5)", f"ARRAY[{key}, 0]::bigint[]", "r")
     rows = lane.all(f"SELECT {held} FROM unnest(ARRAY[7, 3]::bigint[]) r (sequence)")
@@ -151,7 +150,7 @@ def test_the_first_and_the_last_number_of_a_key_are_held(lane: Lane, key: int) -
 
 
 @pytest.mark.parametrize("how", ["at once", "one by one", "in SQL"])
-def test_the_number_of_locks_is_bounded(lane: Lane, how: str) -> None:
+def test_number_of_locks_is_bounded(lane: Lane, how: str) -> None:
     """Beyond the bound all keys of the service are held, and those of no other."""
     with lane.transaction() as bulk:
         most = int(bulk.exec_driver_sql("SHOW max_locks_per_transaction").scalar_one())
@@ -222,7 +221,7 @@ def test_nothing_is_committed_before_a_job_that_was_sent(pooled: Lane, isolation
     assert order == {key: sorted(sent) for key, sent in order.items()}
 
 
-def test_a_prepared_transaction_holds_its_key_and_is_named(servers: Servers) -> None:
+def test_prepared_transaction_holds_its_key_and_is_named(servers: Servers) -> None:
     server = servers.own_postgres(max_prepared_transactions="2")
     lane = Lane(Databases(server.url).make())
     with lane.transaction() as user:
@@ -245,8 +244,8 @@ def test_a_prepared_transaction_holds_its_key_and_is_named(servers: Servers) -> 
     servers.discard(server)
 
 
-def test_a_key_goes_on_in_its_order_over_the_migration(empty_database: str) -> None:
-    """Also where the tables are those of 0005 this release keeps the order and who holds it."""
+def test_order_is_preserved_across_migration(empty_database: str) -> None:
+    """Ordering also works on schema 0005."""
     upgrade(empty_database, revision="0005")
     lane = Lane(empty_database)
     with lane.transaction() as user:

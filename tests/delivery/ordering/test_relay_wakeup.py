@@ -1,4 +1,4 @@
-"""The hint: heard at once, many as one, only one's own; and nothing but time is lost where it is not heard."""
+"""NOTIFY wakes the relay of one service. A lost notification only delays a job."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def ear(lane: Lane) -> Iterator[WakeUp]:
 
 
 def _hint(lane: Lane, service: str = "s") -> None:
-    """What a producer sends after its commit."""
+    """Send the notification that follows a producer's commit."""
     with lane.database.engine.begin() as connection:
         connection.execute(
             text("SELECT pg_notify(:channel, :service)"), {"channel": notify_channel("core"), "service": service}
         )
 
 
-def test_heard_at_once_and_many_as_one(lane: Lane, ear: WakeUp) -> None:
+def test_notifications_are_immediate_and_coalesced(lane: Lane, ear: WakeUp) -> None:
     for _ in range(5):
         _hint(lane)
     began = time.monotonic()
@@ -45,12 +45,12 @@ def test_heard_at_once_and_many_as_one(lane: Lane, ear: WakeUp) -> None:
     assert time.monotonic() - began < 20
 
 
-def test_of_ones_own_service_only(lane: Lane, ear: WakeUp) -> None:
+def test_other_services_notifications_are_ignored(lane: Lane, ear: WakeUp) -> None:
     _hint(lane, "other")
     assert not ear.wait(0.3)
 
 
-def test_a_connection_that_breaks_is_opened_again(lane: Lane, ear: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listener_reconnects(lane: Lane, ear: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_module, "RECONNECT_AFTER", 0.0)
     ear._not_before = 0.0
     lane.all("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'LISTEN%'")
@@ -60,7 +60,7 @@ def test_a_connection_that_breaks_is_opened_again(lane: Lane, ear: WakeUp, monke
     assert ear.wait(30.0)
 
 
-def test_without_a_connection_it_waits_as_a_poll_does(database: str) -> None:
+def test_listener_falls_back_to_polling(database: str) -> None:
     from harness.db.database import Database
 
     nobody = Database("postgresql://nobody:x@127.0.0.1:1/nothing")
@@ -71,7 +71,7 @@ def test_without_a_connection_it_waits_as_a_poll_does(database: str) -> None:
     nobody.dispose()
 
 
-def test_the_end_of_a_job_wakes_where_another_one_waits(lane: Lane, ear: WakeUp) -> None:
+def test_completion_notifies_only_if_a_successor_waits(lane: Lane, ear: WakeUp) -> None:
     lane.put("a", "b")
     lane.put("alone", key="other")
     lane.put("free", key=None)
@@ -85,7 +85,7 @@ def test_the_end_of_a_job_wakes_where_another_one_waits(lane: Lane, ear: WakeUp)
     assert lane.relay() == ["b"]
 
 
-def test_room_wakes_where_another_one_waits_for_it(lane: Lane, ear: WakeUp) -> None:
+def test_freed_capacity_notifies_only_if_a_job_waits(lane: Lane, ear: WakeUp) -> None:
     caps = Caps({"s/t": 2})
     lane.put("free", key=None, task="free")
     lane.put("waits", key=None, task="free")
@@ -104,7 +104,7 @@ def test_room_wakes_where_another_one_waits_for_it(lane: Lane, ear: WakeUp) -> N
     assert not ear.wait(0.2), "these do not wait for room"
 
 
-def test_room_after_a_failed_try_and_after_a_dead_child(lane: Lane, ear: WakeUp) -> None:
+def test_failure_and_crash_free_capacity(lane: Lane, ear: WakeUp) -> None:
     caps = Caps(default=1)
     lane.put("a", "b", "c", key=None)
     assert lane.relay(caps=caps) == ["a"]
@@ -115,7 +115,7 @@ def test_room_after_a_failed_try_and_after_a_dead_child(lane: Lane, ear: WakeUp)
     assert ear.wait(30.0)
 
 
-def test_room_is_looked_for_in_a_few_rows_however_many_wait(lane: Lane, ear: WakeUp) -> None:
+def test_capacity_check_reads_bounded_rows(lane: Lane, ear: WakeUp) -> None:
     many = """INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, available_at)
         SELECT 's', 's/' || (g % 2), 't', 'j' || g, 'x', '{}', '{}', 'q', now() + interval '1 hour'
         FROM generate_series(1, 20000) g"""
@@ -126,13 +126,13 @@ def test_room_is_looked_for_in_a_few_rows_however_many_wait(lane: Lane, ear: Wak
     assert plan["Plan"]["Shared Hit Blocks"] + plan["Plan"]["Shared Read Blocks"] < 200
     lane.store.wake.slot_freed(lane.database, "s", "s/1")
     assert ear.wait(30.0), "more than are looked at: one may be due"
-    while ear.wait(0.5):  # on a busy machine a word may come late
+    while ear.wait(0.5):  # notifications may arrive late on a busy machine
         pass
     lane.store.wake.slot_freed(lane.database, "s", "s/none")
     assert not ear.wait(0.2)
 
 
-def test_a_hint_that_cannot_be_sent_is_no_failure(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_notification_does_not_fail_the_job(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
     lane.put("a", "b")
     lane.relay()
     monkeypatch.setattr(lane.store.wake, "_next", "SELECT nonsense")

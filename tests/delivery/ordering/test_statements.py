@@ -1,4 +1,4 @@
-"""What order costs, as the server's own log tells it: nothing without a key; three round trips with one."""
+"""Count the statements that an ordering key adds, using PostgreSQL's log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["app", "logging_postgres"]
 
 
 def relayed(app: Celery, key: str | None) -> Reply:
-    """A job in the inbox, and the relay's copy of it at work here."""
+    """Enqueue a job and run the relay's delivery in this process."""
     harness, job_id = Harness.of(app), uuid7()
     with harness.database.begin() as session:
         call = app.tasks["insert"].s(n=1)
@@ -44,7 +44,7 @@ def _key(job_id: str) -> Any:
 
 
 @pytest.mark.parametrize("key", [None, "account 7"])
-def test_one_statement_in_the_transaction_and_one_behind_it(
+def test_ordering_adds_one_statement_before_and_after_commit(
     app: Celery, logging_postgres: Postgres, key: str | None
 ) -> None:
     assert relayed(app, key).outcome == "completed"  # the first one also learns what tables there are
@@ -52,7 +52,7 @@ def test_one_statement_in_the_transaction_and_one_behind_it(
     assert relayed(app, key).outcome == "completed"
     found = statements(logging_postgres)[before:]
     work = found[next(n for n, one in enumerate(found) if one.startswith("BEGIN; ")) :]
-    # Of a statement of many lines the log has the first one in reach.
+    # Only the first line of a multiline statement is matched.
     kinds = ["pg_try_advisory_xact_lock" in one or one.startswith("WITH head AS") for one in work]
     usual = [one for one, of_order in zip(work, kinds, strict=True) if not of_order]
     assert [one.split()[0].rstrip(";") for one in usual] == ["BEGIN", *["DELETE"] * bool(key), "SELECT", "COMMIT"]

@@ -20,7 +20,7 @@ once = Policy(stop=tenacity.stop_after_attempt(1), reason="tests do not wait")
 
 
 class BankSilent(Exception):
-    """The other side gave no answer."""
+    """The remote service did not respond."""
 
 
 @harness.job(name="shop.credit_points")

@@ -1,4 +1,4 @@
-"""``site``: `harness dev` of the shop, on each broker, with a job for every way to end; Flower has been told of all."""
+"""The `site` fixture: `harness dev` on each broker, with one job for every outcome that Flower can show."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ from tests.rigs.servers import Servers
 from tests.rigs.workers import ROOT, State, until
 
 APP = "tests.worker.flower.app"
-#: What a page shows of a secret argument.
+#: The placeholder for a secret argument.
 HIDDEN = "{'account_id': '…', 'points': 1}"
 SECRET = 987_654_321
-#: A message that is none of Celery's.
+#: A message that is not in Celery's format.
 FOREIGN = b'{"event": "order.paid"}'
 #: The time of the event that left a state.
 TIMES = {"SUCCESS": "succeeded", "FAILURE": "failed", "RETRY": "retried", "REVOKED": "revoked", "STARTED": "started"}
-#: Redis first, as in `on_one_broker`: pytest has the tests of one site run together by the place of its parameter.
+#: Redis comes first, as in `on_one_broker`, because pytest groups tests by parameter index.
 SITES = BROKERS[::-1]
-#: What a page does with events that Flower has, whatever broker brought them.
+#: For page behaviour that does not depend on the broker.
 on_one_broker = pytest.mark.parametrize("site", SITES[:1], indirect=True)
 
 
 class Site:
-    """A running `harness dev`: ``ids`` has the job of each story."""
+    """A running `harness dev`. `ids` maps each scenario to its job ID."""
 
     def __init__(self, dev: Dev, url: str, login: tuple[str, str], client: Celery, state: State, env: dict[str, str]):
         self.dev, self.url, self.login, self.client, self.state, self.env = dev, url, login, client, state, env
@@ -49,23 +49,23 @@ class Site:
         self.shows = env["CELERY_BROKER_URL"].startswith("redis")
 
     def send(self, story: str, task: str, **more: Any) -> str:
-        """Send a job; its id is that of the story."""
+        """Send a job and record its ID for the scenario."""
         job_id = self.ids.setdefault(story, f"order-{1000 + len(self.ids)}")
-        # Celery's state keeper takes a job from RETRY back to PENDING where the producer's event comes last.
+        # Celery's event state moves a job from RETRY back to PENDING if the producer's event arrives last.
         self.client.conf.task_send_sent_event = story == "succeeded"
         self.client.send_task(task, task_id=job_id, queue="shop", **more)
         return job_id
 
     def told(self, story: str) -> dict[str, Any]:
-        """What Flower knows of the story's job; empty for nothing."""
+        """Return Flower's record of the scenario's job, which is empty if it has none."""
         return self._asked(f"api/task/info/{self.ids[story]}")
 
     def hears(self) -> bool:
-        """Has Flower heard a worker? What is sent earlier leaves no event there."""
+        """Whether Flower has seen a worker. It misses events sent before then."""
         return bool(self._asked("workers?json=1")["data"])
 
     def text(self, path: str, method: str = "GET") -> str:
-        """What Flower answers; HTTPError for an error."""
+        """Return Flower's response body, or raise HTTPError."""
         request = urllib.request.Request(f"{self.url}/{path}", method=method)
         request.add_header("Authorization", "Basic " + base64.b64encode(":".join(self.login).encode()).decode())
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -82,7 +82,7 @@ class Site:
             raise
 
     def await_state(self, story: str, state: str, since: float = 0.0) -> dict[str, Any]:
-        """Until Flower says so, by an event that is not older than ``since``."""
+        """Wait until Flower reports the state from an event no older than `since`."""
 
         def is_so() -> dict[str, Any]:
             known = self.told(story)
@@ -98,7 +98,7 @@ class Site:
         return json.loads(done.stdout)
 
     def letter(self, story: str) -> dict[str, Any]:
-        """What `dead-letters show` says of the story's job."""
+        """Return the output of `dead-letters show` for the scenario's job."""
         found: dict[str, Any] = self.harness("dead-letters", "show", str(self.state.letter(self.ids[story]).id))
         return found
 
@@ -106,7 +106,7 @@ class Site:
         return browser.open(f"{self.url}/{path}", login=self.login, **more)
 
     def complaints(self) -> list[str]:
-        """What Flower has printed: warnings and errors only; those of `told`, who asks early, are left out."""
+        """Return Flower's warnings and errors, except those caused by polling for a job too early."""
         printed = re.findall(r"^ *flower \| .*$", self.dev.output, re.M)
         return [line for line in printed if "404 GET /api/task/info/" not in line]
 

@@ -1,6 +1,6 @@
-"""What Flower's pages say of each job, beside what the database says, as an operator sees it.
+"""Flower shows the same job states as the database.
 
-A browser shows them on one broker. On the other, Flower is asked for what the same pages are made of.
+The tests use a browser on one broker and Flower's API on the other.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ SHOWN = {
 }
 #: Rows of a task's page that a screenshot leaves out: they differ from machine to machine.
 LEFT_OUT = ["Worker", "Traceback", "Client", "Clock", "Timestamp", "Exchange", "Root", "Root id", "Children"]
-#: And what says nothing here.
+#: Rows that are irrelevant here.
 LEFT_OUT += ["Arguments", "Routing key", "Sent"]
 
 
 @pytest.fixture(autouse=True)
 def _nobody_complains(site: Site, browser: Browser) -> Iterator[None]:
-    """No script fails, no answer is an error, nothing stands in Flower's log."""
+    """Assert that there are no script errors, HTTP errors or Flower warnings."""
     yield
     browser.assert_quiet()
     assert site.complaints() == []
@@ -62,7 +62,7 @@ def shown(page: Page) -> dict[str, str]:
 
 
 def told(known: dict[str, Any]) -> dict[str, str]:
-    """The same from Flower's API."""
+    """Return a field of a task from Flower's API."""
     return {
         "UUID": known["uuid"],
         "Status": known["state"],
@@ -82,8 +82,7 @@ def shoot(browser: Browser, page: Page, name: str) -> None:
     browser.shot(page.locator("#task-page"), name)
 
 
-def test_each_job_has_its_state_its_error_and_its_id(site: Site, browser: Browser) -> None:
-    """On one broker as its page shows it; on the other as Flower has it, from which it makes the same page."""
+def test_flower_shows_state_error_and_id(site: Site, browser: Browser) -> None:
     page = site.open(browser, "healthcheck", width=820, height=1600) if site.shows else None
     seen = {}
     for story, (state, error) in SHOWN.items():
@@ -102,7 +101,7 @@ def test_each_job_has_its_state_its_error_and_its_id(site: Site, browser: Browse
         assert bool(says["Sent"]) == (story == "succeeded"), story
         if page and story in ("dead", "retried"):
             shoot(browser, page, f"flower-{story}")
-    # A minute or two after it was sent, the task that nobody knows is a dead letter.
+    # An unknown task becomes a dead letter after a minute or two.
     passing = {site.ids["unknown"]}
     letters = {letter["job_id"]: letter for letter in site.harness("dead-letters", "list")["dead_letters"]}
     dead = {site.ids[story]: story for story, (state, _) in SHOWN.items() if state in ("FAILURE", "REVOKED")}
@@ -116,7 +115,7 @@ def test_each_job_has_its_state_its_error_and_its_id(site: Site, browser: Browse
 
 
 @on_one_broker
-def test_a_copy_of_a_job_changes_nothing(site: Site, browser: Browser) -> None:
+def test_duplicate_does_not_change_state(site: Site, browser: Browser) -> None:
     copies: dict[str, tuple[str, dict[str, Any]]] = {
         "succeeded": ("shop.credit_points", {"account_id": 7, "points": 50}),
         "dead": ("shop.send_invoice", {"customer": 7}),
@@ -137,7 +136,7 @@ def test_a_copy_of_a_job_changes_nothing(site: Site, browser: Browser) -> None:
 
 
 @on_one_broker
-def test_a_replay_shows_how_it_ends(site: Site, browser: Browser) -> None:
+def test_replay_outcome_is_shown(site: Site, browser: Browser) -> None:
     site.await_state("replayed", "FAILURE")
     letter, since = site.letter("replayed"), time.time()
     assert letter["job_id"] == site.ids["replayed"]
@@ -158,7 +157,7 @@ def test_a_replay_shows_how_it_ends(site: Site, browser: Browser) -> None:
 
 
 @on_one_broker
-def test_a_secret_argument_is_nowhere(site: Site, browser: Browser) -> None:
+def test_secret_argument_is_masked(site: Site, browser: Browser) -> None:
     known = site.await_state("secret", "SUCCESS")
     page = site.open(browser, f"task/{site.ids['secret']}")
     assert shown(page)["Keyword arguments"] == HIDDEN
@@ -167,7 +166,7 @@ def test_a_secret_argument_is_nowhere(site: Site, browser: Browser) -> None:
 
 
 @on_one_broker
-def test_the_list_filters_sorts_and_searches(site: Site, browser: Browser) -> None:
+def test_task_list_filters_sorts_and_searches(site: Site, browser: Browser) -> None:
     page = site.open(browser, "tasks", width=1200, height=800)
 
     def cells(number: int) -> list[str]:
@@ -180,7 +179,7 @@ def test_the_list_filters_sorts_and_searches(site: Site, browser: Browser) -> No
             page.wait_for_timeout(100)
         raise AssertionError(f"not within 30 s: {what}; {cells(1)} {cells(2)} {cells(3)}")
 
-    # Beat's own tasks are more with each minute.
+    # Beat adds tasks every minute.
     page.get_by_role("searchbox").fill("name:shop")
     ours = {site.ids[story] for story in SHOWN if story != "foreign"}
     soon(lambda: ours <= set(cells(2)), "a row for each job")
@@ -197,7 +196,7 @@ def test_the_list_filters_sorts_and_searches(site: Site, browser: Browser) -> No
         soon(lambda column=column: len(cells(column)) > 9 and cells(column) == sorted(cells(column)), heading)
 
 
-def test_the_pages_of_worker_and_broker(site: Site, browser: Browser) -> None:
+def test_worker_and_broker_pages_render(site: Site, browser: Browser) -> None:
     worker = site.await_state("succeeded", "SUCCESS")["worker"]
     if not site.shows:  # its own broker's numbers, in the same pages
         assert "<td>shop.credit_points</td>" in "".join(site.text(f"worker/{worker}").split())
@@ -231,7 +230,7 @@ def test_revoke_and_terminate(site: Site, browser: Browser) -> None:
             expect(page.locator("#toast-container")).to_contain_text("evoke")
         else:  # what the button sends
             site.text(f"api/task/revoke/{site.ids[story]}{request}", "POST")
-    # It waits for its next try, when a worker looks whether it was revoked: now.
+    # Workers check for revocation at the next attempt, so make it due now.
     site.state.sql("UPDATE core.inbox SET available_at = now() WHERE job_id = :id", id=waiting)
     for job_id, story in ((running, "terminated"), (waiting, "revoked while it waits")):
         site.await_state(story, "REVOKED")
@@ -242,7 +241,7 @@ def test_revoke_and_terminate(site: Site, browser: Browser) -> None:
 
 
 @on_one_broker
-def test_a_login_is_needed(site: Site, browser: Browser) -> None:
+def test_login_is_required(site: Site, browser: Browser) -> None:
     page = browser.open(f"{site.url}/healthcheck")
     assert page.inner_text("body") == "OK"
     assert page.request.get(f"{site.url}/tasks").status == 401

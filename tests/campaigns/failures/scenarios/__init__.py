@@ -1,4 +1,4 @@
-"""The cases, in the order of the ways that a job can vanish, double or loop."""
+"""The cases, grouped by the way a job can be lost, duplicated or looped."""
 
 from tests.campaigns.failures.case import Case
 from tests.campaigns.failures.scenarios import (

@@ -1,4 +1,4 @@
-"""Way 7: the connection to the broker, or the broker, goes away in the middle."""
+"""Group 7: the broker or its connection fails during a job."""
 
 from urllib.parse import quote
 

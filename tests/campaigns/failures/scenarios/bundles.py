@@ -1,4 +1,4 @@
-"""Accidents in the middle of a backlog of short jobs. On the harness, each one strikes a job inside a bundle."""
+"""Faults during a backlog of short jobs. With the harness, each one hits a job inside a bundle."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Way 1: the child dies, or is killed at its time limit."""
+"""Group 1: the pool process dies or is killed at its time limit."""
 
 from tests.campaigns.failures.case import Case, Send
 

@@ -1,4 +1,4 @@
-"""Way 8: PostgreSQL cannot serve for a while."""
+"""Group 8: PostgreSQL is temporarily unavailable."""
 
 from tests.campaigns.failures.case import Case, Send
 from tests.campaigns.failures.place import Place

@@ -1,4 +1,4 @@
-"""Way 5: exceptions of every kind, and results that can't be kept."""
+"""Group 5: unusual exceptions, and results that cannot be stored."""
 
 from tests.campaigns.failures.case import Case, Send
 

@@ -1,4 +1,4 @@
-"""Way 11: the ids of jobs."""
+"""Group 11: job IDs."""
 
 from tests.campaigns.failures.case import Case, Send
 from tests.campaigns.failures.place import Place

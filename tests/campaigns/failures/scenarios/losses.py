@@ -1,4 +1,4 @@
-"""Way 15: what the broker itself loses. On the harness the jobs are enqueued: the inbox has them until they end."""
+"""Group 15: the broker loses messages. With the harness, the jobs are enqueued and remain in the inbox."""
 
 from tests.campaigns.failures.case import Act, Case, Send
 from tests.campaigns.failures.place import QUEUE, Place

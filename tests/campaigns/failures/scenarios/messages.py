@@ -1,4 +1,4 @@
-"""Way 3: messages that this worker can't run."""
+"""Group 3: messages that the worker cannot run."""
 
 import pickle
 

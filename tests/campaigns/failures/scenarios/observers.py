@@ -1,4 +1,4 @@
-"""Way 6: whoever looks on is down, slow or raises."""
+"""Group 6: an observer is unavailable, slow or raises."""
 
 from tests.campaigns.failures.case import Case, Send
 

@@ -1,4 +1,4 @@
-"""Way 10: payloads that something on the way may not survive."""
+"""Group 10: payloads that are hard to transport or store."""
 
 import json
 import zlib

@@ -1,4 +1,4 @@
-"""Way 13: pools other than prefork, and other ways to start a worker."""
+"""Group 13: pools other than prefork, and other ways to start a worker."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Way 12: what goes wrong while a job is sent."""
+"""Group 12: failures while sending a job."""
 
 from tests.campaigns.failures.case import Case, Send
 from tests.campaigns.failures.place import Place

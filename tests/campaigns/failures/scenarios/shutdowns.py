@@ -1,4 +1,4 @@
-"""Way 9: the worker is stopped, in every manner, or renews its processes."""
+"""Group 9: worker shutdowns and process recycling."""
 
 import os
 import signal

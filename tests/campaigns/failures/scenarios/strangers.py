@@ -1,4 +1,4 @@
-"""Way 16: messages that claim what is not theirs."""
+"""Group 16: forged messages."""
 
 import zlib
 

@@ -1,4 +1,4 @@
-"""Way 4: expired and revoked jobs."""
+"""Group 4: expired and revoked jobs."""
 
 from tests.campaigns.failures.case import Case, Send
 from tests.campaigns.failures.place import Place

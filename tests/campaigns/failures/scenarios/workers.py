@@ -1,4 +1,4 @@
-"""Way 2: the whole worker dies."""
+"""Group 2: the whole worker dies."""
 
 from tests.campaigns.failures.case import Case, Send
 from tests.campaigns.failures.place import Place
