@@ -341,18 +341,28 @@ def _is_raised_by_project(exc: BaseException) -> bool:
 
 
 def _fingerprint(exc: BaseException) -> str:
-    """Hash the exception's type and the application statements that led to it, or else the last statement."""
+    """Hash the exception's type and the application statements that led to it, or else the last statement.
+
+    An exception that the application caught and wrapped counts too, since one `raise` may wrap unrelated errors.
+    """
     try:
-        frames, tb = [], exc.__traceback__
-        while tb is not None:
-            frames.append((tb.tb_frame.f_code, tb.tb_lasti))
-            tb = tb.tb_next
-        own = [frame for frame in frames if is_application_file(frame[0].co_filename)] or frames[-1:]
-        places = {f"{Path(code.co_filename).name}:{code.co_name}:{describe_statement(code, at)}" for code, at in own}
-        place = " ".join(sorted(places)) or ":"
+        place = _describe_statements(exc, fallback=True) or ":"
+        wrapped = exc.__cause__ or exc.__context__
+        if wrapped is not None and (origin := _describe_statements(wrapped, fallback=False)):
+            place += f" from {type_name(wrapped)} {origin}"
     except BaseException:
         place = ":"
     return hashlib.sha256(f"{type_name(exc)} {place}".encode("utf-8", "replace")).hexdigest()[:16]
+
+
+def _describe_statements(exc: BaseException, *, fallback: bool) -> str:
+    frames, tb = [], exc.__traceback__
+    while tb is not None:
+        frames.append((tb.tb_frame.f_code, tb.tb_lasti))
+        tb = tb.tb_next
+    own = [frame for frame in frames if is_application_file(frame[0].co_filename)] or (frames[-1:] if fallback else [])
+    places = {f"{Path(code.co_filename).name}:{code.co_name}:{describe_statement(code, at)}" for code, at in own}
+    return " ".join(sorted(places))
 
 
 def _frames(tb: TracebackType | None) -> Iterator[tuple[str, str]]:
