@@ -6,15 +6,18 @@ trigram index would fetch every match before it could sort them.
 """
 
 from collections.abc import Callable, Sequence
+from functools import reduce
 from typing import Any
 
-from sqlalchemy import ColumnElement, Table, func, literal_column, select, true
+from sqlalchemy import ARRAY, BigInteger, ColumnElement, Table, func, literal, literal_column, select, true
 from sqlalchemy.orm import Session
 
 #: IDs per block, as in the SQL function `trigram_keys`.
 BLOCK = 1 << 14
 #: Rows that are scanned before the index is used. This answers searches for a frequent error or in a narrow filter.
 SCANNED = 2000
+#: Rows sampled to find a query's rarest trigrams, and the maximum number of those to look up.
+SAMPLED, MAX_TRIGRAMS = 100, 8
 
 #: Builds the other conditions of a search, for the table or a subquery of it.
 Terms = Callable[[Any], Sequence[ColumnElement[bool]]]
@@ -54,6 +57,20 @@ def _has_index(session: Session, table: Table) -> bool:
     return session.scalar(select(func.to_regclass(f'"{table.schema}".dead_letters_search_idx'))) is not None
 
 
+def _choose_trigrams(session: Session, table: Table, words: str) -> list[str]:
+    """Return the most selective parts of a query. Frequent trigrams are slow to intersect and exclude few rows."""
+    t = table.c
+    query, low, high = session.execute(select(func.lower(words), func.min(t.id), func.max(t.id))).one()
+    ids = range(low or 0, high or 0, ((high or 0) - (low or 0)) // SAMPLED + 1)
+    starts = func.unnest(literal([*ids], ARRAY(BigInteger))).table_valued("id").render_derived()
+    nearest = select(func.lower(error_text(table))).where(t.id >= starts.c.id).order_by(t.id).limit(1)
+    sample = session.scalars(select(nearest.scalar_subquery()).select_from(starts)).all()
+    trigrams = {query[index : index + 3] for index in range(max(1, len(query) - 2))}
+    counts = {each: sum(each in error for error in sample if error) for each in trigrams}
+    rarest = sorted(trigrams, key=lambda each: (counts[each], -sum(map(str.isdigit, each)), each))[:MAX_TRIGRAMS]
+    return [each for each in rarest if counts[each] <= len(sample) / 4] or rarest
+
+
 def _search_index(
     session: Session, table: Table, terms: Terms, words: str, limit: int, start: int, oldest_first: bool
 ) -> Sequence[int]:
@@ -67,7 +84,8 @@ def _search_index(
         following = select(func.max(other)).where(other < first)
     blocks = blocks.union_all(select(following.correlate(blocks).scalar_subquery()).where(blocks.c.id.is_not(None)))
     keys = getattr(func, str(table.schema)).trigram_keys
-    indexed = keys(table.c.id, error_text(table)).op("@>")(keys(blocks.c.id, words))
+    wanted = reduce(func.array_cat, [keys(blocks.c.id, each) for each in _choose_trigrams(session, table, words)])
+    indexed = keys(table.c.id, error_text(table)).op("@>")(wanted)
     # OFFSET 0 hides the other conditions from the planner, which could otherwise scan another index once per block.
     rows = select(table).where(indexed).correlate(blocks).offset(literal_column("0")).lateral()
     matches = (
