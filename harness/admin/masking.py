@@ -67,10 +67,10 @@ class Masker:
             reprs = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if name in headers]
             is_hidden = any("***" in each or not each.startswith(("(", "[", "{")) for each in reprs)
             return {"body": MASK} if view and (is_hidden or "Secret" in str(signature)) else view
-        amqp = self.harness.app.amqp
+        amqp, hints = self.harness.app.amqp, [each.annotation for each in signature.parameters.values()]
         masked = {
-            "args": mask_by_repr(view["args"], headers.get("argsrepr"), amqp.argsrepr_maxsize),
-            "kwargs": mask_by_repr(view["kwargs"], headers.get("kwargsrepr"), amqp.kwargsrepr_maxsize),
+            "args": mask_by_repr(view["args"], headers.get("argsrepr"), amqp.argsrepr_maxsize, hints),
+            "kwargs": mask_by_repr(view["kwargs"], headers.get("kwargsrepr"), amqp.kwargsrepr_maxsize, hints),
         }
         return view | mask_by_signature(masked, signature)
 

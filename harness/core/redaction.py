@@ -8,11 +8,13 @@ import dataclasses
 import inspect
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from types import UnionType
 from typing import Annotated, Any, NotRequired, Required, Union, Unpack, get_args, get_origin, get_type_hints
 
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
+from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from harness.core.text import clean
 
@@ -24,7 +26,12 @@ CREDENTIAL_HEADER = re.compile(
 #: Celery abbreviates containers from this depth on.
 _REPR_DEPTH = 3
 #: Types that a repr and a JSON view spell differently: a mark in the repr, and a pattern for the view.
-_CONVERTED = (("datetime.", r"\d{4}-\d\d-\d\d|\d\d:\d\d"), ("b'", "base64:"), ("nan", "NaN$"), ("inf", "-?Infinity$"))
+_CONVERTED = (
+    ("datetime.", r"\d{4}-\d\d-\d\d|\d\d:\d\d|-?PT?\d"),
+    ("b'", "base64:"),
+    ("nan", "NaN$"),
+    ("inf", "-?Infinity$"),
+)
 
 
 def mask_by_hint(value: Any, hint: Any) -> Any:
@@ -91,11 +98,11 @@ def mask_by_signature(view: Mapping[str, Any], signature: inspect.Signature, ski
     }
 
 
-def mask_by_repr(arguments: Any, shown: object, max_length: int) -> Any:
+def mask_by_repr(arguments: Any, shown: object, max_length: int, hints: Sequence[Any] = ()) -> Any:
     """Mask the values that do not occur in `shown`, the message's `argsrepr` or `kwargsrepr`.
 
     Celery sets these headers on every message, so values that it merely abbreviated (past `max_length` characters, or
-    nested too deeply) are not secrets.
+    nested too deeply) are not secrets. Nor are the defaults of models in `hints`, which are filled in after the repr.
     """
     if not isinstance(shown, str):
         return arguments
@@ -109,6 +116,8 @@ def mask_by_repr(arguments: Any, shown: object, max_length: int) -> Any:
             return True
         if any(_occurs(form, shown) for form in _spellings(text)):
             return True
+        if isinstance(value, float) and value.is_integer() and _occurs(str(int(value)), shown):
+            return True
         if f"'{key}': '" not in shown and any(mark in shown and re.match(form, text) for mark, form in _CONVERTED):
             return True
         if not is_truncated:
@@ -117,7 +126,11 @@ def mask_by_repr(arguments: Any, shown: object, max_length: int) -> Any:
         start = after.lstrip("'").partition("...")[0][:8]
         return any(form.startswith(start) for form in _spellings(text)) or shown.count(found) > 1
 
+    defaults = [*_field_defaults(hints, set())]
+
     def visit(value: Any, key: str | None, depth: int) -> Any:
+        if depth > 1 and (key, value) in defaults and f"'{key}'" not in shown:
+            return value
         if depth and isinstance(value, dict) and value.keys() == {"__type__", "__value__"}:  # kombu's datetime, UUID...
             is_named = f"{value['__type__']}(" in shown.lower() or (value["__type__"] == "base64" and "b'" in shown)
             return value if is_named or is_shown(value["__value__"], key) else MASK
@@ -130,6 +143,21 @@ def mask_by_repr(arguments: Any, shown: object, max_length: int) -> Any:
         return value if value in (None, "") or isinstance(value, bool) or is_shown(value, key) else MASK
 
     return visit(arguments, None, 0)
+
+
+def _field_defaults(hints: Iterable[Any], seen: set[type]) -> Iterator[tuple[str, Any]]:
+    """Yield the name and JSON default of each visible field of the models and dataclasses in `hints`."""
+    for hint in hints:
+        yield from _field_defaults(get_args(hint), seen)
+        if not isinstance(hint, type) or hint in seen:
+            continue
+        seen.add(hint)
+        fields: dict[str, Any] = getattr(hint, "model_fields", None) or getattr(hint, "__dataclass_fields__", {})
+        for name, field in fields.items():
+            with suppress(ValueError, PydanticSerializationError):  # no default, or not serialisable
+                if field.repr:
+                    yield getattr(field, "alias", None) or name, to_jsonable_python(field.default)
+        yield from _field_defaults(_field_hints(hint).values(), seen)
 
 
 def _occurs(text: str, shown: str) -> bool:

@@ -13,14 +13,14 @@ from celery.utils.saferepr import saferepr
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from kombu.utils.json import dumps
-from pydantic import BaseModel, Field, SecretStr
+from pydantic import BaseModel, Field, SecretStr, TypeAdapter, ValidationError
 
 from harness.admin.causes import count_causes
 from harness.admin.identity import Permission
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import build_view, jsonable
 from harness.core.outcome import Dead
-from harness.core.redaction import MASK, mask_by_hint, mask_by_repr
+from harness.core.redaction import MASK, build_scrubber, mask_by_hint, mask_by_repr
 from harness.observe import build_event, send_to_sentry
 from tests.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, arrival, message
@@ -166,3 +166,20 @@ def test_sentry_receives_no_sql_parameters_or_arguments(place):
         send_to_sentry(build_event(arrival("a"), Dead(Reason.exhausted, 1, classify(raised.value), 1)))
     client.close()
     assert ("dummy-" in str(events), "place.run(" in str(events)) == (False, True)
+
+
+def test_abbreviated_secret_is_masked():
+    secret = "dummy-" + "0123456789" * 8 + "-tail"
+    with pytest.raises(ValidationError, match="dummy-") as raised:
+        TypeAdapter(int).validate_python(secret)
+    assert f"input_value='{MASK}...{MASK}'" in build_scrubber([secret])(str(raised.value))
+
+
+def test_model_default_is_not_mistaken_for_a_hidden_value():
+    class Order(BaseModel):
+        amount: float
+        weight: float = 0.5
+        coupon: str = "none"
+
+    order = {"amount": 2.0, "weight": 0.5, "coupon": "hidden"}
+    assert mask_by_repr([order], "[{'amount': 2}]", 1024, [Order | None]) == [order | {"coupon": MASK}]
