@@ -38,9 +38,26 @@ class What(StrEnum):
 COLUMNS = {What.job: "task", What.queue: "queue", What.tenant: "tenant", What.key: "ordering_key"}
 
 
+#: Separates key and tenant in the stored name of a pause that applies to one tenant's jobs of an ordering key.
+SEPARATOR = "\x1f"
+
+
+def scoped_name(name: str, tenant: str | None) -> str:
+    """Return the name under which a pause is stored."""
+    return name if tenant is None else f"{name}{SEPARATOR}{tenant}"
+
+
+def _split_name(what: str, stored: str) -> tuple[str, str | None]:
+    key, separator, tenant = stored.partition(SEPARATOR)
+    return (key, tenant) if separator and what == What.key else (stored, None)
+
+
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """An active pause. `until` is None if it is indefinite. `rate` is the jobs per second still allowed, if any."""
+    """An active pause. `until` is None if it is indefinite. `rate` is the jobs per second still allowed, if any.
+
+    `tenant` limits the pause of an ordering key to that tenant's jobs.
+    """
 
     what: What
     name: str
@@ -49,16 +66,18 @@ class Pause:
     since: datetime
     until: datetime | None
     rate: float | None
+    tenant: str | None = None
 
     def holds(self, row: Mapping[str, Any]) -> bool:
         """Return whether the pause applies to an inbox row."""
-        return bool(row[COLUMNS[self.what]] == self.name)
+        return bool(row[COLUMNS[self.what]] == self.name and self.tenant in (None, row["tenant"]))
 
     def __str__(self) -> str:
         """Describe the pause as the reason for a job's wait."""
         until = "" if self.until is None else f" until {self.until:%Y-%m-%d %H:%M %Z}"
         how = "paused" if self.rate is None else f"slowed to {self.rate:g} a second"
-        return f"{self.what} {self.name} is {how}{until} by {self.actor}: {self.reason}"
+        tenant = "" if self.tenant is None else f" of tenant {self.tenant}"
+        return f"{self.what} {self.name}{tenant} is {how}{until} by {self.actor}: {self.reason}"
 
 
 class Pauses:
@@ -143,7 +162,9 @@ class Pauses:
 
     def _release_rows(self, session: Session, service: str, what: What, name: str, limit: int) -> int:
         i = self.inbox
-        held = (i.c.service == service, i.c.relay_error == PAUSED, i.c[COLUMNS[what]] == name)
+        name, tenant = _split_name(what, name)
+        held = [i.c.service == service, i.c.relay_error == PAUSED, i.c[COLUMNS[what]] == name]
+        held += [] if tenant is None else [i.c.tenant == tenant]
         other = text(
             f"NOT EXISTS (SELECT 1 FROM ({self.of_service()}) p WHERE p.rate IS NULL AND {self.match('p', 'inbox')})"
         )
@@ -162,6 +183,7 @@ class Pauses:
     def match(pause: str, row: str) -> str:
         """Return the condition that `pause` applies to the inbox row `row`."""
         names = ", ".join(f"('{what}', {row}.{column})" for what, column in COLUMNS.items())
+        names += f", ('{What.key}', {row}.ordering_key || chr({ord(SEPARATOR)}) || {row}.tenant)"
         return f"({pause}.what, {pause}.name) IN ({names})"
 
     @property
@@ -170,8 +192,9 @@ class Pauses:
 
     @property
     def _columns(self) -> list[Any]:
-        return [self.table.c[name] for name in Pause.__dataclass_fields__]
+        return [self.table.c[name] for name in Pause.__dataclass_fields__ if name != "tenant"]
 
     @staticmethod
     def _pause(row: Any) -> Pause:
-        return Pause(What(row.what), *row[1:])
+        name, tenant = _split_name(row.what, row.name)
+        return Pause(What(row.what), name, row.reason, row.actor, row.since, row.until, row.rate, tenant)

@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from harness.brokers.messages import GENERATION, ORDERED, ORDERING_KEY, PAUSED, TENANT, BrokerMessage
 from harness.runtime import Runtime
-from harness.store.pauses import Pause, What
+from harness.store.pauses import Pause, What, scoped_name
 
 log = logging.getLogger("harness")
 
@@ -55,7 +55,7 @@ class KnownPauses:
         """Send the active pauses from a sidecar to the parent."""
         names: dict[str, dict[str, bool]] = {}
         for pause in pauses:
-            names.setdefault(pause.what, {})[pause.name] = pause.rate is not None
+            names.setdefault(pause.what, {})[scoped_name(pause.name, pause.tenant)] = pause.rate is not None
         try:
             assert self._sockets is not None, "opened before the fork"
             self._sockets[1].send(json.dumps(names).encode())
@@ -92,7 +92,10 @@ class KnownPauses:
             What.tenant: headers.get(TENANT),
             What.key: headers.get(ORDERING_KEY) or received.marks.get(ORDERED),
         }
-        found = [self._names[what][name] for what, name in names.items() if name in self._names.get(what, ())]
+        targets = [*names.items()]
+        if key := names[What.key]:
+            targets.append((What.key, scoped_name(key, names[What.tenant])))
+        found = [self._names[what][name] for what, name in targets if name in self._names.get(what, ())]
         if not found or (all(found) and GENERATION in received.marks):
             return received
         return replace(received, marks=received.marks | {PAUSED: "yes"})
