@@ -61,7 +61,7 @@ def confirm(
     if wanted.action == "discard":
         check_reason(wanted.reason or "")
     if len(letters) < seen or not letters:
-        raise FewerLeft(f"{len(letters)} dead letters are left of the {seen} that you have seen. Nothing was done.")
+        raise FewerLeft(f"Expected {seen} pending dead letters, found {len(letters)}. Nothing was done.")
     if len(letters) > seen:
         raise Refused(
             f"More than the {seen} expected dead letters match. Nothing was done. Narrow the filter, or specify `ids`, "
@@ -99,70 +99,74 @@ def drive(database: Database, store: Store, service: str, events: Events) -> int
     Safe to run concurrently. After DatabaseUnavailable, the next call resumes.
     """
     with database.begin("bulk") as session:
-        acts = store.bulk.lease(session, service) if store.bulk.exists(session) else []
-    running = sum(act.state == ActState.running for act in acts)
+        operations = store.bulk.lease(session, service) if store.bulk.exists(session) else []
+    running = sum(operation.state == ActState.running for operation in operations)
     done = 0
-    for act in acts:
+    for operation in operations:
         with database.begin("bulk") as session:
-            failed = store.bulk.settle(session, act.id)
-            if act.stop_after is not None and failed >= act.stop_after:
-                store.bulk.stop(session, service, act.id, ActState.stopped)
-        turns = _work(database, store, service, events, act, SLICE / running) if act.state == ActState.running else 0
-        done += turns
+            failed = store.bulk.settle(session, operation.id)
+            if operation.stop_after is not None and failed >= operation.stop_after:
+                store.bulk.stop(session, service, operation.id, ActState.stopped)
+        handled = (
+            _process(database, store, service, events, operation, SLICE / running)
+            if operation.state == ActState.running
+            else 0
+        )
+        done += handled
         with database.begin("bulk") as session:
-            store.bulk.close(session, act.id)
-            store.bulk.release(session, act.id, pause=_pause(act, turns))
+            store.bulk.close(session, operation.id)
+            store.bulk.release(session, operation.id, pause=_pause(operation, handled))
     return done
 
 
-def _credit(act: Leased, rate: float) -> float:
+def _credit(operation: Leased, rate: float) -> float:
     """Return the seconds of unused rate, capped so that a pause is not followed by a burst."""
-    return min(act.behind, max(0.0, SLICE - 1 / rate))
+    return min(operation.behind, max(0.0, SLICE - 1 / rate))
 
 
-def _allowed(act: Leased) -> float:
+def _allowed(operation: Leased) -> float:
     """Return how many dead letters the rate allows now."""
-    if act.rate is None:
+    if operation.rate is None:
         return math.inf
-    return 1 + math.floor(_credit(act, act.rate) * act.rate) if act.behind >= 0 else 0
+    return 1 + math.floor(_credit(operation, operation.rate) * operation.rate) if operation.behind >= 0 else 0
 
 
-def _pause(act: Leased, turns: int) -> float:
+def _pause(operation: Leased, handled: int) -> float:
     """Return the seconds until the next dead letter is due. Negative if the operation is behind."""
-    return 0.0 if act.rate is None else turns / act.rate - _credit(act, act.rate)
+    return 0.0 if operation.rate is None else handled / operation.rate - _credit(operation, operation.rate)
 
 
-def _work(database: Database, store: Store, service: str, events: Events, act: Leased, seconds: float) -> int:
+def _process(database: Database, store: Store, service: str, events: Events, operation: Leased, seconds: float) -> int:
     """Process an operation's next dead letters and return how many were handled."""
-    until, allowed, turns = time.monotonic() + seconds, _allowed(act), 0
+    until, allowed, handled = time.monotonic() + seconds, _allowed(operation), 0
     try:
-        while turns < allowed and time.monotonic() < until:
-            most = int(min(BATCH, allowed - turns))
-            turns += (together := _together(database, store, service, events, act, most))
+        while handled < allowed and time.monotonic() < until:
+            size = int(min(BATCH, allowed - handled))
+            handled += (batched := _process_batch(database, store, service, events, operation, size))
             with database.begin("bulk") as session:
-                others = store.bulk.next(session, act.id, most - together)
+                others = store.bulk.next(session, operation.id, size - batched)
             for letter_id, replays in others:
-                _turn(database, store, service, events, act, letter_id, replays)
-                turns += 1
+                _process_one(database, store, service, events, operation, letter_id, replays)
+                handled += 1
                 if time.monotonic() > until:
-                    return turns
-            if not together and not others:
+                    return handled
+            if not batched and not others:
                 break
     except Ended:
         pass
-    return turns
+    return handled
 
 
-def _together(database: Database, store: Store, service: str, events: Events, act: Leased, most: int) -> int:
+def _process_batch(database: Database, store: Store, service: str, events: Events, operation: Leased, size: int) -> int:
     """Handle the next dead letters that need no individual check in one transaction, and return their number.
 
-    The writes and their order match `replay` and `discard`. The rest go through `_turn`.
+    The writes and their order match `replay` and `discard`. The rest go through `_process_one`.
     """
-    replays = act.action == "replay"
+    replays = operation.action == "replay"
     try:
-        with database.begin(act.action) as session:
+        with database.begin(operation.action) as session:
             store.fence.set_lock_timeout(session, WAIT_MS_OF_MANY)
-            letters = store.bulk.take(session, act.id, most)
+            letters = store.bulk.take(session, operation.id, size)
             if letters is None:
                 raise Ended("The bulk operation has ended.")
             ids = [letter.id for letter in letters]
@@ -171,46 +175,48 @@ def _together(database: Database, store: Store, service: str, events: Events, ac
             if replays:
                 store.bulk.set_fences(session, ids, FenceState.WAITING)
                 store.inbox.add_replays(session, ids)
-                store.dead_letters.audit_all(session, ids, act.actor, Action.replayed, act.reason)
-                store.dead_letters.replayed(session, ids, act.actor)
+                store.dead_letters.audit_all(session, ids, operation.actor, Action.replayed, operation.reason)
+                store.dead_letters.replayed(session, ids, operation.actor)
             else:
                 remembered = defaultdict(list)
                 for letter in letters:
                     remembered[store.remember(letter.task)].append(letter.id)
-                for seconds, theirs in remembered.items():
-                    store.bulk.set_fences(session, theirs, FenceState.DEAD, seconds)
-                reason = check_reason(act.reason or "")
-                store.dead_letters.audit_all(session, ids, act.actor, Action.discarded, reason)
-                store.dead_letters.discard(session, ids, actor=act.actor, reason=reason)
-            store.bulk.note_all(session, act.id, ids, str(Result.replayed if replays else Result.discarded))
+                for seconds, group in remembered.items():
+                    store.bulk.set_fences(session, group, FenceState.DEAD, seconds)
+                reason = check_reason(operation.reason or "")
+                store.dead_letters.audit_all(session, ids, operation.actor, Action.discarded, reason)
+                store.dead_letters.discard(session, ids, actor=operation.actor, reason=reason)
+            store.bulk.note_all(session, operation.id, ids, str(Result.replayed if replays else Result.discarded))
     except DBAPIError as error:  # a lock timed out; handling them individually isolates it
-        log.info("bulk operation %d: batch failed: %s", act.id, error.orig)
+        log.info("bulk operation %d: batch failed: %s", operation.id, error.orig)
         return 0
     for key in {letter.ordering_key for letter in letters} - {None}:
         store.wake.next_in_key(database, service, key)
     for letter_id in ids:
-        events.emit((Replayed if replays else Discarded)(letter_id, act.actor, service))
+        events.emit((Replayed if replays else Discarded)(letter_id, operation.actor, service))
     return len(ids)
 
 
-def _turn(
-    database: Database, store: Store, service: str, events: Events, act: Leased, letter_id: int, replays: int
+def _process_one(
+    database: Database, store: Store, service: str, events: Events, operation: Leased, letter_id: int, replays: int
 ) -> None:
     def note(session: Session, result: Result) -> None:
-        if not store.bulk.note(session, act.id, letter_id, str(result)):
+        if not store.bulk.note(session, operation.id, letter_id, str(result)):
             raise Ended("The bulk operation has ended.")
 
-    where = (database, store, service, letter_id, act.actor, events)
+    where = (database, store, service, letter_id, operation.actor, events)
     try:
-        if act.action == "replay":
-            replay(*where, act.reason, seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
+        if operation.action == "replay":
+            replay(*where, operation.reason, seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
         else:
-            discard(*where, act.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
+            discard(*where, operation.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
     except (Ended, DatabaseUnavailable):
         raise
     except Exception as error:  # one failure must not block the rest
         if not isinstance(error, Refused):
-            log.warning("bulk operation %d: dead letter %d: %s: %s", act.id, letter_id, type(error).__name__, error)
+            log.warning(
+                "bulk operation %d: dead letter %d: %s: %s", operation.id, letter_id, type(error).__name__, error
+            )
         with database.begin("bulk") as session:
-            if not store.bulk.note(session, act.id, letter_id, "refused", str(error)[:1000]):
+            if not store.bulk.note(session, operation.id, letter_id, "refused", str(error)[:1000]):
                 raise Ended("The bulk operation has ended.") from error

@@ -15,13 +15,13 @@ EVERY, SHARE = 1.0, 10.0
 #: Seconds for which an expired result is still served while it is refreshed.
 GRACE = 3.0
 #: Maximum number of entries.
-MOST = 200
+MAX_ENTRIES = 200
 
 T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class _Answer:
+class _Entry:
     lock: threading.Lock = field(default_factory=threading.Lock)
     value: Any = None
     until: float = -inf
@@ -31,45 +31,45 @@ class QueryCache:
     """Recent results by key. Keys must include the caller's rights."""
 
     def __init__(self) -> None:
-        self._answers: OrderedDict[Hashable, _Answer] = OrderedDict()
+        self._entries: OrderedDict[Hashable, _Entry] = OrderedDict()
         self._lock = threading.Lock()
 
-    def get(self, question: Hashable, find: Callable[[], T], grace: float = 0.0) -> T:
-        """Return the cached result, or call `find`. Callers must not modify the result.
+    def get(self, key: Hashable, query: Callable[[], T], grace: float = 0.0) -> T:
+        """Return the cached result, or call `query`. Callers must not modify the result.
 
         For `grace` seconds after expiry, the old result is returned while a thread refreshes it.
         """
         with self._lock:
-            answer = self._answers.setdefault(question, _Answer())
-            self._answers.move_to_end(question)
-            if len(self._answers) > MOST:
-                self._answers.popitem(last=False)
+            entry = self._entries.setdefault(key, _Entry())
+            self._entries.move_to_end(key)
+            if len(self._entries) > MAX_ENTRIES:
+                self._entries.popitem(last=False)
         now = time.monotonic()
-        if answer.until <= now < answer.until + grace:
-            if answer.lock.acquire(blocking=False):
-                threading.Thread(target=self._renew, args=(answer, find), daemon=True).start()
-        elif now >= answer.until:
-            with answer.lock:  # concurrent callers wait for the same result
-                if time.monotonic() >= answer.until:
-                    self._find(answer, find)
-        found: T = answer.value
+        if entry.until <= now < entry.until + grace:
+            if entry.lock.acquire(blocking=False):
+                threading.Thread(target=self._refresh, args=(entry, query), daemon=True).start()
+        elif now >= entry.until:
+            with entry.lock:  # concurrent callers wait for the same result
+                if time.monotonic() >= entry.until:
+                    self._load(entry, query)
+        found: T = entry.value
         return found
 
-    def _renew(self, answer: _Answer, find: Callable[[], Any]) -> None:
+    def _refresh(self, entry: _Entry, query: Callable[[], Any]) -> None:
         try:
-            self._find(answer, find)
+            self._load(entry, query)
         except Exception:  # the next caller retries and sees the error
-            answer.until = -inf
+            entry.until = -inf
         finally:
-            answer.lock.release()
+            entry.lock.release()
 
     @staticmethod
-    def _find(answer: _Answer, find: Callable[[], Any]) -> None:
-        begun = time.monotonic()
-        answer.value = find()
-        answer.until = begun + max(EVERY, (time.monotonic() - begun) * SHARE) - 0.05
+    def _load(entry: _Entry, query: Callable[[], Any]) -> None:
+        started = time.monotonic()
+        entry.value = query()
+        entry.until = started + max(EVERY, (time.monotonic() - started) * SHARE) - 0.05
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Clear the cache after a change."""
         with self._lock:
-            self._answers.clear()
+            self._entries.clear()

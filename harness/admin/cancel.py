@@ -39,7 +39,7 @@ def cancel(
     `then` adds writes to the transaction. Raises NotWaiting if the job has finished or is making an external call,
     JobBusy if it is running, or DatabaseUnavailable. An error changes nothing.
     """
-    look = f"celery -A yourapp harness job {quote_positional(row.job_id)}"
+    hint = f"celery -A yourapp harness job {quote_positional(row.job_id)}"
 
     def take(session: Session) -> InboxRow:
         store.fence.set_lock_timeout(session, WAIT_MS)
@@ -49,10 +49,10 @@ def cancel(
         known = None if state is FenceState.DONE else store.inbox.find(session, row.key)
         held = known and store.inbox.lock(session, row.key, known.generation)
         if held is None:
-            raise NotWaiting(f"Job {escape(row.job_id)} does not wait any more. See: {look}")
+            raise NotWaiting(f"Job {escape(row.job_id)} is no longer waiting. See: {hint}")
         if held.letter_id is None and store.dead_letters.get_open(session, row.key) is not None:
             # This row has different arguments, but the open dead letter would keep the first message.
-            raise NotWaiting(f"Job {escape(row.job_id)} is dead already. To see it: {look}")
+            raise NotWaiting(f"Job {escape(row.job_id)} already has a dead letter. See: {hint}")
         store.audit.write(
             session,
             service=row.service,

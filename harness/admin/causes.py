@@ -14,7 +14,7 @@ from typing import Any
 
 from harness.admin.errors import NotFound
 from harness.admin.identity import Permission
-from harness.admin.reader import MOST, Reader
+from harness.admin.reader import MAX_COUNT, Reader
 from harness.admin.records import Row
 from harness.core.failure import Reason
 from harness.core.reasons import CHECK_BEFORE_REPLAY
@@ -24,7 +24,7 @@ from harness.store.dead_letters import Filter
 from harness.store.store import Store
 
 #: Lag in seconds after which the reader updates the counters itself.
-LATE = 10.0
+MAX_LAG = 10.0
 #: Number of five-minute bars.
 BARS = 36
 
@@ -49,22 +49,22 @@ class CauseReader:
         self, *, tenant: str | None = None, closed: bool = False, limit: int = 50, offset: int = 0, **which: Any
     ) -> list[Cause]:
         """Return matching causes, most urgent first. `which` is passed to `Causes.find`."""
-        self.reader.need(Permission.view)
+        self.reader.require(Permission.view)
         if which.get("words") and Permission.view_payload not in self.reader.permissions:
             readable = CauseReader(self.reader.narrowed(Permission.view_payload))
             return readable.find(tenant=tenant, closed=closed, limit=limit, offset=offset, **which)
         if not self.reader.sees_all_levels:
-            found = [] if closed else [cause for cause in self._made(tenant) if _matches(cause, **which)]
+            found = [] if closed else [cause for cause in self._build_causes(tenant) if _matches(cause, **which)]
             return found[offset : offset + limit]
         options = {"states": [State.closed] if closed else None, "limit": limit, "offset": offset, **which}
         if "ids" in which or "consumer" in which:  # a single cause is cheap and must be current
             return self._find(tenant, options)
-        question = (f"{name}={value}" for name, value in options.items())
-        return self.reader.shared(lambda: self._find(tenant, options), "causes", tenant, *question)
+        key = (f"{name}={value}" for name, value in options.items())
+        return self.reader.cached(lambda: self._find(tenant, options), "causes", tenant, *key)
 
     def _find(self, tenant: str | None, options: dict[str, Any]) -> list[Cause]:
         with self.reader.begin() as session:
-            is_late = self.store.lag(session, self.service) > LATE
+            is_late = self.store.lag(session, self.service) > MAX_LAG
         if is_late:
             count_causes(self.reader.database, self.reader.store, self.service)
         tenants = self._tenants(tenant)
@@ -112,7 +112,7 @@ class CauseReader:
         """Return the tasks and tenants that have dead letters, and the number of open ones."""
         if self._known is not None:
             return self._known
-        self._known = self.reader.shared(self._find_names, "names")
+        self._known = self.reader.cached(self._find_names, "names")
         return self._known
 
     def _find_names(self) -> tuple[list[str], list[str], int]:
@@ -139,12 +139,12 @@ class CauseReader:
             with self.reader.begin() as session:
                 return [*{row.tenant for row in self.store.names(session, self.service) if row.tenant}]
 
-        return self.reader.shared(find, "tenants")
+        return self.reader.cached(find, "tenants")
 
     def _redact(self, causes: list[Cause]) -> list[Cause]:
         """Mask each error through its dead letter, and hide what operators of other tenants have written."""
         ids = tuple(cause.newest for cause in causes if cause.newest)
-        rows = self.reader.dead_letters(Filter(ids=ids), limit=len(ids), look=False).rows if ids else []
+        rows = self.reader.dead_letters(Filter(ids=ids), limit=len(ids), payload=False).rows if ids else []
         errors = {(row.id, row.fingerprint): (row.error_message or "")[:LONGEST_MESSAGE] for row in rows}
         readable = self.reader.identity.tenants_for(Permission.view_payload).names
 
@@ -164,7 +164,7 @@ class CauseReader:
     def _any_error(self, cause: Cause) -> str:
         """Return an error of a cause whose newest dead letter was pruned, or failed differently on replay."""
         which = Filter(consumer=cause.consumer, reason=cause.reason, fingerprint=cause.fingerprint)
-        rows = self.reader.dead_letters(which, limit=1, look=False).rows
+        rows = self.reader.dead_letters(which, limit=1, payload=False).rows
         return (rows[0].error_message or "")[:LONGEST_MESSAGE] if rows else ""
 
     # -- limited clearance ---------------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ class CauseReader:
     def _rows(self) -> list[Row]:
         """Return the visible open dead letters."""
         if self._visible is None:
-            page = self.reader.dead_letters(Filter(unresolved=True), limit=MOST, look=False)
+            page = self.reader.dead_letters(Filter(unresolved=True), limit=MAX_COUNT, payload=False)
             self._visible, self.is_partial = page.rows, page.truncated
         return self._visible
 
@@ -182,15 +182,19 @@ class CauseReader:
             found = self.store.find(session, self.service, states=[*State], limit=None)
         return {_key(cause): cause.id for cause in found}
 
-    def _made(self, tenant: str | None) -> list[Cause]:
+    def _build_causes(self, tenant: str | None) -> list[Cause]:
         groups: dict[tuple[str, str, str], list[Row]] = defaultdict(list)
         for row in self._rows():
             if tenant is None or row.tenant == tenant:
                 groups[_key(row)].append(row)
-        keys = {key["letter_id"] for key in self.reader.blocked_keys(limit=MOST) if key["waiting"]} if groups else set()
+        keys = (
+            {key["letter_id"] for key in self.reader.blocked_keys(limit=MAX_COUNT) if key["waiting"]}
+            if groups
+            else set()
+        )
         numbers = self._numbers() if groups else {}
-        made = [_cause(self.service, numbers[key], rows, keys) for key, rows in groups.items() if key in numbers]
-        return sorted(made, key=lambda cause: ([*State].index(cause.state), -cause.open, -cause.id))
+        causes = [_cause(self.service, numbers[key], rows, keys) for key, rows in groups.items() if key in numbers]
+        return sorted(causes, key=lambda cause: ([*State].index(cause.state), -cause.open, -cause.id))
 
 
 def _key(one: Row | Cause) -> tuple[str, str, str]:

@@ -73,28 +73,28 @@ class Clearance:
         for job in jobs:
             if found[job.id] < HIGHEST:
                 by_tenant[job.tenant].append(job)
-        for tenant, theirs in by_tenant.items():
-            for number, level in self._live(session, tenant, theirs).items():
+        for tenant, group in by_tenant.items():
+            for number, level in self._live(session, tenant, group).items():
                 found[number] = max(found[number], level)
         return found
 
     def _embedded(self, job: JobData) -> int:
         name = self.embedded or ""
-        return _known(job.arguments[name] if name in job.arguments else job.headers.get(name))
+        return _valid_level(job.arguments[name] if name in job.arguments else job.headers.get(name))
 
     def _live(self, session: Session, tenant: str | None, jobs: list[JobData]) -> dict[int, int]:
         """Call `levels`, bisecting on errors so that only the offending job is hidden."""
         try:
-            answer = self._ask(session, tenant, jobs)
-            return {job.id: _known(answer.get(job.id)) for job in jobs}
+            levels = self._call_levels(session, tenant, jobs)
+            return {job.id: _valid_level(levels.get(job.id)) for job in jobs}
         except Exception as error:
             if len(jobs) == 1:
-                log.debug("no level of %s %s: %r", jobs[0].task, jobs[0].job_id, error)
+                log.debug("harness_levels failed for %s %s: %r", jobs[0].task, jobs[0].job_id, error)
                 return {jobs[0].id: HIGHEST}
         half = len(jobs) // 2
         return self._live(session, tenant, jobs[:half]) | self._live(session, tenant, jobs[half:])
 
-    def _ask(self, session: Session, tenant: str | None, jobs: list[JobData]) -> dict[int, Any]:
+    def _call_levels(self, session: Session, tenant: str | None, jobs: list[JobData]) -> dict[int, Any]:
         """Call `levels` in a savepoint that is always rolled back."""
         connection = session.connection()
         work = WorkSession(bind=connection, join_transaction_mode="create_savepoint")
@@ -108,5 +108,5 @@ class Clearance:
             Session.close(work)
 
 
-def _known(level: Any) -> int:
+def _valid_level(level: Any) -> int:
     return level if type(level) is int and 0 <= level <= HIGHEST else HIGHEST

@@ -126,16 +126,16 @@ def edit(
     with lock_dead_letter("edit", harness.database, store, service, letter_id, WAIT_MS) as locked:
         letter, session = locked.letter, locked.session
         if locked.done:
-            raise NotToEdit(f"The job of dead letter {letter_id} has succeeded meanwhile. A replay only closes it.")
+            raise NotToEdit(f"The job of dead letter {letter_id} has already succeeded. A replay only closes it.")
         check_unchanged(letter, seen)
         shown = build_form(harness, letter).values
-        arrival = _changed(harness, letter, arguments, shown)
+        arrival = _build_job(harness, letter, arguments, shown)
         mark_discarded(store, locked, actor, f"replaced by job {arrival.job_id}: {reason}")
         if letter.sequence is not None:
             sequence = store.order.get_sequence(session, letter_id)
             arrival = replace(arrival, sequence=letter.sequence if sequence is None else sequence)
         if not store.inbox.add(session, arrival):
-            raise NotToEdit(f"There is a job {arrival.job_id} already.")
+            raise NotToEdit(f"A job {arrival.job_id!r} already exists.")
         # Sealed entries cannot be erased, so they name the arguments but hold no values.
         contents = {
             "before": without_values(build_view(letter.message)),
@@ -153,7 +153,7 @@ def edit(
 
 def validate_edit(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any]) -> None:
     """Raise InvalidPayload or NotToEdit if `edit` would reject these arguments."""
-    _changed(harness, letter, arguments, build_form(harness, letter).values)
+    _build_job(harness, letter, arguments, build_form(harness, letter).values)
 
 
 def build_schema(signature: Signature) -> dict[str, Any]:
@@ -183,10 +183,10 @@ def build_schema(signature: Signature) -> dict[str, Any]:
 def _spec(harness: Runtime, letter: DeadLetter) -> JobSpec:
     """Return a dead letter's job. Raises NotToEdit if it is unknown, or if a second job would be unsafe."""
     if letter.reason in NOT_EDITABLE:
-        raise NotToEdit(f"{ADVICE[letter.reason].said}: its arguments can't be changed. {ADVICE[letter.reason].do}")
+        raise NotToEdit(f"{ADVICE[letter.reason].said}: its arguments cannot be edited. {ADVICE[letter.reason].do}")
     if (spec := harness.jobs().get(letter.task)) is None:
         raise NotToEdit(
-            f"This app has no job {letter.task}: nothing can check its arguments. Replay it to another one."
+            f"This app has no job {letter.task!r} to validate the arguments. Replay it with --to-task instead."
         )
     return spec
 
@@ -197,7 +197,7 @@ def _payload(harness: Runtime, letter: DeadLetter) -> tuple[Sequence[Any], Mappi
         args, kwargs, embed = decode_payload(letter.message, harness.accepts)
         return list(args), dict(kwargs), embed
     except Exception as error:
-        text = "Its message can't be read, so there is nothing to change. Have the producer resend it, then discard."
+        text = "The message cannot be decoded, so it cannot be edited. Have the producer resend it, then discard."
         raise NotToEdit(text) from error
 
 
@@ -240,7 +240,7 @@ def _call(signature: Signature, arguments: Mapping[str, Any]) -> tuple[list[Any]
     return args, kwargs
 
 
-def _changed(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any], shown: dict[str, Any]) -> Arrival:
+def _build_job(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any], shown: dict[str, Any]) -> Arrival:
     """Build the new job. Raises InvalidPayload."""
     spec = _spec(harness, letter)
     old_args, old_kwargs, embed = _payload(harness, letter)

@@ -156,19 +156,21 @@ def _state(
 def _steps(session: Session, store: Store, row: InboxRow | None, letters: list[DeadLetter]) -> list[Step]:
     first: InboxRow | DeadLetter | None = letters[-1] if letters else row
     steps = [Step(sent, "sent by its producer")] if first and (sent := _sent_at(first.message)) else []
-    told = [failure for letter in letters for failure in letter.failures] + (row.failures if row else [])
-    steps += [_failed(failure) for failure in {_sign(each): each for each in told}.values() if failure.get("at")]
+    failures = [failure for letter in letters for failure in letter.failures] + (row.failures if row else [])
+    steps += [
+        _failed(failure) for failure in {_failure_key(each): each for each in failures}.values() if failure.get("at")
+    ]
     for letter in letters:
         trail = store.audit.for_dead_letter(session, letter.id)
         if not trail or trail[0]["action"] != "dead_lettered":
             steps.append(Step(letter.created_at, f"dead letter {letter.id} written: {letter.reason}"))
-        for act in trail:
-            if act["action"] in ("viewed", "revealed"):
+        for entry in trail:
+            if entry["action"] in ("viewed", "revealed"):
                 continue
-            why = f": {act['reason']}" if act["reason"] else ""
-            who = "" if act["action"] == "dead_lettered" else f" by {act['actor']}"
+            why = f": {entry['reason']}" if entry["reason"] else ""
+            who = "" if entry["action"] == "dead_lettered" else f" by {entry['actor']}"
             steps.append(
-                Step(act["at"], f"dead letter {letter.id} {_DONE.get(act['action'], act['action'])}{who}{why}")
+                Step(entry["at"], f"dead letter {letter.id} {_DONE.get(entry['action'], entry['action'])}{who}{why}")
             )
     if row is not None:
         steps.append(Step(row.created_at, "put into the inbox"))
@@ -180,7 +182,7 @@ _DONE = {"dead_lettered": "written"}
 _NO_ATTEMPT = (Kind.revoked, Kind.expired)
 
 
-def _sign(failure: dict[str, Any]) -> tuple[Any, ...]:
+def _failure_key(failure: dict[str, Any]) -> tuple[Any, ...]:
     """Identify a failure, which can appear in both the dead letter and the inbox row of a replayed job."""
     return failure.get("at"), failure.get("attempt"), failure.get("error_type")
 
@@ -188,8 +190,8 @@ def _sign(failure: dict[str, Any]) -> tuple[Any, ...]:
 def _failed(failure: dict[str, Any]) -> Step:
     at = datetime.fromisoformat(failure["at"])
     if failure.get("kind") == Kind.not_ready:
-        often = f", {failure['times']} times since {failure['first_at'][:19]}" if failure.get("times") else ""
-        return Step(at, f"not ready{often}", str(failure.get("message")))
+        repeats = f", {failure['times']} times since {failure['first_at'][:19]}" if failure.get("times") else ""
+        return Step(at, f"not ready{repeats}", str(failure.get("message")))
     error = f"{failure.get('error_type')}: {failure.get('message')}"
     if failure.get("kind") in _NO_ATTEMPT:
         return Step(at, str(failure.get("kind")), error)

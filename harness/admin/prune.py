@@ -65,9 +65,8 @@ def prune(
     """
     if not (processed_ttl >= DAY and dead_letters_ttl >= DAY):
         raise ConfigError(
-            f"processed_ttl = {processed_ttl:g} s and dead_letters_ttl = {dead_letters_ttl:g} s are refused. "
-            "Both are a day at least: without its fence a late delivery would run its job again, and without the dead "
-            "letter its history would be lost."
+            f"processed_ttl and dead_letters_ttl must be at least a day, got {processed_ttl:g} s and "
+            f"{dead_letters_ttl:g} s. Without its fence, a late delivery would run its job again."
         )
     run = _Run(
         database, store, service, timedelta(seconds=processed_ttl), timedelta(seconds=dead_letters_ttl), progress, actor
@@ -142,7 +141,7 @@ class _Run:
         except DatabaseUnavailable:
             raise
         except Exception:
-            log.exception("prune: the old rows of processed_jobs can't be read")
+            log.exception("prune: cannot read the expired rows of processed_jobs")
             self.counts["failed"] += 1
             return
         for consumer in consumers:
@@ -216,7 +215,7 @@ class _Run:
         except DatabaseUnavailable:
             raise
         except Exception as error:
-            log.error("prune: old rows of presence, order_places and causes can't be deleted: %s", error)
+            log.error("prune: cannot delete old heartbeats, ordering positions and causes: %s", error)
             self.counts["failed"] += 1
 
     def _batch(self, name: str, what: str, batch: Callable[[Session], int], *, quiet: bool = False) -> int | None:
@@ -231,7 +230,7 @@ class _Run:
         except Exception as error:
             log.log(
                 logging.INFO if quiet else logging.ERROR,
-                "prune: %s can't be deleted, continuing: %s",
+                "prune: cannot delete %s, continuing: %s",
                 what,
                 error,
                 exc_info=not quiet,

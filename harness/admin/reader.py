@@ -40,7 +40,7 @@ from harness.store.pauses import Pause, What
 from harness.store.tables import ALL_TENANTS, PageCursor
 
 #: Maximum number of rows that a list counts, and the size of the window in which it resolves levels.
-MOST = 1000
+MAX_COUNT = 1000
 #: Seconds that a list spends skipping hidden rows before it returns an empty page with a cursor.
 SKIP_TIMEOUT = 2.0
 #: Maximum number of distinct errors listed before a bulk action.
@@ -51,14 +51,20 @@ _PRIVATE_FIELDS = ("job_id", "correlation_id", "ordering_key", "error_message", 
 class Reader(Scope):
     """Query a service. Each method is one transaction and may raise Forbidden, NotFound or DatabaseUnavailable.
 
-    With `look=False` a method returns no arguments or message and writes no audit entry. With `reveal=True` it returns
-    secrets unmasked and writes a `revealed` entry.
+    With `payload=False` a method returns no arguments or message and writes no audit entry. With `reveal=True` it
+    returns secrets unmasked and writes a `revealed` entry.
     """
 
     # -- dead letters --------------------------------------------------------------------------------------------------
 
     def dead_letters(
-        self, which: Filter, *, limit: int = 50, before: int | None = None, after: int | None = None, look: bool = True
+        self,
+        which: Filter,
+        *,
+        limit: int = 50,
+        before: int | None = None,
+        after: int | None = None,
+        payload: bool = True,
     ) -> Page:
         """Return a page of matching dead letters, newest first. `before` and `after` are cursors from a `Page`."""
         scope, resume = self._for_filter(which), None
@@ -66,8 +72,8 @@ class Reader(Scope):
         with self.begin() as session:
             if scope.sees_all_levels:
                 scoped = replace(which, tenants=scope.tenants)
-                ids = self.store.dead_letters.newest(session, self.service, scoped, MOST + 1)
-                total, truncated = len(ids), len(ids) > MOST
+                ids = self.store.dead_letters.newest(session, self.service, scoped, MAX_COUNT + 1)
+                total, truncated = len(ids), len(ids) > MAX_COUNT
                 if is_first:  # avoids running a text search twice
                     which = Filter(ids=tuple(ids[: limit + 1]))
                 found = scope._summaries(session, which, limit=limit + 1, before=before, after=after) if ids else []
@@ -76,14 +82,16 @@ class Reader(Scope):
                 counted, rest = (found, resume) if is_first else scope._next_window(session, which, None, None)
                 total, truncated = max(len(counted), len(found)), rest is not None or resume is not None
             shown = found[:limit] if after is None else found[-limit:]
-            if look:
+            if payload:
                 self._audit_list(session, "dead_letter_ids", ((each.tenant, each.id) for each in shown))
         newest, oldest = (shown[0].id, shown[-1].id) if shown else (None, None)
         if after is None:
             older, newer = oldest if len(found) > limit else resume, None if is_first else newest
         else:
             older, newer = oldest, newest if len(found) > limit else resume
-        return Page([self._row(each, look=look) for each in shown], older, newer, min(total, MOST), truncated)
+        return Page(
+            [self._row(each, payload=payload) for each in shown], older, newer, min(total, MAX_COUNT), truncated
+        )
 
     def _next_window(
         self, session: Session, which: Filter, before: int | None, after: int | None
@@ -91,10 +99,10 @@ class Reader(Scope):
         """Return the visible rows of the next window that has any, and the cursor to resume from if rows remain."""
         deadline = time.monotonic() + SKIP_TIMEOUT
         while True:
-            found = self._summaries(session, which, limit=MOST + 1, before=before, after=after)
-            if len(found) <= MOST:
+            found = self._summaries(session, which, limit=MAX_COUNT + 1, before=before, after=after)
+            if len(found) <= MAX_COUNT:
                 return self._visible(session, found), None
-            window = found[:MOST] if after is None else found[1:]
+            window = found[:MAX_COUNT] if after is None else found[1:]
             before, after = (window[-1].id, None) if after is None else (None, window[0].id)
             if (visible := self._visible(session, window)) or time.monotonic() > deadline:
                 return visible, before or after
@@ -111,9 +119,9 @@ class Reader(Scope):
             by_argument = Filter(any_argument=(tuple(sorted(names)), words))
         pages = [self.dead_letters(which, limit=limit) for which in (Filter(id_prefix=words), by_argument)]
         rows = {row.id: row for page in pages for row in page.rows}
-        return [*rows.values()], self.inbox(limit=limit, id_prefix=words, look=False)
+        return [*rows.values()], self.inbox(limit=limit, id_prefix=words, payload=False)
 
-    def dead_letter(self, letter_id: int, *, look: bool = True, reveal: bool = False) -> Details:
+    def dead_letter(self, letter_id: int, *, payload: bool = True, reveal: bool = False) -> Details:
         """Return one dead letter with its state and history."""
         with self.begin() as session:
             summary, stored = self._find(session, letter_id, *[Permission.view_payload] * reveal)
@@ -121,18 +129,18 @@ class Reader(Scope):
             fence = self.store.fence.get(session, stored.key)
             in_inbox = self.store.inbox.find(session, stored.key) is not None
             blocks = self.store.order.blocks(session, letter_id)
-            if look or reveal:
+            if payload or reveal:
                 self._audit_read(session, stored, reveal=reveal)
         letter = stored if reveal else mask_dead_letter(self.harness, stored)
-        clear = look and self.may(Permission.view_payload, letter.tenant)
+        readable = payload and self.may(Permission.view_payload, letter.tenant)
         if not self.may(Permission.audit, letter.tenant):
             trail = [each for each in trail if each["action"] not in (Action.viewed, Action.revealed)]
-        row = self._row(summary, look=look)
+        row = self._row(summary, payload=payload)
         return Details(
             replace(row, arguments=letter.payload, error_message=letter.error_message) if reveal else row,
             advice_for(letter.reason, letter.consumer),
-            letter.traceback if clear else "",
-            letter.failures if clear else [_without_error(failure) for failure in letter.failures],
+            letter.traceback if readable else "",
+            letter.failures if readable else [_without_error(failure) for failure in letter.failures],
             letter.lineage,
             letter.reviewer,
             letter.reviewed_at,
@@ -140,12 +148,12 @@ class Reader(Scope):
             letter.deliveries,
             letter.priority,
             letter.sequence,
-            letter.message if clear else None,
+            letter.message if readable else None,
             None if fence is None else str(fence.state),
             in_inbox,
             blocks,
-            [_audit_entry(each, clear) for each in trail],
-            clear and letter != stored,
+            [_audit_entry(each, readable) for each in trail],
+            readable and letter != stored,
         )
 
     def record(self, letter_id: int, *, reveal: bool = False) -> DeadLetter:
@@ -179,7 +187,7 @@ class Reader(Scope):
             self._audit_read(session, letter)
         return build_form(self.harness, letter)
 
-    def chosen(self, which: Filter, limit: int) -> list[tuple[int, int]]:
+    def select_pending(self, which: Filter, limit: int) -> list[tuple[int, int]]:
         """Return the ID and replay count of the oldest pending dead letters that match."""
         scope = self._for_filter(which)
         if which.status not in (None, "pending_review"):
@@ -207,20 +215,20 @@ class Reader(Scope):
             )
 
     def distinct_errors(self, ids: Sequence[int]) -> list[ErrorGroup]:
-        """Group dead letters that `chosen` returned by their error, most frequent first."""
-        self.need(Permission.view)
+        """Group dead letters that `select_pending` returned by their error, most frequent first."""
+        self.require(Permission.view)
         with self.begin() as session:
             groups = self.store.dead_letters.error_groups(session, self.service, ids, self.tenants, MAX_ERROR_GROUPS)
-            examples = {key: self._row(each, look=False) for key, each in self._by_id(session, groups).items()}
+            examples = {key: self._row(each, payload=False) for key, each in self._by_id(session, groups).items()}
         return [
             ErrorGroup(row.task, row.error_type, row.error_message, count)
             for key, count in groups.items()
             if (row := examples.get(key))
         ]
 
-    def acts(self, act_id: int | None = None, *, limit: int = 50) -> list[BulkAct]:
+    def bulk_operations(self, act_id: int | None = None, *, limit: int = 50) -> list[BulkAct]:
         """Return bulk operations, newest first: the caller's own, or all for a caller who sees every row."""
-        self.need(Permission.view)
+        self.require(Permission.view)
         actor = None if self.sees_everything else self.identity.name
 
         def find() -> list[BulkAct]:
@@ -231,14 +239,14 @@ class Reader(Scope):
                     session, self.service, act_id=act_id, actor=actor, limit=limit, tenants=self.tenants
                 )
 
-        return find() if act_id is not None else self.shared(find, "acts", actor, limit)
+        return find() if act_id is not None else self.cached(find, "acts", actor, limit)
 
     # -- jobs ----------------------------------------------------------------------------------------------------------
 
-    def job(self, job_id: str, *, look: bool = True) -> list[JobLife]:
+    def job(self, job_id: str, *, payload: bool = True) -> list[JobLife]:
         """Return the state and history of each consumer's job with this ID."""
         with self.begin() as session:
-            found, waits, newest = self._load_job(session, job_id, look=look)
+            found, waits, newest = self._load_job(session, job_id, payload=payload)
             if not found:
                 raise NotFound("No such job.")
         return [
@@ -249,25 +257,25 @@ class Reader(Scope):
                 life.state,
                 life.since,
                 life.steps,
-                self._waiting(waits[life.consumer], look=look) if life.consumer in waits else None,
-                self._row(newest[life.consumer], look=look) if life.consumer in newest else None,
+                self._waiting(waits[life.consumer], payload=payload) if life.consumer in waits else None,
+                self._row(newest[life.consumer], payload=payload) if life.consumer in newest else None,
             )
             for life in map(self._mask_history, found)
         ]
 
-    def job_records(self, job_id: str, *, look: bool = True, reveal: bool = False) -> list[JobHistory]:
+    def job_records(self, job_id: str, *, payload: bool = True, reveal: bool = False) -> list[JobHistory]:
         """Like `job`, with the stored rows. Returns an empty list for an unknown ID."""
         with self.begin() as session:
             found, _, _ = self.narrowed(Permission.view_payload)._load_job(
-                session, job_id, look=look or reveal, reveal=reveal
+                session, job_id, payload=payload or reveal, reveal=reveal
             )
         return found if reveal else [self._mask_history(life) for life in found]
 
     def _load_job(
-        self, session: Session, job_id: str, *, look: bool, reveal: bool = False
+        self, session: Session, job_id: str, *, payload: bool, reveal: bool = False
     ) -> tuple[list[JobHistory], dict[str, dict[str, Any]], dict[str, Summary]]:
         """Return a job's visible histories, and its inbox row and newest dead letter by consumer."""
-        self.need(Permission.view)
+        self.require(Permission.view)
         found = histories(session, self.store, self.service, job_id, self.tenants)
         rows = waiting(session, self.store, self.service, job_id=job_id, tenants=self.tenants, messages=True)
         waits, dead = {row["consumer"]: row for row in rows}, self._summaries(session, Filter(job_id=job_id))
@@ -278,7 +286,7 @@ class Reader(Scope):
             hidden |= waits.keys() - {row["consumer"] for row in self._visible_jobs(session, rows)}
             known = {each.consumer for each in dead} | waits.keys()
             found = [life for life in found if life.consumer in known - hidden]
-        if look:
+        if payload:
             read = {(each.tenant, job_id) for life in found for each in (life.row, life.dead_letter) if each}
             self._audit_list(session, "job_ids", read, reveal=reveal)
         return found, waits, {each.consumer: each for each in reversed(dead)}
@@ -287,15 +295,15 @@ class Reader(Scope):
         steps = life.steps
         for stored in (life.row, life.dead_letter):
             if stored is not None:
-                clear = self.may(Permission.view_payload, stored.tenant)
+                readable = self.may(Permission.view_payload, stored.tenant)
                 scrub = Masker.for_message(self.harness, stored.task, stored.message).scrub
-                steps = [replace(step, error=scrub(step.error) if clear else "") for step in steps]
+                steps = [replace(step, error=scrub(step.error) if readable else "") for step in steps]
         row = life.row and mask_inbox_row(self.harness, life.row)
         letter = life.dead_letter and mask_dead_letter(self.harness, life.dead_letter)
         return replace(life, steps=steps, row=row, dead_letter=letter)
 
     def inbox(
-        self, *, limit: int = 50, after: PageCursor | None = None, look: bool = True, **which: Any
+        self, *, limit: int = 50, after: PageCursor | None = None, payload: bool = True, **which: Any
     ) -> list[dict[str, Any]]:
         """Return waiting jobs, next due first. `after` is the `cursor` of the previous page's last row.
 
@@ -310,13 +318,13 @@ class Reader(Scope):
                 return waiting(session, self.store, self.service, tenants=scope.tenants, **options)
 
             rows = scope._scan(session, fetch, scope._visible_jobs, limit)
-            if look:
+            if payload:
                 self._audit_list(session, "job_ids", ((row["tenant"], row["job_id"]) for row in rows))
-        return [self._waiting(row, look=look) | {"cursor": row["cursor"]} for row in rows]
+        return [self._waiting(row, payload=payload) | {"cursor": row["cursor"]} for row in rows]
 
     def blocked_keys(self, *, limit: int = 50, after: PageCursor | None = None) -> list[dict[str, Any]]:
         """Return the ordering keys blocked by a dead letter, oldest first. `after` is (`since`, `letter_id`)."""
-        self.need(Permission.view)
+        self.require(Permission.view)
         with self.begin() as session:
 
             def fetch(last: dict[str, Any] | None, size: int) -> list[dict[str, Any]]:
@@ -329,7 +337,7 @@ class Reader(Scope):
 
     def waits(self) -> dict[str, Any]:
         """Count waiting jobs by state. Empty with limited clearance, as counts would disclose hidden jobs."""
-        self.need(Permission.view)
+        self.require(Permission.view)
         if not self.sees_all_levels:
             return {}
 
@@ -337,34 +345,33 @@ class Reader(Scope):
             with self.begin() as session:
                 return {row.kind: row for row in counts.waits(session, self.store.schema, self.service, self.tenants)}
 
-        return self.shared(find, "waits")
+        return self.cached(find, "waits")
 
     def pauses(self) -> list[Pause]:
         """Return the active pauses that affect this identity, oldest first."""
-        self.need(Permission.view)
+        self.require(Permission.view)
         found = steer.pauses(self.harness)
         if self.tenants == ALL_TENANTS:
             return found
-        names = self.tenants.names
-        shared = (What.job, What.queue)
         return [
             each
             for each in found
-            if each.what in shared or (each.what is What.tenant and (names is None or each.name in names))
+            if each.what in (What.job, What.queue)
+            or self.may(Permission.view, each.name if each.what is What.tenant else each.tenant)
         ]
 
     # -- the service ---------------------------------------------------------------------------------------------------
 
     def heartbeats(self) -> list[Heartbeat]:
         """Return the heartbeats of relays, receivers and beat, newest first."""
-        self.need(Permission.view)
+        self.require(Permission.view)
         with self.begin() as session:
             heartbeats = self.store.heartbeats
             return heartbeats.seen(session, self.service) if heartbeats.exists(session) else []
 
     def workers(self) -> list[dict[str, Any]]:
         """Return the live workers, each with the running jobs that the identity may see."""
-        self.need(Permission.view)
+        self.require(Permission.view)
         activity = Activity(self.store.schema)
         with self.begin() as session:
             workers = activity.live_workers(session, self.service) if activity.exists(session) else []
@@ -381,28 +388,28 @@ class Reader(Scope):
 
     def queues(self, extra: Iterable[str] = ()) -> list[QueueStats]:
         """Return the depth and latency of the app's queues, and of those in `extra`."""
-        self.need(Permission.view, Permission.platform)
-        return self.shared(lambda: measure_queues(self.harness, {*get_queue_names(self.harness), *extra}), "queues")
+        self.require(Permission.view, Permission.platform)
+        return self.cached(lambda: measure_queues(self.harness, {*get_queue_names(self.harness), *extra}), "queues")
 
     def throughput(self, slots: int) -> dict[str, list[int]]:
         """Return the numbers of completed, retried and failed jobs in the last `slots` five-minute intervals."""
-        self.need(Permission.view, Permission.platform)
+        self.require(Permission.view, Permission.platform)
         activity = Activity(self.store.schema)
 
         def query() -> dict[str, list[int]]:
             with self.begin() as session:
                 return activity.throughput(session, self.service, slots) if activity.exists(session) else {}
 
-        return self.shared(query, "throughput", slots, grace=30.0)
+        return self.cached(query, "throughput", slots, grace=30.0)
 
     def schedule(self) -> list[Scheduled]:
         """Return the beat schedule, sorted by name."""
-        self.need(Permission.view)
+        self.require(Permission.view)
         return schedule(self.harness)
 
     def audit(self, *, limit: int = 50, before: int | None = None, **equal: Any) -> list[dict[str, Any]]:
         """Return audit entries, newest first. `equal` filters by column, such as `actor`, `action` or `letter_id`."""
-        self.need(Permission.audit)
+        self.require(Permission.audit)
         scope = copy(self)
         scope._limit_to(Permission.audit)
         with self.begin() as session:
@@ -429,8 +436,8 @@ class Reader(Scope):
             lost = [(row.channel, row.messages, str(row.error)) for row in alerts.undelivered(session, self.service)]
         return opened, lost
 
-    def _row(self, letter: Summary, *, look: bool) -> Row:
-        clear = self.may(Permission.view_payload, letter.tenant)
+    def _row(self, letter: Summary, *, payload: bool) -> Row:
+        readable = self.may(Permission.view_payload, letter.tenant)
         masker = Masker(self.harness, letter.task, letter.arguments, letter.headers)
         return Row(
             letter.id,
@@ -438,15 +445,15 @@ class Reader(Scope):
             letter.consumer,
             letter.queue,
             letter.tenant,
-            letter.job_id if clear else None,
-            letter.correlation_id if clear else None,
-            letter.ordering_key if clear else None,
+            letter.job_id if readable else None,
+            letter.correlation_id if readable else None,
+            letter.ordering_key if readable else None,
             str(letter.reason),
             advice_for(letter.reason, letter.consumer).said,
             letter.status,
             letter.attempts,
             letter.error_type,
-            masker.scrub(letter.error_message) if clear else None,
+            masker.scrub(letter.error_message) if readable else None,
             letter.fingerprint,
             letter.replays,
             letter.surfaced,
@@ -455,20 +462,20 @@ class Reader(Scope):
             letter.created_at,
             letter.updated_at,
             letter.resolved_at,
-            masker.arguments if clear and look else None,
+            masker.arguments if readable and payload else None,
         )
 
-    def _waiting(self, row: dict[str, Any], *, look: bool) -> dict[str, Any]:
+    def _waiting(self, row: dict[str, Any], *, payload: bool) -> dict[str, Any]:
         shown = {name: value for name, value in row.items() if name not in ("message", "cursor")}
         if self.may(Permission.view_payload, row["tenant"]):
             masker = Masker.for_message(self.harness, row["task"], row["message"])
-            return masker.failure(shown) | {"arguments": masker.arguments if look else None}
+            return masker.failure(shown) | {"arguments": masker.arguments if payload else None}
         waits_for = row["waits_for"] and ("a pause" if row["paused"] else "other jobs of its key")
         return shown | dict.fromkeys(_PRIVATE_FIELDS) | {"waits_for": waits_for}
 
 
-def _audit_entry(entry: dict[str, Any], clear: bool) -> dict[str, Any]:
-    return mask_audit_entry(entry) if clear else entry | {"job_id": None, "details": {}}
+def _audit_entry(entry: dict[str, Any], readable: bool) -> dict[str, Any]:
+    return mask_audit_entry(entry) if readable else entry | {"job_id": None, "details": {}}
 
 
 def _without_error(failure: dict[str, Any]) -> dict[str, Any]:

@@ -251,11 +251,11 @@ def replay_many(
     unavailable, the rest count as failed. Calling again with the same IDs is safe.
     """
 
-    def act(letter_id: int) -> Result:
+    def apply(letter_id: int) -> Result:
         return replay(database, store, service, letter_id, actor, events, reason, wait_ms=WAIT_MS_OF_MANY, to=to)
 
     begin = partial(_begin_bulk, database, store, service, letter_ids, actor, Action.replayed, reason)
-    return _each(letter_ids, begin, act, Result.replayed, progress)
+    return _each(letter_ids, begin, apply, Result.replayed, progress)
 
 
 def discard_many(
@@ -271,11 +271,11 @@ def discard_many(
     """Discard dead letters like `replay_many`, counting `discarded`. Raises ReasonMissing before it starts."""
     reason = check_reason(reason)
 
-    def act(letter_id: int) -> Result:
+    def apply(letter_id: int) -> Result:
         return discard(database, store, service, letter_id, actor, events, reason, wait_ms=WAIT_MS_OF_MANY)
 
     begin = partial(_begin_bulk, database, store, service, letter_ids, actor, Action.discarded, reason)
-    return _each(letter_ids, begin, act, Result.discarded, progress)
+    return _each(letter_ids, begin, apply, Result.discarded, progress)
 
 
 def _begin_bulk(
@@ -297,22 +297,22 @@ def _begin_bulk(
 def _each(
     letter_ids: Sequence[int],
     begin: Callable[[], None],
-    act: Callable[[int], Result],
+    apply: Callable[[int], Result],
     wanted: Result,
     progress: Progress | None,
 ) -> dict[str, int]:
     counts = {str(wanted): 0, str(Result.resolved): 0, "refused": 0, "failed": 0}
-    away: DatabaseUnavailable | None = None
+    outage: DatabaseUnavailable | None = None
     try:
         _with_retries(begin)
     except DatabaseUnavailable as error:
-        away = error
+        outage = error
     for letter_id in dict.fromkeys(letter_ids):
         result: Result | Exception
         try:
-            if away is not None:
-                raise away
-            result = _with_retries(partial(act, letter_id))
+            if outage is not None:
+                raise outage
+            result = _with_retries(partial(apply, letter_id))
             counts[str(result)] += 1
         except Refused as error:
             result = error
@@ -320,15 +320,15 @@ def _each(
         except Exception as error:
             result = error
             counts["failed"] += 1
-            if away is None:
+            if outage is None:
                 log.warning("dead letter %d: %s: %s", letter_id, type(error).__name__, error)
-            away = error if isinstance(error, DatabaseUnavailable) else away
+            outage = error if isinstance(error, DatabaseUnavailable) else outage
         if progress is not None:
             progress(letter_id, result)
     return counts
 
 
-def _with_retries(act: Callable[[], Done]) -> Done:
+def _with_retries(apply: Callable[[], Done]) -> Done:
     """Retry through a stale connection or a short database restart."""
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
@@ -336,7 +336,7 @@ def _with_retries(act: Callable[[], Done]) -> Done:
         stop=tenacity.stop_after_attempt(4),
         reraise=True,
     )
-    return retrying(act)
+    return retrying(apply)
 
 
 @dataclass(frozen=True, slots=True)
@@ -376,12 +376,12 @@ def lock_dead_letter(
             if letter.resolved_at is not None:
                 how = "discarded" if letter.status == "discarded" else "resolved: its job has succeeded"
                 raise DeadLetterClosed(
-                    f"Dead letter {letter_id} is closed since {letter.resolved_at:%Y-%m-%d %H:%M}, {how}."
+                    f"Dead letter {letter_id} was closed at {letter.resolved_at:%Y-%m-%d %H:%M}, {how}."
                 )
             if in_inbox:
                 raise AlreadyReplayed(
-                    f"Dead letter {letter_id} is being tried again: its job waits in the inbox. It ends as resolved, "
-                    "or comes back as pending_review."
+                    f"Dead letter {letter_id} is already being replayed. It will be resolved, "
+                    "or return to pending_review if the job fails again."
                 )
             yield Locked(session, letter, state is FenceState.DONE)
     except DBAPIError as error:
@@ -428,7 +428,7 @@ def wake_key(database: Database, store: Store, letter: DeadLetter) -> None:
 
 #: Reads the arguments from a message: `(args, kwargs)`. May raise anything.
 Decode = Callable[[Message], tuple[Sequence[Any], Mapping[str, Any]]]
-GATE_OPEN = "the gate says that it can succeed now"
+GATE_OPEN = "allowed by can_replay"
 
 
 def sweep(
@@ -464,11 +464,11 @@ def sweep(
             except Exception as error:
                 if isinstance(error, DBAPIError) and error.connection_invalidated:
                     raise DatabaseUnavailable(str(error.orig)) from error
-                log.exception("replay sweep: dead letter %d of %s is left as it is", letter_id, job.task)
+                log.exception("replay sweep: skipping dead letter %d of %s", letter_id, job.task)
                 counts["failed"] += 1
-    asked = {name: counts[name] for name in ("replayed", "not_yet", "surfaced", "failed")}
-    if any(asked.values()):
-        events.emit(Swept(**asked, service=next(iter(jobs.values())).service))
+    totals = {name: counts[name] for name in ("replayed", "not_yet", "surfaced", "failed")}
+    if any(totals.values()):
+        events.emit(Swept(**totals, service=next(iter(jobs.values())).service))
     return counts
 
 
@@ -502,9 +502,9 @@ def _sweep_one(
 def _get_review_reason(session: Session, job: JobSpec, letter: DeadLetter) -> str | None:
     """Return why the sweep must leave this dead letter to an operator, or None."""
     if letter.reason is Reason.outcome_unknown:
-        return "its call may have taken effect: no machine may make it again (outcome_unknown)"
+        return "its call may have taken effect, so it is not repeated automatically (outcome_unknown)"
     if letter.reason is Reason.conflict:
-        return "its id was used with other arguments: a person must decide whether to run it, too"
+        return "its ID was used with different arguments, so an operator must decide whether to run it"
     if letter.replays >= job.max_replays:
         return f"replayed {letter.replays} times already (max_replays = {job.max_replays})"
     now: datetime = session.execute(select(func.now())).scalar_one()
@@ -520,7 +520,7 @@ def _surface(database: Database, store: Store, letter: DeadLetter, actor: str, w
             return "skipped"
         store.dead_letters.surface(session, letter.id, why)
         store.dead_letters.audit_action(session, letter, actor, Action.surfaced, why)
-    log.warning("dead letter %d of %s needs a person: %s", letter.id, letter.task, why)
+    log.warning("dead letter %d of %s needs review: %s", letter.id, letter.task, why)
     return "surfaced"
 
 
@@ -550,13 +550,13 @@ def ask_gate(job: JobSpec, session: Session, arguments: Mapping[str, Any]) -> bo
     gate = job.can_replay
     if gate is None:
         return False
-    answer = gate(session, arguments)
+    allowed = gate(session, arguments)
     # Fails if the gate has written, or has swallowed the error of a statement.
     session.flush()
     read_only = session.scalar(text("SELECT current_setting('transaction_read_only')"))
     if read_only != "on":
         raise GateFault(f"the gate of {job.task} has ended the read-only transaction that it was given")
-    return bool(answer)
+    return bool(allowed)
 
 
 class GateFault(HarnessError):

@@ -44,7 +44,7 @@ class Scope:
         harness: The service.
         identity: The caller.
         database: A connection pool to use instead of the harness's.
-        recent: A cache shared between callers with the same rights.
+        cache: A cache shared between callers with the same rights.
         timeout: Time limit for queries in seconds. 0 disables it.
     """
 
@@ -53,11 +53,11 @@ class Scope:
         harness: Runtime,
         identity: Identity,
         database: Database | None = None,
-        recent: QueryCache | None = None,
+        cache: QueryCache | None = None,
         *,
         timeout: int = TIMEOUT,
     ) -> None:
-        self.harness, self.identity, self.recent, self.timeout = harness, identity, recent, timeout
+        self.harness, self.identity, self.cache, self.timeout = harness, identity, cache, timeout
         self.database = database or harness.database
         self.service, self.store = harness.settings.service, harness.store
         self.clearance = Clearance(harness)
@@ -71,12 +71,12 @@ class Scope:
 
     def narrowed(self, *permissions: Permission) -> Self:
         """Return a copy that sees only the rows to which `permissions` also apply. Raises Forbidden."""
-        self.need(*permissions)
+        self.require(*permissions)
         scope = copy(self)
         scope._limit_to(*self.permissions, *permissions)
         return scope
 
-    def need(self, *permissions: Permission) -> None:
+    def require(self, *permissions: Permission) -> None:
         """Raise Forbidden unless the identity has these permissions; with `platform`, for every tenant."""
         for permission in permissions:
             if not self.identity.may(permission):
@@ -89,11 +89,11 @@ class Scope:
         needed = self.identity.clearance_for(tenant, *self.permissions) if self.clearance.is_on else 0
         return self.identity.clearance_for(tenant, permission) >= max(needed, 0)
 
-    def shared(self, query: Callable[[], T], *key: Hashable, grace: float = GRACE) -> T:
+    def cached(self, query: Callable[[], T], *key: Hashable, grace: float = GRACE) -> T:
         """Run `query` through the cache. Results that depend on data levels are never cached."""
-        if self.recent is None or not self.sees_all_levels:
+        if self.cache is None or not self.sees_all_levels:
             return query()
-        return self.recent.get((*key, self.permissions, replace(self.identity, name="")), query, grace)
+        return self.cache.get((*key, self.permissions, replace(self.identity, name="")), query, grace)
 
     @contextmanager
     def begin(self) -> Iterator[Session]:
@@ -117,7 +117,7 @@ class Scope:
 
     def _for_filter(self, which: Filter) -> Self:
         """Return the scope of a search. Matching on content would disclose it, so that requires `view_payload`."""
-        self.need(Permission.view)
+        self.require(Permission.view)
         by_content = which.error or which.arguments or which.id_prefix or which.any_argument
         return self.narrowed(Permission.view_payload) if by_content else self
 
@@ -133,7 +133,7 @@ class Scope:
 
     def _find(self, session: Session, letter_id: int, *permissions: Permission) -> tuple[Summary, DeadLetter]:
         """Load a dead letter. Raises NotFound if it is hidden, and Forbidden if `permissions` do not apply to it."""
-        self.need(Permission.view, *permissions)
+        self.require(Permission.view, *permissions)
         summary = self._by_id(session, [letter_id]).get(letter_id)
         letter = self.store.dead_letters.get(session, self.service, letter_id) if summary else None
         if summary is None or letter is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, cast
 
 from sqlalchemy.orm import Session
@@ -15,7 +16,7 @@ from harness.admin.errors import Forbidden, NotFound, requiring_audit
 from harness.admin.history import waiting
 from harness.admin.identity import Permission
 from harness.admin.platform import PlatformAdmin
-from harness.admin.reader import MOST
+from harness.admin.reader import MAX_COUNT
 from harness.admin.replay import Progress, Result, check_reason, discard, discard_many, replay, replay_many
 from harness.core.errors import Refused
 from harness.core.outcome import Dead
@@ -23,7 +24,7 @@ from harness.jobs.enqueue import Enqueues
 from harness.store.audit import Action
 from harness.store.bulk import BulkRequest
 from harness.store.dead_letters import Destination, Filter
-from harness.store.pauses import RATE, Pause, What
+from harness.store.pauses import RATE, SEPARATOR, Pause, What, scoped_name
 
 #: Called inside an action's transaction with its result.
 Then = Callable[[Session, Any], None]
@@ -110,7 +111,7 @@ class Admin(PlatformAdmin):
         Exactly `expect` pending dead letters must match, unless `limit` explicitly asks for the oldest few.
         """
         scope = self.narrowed(Permission(wanted.action), Permission.bulk)
-        found = scope.chosen(which, min(expect + 1, limit or expect + 1))
+        found = scope.select_pending(which, min(expect + 1, limit or expect + 1))
         seen = min(expect, limit or expect)
         actor = self.identity.name
         return bulk.confirm(self.database, self.store, self.service, actor, wanted, found, seen=seen, then=then)
@@ -118,7 +119,7 @@ class Admin(PlatformAdmin):
     @requiring_audit()
     def stop_bulk(self, act_id: int, *, then: Then = _noop) -> None:
         """Stop a bulk operation. The dead letters that it has not reached stay open."""
-        if not self.narrowed(Permission.bulk).acts(act_id):
+        if not self.narrowed(Permission.bulk).bulk_operations(act_id):
             raise NotFound("No such bulk operation.")
 
         def record(session: Session) -> None:
@@ -128,7 +129,7 @@ class Admin(PlatformAdmin):
         bulk.cancel_act(self.database, self.store, self.service, act_id, then=record)
 
     def _authorize(self, ids: Sequence[int], *permissions: Permission) -> None:
-        self.need(Permission.view)
+        self.require(Permission.view)
         if not self.narrowed(*permissions).sees_everything:
             with self.begin() as session:
                 for letter_id in ids:
@@ -226,37 +227,62 @@ class Admin(PlatformAdmin):
         rate: float | None = None,
         then: Then = _noop,
     ) -> Pause:
-        """Pause a job, queue, tenant or ordering key. See `steer.pause`."""
-        self._authorize_pause(what, name)
-        actor = self.identity.name
-        return steer.pause(self.harness, what, name, reason=reason, actor=actor, until=until, rate=rate, then=then)
+        """Pause a job, queue, tenant or ordering key. See `steer.pause`.
+
+        Without `platform`, the pause of an ordering key applies only to the caller's tenants that are using it.
+        """
+        scope = self._authorize_pause(what, name)
+        tenants = scope._get_key_tenants(name) if what is What.key and not scope.sees_everything else [None]
+        pause = partial(
+            steer.pause, self.harness, what, reason=reason, actor=self.identity.name, until=until, rate=rate
+        )
+        return _for_tenants(pause, name, tenants, then)
 
     @requiring_audit()
     def resume(
         self, what: What, name: str, reason: str | None = None, *, rate: float = RATE, then: Then = _noop
     ) -> Pause:
         """End a pause and release its jobs at `rate` per second."""
-        self._authorize_pause(what, name)
-        return steer.resume(self.harness, what, name, actor=self.identity.name, reason=reason, rate=rate, then=then)
+        scope = self._authorize_pause(what, name)
+        tenants: list[str | None] = [None]
+        if what is What.key:
+            tenants = [each.tenant for each in scope.pauses() if (each.what, each.name) == (what, name)]
+            if not tenants:
+                raise steer.NothingToResume(f"{what} {name!r} is not paused.")
+        resume = partial(steer.resume, self.harness, what, actor=self.identity.name, reason=reason, rate=rate)
+        return _for_tenants(resume, name, tenants, then)
 
-    def _authorize_pause(self, what: What, name: str) -> None:
+    def _authorize_pause(self, what: What, name: str) -> Admin:
         scope = self.narrowed(Permission.view, Permission.steer)
         if what in (What.job, What.queue):
-            self.need(Permission.steer, Permission.platform)
+            self.require(Permission.steer, Permission.platform)
         elif what is What.tenant and not scope.may(Permission.steer, name):
             raise NotFound("No such tenant.")
-        elif what is What.key and not scope.sees_everything:
-            with scope.begin() as session:
-                rows = waiting(session, self.store, self.service, ordering_key=name, limit=MOST, messages=True)
-                own = [row for row in scope._visible_jobs(session, rows) if scope.may(Permission.steer, row["tenant"])]
-                if not 0 < len(own) == len(rows) < MOST:
-                    raise NotFound("No such ordering key.")
+        elif what is What.key and SEPARATOR in name:
+            raise Refused(f"An ordering key that contains {SEPARATOR!r} cannot be paused.")
+        return scope
+
+    def _get_key_tenants(self, key: str) -> list[str | None]:
+        """Return the tenants of a key's waiting jobs. Raises NotFound unless all of those jobs are in this scope."""
+        with self.begin() as session:
+            rows = waiting(session, self.store, self.service, ordering_key=key, limit=MAX_COUNT, messages=True)
+            own = [row for row in self._visible_jobs(session, rows) if self.may(Permission.steer, row["tenant"])]
+            if not 0 < len(own) == len(rows) < MAX_COUNT:
+                raise NotFound("No such ordering key.")
+        return [*{row["tenant"] for row in own}]
 
     @requiring_audit()
     def run_scheduled(self, entry: str, reason: str | None = None, *, then: Then = _noop) -> str:
         """Run an entry of the beat schedule once, and return the job ID."""
-        self.need(Permission.view, Permission.steer, Permission.platform)
+        self.require(Permission.view, Permission.steer, Permission.platform)
         return steer.run_scheduled(cast(Enqueues, self.harness), entry, self.identity.name, reason, then=then)
+
+
+def _for_tenants(action: Callable[..., Pause], name: str, tenants: Sequence[str | None], then: Then) -> Pause:
+    """Pause or resume once per tenant. `then` runs in the last transaction."""
+    for tenant in tenants[:-1]:
+        action(scoped_name(name, tenant))
+    return action(scoped_name(name, tenants[-1]), then=then)
 
 
 def _replay_permissions(to: Destination | None) -> tuple[Permission, ...]:

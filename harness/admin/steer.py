@@ -30,7 +30,7 @@ from harness.store.audit import Action
 from harness.store.heartbeats import BEAT
 from harness.store.inbox import InboxRow
 from harness.store.notify import hint_after_commit
-from harness.store.pauses import RATE, Pause, What
+from harness.store.pauses import RATE, Pause, What, scoped_name
 from harness.store.tables import ALL_TENANTS, Tenants
 
 #: Maximum number of active pauses. Every worker keeps them in memory.
@@ -58,7 +58,7 @@ def pause(
     actor: str,
     until: datetime | float | None = None,
     rate: float | None = None,
-    then: Then = lambda session, made: None,
+    then: Then = lambda session, created: None,
 ) -> Pause:
     """Pause a job, queue, tenant or ordering key, or update its pause. Workers apply it within 5 seconds.
 
@@ -82,21 +82,23 @@ def pause(
     if what is What.job and name not in harness.app.tasks:
         raise Refused(f"The app has no job {name!r}. To list them: celery -A yourapp inspect registered")
     with harness.database.begin("pause") as session:
-        _need_table(harness, session)
+        _require_table(harness, session)
         service = harness.settings.service
         known = harness.store.pauses.in_force(session, service)
-        others = [each for each in known if (each.what, each.name) != (what, name)]
+        others = [each for each in known if (each.what, scoped_name(each.name, each.tenant)) != (what, name)]
         if len(others) >= MOST:
-            raise Refused(f"{len(others)} pauses are in force, and more are not possible. Pause the job or the queue.")
-        made = harness.store.pauses.put(
+            raise Refused(f"At most {MOST} pauses can be active. Pause the job or the queue instead.")
+        created = harness.store.pauses.put(
             session, service, what, name, reason=reason.strip(), actor=actor, until=until, rate=rate
         )
-        if made.until is not None and made.until <= made.since:
-            raise Refused(f"A pause must end in the future, got {made.until:%Y-%m-%d %H:%M %Z}. Nothing was changed.")
-        facts = {"until": made.until and made.until.isoformat(), "rate": rate}
-        _note(harness, session, Action.paused, made, actor, reason.strip(), facts)
-        then(session, made)
-    return made
+        if created.until is not None and created.until <= created.since:
+            raise Refused(
+                f"A pause must end in the future, got {created.until:%Y-%m-%d %H:%M %Z}. Nothing was changed."
+            )
+        facts = {"until": created.until and created.until.isoformat(), "rate": rate}
+        _audit_pause(harness, session, Action.paused, created, actor, reason.strip(), facts)
+        then(session, created)
+    return created
 
 
 def resume(
@@ -123,11 +125,11 @@ def resume(
     if not 0 < rate < 1e6:
         raise Refused("rate must be between 0 and 1,000,000 per second.")
     with harness.database.begin("resume") as session:
-        _need_table(harness, session)
+        _require_table(harness, session)
         ended = harness.store.pauses.end(session, harness.settings.service, what, name, rate=rate)
         if ended is None:
             raise NothingToResume(f"{what} {name!r} is not paused.")
-        _note(harness, session, Action.resumed, ended, actor, reason, {"rate": rate})
+        _audit_pause(harness, session, Action.resumed, ended, actor, reason, {"rate": rate})
         then(session, ended)
     return ended
 
@@ -145,15 +147,15 @@ def get_pause_warning(harness: Runtime, what: What, name: str) -> str | None:
     return f"The app has no queue {name!r}, so this pause may have no effect. Known queues: {', '.join(known)}."
 
 
-def _need_table(harness: Runtime, session: Session) -> None:
+def _require_table(harness: Runtime, session: Session) -> None:
     if not harness.store.pauses.exists(session):
         raise TablesUnusable(
             "The tables are older than this release, or this role may not use `pauses`. Run `celery -A yourapp harness "
-            "migrate`, and the GRANTs of its --grants."
+            "migrate`, and apply the output of `migrate --grants ROLE`."
         )
 
 
-def _note(
+def _audit_pause(
     harness: Runtime,
     session: Session,
     action: Action,
@@ -167,13 +169,13 @@ def _note(
         service=harness.settings.service,
         actor=actor,
         action=action,
-        tenant=pause.name if pause.what is What.tenant else None,
+        tenant=pause.name if pause.what is What.tenant else pause.tenant,
         reason=reason,
         details={str(pause.what): pause.name} | {name: value for name, value in facts.items() if value is not None},
     )
 
 
-# -- jobs that wait ----------------------------------------------------------------------------------------------------
+# -- waiting jobs ------------------------------------------------------------------------------------------------------
 
 
 def run_now(
@@ -303,7 +305,7 @@ def cancel(
         is_shared = len(find()) > len(rows)
     name = quote_positional(job_id)
     if not rows:
-        raise NotInInbox(f"Job {escape(job_id)} does not wait in the inbox. See: celery -A yourapp harness job {name}")
+        raise NotInInbox(f"Job {escape(job_id)} is not waiting in the inbox. See: celery -A yourapp harness job {name}")
     if any(_has_callbacks(harness, row) for row in rows):
         raise Refused(
             f"Job {escape(job_id)} has callbacks or is part of a chord, which only a worker can notify. Run "

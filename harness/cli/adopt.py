@@ -8,12 +8,12 @@ import click
 from harness.cli.terminal import (
     EXIT_CODES,
     INDENT,
-    NOTHING,
+    NO_MATCH,
     current_harness,
+    echo,
+    fail,
     json_option,
-    many,
-    refuse,
-    say,
+    pluralize,
     write_json,
 )
 from harness.core.text import with_app
@@ -43,7 +43,7 @@ def adopt(patterns: tuple[str, ...], as_json: bool) -> None:
     harness = current_harness()
     harness.app.loader.import_default_modules()
     if not harness.settings.track:
-        refuse('No tasks are tracked. Use Harness(app, track=["*"]) and let the workers run for a while.')
+        fail('No tasks are tracked. Use Harness(app, track=["*"]) and let the workers run for a while.')
     tasks = [task for task in tracked_tasks(harness) if matches(task.name, patterns or ("*", "!celery.*"))]
     profiles, notes = _load(harness)
     reports = [build_report(task, profiles.get(task.name)) for task in tasks]
@@ -54,12 +54,12 @@ def adopt(patterns: tuple[str, ...], as_json: bool) -> None:
             _print_report(report)
         counts = Counter[str](report.status for report in reports)
         summary = ", ".join(f"{counts[status]} {label}" for status, label in _STATUSES.items() if counts[status])
-        say("\n".join([f"{many(len(reports), 'tracked task')}: {summary}.", *notes]))
-        say(f"\n{INDENT}".join(["\nThis report cannot see:", *BLIND_SPOTS]))
+        echo("\n".join([f"{pluralize(len(reports), 'tracked task')}: {summary}.", *notes]))
+        echo(f"\n{INDENT}".join(["\nThis report cannot see:", *BLIND_SPOTS]))
     else:
-        say("No tracked task matches.")
+        echo("No tracked task matches.")
     if not reports:
-        click.get_current_context().exit(NOTHING)
+        click.get_current_context().exit(NO_MATCH)
 
 
 def _load(harness: Runtime) -> tuple[dict[str, Profile], list[str]]:
@@ -84,21 +84,23 @@ def _print_report(report: TaskReport) -> None:
         "first": list(report.concerns.values()),
         "change": report.change,
     }
-    say(f"{report.task} ({report.location or 'no source'}): {_STATUSES[report.status]}")
+    echo(f"{report.task} ({report.location or 'no source'}): {_STATUSES[report.status]}")
     for title, lines in sections.items():
         for number, line in enumerate(lines):
-            say(f"{INDENT}{'' if number else title:<10}{line}")
-    say()
+            echo(f"{INDENT}{'' if number else title:<10}{line}")
+    echo()
 
 
 def _describe(profile: Profile) -> list[str]:
     runs = profile.runs
     lines = [
-        f"{many(runs, 'run')}, {profile.seconds / runs:,.2f} s on average, {profile.max_seconds:,.2f} s at most",
+        f"{pluralize(runs, 'run')}, {profile.seconds / runs:,.2f} s on average, {profile.max_seconds:,.2f} s at most",
         f"commits per run: {profile.commits / runs:,.1f} on average, {profile.max_commits:,} at most",
     ]
     if profile.failures:
-        lines.append(f"{many(profile.failures, 'failure')}, {profile.failures_after_commit} after committing a write")
+        lines.append(
+            f"{pluralize(profile.failures, 'failure')}, {profile.failures_after_commit} after committing a write"
+        )
     if profile.sends:
         lines.append(f"sends per run: {profile.sends / runs:,.1f} ({', '.join(profile.sent_tasks)})")
     if profile.databases:

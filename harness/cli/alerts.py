@@ -9,15 +9,15 @@ import click
 from harness.admin.errors import NotFound
 from harness.cli.terminal import (
     EXIT_CODES,
-    NOTHING,
+    NO_MATCH,
     Duration,
     actor_option,
     current_admin,
     current_harness,
+    fail,
+    format_time,
     json_option,
-    many,
-    moment,
-    refuse,
+    pluralize,
     write_entries,
     write_json,
     write_line,
@@ -33,9 +33,9 @@ def alerts() -> None:
     """List, mute and test alerts."""
 
 
-@alerts.command("list", epilog="Exit codes: 0 done, also if there is none; 1 error; 2 wrong usage.")
+@alerts.command("list", epilog="Exit codes: 0 success, even if there are none; 1 error; 2 usage error.")
 @click.option("--closed", is_flag=True, help="Include resolved alerts.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
 @json_option
 def list_(closed: bool, limit: int, as_json: bool) -> None:
     """List open and undelivered alerts, newest first.
@@ -50,14 +50,14 @@ def list_(closed: bool, limit: int, as_json: bool) -> None:
             (">id", "since", "alert"),
             [
                 (
-                    (str(alert["id"]), moment(alert["opened_at"]), alert["title"]),
+                    (str(alert["id"]), format_time(alert["opened_at"]), alert["title"]),
                     [*map(_delivery, alert["deliveries"])] or ["no channel was notified"],
                 )
                 for alert in found
             ],
         )
     else:
-        write_line("no alert")
+        write_line("no alerts")
 
 
 def _delivery(delivery: dict[str, Any]) -> str:
@@ -65,8 +65,8 @@ def _delivery(delivery: dict[str, Any]) -> str:
     if delivery["sent_at"]:
         return f"{what}, sent"
     if delivery["error"]:
-        return f"{what}, not sent after {many(delivery['attempts'], 'attempt')}: {delivery['error']}"
-    return f"{what}, is sent now"
+        return f"{what}, not sent after {pluralize(delivery['attempts'], 'attempt')}: {delivery['error']}"
+    return f"{what}, pending"
 
 
 @alerts.command("retry", epilog=EXIT_CODES)
@@ -78,13 +78,13 @@ def retry(ids: tuple[int, ...]) -> None:
     """
     count = current_admin().retry_alerts(ids)
     if not count:
-        refuse("Nothing waits to be sent.", NOTHING)
-    write_line(f"{many(count, 'message')} due: the watch process will send them")
+        fail("No undelivered notifications.", NO_MATCH)
+    write_line(f"{pluralize(count, 'message')} due: the watch process will send them")
 
 
 @alerts.command("mute", epilog=EXIT_CODES)
 @ids_argument
-@click.option("--for", "seconds", type=Duration(), required=True, help="For how long: 30m, 2h, 1d.")
+@click.option("--for", "seconds", type=Duration(), required=True, help="The duration: 30m, 2h, 1d.")
 @click.option("--reason", required=True, help="The reason, for the audit log.")
 @actor_option
 def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
@@ -93,7 +93,7 @@ def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
     Alerts that are still open are sent when the mute ends.
     """
     _mute(ids, seconds, reason, actor)
-    write_line(f"{many(len(ids), 'alert') if ids else 'all alerts'} muted")
+    write_line(f"{pluralize(len(ids), 'alert') if ids else 'all alerts'} muted")
 
 
 @alerts.command("unmute", epilog=EXIT_CODES)
@@ -102,14 +102,14 @@ def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
 def unmute(ids: tuple[int, ...], actor: str) -> None:
     """Unmute the alerts ID..., or end a service-wide mute."""
     _mute(ids, 0.0, "ended", actor)
-    write_line(f"{many(len(ids), 'alert') if ids else 'the service'} no longer muted")
+    write_line(f"{pluralize(len(ids), 'alert') if ids else 'the service'} no longer muted")
 
 
 def _mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
     try:
         current_admin(actor).mute_alerts(ids, reason, seconds)
     except NotFound as error:
-        refuse(f"{error} To list alerts: celery -A yourapp harness alerts list", NOTHING)
+        fail(f"{error} To list alerts: celery -A yourapp harness alerts list", NO_MATCH)
 
 
 @alerts.command("test", epilog=EXIT_CODES)
@@ -122,8 +122,8 @@ def test(channel: str) -> None:
     harness = current_harness()
     channels = {each.label: each for each in harness.settings.alerts}
     if channel not in channels:
-        known = f"There are: {', '.join(channels)}." if channels else "harness_alerts is empty."
-        refuse(f"harness_alerts has no channel {channel!r}. {known}", NOTHING)
+        known = f"Channels: {', '.join(channels)}." if channels else "harness_alerts is empty."
+        fail(f"harness_alerts has no channel {channel!r}. {known}", NO_MATCH)
     content = {
         "service": harness.settings.service,
         "subject": "test",
@@ -138,5 +138,5 @@ def test(channel: str) -> None:
     try:
         reference = send(channels[channel], Delivery(0, 0, key, channel, OPENED, key, content, 1, None))
     except NotSent as error:
-        refuse(f"{channel} has not taken the message: {error}")
+        fail(f"{channel} did not accept the message: {error}")
     write_line(f"sent to {channel}" + (f": incident {reference}. Resolve it there" if reference else ""))

@@ -12,18 +12,18 @@ from sqlalchemy.exc import DBAPIError
 from harness.admin.records import to_public_entry
 from harness.cli.terminal import (
     EXIT_CODES,
-    REFUSED,
+    FAILED,
     actor_option,
-    again,
     choice,
     current_admin,
     current_harness,
+    echo,
+    fail,
+    format_time,
     json_option,
-    many,
-    moment,
-    refuse,
+    pluralize,
+    rerun_command,
     reveal_option,
-    say,
     write_entries,
     write_json,
     write_line,
@@ -54,14 +54,14 @@ def audit() -> None:
     """Read and verify the audit log."""
 
 
-@audit.command("list", epilog="Exit codes: 0 done, also if nothing matches; 1 error; 2 wrong usage.")
+@audit.command("list", epilog="Exit codes: 0 success, even if nothing matches; 1 error; 2 usage error.")
 @click.option("--dead-letter", "letter_id", type=int, metavar="ID", help="Filter by dead letter.")
 @click.option("--job-id", help="Filter by job ID.")
 @click.option("--actor", help="Filter by actor.")
-@click.option("--action", type=choice([*Action]), metavar="WHAT", help=f"Only this: {', '.join(Action)}.")
+@click.option("--action", type=choice([*Action]), metavar="ACTION", help=f"Filter by action: {', '.join(Action)}.")
 @click.option("--tenant", help="Filter by tenant.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
-@click.option("--before", type=int, metavar="ID", help="The next page: only rows that are older than ID.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
+@click.option("--before", type=int, metavar="ID", help="Show the page of entries older than ID.")
 @json_option
 def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
     """List audit entries, newest first.
@@ -75,20 +75,20 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
         write_json({"next": rows[-1]["id"] if more else None, "audit": listed})
         return
     if not rows:
-        write_line("no row of the audit log matches")
+        write_line("no audit entry matches")
         return
     write_entries(
         (">id", "at", "action", ">dead letter", "actor"),
         (
             (
-                (str(row["id"]), moment(row["at"]), row["action"], str(row["letter_id"] or ""), row["actor"]),
+                (str(row["id"]), format_time(row["at"]), row["action"], str(row["letter_id"] or ""), row["actor"]),
                 _subject(row) + (f": {row['reason']}" if row["reason"] else ""),
             )
             for row in rows
         ),
     )
     if more:
-        write_line(f"older ones: {again('--before', rows[-1]['id'])}")
+        write_line(f"next page: {rerun_command('--before', rows[-1]['id'])}")
 
 
 def _subject(row: dict[str, Any]) -> str:
@@ -96,7 +96,7 @@ def _subject(row: dict[str, Any]) -> str:
     if row["job_id"] is not None:
         return f"{row['consumer']} {row['job_id']}"
     facts = {"tenant": row.get("tenant")} | row["details"]
-    return ", ".join(f"{name} {value}" for name, value in facts.items() if value is not None) or row["service"]
+    return ", ".join(f"{name} {value}" for name, value in facts.items() if value not in (None, "")) or row["service"]
 
 
 @audit.command("show", epilog=EXIT_CODES)
@@ -117,11 +117,11 @@ def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
     failures = row.pop("failures", [])
     for name, value in row.items():
         text = value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else value
-        write_line(f"{name:<16}  {moment(value) if name == 'at' else text}")
+        write_line(f"{name:<16}  {format_time(value) if name == 'at' else text}")
     for failure in failures:
         write_line()
         write_line(f"{failure['at']}  attempt {failure.get('attempt', '?')}  {failure.get('worker', '')}")
-        say(indent(f"{failure['error_type']}: {failure['message']}\n{failure['traceback']}".rstrip(), "    "))
+        echo(indent(f"{failure['error_type']}: {failure['message']}\n{failure['traceback']}".rstrip(), "    "))
 
 
 @audit.command("erase", epilog=EXIT_CODES)
@@ -140,23 +140,21 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
     try:
         current_admin(actor).erase(audit_ids, reason)
     except NothingToErase as error:
-        refuse(f"{error} Nothing was erased.")
+        fail(f"{error} Nothing was erased.")
     except DBAPIError as error:
         if sqlstate(error) != INSUFFICIENT_PRIVILEGE:
             raise
-        refuse("Nothing was erased: only the role that owns the tables may. Give its URL in HARNESS_DATABASE_URL.")
-    write_line(f"erased {many(len(set(audit_ids)), 'message')}")
+        fail("Nothing was erased: this requires the role that owns the tables. Set its URL in HARNESS_DATABASE_URL.")
+    write_line(f"erased {pluralize(len(set(audit_ids)), 'message')}")
 
 
-@audit.command(
-    "verify", epilog="Exit codes: 0 the log is as it was sealed; 1 something differs, or error; 2 wrong usage."
-)
+@audit.command("verify", epilog="Exit codes: 0 the log matches its seals; 1 mismatch or error; 2 usage error.")
 @click.option(
     "--head",
     "heads",
     type=Hash(),
     multiple=True,
-    help="A head of the chain that you have kept, or found in the workers' log. It must still be in the chain.",
+    help="A chain head that you saved or found in a worker's log. Verification fails if the chain lacks it.",
 )
 @json_option
 @click.pass_context
@@ -175,11 +173,11 @@ def verify(ctx: click.Context, heads: tuple[str, ...], as_json: bool) -> None:
             write_line(difference)
         if found.differences > len(found.named):
             write_line(f"… and {found.differences - len(found.named)} more")
-        result = f"{many(found.differences, 'difference')} found" if found.differences else "nothing differs"
-        erased = f", {many(found.erased, 'message')} erased" if found.erased else ""
-        write_line(f"{result}: {many(found.sealed, 'sealed row')}, {found.waiting} not sealed yet{erased}")
+        result = f"{pluralize(found.differences, 'difference')} found" if found.differences else "no differences"
+        erased = f", {pluralize(found.erased, 'message')} erased" if found.erased else ""
+        write_line(f"{result}: {pluralize(found.sealed, 'sealed row')}, {found.waiting} not sealed yet{erased}")
         write_line(f"head {found.head or 'none: nothing is sealed'}")
-    ctx.exit(REFUSED if found.differences else 0)
+    ctx.exit(FAILED if found.differences else 0)
 
 
 def _progress(rows: int) -> None:
@@ -189,8 +187,8 @@ def _progress(rows: int) -> None:
 
 
 @audit.command("export", epilog=EXIT_CODES)
-@click.option("--after", type=int, default=audit_seals.BEGIN, metavar="ID", help="Only rows behind this one.")
-@click.option("--messages", is_flag=True, help="With the messages and failures of dead letters.")
+@click.option("--after", type=int, default=audit_seals.BEGIN, metavar="ID", help="Start after this entry.")
+@click.option("--messages", is_flag=True, help="Include the messages and failures of dead letters.")
 @actor_option
 def export(after: int, messages: bool, actor: str) -> None:
     """Export the audit log as JSON lines, oldest first.
@@ -227,4 +225,4 @@ def seal(as_json: bool) -> None:
     if as_json:
         write_json({"sealed": count})
     else:
-        write_line(f"sealed {many(count, 'row')}")
+        write_line(f"sealed {pluralize(count, 'row')}")

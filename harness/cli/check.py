@@ -12,13 +12,11 @@ import click
 from harness.checks.finding import Finding, Severity
 from harness.checks.run import CHECKS, diagnose
 from harness.cli.deprecated import CheckName
-from harness.cli.terminal import OK, REFUSED, current_harness, json_option, many, say, width, write_json
+from harness.cli.terminal import FAILED, OK, current_harness, echo, json_option, pluralize, width, write_json
 from harness.core.text import masked
 from harness.watch.health import check_health
 
-_CODES = (
-    "Exit codes: 0 no promise is broken; 1 one is, a server cannot be reached, or a check itself failed; 2 wrong usage."
-)
+_CODES = "Exit codes: 0 success; 1 a guarantee is broken, a server is unreachable or a check crashed; 2 usage error."
 #: A command ends at a backquote or a line end. Its spaces are protected from wrapping.
 _COMMAND, _GLUE = re.compile(r"(?:celery -A|python (?:-m )?\S+ harness) [^`\n]+"), "\x00"
 _COLOURS = {Severity.broken: "red", Severity.warning: "yellow", Severity.unknown: "magenta"}
@@ -39,14 +37,14 @@ _COUNTED = {
     metavar="NAME",
     multiple=True,
     type=CheckName(list(CHECKS)),
-    help="A finding that is known and accepted: it is shown and does not count. May be given several times.",
+    help="Show this check's finding without failing. Repeatable.",
 )
-@click.option("--strict", is_flag=True, help="End with 1 for a warning, too.")
+@click.option("--strict", is_flag=True, help="Also exit with 1 on warnings.")
 @click.option(
     "--management",
     metavar="URL",
     envvar="HARNESS_RABBITMQ_MANAGEMENT",
-    help="RabbitMQ's management API, which knows the queues' policies; with its own user:password@ where that is not "
+    help="RabbitMQ's management API, for reading queue policies. Include user:password@ if they differ from "
     "the broker's.  [default: port 15672 of the broker's host, with TLS 15671]",
 )
 @json_option
@@ -66,10 +64,10 @@ def check(ctx: click.Context, accept: tuple[str, ...], strict: bool, management:
         write_json(_json(findings, failed))
     else:
         _write(findings)
-    ctx.exit(REFUSED if failed else OK)
+    ctx.exit(FAILED if failed else OK)
 
 
-@click.command(epilog="Exit codes: 0 all is well; 1 something is not; 2 wrong usage.")
+@click.command(epilog="Exit codes: 0 healthy; 1 unhealthy; 2 usage error.")
 @json_option
 @click.pass_context
 def health(ctx: click.Context, as_json: bool) -> None:
@@ -87,8 +85,8 @@ def health(ctx: click.Context, as_json: bool) -> None:
         for part in parts:
             mark = style("ok  ", fg="green") if part.well else style("FAIL", fg="red", bold=True)
             click.echo(f"{mark}  ", nl=False)
-            say(f"{part.name}: {part.text}")
-    ctx.exit(OK if well else REFUSED)
+            echo(f"{part.name}: {part.text}")
+    ctx.exit(OK if well else FAILED)
 
 
 def _json(findings: Sequence[Finding], failed: bool) -> dict[str, Any]:
@@ -101,23 +99,23 @@ def _json(findings: Sequence[Finding], failed: bool) -> dict[str, Any]:
 
 def _write(findings: Sequence[Finding]) -> None:
     """Print problems worst first, then summarise the passed and skipped checks."""
-    blind: dict[str, list[str]] = defaultdict(list)
+    skipped: dict[str, list[str]] = defaultdict(list)
     for finding in findings:
         if finding.verdict is Severity.unknown and not finding.do:
-            blind[finding.what].append(finding.name)
+            skipped[finding.what].append(finding.name)
         elif finding.verdict is not Severity.ok:
             _paragraph(finding)
     well = [finding for finding in findings if finding.verdict is Severity.ok]
     for finding in well:
         if finding.what:
             _wrapped(f"{finding.name}: {finding.what}")
-    for why, names in blind.items():
+    for why, names in skipped.items():
         _wrapped(f"{why} ({', '.join(names)})")
     if silent := [finding.name for finding in well if not finding.what]:
         _wrapped("ok: " + ", ".join(silent))
     counts = Counter(finding.verdict for finding in findings)
-    told = [_counted(counts[verdict], word) for verdict, word in _COUNTED.items() if counts[verdict]]
-    _wrapped(f"{many(len({finding.name for finding in findings}), 'check')}: {', '.join(told)}")
+    totals = [_counted(counts[verdict], word) for verdict, word in _COUNTED.items() if counts[verdict]]
+    _wrapped(f"{pluralize(len({finding.name for finding in findings}), 'check')}: {', '.join(totals)}")
 
 
 def _paragraph(finding: Finding) -> None:
@@ -142,7 +140,7 @@ def _wrapped(text: str, indent: str = "") -> None:
             break_on_hyphens=False,
             break_long_words=False,
         )
-        say("\n".join(lines).replace(_GLUE, " "))
+        echo("\n".join(lines).replace(_GLUE, " "))
 
 
 def _counted(count: int, word: str) -> str:

@@ -8,17 +8,17 @@ import click
 from harness.admin.identity import HIGHEST, Permission
 from harness.cli.terminal import (
     EXIT_CODES,
-    NOTHING,
+    NO_MATCH,
     Duration,
     actor_option,
     choice,
     current_admin,
     current_harness,
+    fail,
+    format_time,
     json_option,
-    many,
-    moment,
     os_user,
-    refuse,
+    pluralize,
     write_entries,
     write_json,
     write_line,
@@ -29,7 +29,7 @@ PORT = 8100
 
 @click.group(invoke_without_command=True, epilog=EXIT_CODES)
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address to bind; 0.0.0.0 for all.")
-@click.option("--port", type=click.IntRange(0, 65_535), default=PORT, show_default=True, help="0 takes a free one.")
+@click.option("--port", type=click.IntRange(0, 65_535), default=PORT, show_default=True, help="0 picks a free port.")
 @click.pass_context
 def console(ctx: click.Context, host: str, port: int) -> None:
     """Serve the web console and HTTP API.
@@ -40,7 +40,7 @@ def console(ctx: click.Context, host: str, port: int) -> None:
     if ctx.invoked_subcommand is not None:
         return
     if find_spec("fastapi") is None or find_spec("uvicorn") is None:
-        refuse("The console comes with an extra: pip install 'celery-job-harness[console]'")
+        fail("The console requires an extra: pip install 'celery-job-harness[console]'")
     from harness.console.serve import serve  # requires the extra
 
     current_admin().list_tokens()  # fails early if the tables are missing
@@ -69,10 +69,10 @@ def token() -> None:
     multiple=True,
     default=["view"],
     show_default=True,
-    help="A permission to grant. May be given several times.",
+    help="A permission to grant. Repeatable.",
 )
-@click.option("--tenant", "tenants", multiple=True, help="Only the rows of this tenant. May be given several times.")
-@click.option("--all-tenants", is_flag=True, help="The rows of every tenant. Rows without one need `platform`.")
+@click.option("--tenant", "tenants", multiple=True, help="Grant access to this tenant. Repeatable.")
+@click.option("--all-tenants", is_flag=True, help="Grant access to all tenants. Jobs without one need `platform`.")
 @click.option("--clearance", type=click.IntRange(0, HIGHEST), default=0, show_default=True, help="See harness_levels.")
 @click.option("--expires", type=Duration(), help="The token's lifetime: 12h, 90d.")
 @actor_option
@@ -123,16 +123,16 @@ def list_(as_json: bool) -> None:
             (">id", "created", ">clearance", "name"),
             (
                 (
-                    (str(each.id), moment(each.created_at), str(each.clearance), each.name),
-                    f"may {', '.join(each.permissions)}; tenants: "
+                    (str(each.id), format_time(each.created_at), str(each.clearance), each.name),
+                    f"permissions: {', '.join(each.permissions)}; tenants: "
                     + ("all" if each.tenants is None else ", ".join(each.tenants) or "none")
-                    + (f"; until {moment(each.expires_at)}" if each.expires_at else ""),
+                    + (f"; until {format_time(each.expires_at)}" if each.expires_at else ""),
                 )
                 for each in tokens
             ),
         )
     else:
-        write_line("there is no token")
+        write_line("no tokens")
 
 
 @token.command("revoke", epilog=EXIT_CODES)
@@ -143,5 +143,5 @@ def revoke(token_ids: tuple[int, ...], actor: str) -> None:
     revoked = current_admin(actor).revoke_tokens(token_ids)
     if len(revoked) < len(token_ids):
         missing = ", ".join(str(each) for each in token_ids if each not in revoked)
-        refuse(f"There is no token {missing}. {many(len(revoked), 'token')} revoked.", NOTHING)
-    write_line(f"{many(len(revoked), 'token')} revoked")
+        fail(f"There is no token {missing}. {pluralize(len(revoked), 'token')} revoked.", NO_MATCH)
+    write_line(f"{pluralize(len(revoked), 'token')} revoked")

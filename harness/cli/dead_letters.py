@@ -20,25 +20,25 @@ from harness.admin.service import Admin
 from harness.cli.show import audit_json, command, dead_letter_json, spent_attempts, write_dead_letter
 from harness.cli.terminal import (
     EXIT_CODES,
+    FAILED,
     INDENT,
-    NOTHING,
+    NO_MATCH,
     OK,
-    PARTLY,
-    REFUSED,
+    PARTIAL,
     Duration,
     actor_option,
-    again,
     choice,
     current_admin,
     current_harness,
+    fail,
+    format_duration,
     json_option,
-    line,
-    many,
+    one_line,
     options,
-    refuse,
+    pluralize,
+    rerun_command,
     reveal_option,
-    short,
-    span,
+    short_type,
     width,
     write_entries,
     write_json,
@@ -54,7 +54,7 @@ from harness.store.tables import DEAD_LETTER_STATUSES
 from harness.watch.schedule import run_prune, run_sweep
 
 MAX_ERRORS_SHOWN = 20
-LIST_EXIT_CODES = "Exit codes: 0 done, also if no dead letter matches; 1 error; 2 wrong usage."
+LIST_EXIT_CODES = "Exit codes: 0 success, even if nothing matches; 1 error; 2 usage error."
 
 
 class DeadLetterId(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
@@ -69,7 +69,7 @@ class DeadLetterId(click.ParamType):  # type: ignore[type-arg]  # not generic in
             number = -1
         if not 0 <= number < 2**63:
             job = f"celery -A yourapp harness job {quote_positional(str(value))}"
-            self.fail(f"{value!r} is not the id of a dead letter. If it is the id of a job: {job}", param, ctx)
+            self.fail(f"{value!r} is not a dead letter ID. To look up a job ID: {job}", param, ctx)
         return number
 
 
@@ -82,7 +82,7 @@ reason_option = click.option(
 
 
 class SearchedArgument(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
-    """`account_id=7`: an argument of a job, its value in JSON or as plain text."""
+    """An argument filter such as `account_id=7`. The value is JSON or plain text."""
 
     name = "name=value"
 
@@ -105,9 +105,7 @@ filter_options = options(
     click.option("--task", help="Filter by task."),
     reason_option,
     click.option("--job-id", help="Filter by job ID."),
-    click.option(
-        "--fingerprint", help="Only with this fingerprint: the same error, raised at the same place in the code."
-    ),
+    click.option("--fingerprint", help="Filter by error fingerprint."),
     click.option("--tenant", help="Filter by tenant."),
     click.option(
         "--argument",
@@ -115,16 +113,16 @@ filter_options = options(
         type=SearchedArgument(),
         multiple=True,
         callback=lambda ctx, param, found: found or None,
-        help="Filter by argument: account_id=7. May be given several times.",
+        help="Filter by argument: account_id=7. Repeatable.",
     ),
-    click.option("--older", type=Duration(), help="Only older than this: 2h, 7d, 1d12h."),
-    click.option("--newer", type=Duration(), help="Only newer than this."),
+    click.option("--older", type=Duration(), help="Minimum age: 2h, 7d, 1d12h."),
+    click.option("--newer", type=Duration(), help="Maximum age."),
 )
 #: Options shared by `replay` and `discard`.
 bulk_options = options(
     click.argument("ids", type=DeadLetterId(), nargs=-1, metavar="[ID]..."),
     filter_options,
-    click.option("--limit", type=click.IntRange(1), help="At most this many, the oldest first."),
+    click.option("--limit", type=click.IntRange(1), help="Maximum number to change, oldest first."),
     click.option("--expect", type=click.IntRange(0), metavar="N", help="Proceed only if exactly N dead letters match."),
     click.option("--yes", is_flag=True, help="Skip the confirmation."),
     click.option("--dry-run", is_flag=True, help="List the matches without changing them."),
@@ -140,8 +138,8 @@ def dead_letters() -> None:
 
 @dead_letters.command("list", epilog=LIST_EXIT_CODES)
 @filter_options
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
-@click.option("--before", type=DeadLetterId(), metavar="ID", help="The next page: only those that are older than ID.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
+@click.option("--before", type=DeadLetterId(), metavar="ID", help="Show the page of dead letters older than ID.")
 @json_option
 def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
     """List dead letters, newest first.
@@ -159,9 +157,9 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
         write_entries(
             (">id", "age", "reason", ">attempts", "task"), [_entry(dead_letter, now) for dead_letter in letters]
         )
-        write_line(("" if total == len(letters) else f"{len(letters)} of ") + many(total, "dead letter"))
+        write_line(("" if total == len(letters) else f"{len(letters)} of ") + pluralize(total, "dead letter"))
         if has_more:
-            write_line(f"older ones: {again('--before', letters[-1].id)}")
+            write_line(f"next page: {rerun_command('--before', letters[-1].id)}")
     else:
         write_line(_nothing_matches(admin, given["task"]))
 
@@ -169,10 +167,10 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
 @dead_letters.command("causes", epilog=LIST_EXIT_CODES)
 @click.option("--task", help="Filter by task.")
 @reason_option
-@click.option("--fingerprint", help="Only this one: the same error, raised at the same place in the code.")
+@click.option("--fingerprint", help="Filter by error fingerprint.")
 @click.option("--tenant", help="Count only the dead letters of this tenant.")
-@click.option("--newer", type=Duration(), help="Only those of which a job died within this time: 2h, 7d, 1d12h.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
+@click.option("--newer", type=Duration(), help="Maximum age of the latest failure: 2h, 7d, 1d12h.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
 @json_option
 def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **given: Any) -> None:
     """Group pending dead letters by cause.
@@ -199,20 +197,20 @@ def _cause_json(cause: Cause) -> dict[str, Any]:
 
 
 def _cause(cause: Cause, tenant: str | None, now: datetime) -> tuple[Sequence[str], Sequence[str]]:
-    since = span((now - cause.first_at).total_seconds()) if cause.first_at else ""
+    since = format_duration((now - cause.first_at).total_seconds()) if cause.first_at else ""
     if cause.reason in SELDOM_REPLAYED:  # these need individual review
-        act = command(f"show {cause.newest}").strip()
+        action = command(f"show {cause.newest}").strip()
     else:
         which = f"--task {quote(cause.task)} --reason {cause.reason}"
         which += f" --fingerprint {quote(cause.fingerprint)}"
         which += "" if tenant is None else f" --tenant {quote(tenant)}"
-        act = command(f"replay {which} --expect {cause.pending}").strip()
-    error = f"{short(cause.error_type)}: {cause.error_message}"
-    return (str(cause.pending), since, cause.reason, cause.task), (line(error, width() - len(INDENT)), act)
+        action = command(f"replay {which} --expect {cause.pending}").strip()
+    error = f"{short_type(cause.error_type)}: {cause.error_message}"
+    return (str(cause.pending), since, cause.reason, cause.task), (one_line(error, width() - len(INDENT)), action)
 
 
 def _entry(dead_letter: DeadLetter, now: datetime) -> tuple[Sequence[str], str]:
-    age = span((now - dead_letter.created_at).total_seconds())
+    age = format_duration((now - dead_letter.created_at).total_seconds())
     values = (
         str(dead_letter.id),
         age,
@@ -220,7 +218,7 @@ def _entry(dead_letter: DeadLetter, now: datetime) -> tuple[Sequence[str], str]:
         str(spent_attempts(dead_letter)),
         dead_letter.task + _note(dead_letter),
     )
-    return values, f"{dead_letter.job_id}: {short(dead_letter.error_type)}: {dead_letter.error_message}"
+    return values, f"{dead_letter.job_id}: {short_type(dead_letter.error_type)}: {dead_letter.error_message}"
 
 
 def _note(dead_letter: DeadLetter) -> str:
@@ -229,7 +227,7 @@ def _note(dead_letter: DeadLetter) -> str:
     if dead_letter.status != "pending_review":
         notes.append("resolved" if dead_letter.status == "replayed" and dead_letter.resolved_at else dead_letter.status)
     elif dead_letter.replays:
-        notes.append(f"failed again after {many(dead_letter.replays, 'replay')}")
+        notes.append(f"failed again after {pluralize(dead_letter.replays, 'replay')}")
     if dead_letter.surfaced and not dead_letter.resolved_at:
         notes.append("surfaced")
     return f"  ({', '.join(notes)})" if notes else ""
@@ -264,7 +262,7 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
     try:
         dead_letter = current_admin(actor).record(dead_letter_id, reveal=reveal)
     except NotFound:
-        refuse(str(no_such_dead_letter(service, dead_letter_id)), NOTHING)
+        fail(str(no_such_dead_letter(service, dead_letter_id)), NO_MATCH)
     with harness.database.begin("cli") as session:
         entries = store.audit.for_dead_letter(session, dead_letter_id)
         trail = [mask_audit_entry(each) for each in entries if each["action"] != "viewed"]
@@ -283,7 +281,7 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 
 @dead_letters.command("replay", epilog=EXIT_CODES)
 @bulk_options
-@click.option("--note", help="Why you replay them, for the audit log.")
+@click.option("--note", help="The reason, for the audit log.")
 @click.option("--to-task", help="Redirect them to this job, if their task was renamed or removed.")
 @click.option("--to-queue", help="Redirect them to this queue.")
 def replay(to_task: str | None, to_queue: str | None, **given: Any) -> None:
@@ -296,7 +294,7 @@ def replay(to_task: str | None, to_queue: str | None, **given: Any) -> None:
     the first job. Select these by ID or with --reason. A conflict always needs confirmation.
     """
     to = current_harness().destination(to_task, to_queue)
-    _bulk("replay", partial(Admin.replay_many, to=to), spare=EXCLUDED_FROM_BULK, **given)
+    _bulk("replay", partial(Admin.replay_many, to=to), skipped_reasons=EXCLUDED_FROM_BULK, **given)
 
 
 retry = copy(replay)
@@ -306,7 +304,7 @@ dead_letters.add_command(retry)
 
 @dead_letters.command("discard", epilog=EXIT_CODES)
 @bulk_options
-@click.option("--note", required=True, help="Why these jobs need not run, for the audit log.")
+@click.option("--note", required=True, help="The reason, for the audit log.")
 def discard(**given: Any) -> None:
     """Close dead letters permanently, by ID or filter.
 
@@ -318,7 +316,7 @@ def discard(**given: Any) -> None:
 
 def _bulk(
     verb: str,
-    act: Callable[..., dict[str, int]],
+    action: Callable[..., dict[str, int]],
     *,
     ids: tuple[int, ...],
     limit: int | None,
@@ -328,11 +326,11 @@ def _bulk(
     actor: str,
     note: str | None,
     as_json: bool,
-    spare: tuple[Reason, ...] = (),
+    skipped_reasons: tuple[Reason, ...] = (),
     **given: Any,
 ) -> None:
     admin, ctx = current_admin(actor), click.get_current_context()
-    found, named = _choose(admin, ids, given, spare)
+    found, named = _choose(admin, ids, given, skipped_reasons)
     found = found[:limit]
     if len(found) > 1 and not (named or as_json):
         _write_errors(admin.distinct_errors(found), len(found))
@@ -344,18 +342,18 @@ def _bulk(
             write_json({"matched": len(found), "dry_run": dry_run, "results": matched})
         elif found:
             write_line(
-                f"would {verb} {many(len(found), 'dead letter')}: {', '.join(map(str, found))}; nothing was done"
+                f"would {verb} {pluralize(len(found), 'dead letter')}: {', '.join(map(str, found))}; nothing was done"
             )
         else:
             write_line(_nothing_matches(admin, given["task"]))
-        ctx.exit(OK if found else NOTHING)
-    beside = _conflicts(admin, found) if spare and named and not yes else 0
-    if beside:
-        which = many(beside, "job")
+        ctx.exit(OK if found else NO_MATCH)
+    conflicts = _conflicts(admin, found) if skipped_reasons and named and not yes else 0
+    if conflicts:
+        which = pluralize(conflicts, "job")
         click.echo(f"{which} would run in addition to the first job with the same ID.", err=True)
-    _confirm(verb, len(found), expect, sure=(named and not beside) or yes)
+    _confirm(verb, len(found), expect, confirmed=(named and not conflicts) or yes)
     done: list[tuple[int, Result | Exception]] = []
-    counts = act(
+    counts = action(
         admin,
         found,
         reason=note,
@@ -372,7 +370,7 @@ def _bulk(
 def _write_errors(groups: list[ErrorGroup], total: int) -> None:
     """List the distinct errors that a filter matches on stderr, before anything is confirmed."""
     for group in groups:
-        error = line(f"{group.task}: {short(group.error_type)}: {group.message}", width() - 9)
+        error = one_line(f"{group.task}: {short_type(group.error_type)}: {group.message}", width() - 9)
         click.echo(f"{group.count:>7}  {error}", err=True)
     if others := total - sum(group.count for group in groups):
         click.echo(f"{others:>7}  other errors", err=True)
@@ -386,25 +384,25 @@ def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
 
 
 def _choose(
-    admin: Admin, ids: tuple[int, ...], given: dict[str, Any], spare: tuple[Reason, ...]
+    admin: Admin, ids: tuple[int, ...], given: dict[str, Any], skipped_reasons: tuple[Reason, ...]
 ) -> tuple[list[int], bool]:
     """Return the selected IDs, and whether all were given explicitly.
 
-    Reasons in `spare` are skipped unless selected by ID or reason. Raises UsageError without IDs or filters.
+    Reasons in `skipped_reasons` are skipped unless selected by ID or reason. Raises UsageError without IDs or filters.
     """
     if all(value is None for value in given.values()):
         if not ids:
-            all_open = again("--status", "pending_review")
+            all_open = rerun_command("--status", "pending_review")
             raise click.UsageError(f"Specify IDs or filters. For all pending dead letters: {all_open}")
         return list(dict.fromkeys(ids)), True
     which = _filter(given, ids)
     found = admin.matching_ids(which)
-    if not spare or ids or which.reason in spare:
+    if not skipped_reasons or ids or which.reason in skipped_reasons:
         return found, False
-    kept = admin.matching_ids(replace(which, without=spare))
+    kept = admin.matching_ids(replace(which, without=skipped_reasons))
     if left := len(found) - len(kept):
-        what = f"{many(left, 'dead letter')} left out: {', '.join(spare)}"
-        click.echo(f"{what} must be named by id, or with --reason", err=True)
+        what = f"{pluralize(left, 'dead letter')} skipped: {', '.join(skipped_reasons)}"
+        click.echo(f"{what} must be selected by ID or with --reason", err=True)
     return kept, False
 
 
@@ -413,24 +411,24 @@ def _conflicts(admin: Admin, ids: list[int]) -> int:
     return len(admin.matching_ids(Filter(ids=tuple(ids), reason=Reason.conflict, unresolved=True)))
 
 
-def _confirm(verb: str, count: int, expect: int | None, *, sure: bool) -> None:
+def _confirm(verb: str, count: int, expect: int | None, *, confirmed: bool) -> None:
     """Exit unless the user has confirmed the number of matches."""
-    what = many(count, "dead letter")
+    what = pluralize(count, "dead letter")
     if expect is not None and expect != count:
-        refuse(f"--expect {expect}, but {what} matched. Nothing was done.")
-    if sure or expect is not None:
+        fail(f"--expect {expect}, but {what} matched. Nothing was done.")
+    if confirmed or expect is not None:
         return
     if not sys.stdin.isatty():
-        refuse(f"This would {verb} {what}. Nothing was done. To confirm: {again('--expect', count)}")
+        fail(f"This would {verb} {what}. Nothing was done. To confirm: {rerun_command('--expect', count)}")
     if not click.confirm(f"{verb.capitalize()} {what}?", err=True):
-        refuse("Nothing was done.")
+        fail("Nothing was done.")
 
 
 #: The summary line for each result.
 _DONE = {
-    "replayed": "replayed: the relay sends {jobs} to the queue now",
+    "replayed": "replayed: the relay will publish {jobs}",
     "discarded": "discarded: {jobs} will not run",
-    "resolved": "resolved, nothing sent: {jobs} had succeeded meanwhile",
+    "resolved": "resolved, nothing sent: {jobs} had already succeeded",
     "refused": "refused, unchanged",
     "failed": "failed, unchanged",
 }
@@ -438,16 +436,16 @@ _DONE = {
 
 def _write_results(done: list[tuple[int, Result | Exception]], counts: dict[str, int]) -> None:
     """Print each failure, then a total per result."""
-    troubles = [(dead_letter_id, _result(what)) for dead_letter_id, what in done if isinstance(what, Exception)]
-    for dead_letter_id, trouble in troubles[:MAX_ERRORS_SHOWN]:
+    errors = [(dead_letter_id, _result(what)) for dead_letter_id, what in done if isinstance(what, Exception)]
+    for dead_letter_id, error in errors[:MAX_ERRORS_SHOWN]:
         # A rejection already names its dead letter.
-        which = "" if trouble["result"] == "refused" else f"dead letter {dead_letter_id}: "
-        click.echo(escape(f"{trouble['result']}: {which}{trouble['error']}"), err=True)
-    if len(troubles) > MAX_ERRORS_SHOWN:
-        click.echo(f"… and {len(troubles) - MAX_ERRORS_SHOWN} more; --json has them all", err=True)
+        which = "" if error["result"] == "refused" else f"dead letter {dead_letter_id}: "
+        click.echo(escape(f"{error['result']}: {which}{error['error']}"), err=True)
+    if len(errors) > MAX_ERRORS_SHOWN:
+        click.echo(f"… and {len(errors) - MAX_ERRORS_SHOWN} more; --json has them all", err=True)
     for kind, count in counts.items():
         if count:
-            write_line(f"{many(count, 'dead letter')} {_DONE[kind].format(jobs=many(count, 'job'))}")
+            write_line(f"{pluralize(count, 'dead letter')} {_DONE[kind].format(jobs=pluralize(count, 'job'))}")
 
 
 def _result(what: Result | Exception) -> dict[str, str]:
@@ -461,9 +459,9 @@ def _result(what: Result | Exception) -> dict[str, str]:
 
 def _exit_code(results: list[Result | Exception]) -> int:
     if all(isinstance(what, NoSuchDeadLetter) for what in results):
-        return NOTHING
-    troubles = sum(isinstance(what, Exception) for what in results)
-    return OK if not troubles else REFUSED if troubles == len(results) else PARTLY
+        return NO_MATCH
+    errors = sum(isinstance(what, Exception) for what in results)
+    return OK if not errors else FAILED if errors == len(results) else PARTIAL
 
 
 @click.command(epilog=EXIT_CODES)
@@ -481,11 +479,10 @@ def prune(ctx: click.Context, actor: str, as_json: bool) -> None:
     if as_json:
         write_json(counts)
     else:
-        failed = f"; {many(counts['failed'], 'part')} failed, see the log" if counts["failed"] else ""
-        write_line(
-            f"deleted {many(counts['fences'], 'fence')} and {many(counts['dead_letters'], 'dead letter')}{failed}"
-        )
-    ctx.exit(PARTLY if counts["failed"] else OK)
+        failed = f"; {pluralize(counts['failed'], 'part')} failed, see the log" if counts["failed"] else ""
+        fences, letters = pluralize(counts["fences"], "fence"), pluralize(counts["dead_letters"], "dead letter")
+        write_line(f"deleted {fences} and {letters}{failed}")
+    ctx.exit(PARTIAL if counts["failed"] else OK)
 
 
 @click.command("replay-sweep", epilog=EXIT_CODES)
@@ -505,4 +502,4 @@ def replay_sweep(ctx: click.Context, actor: str, as_json: bool) -> None:
         write_json(counts)
     else:
         write_line(", ".join(f"{name.replace('_', ' ')} {count}" for name, count in counts.items()))
-    ctx.exit(PARTLY if counts["failed"] else OK)
+    ctx.exit(PARTIAL if counts["failed"] else OK)

@@ -9,10 +9,10 @@ from harness.cli.inbox import list_waiting
 from harness.cli.job import job
 from harness.cli.show import waiting_json
 from harness.cli.terminal import (
-    NOTHING,
+    NO_MATCH,
     current_admin,
+    fail,
     json_option,
-    refuse,
     write_json,
 )
 from harness.core.failure import Reason
@@ -99,11 +99,11 @@ def _translate_discard(line: _Line) -> list[str]:
 def inbox_job(ctx: click.Context, job_id: str, as_json: bool) -> None:
     """Show a job that is in the inbox. Deprecated: use the `job` command."""
     listed = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
-    found = current_admin().job_records(job_id, look=as_json)
+    found = current_admin().job_records(job_id, payload=as_json)
     rows = [each.row for each in found if each.row and each.consumer in listed]
     if not rows:
         hint = f"celery -A yourapp harness job {quote_positional(job_id)}"
-        refuse(f"{job_id!r} is neither a subcommand nor a job in the inbox. To look up any job: {hint}", NOTHING)
+        fail(f"{job_id!r} is neither a subcommand nor a job in the inbox. To look up any job: {hint}", NO_MATCH)
     if as_json:
         write_json([_describe(row, listed[row.consumer]) for row in rows])
     else:

@@ -10,9 +10,9 @@ from harness.cli.terminal import (
     EXIT_CODES,
     Duration,
     current_harness,
+    fail,
     json_option,
-    line,
-    refuse,
+    one_line,
     write_json,
     write_line,
 )
@@ -31,9 +31,9 @@ class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older c
         try:
             read = json.loads(value)
         except (ValueError, RecursionError) as error:
-            self.fail(f"{line(repr(value))} is not JSON that can be read: {error}.", param, ctx)
+            self.fail(f"{one_line(repr(value))} is not valid JSON: {error}.", param, ctx)
         if not isinstance(read, self.kind):
-            self.fail(f"{line(repr(value))} is not a JSON {self.name}.", param, ctx)
+            self.fail(f"{one_line(repr(value))} is not a JSON {self.name}.", param, ctx)
         return read
 
 
@@ -41,14 +41,14 @@ class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older c
 @click.argument("task")
 @click.option("--args", type=Json(list, "array"), default="[]", help="Positional arguments, a JSON array.")
 @click.option("--kwargs", type=Json(dict, "object"), default="{}", help="Keyword arguments, a JSON object.")
-@click.option("--job-id", help="The id of the job, for example order-4711.  [default: a new UUIDv7]")
+@click.option("--job-id", help="The job ID, for example order-4711.  [default: a new UUIDv7]")
 @click.option("--delay", type=Duration(), help="Send it after this time: 90s, 15m, 1d.")
 @click.option("--eta", help="Send it at this time, in ISO 8601 with a zone: 2030-01-31T09:00:00+01:00.")
 @click.option(
     "--expires", type=Duration(), help="If it has not run after this time, it becomes a dead letter (expired)."
 )
-@click.option("--priority", type=click.IntRange(0, 255), help="As the broker reads it.")
-@click.option("--tenant", help="The tenant that it belongs to.")
+@click.option("--priority", type=click.IntRange(0, 255), help="The broker's message priority.")
+@click.option("--tenant", help="The job's tenant.")
 @json_option
 def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None, as_json: bool, **options: Any) -> None:
     """Enqueue a job through the inbox.
@@ -61,7 +61,7 @@ def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None,
     job = harness.app.tasks.get(task)
     if job is None or not getattr(job, "is_job", False):
         known = ", ".join(sorted(harness.jobs().keys() - canvas.BUILTIN_JOBS)) or "none"
-        refuse(f"The app has no job {task!r}. Its jobs: {known}.")
+        fail(f"The app has no job {task!r}. Its jobs: {known}.")
     try:
         options["eta"] = None if eta is None else parse_time(eta)
     except ValueError as error:

@@ -12,18 +12,18 @@ from harness.admin.steer import NotInInbox
 from harness.app import Harness
 from harness.cli.terminal import (
     EXIT_CODES,
-    NOTHING,
+    NO_MATCH,
     OK,
     Duration,
     actor_option,
     current_admin,
     current_harness,
+    fail,
+    format_duration,
+    format_time,
     json_option,
-    many,
-    moment,
-    refuse,
-    short,
-    span,
+    pluralize,
+    short_type,
     until_options,
     write_entries,
     write_json,
@@ -35,8 +35,8 @@ from harness.store.ordering import MAX_COUNTED
 from harness.store.sequences import advance, read_sequences
 
 #: Maximum number of IDs printed.
-MOST_NAMED = 20
-_CODES = "Exit codes: 0 done, also where nothing waits; 1 error; 2 wrong usage."
+MAX_IDS_SHOWN = 20
+_CODES = "Exit codes: 0 success, even if the inbox is empty; 1 error; 2 usage error."
 task_option = click.option("--task", help="Only this task's job. Required if several tenants use the ID.")
 
 
@@ -48,12 +48,12 @@ class _Inbox(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and self.get_command(ctx, args[0]) is None:
             job = f"celery -A yourapp harness job {quote_positional(args[0])}"
-            ctx.fail(f"No such command {args[0]!r}. To see what became of a job: {job}")
+            ctx.fail(f"No such command {args[0]!r}. To look up a job: {job}")
         return super().resolve_command(ctx, args)
 
 
 @click.group(cls=_Inbox, invoke_without_command=True, epilog=_CODES)
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
 @click.option("--blocked", is_flag=True, help="List blocked ordering keys instead.")
 @json_option
 @click.pass_context
@@ -64,7 +64,7 @@ def inbox(ctx: click.Context, limit: int, blocked: bool, as_json: bool) -> None:
     now, in 5m               when the relay will publish it
     sent, again in 5m        queued or running; republished then if it has no outcome
     claimed, until 03:12:44  making an external call; its claim expires then (UTC)
-    waits its turn           behind an older job or dead letter with its ordering key
+    waiting for its turn     behind an older job or dead letter with its ordering key
 
     "relay error" is why publishing failed. "last error" is from the latest attempt; --json includes the traceback.
 
@@ -97,13 +97,15 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
     if as_json:
         write_json({"due": due})
     elif due:
-        write_line(f"{many(len(due), 'job')} due now: {', '.join(due[:MOST_NAMED])}{' …' * (len(due) > MOST_NAMED)}")
+        write_line(
+            f"{pluralize(len(due), 'job')} due now: {', '.join(due[:MAX_IDS_SHOWN])}{' …' * (len(due) > MAX_IDS_SHOWN)}"
+        )
     else:
         write_line(
-            "none of them waits in the inbox"
+            "no matching job is waiting in the inbox"
             + (f"; see: celery -A yourapp harness job {quote_positional(job_ids[0])}" if job_ids else "")
         )
-    ctx.exit(OK if due else NOTHING)
+    ctx.exit(OK if due else NO_MATCH)
 
 
 @inbox.command("resend", epilog=EXIT_CODES)
@@ -121,13 +123,13 @@ def resend_(ctx: click.Context, queue: str | None, actor: str, as_json: bool) ->
     if as_json:
         write_json({"due": job_ids})
     else:
-        write_line(f"{many(len(job_ids), 'job')} due now" if job_ids else "no inbox job is waiting in the broker")
-    ctx.exit(OK if job_ids else NOTHING)
+        write_line(f"{pluralize(len(job_ids), 'job')} due now" if job_ids else "no inbox job is waiting in the broker")
+    ctx.exit(OK if job_ids else NO_MATCH)
 
 
 @inbox.command("cancel", epilog=EXIT_CODES)
 @click.argument("job_id")
-@click.option("--note", required=True, help="Why it must not run, for its dead letter and the audit log.")
+@click.option("--note", required=True, help="The reason, for its dead letter and the audit log.")
 @actor_option
 @json_option
 @task_option
@@ -142,7 +144,7 @@ def cancel_(job_id: str, task: str | None, note: str, actor: str, as_json: bool)
     try:
         dead = current_admin(actor).cancel(job_id, note, task=task)
     except NotInInbox as error:
-        refuse(str(error), NOTHING)
+        fail(str(error), NO_MATCH)
     if as_json:
         write_json([{"job_id": job_id, "dead_letter_id": each.dead_letter_id} for each in dead])
         return
@@ -177,14 +179,14 @@ def postpone_(
     if as_json:
         write_json({"postponed": moved})
     else:
-        write_line(f"{many(len(moved), 'job')} postponed" if moved else "none of them waits in the inbox")
-    ctx.exit(OK if moved else NOTHING)
+        write_line(f"{pluralize(len(moved), 'job')} postponed" if moved else "no matching job is waiting in the inbox")
+    ctx.exit(OK if moved else NO_MATCH)
 
 
 @inbox.command("received", epilog=EXIT_CODES)
 @click.option("--source", metavar="NAME", help="Filter by source.")
 @click.option("--since", type=Duration(), default="1d", show_default=True, help="How far back: 90m, 36h, 7d.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
 @json_option
 @click.pass_context
 def received(ctx: click.Context, source: str | None, since: float, limit: int, as_json: bool) -> None:
@@ -197,20 +199,20 @@ def received(ctx: click.Context, source: str | None, since: float, limit: int, a
     if as_json:
         write_json([asdict(one) for one in found])
     elif found:
-        rows = [((moment(one.received_at), one.state or "?", one.source, one.task), one.job_id) for one in found]
+        rows = [((format_time(one.received_at), one.state or "?", one.source, one.task), one.job_id) for one in found]
         write_entries(("received", "state", "source", "task"), rows)
-        write_line(many(len(found), "message"))
+        write_line(pluralize(len(found), "message"))
     elif harness.settings.keep_received is None:
-        write_line("nothing is kept: set harness_keep_received, in days")
+        write_line("retention is disabled: set harness_keep_received, in days")
     else:
         write_line("nothing was received")
-    ctx.exit(OK if found else NOTHING)
+    ctx.exit(OK if found else NO_MATCH)
 
 
 def list_waiting(**which: Any) -> list[dict[str, Any]]:
     """Return inbox rows with masked errors and without arguments."""
     omitted = ("cursor", "arguments", "correlation_id")
-    rows = current_admin().inbox(look=False, **which)
+    rows = current_admin().inbox(payload=False, **which)
     return [{name: value for name, value in row.items() if name not in omitted} for row in rows]
 
 
@@ -225,22 +227,22 @@ def _list(harness: Harness, limit: int, as_json: bool) -> None:
         write_entries(("due", ">attempts", "queue", "task"), [_entry(row) for row in rows])
         for reason in sorted({row["paused"] for row in rows if row["paused"]}):
             write_line(reason)
-        write_line(("" if total == len(rows) else f"{len(rows)} of ") + many(total, "job"))
+        write_line(("" if total == len(rows) else f"{len(rows)} of ") + pluralize(total, "job"))
     else:
         write_line("the inbox is empty")
 
 
 def due(row: dict[str, Any]) -> str:
-    when = "now" if row["due_in"] <= 0 else f"in {span(row['due_in'])}"
+    when = "now" if row["due_in"] <= 0 else f"in {format_duration(row['due_in'])}"
     if row["claimed"]:
         return f"claimed, until {row['available_at'].astimezone(UTC):%H:%M:%S}"
     if row["paused"]:
         return "paused"
-    return f"sent, again {when}" if row["leased"] else "waits its turn" if row["waits_for"] else when
+    return f"sent, again {when}" if row["leased"] else "waiting for its turn" if row["waits_for"] else when
 
 
 def _entry(row: dict[str, Any]) -> tuple[Sequence[str], str]:
-    more = [row["job_id"], many(row["deliveries"], "delivery")]
+    more = [row["job_id"], pluralize(row["deliveries"], "delivery")]
     if row["dead_letter_id"]:
         more.append(f"replay of dead letter {row['dead_letter_id']}")
     if row["ordering_key"] is not None:
@@ -251,7 +253,7 @@ def _entry(row: dict[str, Any]) -> tuple[Sequence[str], str]:
     if row["relay_error"] and not row["waits_for"]:
         detail += f"; relay error: {row['relay_error']}"
     if row["error_type"]:
-        detail += f"; last error: {short(row['error_type'])}: {row['error_message']}"
+        detail += f"; last error: {short_type(row['error_type'])}: {row['error_message']}"
     return (due(row), str(row["attempts"]), row["queue"], row["task"]), detail
 
 
@@ -271,7 +273,7 @@ def _blocked(harness: Harness, limit: int, as_json: bool) -> None:
 
 
 def _blocked_entry(row: dict[str, Any], now: datetime) -> tuple[Sequence[str], str]:
-    since = span((now - row["since"]).total_seconds())
+    since = format_duration((now - row["since"]).total_seconds())
     waiting = str(row["waiting"]) + ("+" if row["waiting"] >= MAX_COUNTED else "")
     if row["transactions"]:
         detail = f"{row['task']} {row['job_id']}: waits for {'; '.join(map(str, row['transactions']))}"
@@ -317,7 +319,7 @@ def reorder(ctx: click.Context, yes: bool, as_json: bool) -> None:
     elif not ahead:
         write_line("no ordering positions need repair")
     elif yes:
-        write_line(f"{many(changed, 'position')} numbered anew, in the old order")
+        write_line(f"{pluralize(changed, 'position')} renumbered in the original order")
     else:
-        write_line(f"{many(ahead, 'position')} of another server found; nothing was done without --yes")
-    ctx.exit(OK if ahead or behind else NOTHING)
+        write_line(f"{pluralize(ahead, 'position')} of another server found; nothing was done without --yes")
+    ctx.exit(OK if ahead or behind else NO_MATCH)

@@ -12,24 +12,24 @@ from harness.admin.history import JobHistory, JobState
 from harness.app import Harness
 from harness.brokers.connection import get_queue_length
 from harness.cli.inbox import due, list_waiting
-from harness.cli.show import command, dead_letter_json, to_do, waiting_json, write_waiting
+from harness.cli.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
 from harness.cli.terminal import (
     EXIT_CODES,
     INDENT,
-    NOTHING,
+    NO_MATCH,
     OK,
     actor_option,
     current_admin,
     current_harness,
+    echo,
+    fail,
+    format_duration,
+    format_time,
     json_option,
-    line,
-    many,
-    moment,
-    refuse,
+    one_line,
+    pluralize,
     reveal_option,
-    say,
-    short,
-    span,
+    short_type,
     width,
     write_json,
     write_line,
@@ -39,7 +39,7 @@ from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import is_tracked
 from harness.core.text import masked
 
-_CODES = "Exit codes: 0 done; 1 error; 2 wrong usage; 3 the service does not know this job."
+_CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 unknown job."
 #: Timeouts in seconds for worker replies and for connecting to the broker.
 REPLY_TIMEOUT, CONNECT_TIMEOUT = 0.3, 1.0
 
@@ -57,50 +57,50 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
     """
     harness = current_harness()
     service = harness.settings.service
-    found = current_admin(actor).job_records(job_id, look=full or as_json, reveal=reveal)
-    seen = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
+    found = current_admin(actor).job_records(job_id, payload=full or as_json, reveal=reveal)
+    listed = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
     with harness.database.begin("cli") as session:
         conflicts = harness.store.dead_letters.find_conflicts(session, service, job_id)
     held = {}
     if not found or any(each.state is JobState.sent for each in found):
         held = _find_workers(harness.app, job_id)
     if as_json:
-        known = [_json(each, seen.get(each.consumer), held) for each in found] or _unknown_json(held)
+        known = [_json(each, listed.get(each.consumer), held) for each in found] or _unknown_json(held)
         write_json(known)
-        click.get_current_context().exit(OK if known else NOTHING)
+        click.get_current_context().exit(OK if known else NO_MATCH)
     elif found:
         for each in found:
-            _write(each, seen.get(each.consumer), held, full)
+            _write(each, listed.get(each.consumer), held, full)
         for letter_id, status in conflicts:
             then = "" if status == "pending_review" else f", {status}"
-            say(f"\nA message with this ID and different arguments is dead letter {letter_id}{then}:")
+            echo(f"\nA message with this ID and different arguments is dead letter {letter_id}{then}:")
             write_line(command(f"show {letter_id}"))
     else:
         _report_unknown(harness, job_id, held)
 
 
-def _write(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str], full: bool) -> None:
-    since = span((datetime.now(UTC) - job.since).total_seconds())
-    write_line(f"{job.task} {job.job_id}: {_answer(job, seen, held)}")
-    write_line(f"  since {moment(job.since)}, {since} ago")
+def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], full: bool) -> None:
+    since = format_duration((datetime.now(UTC) - job.since).total_seconds())
+    write_line(f"{job.task} {job.job_id}: {_describe_state(job, listed, held)}")
+    write_line(f"  since {format_time(job.since)}, {since} ago")
     letter = job.dead_letter
     if job.state is JobState.dead and letter is not None:
-        write_line("  Its arguments, and where in the code it failed:")
-        for told in [command(f"show {letter.id}"), *to_do(letter, None, False)]:
-            write_line(f"  {told}")
-    elif job.state is JobState.waiting and seen is not None and due(seen).startswith("in "):
-        say(f"  To try it now:\n  {INDENT}celery -A yourapp harness inbox now {quote_positional(job.job_id)}")
+        write_line("  To see its arguments and traceback:")
+        for details in [command(f"show {letter.id}"), *build_advice(letter, None, False)]:
+            write_line(f"  {details}")
+    elif job.state is JobState.waiting and listed is not None and due(listed).startswith("in "):
+        echo(f"  To run it now:\n  {INDENT}celery -A yourapp harness inbox now {quote_positional(job.job_id)}")
     write_line()
     for step in job.steps:
-        write_line(f"{INDENT}{moment(step.at)}  {line(str(step), max(width() - 32, 40))}")
-    if full and job.row is not None and seen is not None:
+        write_line(f"{INDENT}{format_time(step.at)}  {one_line(str(step), max(width() - 32, 40))}")
+    if full and job.row is not None and listed is not None:
         write_line()
-        write_waiting(job.row, seen, due(seen))
+        write_waiting(job.row, listed, due(listed))
     elif full and letter is not None:
-        say("\nall that is known of it:\n" + command(f"show {letter.id} --full"))
+        echo("\nfull details:\n" + command(f"show {letter.id} --full"))
 
 
-def _answer(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str]) -> str:
+def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) -> str:
     match job.state:
         case JobState.done:
             return "replay published" if is_tracked(job.consumer) else "done"
@@ -108,30 +108,32 @@ def _answer(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str]) 
             return "running an external call"
         case JobState.sent:
             where = next(iter(held.items()), None)
-            return f"{where[1]} on {where[0]}" if where else "sent; with the broker, or just taken by a worker"
-        case JobState.waiting if seen is not None and job.row is not None:
-            when = due(seen)
+            return f"{where[1]} on {where[0]}" if where else "sent; queued in the broker, or just received by a worker"
+        case JobState.waiting if listed is not None and job.row is not None:
+            when = due(listed)
             last = job.row.failures[-1] if job.row.failures else {}
             if last.get("kind") == Kind.not_ready:
-                return f"not ready yet: {line(str(last.get('message')), 200)}; looked at again {when}"
+                return f"not ready yet: {one_line(str(last.get('message')), 200)}; next check {when}"
             wait = (
-                f"waits: {seen['waits_for']}" if seen["waits_for"] else f"attempt {job.row.attempts + 1} is due {when}"
+                f"waiting: {listed['waits_for']}"
+                if listed["waits_for"]
+                else f"attempt {job.row.attempts + 1} is due {when}"
             )
-            return wait + (f"; the relay can't send it: {seen['relay_error']}" if _is_stuck(seen) else "")
+            return wait + (f"; relay error: {listed['relay_error']}" if _is_stuck(listed) else "")
         case JobState.dead if job.dead_letter is not None:
             letter = job.dead_letter
-            error = line(f"{short(letter.error_type)}: {letter.error_message}", 200)
+            error = one_line(f"{short_type(letter.error_type)}: {letter.error_message}", 200)
             return f"dead letter {letter.id}, {letter.reason}: {error}"
         case JobState.discarded if job.dead_letter is not None:
             return f"will not run: dead letter {job.dead_letter.id} was discarded: {job.dead_letter.discard_reason}"
     return str(job.state)
 
 
-def _is_stuck(seen: dict[str, Any]) -> bool:
-    return bool(seen["relay_error"]) and not seen["waits_for"]
+def _is_stuck(listed: dict[str, Any]) -> bool:
+    return bool(listed["relay_error"]) and not listed["waits_for"]
 
 
-def _json(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str]) -> dict[str, Any]:
+def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) -> dict[str, Any]:
     return {
         "job_id": job.job_id,
         "task": job.task,
@@ -140,12 +142,12 @@ def _json(job: JobHistory, seen: dict[str, Any] | None, held: dict[str, str]) ->
         "since": job.since,
         "held_by": held if job.state is JobState.sent else {},
         "dead_letter": job.dead_letter and dead_letter_json(job.dead_letter, brief=True),
-        "waiting": waiting_json(job.row, seen) if job.row is not None and seen is not None else None,
+        "waiting": waiting_json(job.row, listed) if job.row is not None and listed is not None else None,
         "life": [{"at": step.at, "what": str(step)} for step in job.steps],
     }
 
 
-# -- a job that the database does not know -----------------------------------------------------------------------------
+# -- unknown jobs ------------------------ -----------------------------------------------------------------------------
 
 
 def _find_workers(app: Celery, job_id: str) -> dict[str, str]:
@@ -166,26 +168,27 @@ def _unknown_json(held: dict[str, str]) -> list[dict[str, Any]]:
 def _report_unknown(harness: Harness, job_id: str, held: dict[str, str]) -> None:
     if held:
         for node, what in held.items():
-            write_line(f"{job_id}: {what} on {node}, for the first time")
+            write_line(f"{job_id}: {what} on {node} (first attempt)")
         return
     own = [job.remember for job in harness.jobs().values() if job.remember]
-    why = why_unknown(*_lengths(harness.app), span(min([harness.settings.processed_ttl, *own])))
-    refuse(
-        f"Service {harness.settings.service!r} does not know job {escape(job_id)}, and no worker has it. {why}", NOTHING
+    why = why_unknown(*_get_queue_depths(harness.app), format_duration(min([harness.settings.processed_ttl, *own])))
+    fail(
+        f"Service {harness.settings.service!r} has no record of job {escape(job_id)}, and no worker has it. {why}",
+        NO_MATCH,
     )
 
 
-def why_unknown(count: int | None, told: str, remembered: str) -> str:
-    """Explain why a job is unknown. `count` is the number of queued messages, if known, and `told` lists them."""
-    rest = f"it was never sent, was done more than {remembered} ago, or is a plain task, of which nothing is kept."
+def why_unknown(count: int | None, details: str, remembered: str) -> str:
+    """Explain why a job is unknown. `count` is the number of queued messages, if known, and `details` lists them."""
+    rest = f"it was never sent, completed more than {remembered} ago, or is a plain task, which leaves no record."
     if count == 0:
-        return f"The queues of this app are empty ({told}). So most likely {rest}"
-    return f"{'Most likely' if count else 'Perhaps'} it still waits in its queue for a worker ({told}). Else {rest}"
+        return f"The queues of this app are empty ({details}). So most likely {rest}"
+    return f"{'Most likely' if count else 'Perhaps'} it is still queued ({details}). Otherwise {rest}"
 
 
-def _lengths(app: Celery) -> tuple[int | None, str]:
+def _get_queue_depths(app: Celery) -> tuple[int | None, str]:
     """Return the total queue depth, or None if unknown, and a description per queue."""
-    told, count = [], 0
+    details, count = [], 0
     try:
         with app.connection_for_read() as connection:
             connection.ensure_connection(max_retries=1, timeout=CONNECT_TIMEOUT)
@@ -193,10 +196,10 @@ def _lengths(app: Celery) -> tuple[int | None, str]:
             for name in app.amqp.queues:
                 waits = get_queue_length(channel, name)
                 count += waits
-                told.append(f"{name}: {many(waits, 'message')}")
+                details.append(f"{name}: {pluralize(waits, 'message')}")
     except Exception as error:  # this is only a hint
-        return None, f"the broker does not say how many are there: {type(error).__name__}"
-    return count, ", ".join(told)
+        return None, f"queue depth unavailable: {type(error).__name__}"
+    return count, ", ".join(details)
 
 
 @click.command(epilog=EXIT_CODES)

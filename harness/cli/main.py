@@ -13,7 +13,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError
 
 from harness.admin.errors import AuditUnavailable
 from harness.app import Harness
-from harness.cli.terminal import ARGUMENTS, COMMAND, EXIT_CODES, line, refuse, where
+from harness.cli.terminal import ARGUMENTS, COMMAND, EXIT_CODES, fail, one_line, where
 from harness.core.errors import HarnessError
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, is_unavailable, sqlstate
@@ -51,7 +51,7 @@ _WHERE = {
 }
 
 
-class Guarded(click.Group):
+class HarnessGroup(click.Group):
     """A group that reports known errors with a message and an exit code instead of a traceback."""
 
     def resolve_command(
@@ -74,21 +74,21 @@ class Guarded(click.Group):
         try:
             return super().invoke(ctx)
         except AuditUnavailable as error:
-            refuse(f"{error}. Nothing was shown or changed.")
+            fail(f"{error}. Nothing was shown or changed.")
         except DatabaseUnavailable as error:
-            refuse(_describe_outage(ctx, str(error)))
+            fail(_describe_outage(ctx, str(error)))
         except HarnessError as error:
-            refuse(str(error))
+            fail(str(error))
         except DBAPIError as error:
-            refuse(_database(ctx, error))
+            fail(_database(ctx, error))
         except ArgumentError as error:
             # The harness's URL is validated with the settings, so this one is the application's.
-            refuse(f"While the app was loaded, SQLAlchemy said: {error}")
+            fail(f"SQLAlchemy raised an error while loading the app: {error}")
         except UnicodeEncodeError as error:
             if error.encoding != "utf-8":  # the terminal's
                 raise
             # Python represents arguments in another encoding with lone surrogates.
-            refuse(f"{line(repr(error.object))} can't be searched or stored: it is not UTF-8. Type it in UTF-8.")
+            fail(f"{one_line(repr(error.object))} cannot be searched or stored: it is not UTF-8.")
 
 
 def _database(ctx: click.Context, error: DBAPIError) -> str:
@@ -99,15 +99,15 @@ def _database(ctx: click.Context, error: DBAPIError) -> str:
     role = harness.database.url.username or "ROLE"
     if (text := explain(error, where(harness), role)) is not None:
         return text
-    return f"PostgreSQL refused ({sqlstate(error)}): {first}"
+    return f"PostgreSQL error ({sqlstate(error)}): {first}"
 
 
 def _describe_outage(ctx: click.Context, why: str) -> str:
     why = " ".join(part if part.endswith((".", "?", "!")) else f"{part}." for part in map(str.strip, why.splitlines()))
-    lost = "" if ctx.meta.get(COMMAND) in _READS else " What was under way is not committed."
+    lost = "" if ctx.meta.get(COMMAND) in _READS else " The current transaction was not committed."
     return (
-        f"PostgreSQL cannot be used at {where(Harness.of(ctx.obj.app))}: {why}{lost} Check that the server runs, and "
-        "that harness_database_url or HARNESS_DATABASE_URL names it."
+        f"PostgreSQL is unavailable at {where(Harness.of(ctx.obj.app))}: {why}{lost} Check that it is running and "
+        "that harness_database_url or HARNESS_DATABASE_URL is correct."
     )
 
 
@@ -120,7 +120,7 @@ class _Commands(UserDict[str, Any]):
         return command
 
 
-@click.group(cls=Guarded, epilog=EXIT_CODES, commands=_Commands(_WHERE))
+@click.group(cls=HarnessGroup, epilog=EXIT_CODES, commands=_Commands(_WHERE))
 def harness() -> None:
     """Operate exactly-once Celery jobs.
 

@@ -9,7 +9,7 @@ import click
 from alembic.util import CommandError
 
 from harness.app import Harness
-from harness.cli.terminal import OK, REFUSED, current_harness, json_option, refuse, say, where, write_json
+from harness.cli.terminal import FAILED, OK, current_harness, echo, fail, json_option, where, write_json
 from harness.core.durations import coerce_duration
 from harness.store import migrations
 from harness.store.migrations import LockTimeouts, MigrationBlocked, grants
@@ -17,10 +17,9 @@ from harness.store.revisions import OLDEST, SchemaStatus, get_schema_status, new
 
 BLOCKED = 5
 CODES = (
-    "Exit codes: 0 done, or nothing to do; 1 error or refused, with --check: behind; 2 wrong usage; 5 another "
-    "session's lock was in the way, try again."
+    "Exit codes: 0 success; 1 error, or with --check, outdated tables; 2 usage error; 5 timed out waiting for a lock."
 )
-_USUAL = LockTimeouts()
+_DEFAULTS = LockTimeouts()
 
 
 class Seconds(click.FloatRange):
@@ -41,17 +40,17 @@ class Seconds(click.FloatRange):
 
 
 @click.command(epilog=CODES)
-@click.option("--check", is_flag=True, help="Change nothing; end with 1 if tables are missing or behind this release.")
-@click.option("--sql", is_flag=True, help="Change nothing; write the SQL to be run by hand, for psql.")
-@click.option("--from", "since", metavar="REVISION", help="With --sql: where to begin ('base': nothing is there yet); "
-              "without it the database is asked.")  # fmt: skip
-@click.option("--grants", "role", metavar="ROLE", help="Change nothing; write the GRANTs for a role that owns nothing.")
-@click.option("--down", metavar="REVISION", help="Take migrations back, down to this one; 'base' drops every table.")
-@click.option("--yes", is_flag=True, help="Really drop what --down drops, with its data.")
-@click.option("--lock-timeout", type=Seconds(), default=_USUAL.lock_timeout, show_default=True,
-              metavar="SECONDS", help="Wait this long for a lock; the workers wait behind it.")  # fmt: skip
-@click.option("--tries", type=click.IntRange(1), default=_USUAL.tries, show_default=True,
-              help="Try this often in all, with growing pauses.")  # fmt: skip
+@click.option("--check", is_flag=True, help="Only check: exit with 1 if the tables are missing or outdated.")
+@click.option("--sql", is_flag=True, help="Print the SQL for psql instead of running it.")
+@click.option("--from", "since", metavar="REVISION", help="With --sql: the starting revision, or 'base' for no tables. "
+              "Read from the database by default.")  # fmt: skip
+@click.option("--grants", "role", metavar="ROLE", help="Print the GRANT statements for a role that is not the owner.")
+@click.option("--down", metavar="REVISION", help="Downgrade to this revision; 'base' drops every table.")
+@click.option("--yes", is_flag=True, help="Confirm that --down may drop data.")
+@click.option("--lock-timeout", type=Seconds(), default=_DEFAULTS.lock_timeout, show_default=True,
+              metavar="SECONDS", help="Maximum wait for a lock. Workers are blocked meanwhile.")  # fmt: skip
+@click.option("--tries", type=click.IntRange(1), default=_DEFAULTS.tries, show_default=True,
+              help="Maximum number of attempts, with backoff.")  # fmt: skip
 @json_option
 @click.pass_context
 def migrate(
@@ -72,11 +71,11 @@ def migrate(
     are current or newer, and concurrent runs are serialised.
     """
     if sum((check, sql, role is not None, down is not None)) > 1:
-        raise click.UsageError("--check, --sql, --grants and --down exclude each other.")
+        raise click.UsageError("--check, --sql, --grants and --down are mutually exclusive.")
     if role is not None and not role.strip():
         raise click.UsageError("--grants needs the name of a role.")
     if since is not None and not sql:
-        raise click.UsageError("--from goes with --sql.")
+        raise click.UsageError("--from requires --sql.")
     tables = _Tables(current_harness(), LockTimeouts(lock_timeout=lock_timeout, tries=tries), as_json)
     if role is not None:
         click.echo("\n".join(f"{statement};" for statement in grants(tables.schema, role)))
@@ -120,7 +119,7 @@ class _Tables:
         try:
             click.echo(migrations.migration_sql(self.schema, start, timeouts=self.timeouts), nl=False)
         except CommandError as error:
-            refuse(f"There is no way from {start} to {newest_revision()}: {error}.")
+            fail(f"There is no migration path from {start} to {newest_revision()}: {error}.")
 
     def check(self) -> int:
         """Report the schema's status and return the exit code."""
@@ -130,16 +129,16 @@ class _Tables:
         if self.as_json:
             self.write_json(current, current)
         elif status is SchemaStatus.UP_TO_DATE:
-            say(f"{self.where}: {current}, up to date")
+            echo(f"{self.where}: {current}, up to date")
         elif good:
-            say(f"{self.where}: {current}, of a newer release; this one brings {newest}")
+            echo(f"{self.where}: {current}, from a newer release; this release has {newest}")
         else:
             works = " (this release's workers start on it, with a warning)" if status is SchemaStatus.BEHIND else ""
-            refuse(
+            fail(
                 f"{self.where} is at {current or 'nothing'}{works}, this release needs {newest}: "
                 "celery -A yourapp harness migrate"
             )
-        return OK if good else REFUSED
+        return OK if good else FAILED
 
     def change(self, down: str | None, *, yes: bool) -> None:
         """Migrate and report the revisions."""
@@ -148,7 +147,7 @@ class _Tables:
             # A rollback to this release must succeed, because it works on newer tables.
             click.echo(
                 f"{self.where} is at {before}, which this release does not know: a newer release has migrated it. "
-                f"Nothing was done. Releases next to each other work on the same tables; this one brings {newest}.",
+                f"Nothing was done. Adjacent releases can share the tables; this release has {newest}.",
                 err=True,
             )
         elif down is None:
@@ -160,7 +159,7 @@ class _Tables:
                 before, down, lambda: migrations.downgrade(self.harness.database, self.schema, down, self.timeouts)
             )
         else:
-            refuse(
+            fail(
                 f"--down {down} drops tables or columns of {self.where}, with their fences and dead letters. Jobs "
                 "could run a second time, and evidence would be lost. Nothing was done. If you want that, add --yes."
             )
@@ -168,17 +167,17 @@ class _Tables:
         if self.as_json:
             self.write_json(before, after)
         elif before != after:
-            say(f"{self.where}: {before or 'nothing'} → {after or 'nothing'}")
+            echo(f"{self.where}: {before or 'nothing'} → {after or 'nothing'}")
         else:
-            say(f"{self.where}: {after or 'nothing'}" + ("" if after not in revisions() else ", up to date"))
+            echo(f"{self.where}: {after or 'nothing'}" + ("" if after not in revisions() else ", up to date"))
 
     def _try(self, before: str | None, wanted: str, migrate: Callable[[], None]) -> None:
         try:
             migrate()
         except MigrationBlocked as blocked:
-            refuse(f"{blocked} It is at {self.revision() or 'nothing'} now.", BLOCKED)
+            fail(f"{blocked} It is at {self.revision() or 'nothing'} now.", BLOCKED)
         except CommandError as error:
-            refuse(
-                f"{self.where} is at {before or 'nothing'}, which can't be brought to {wanted}: {error}. A revision "
-                "that is not known belongs to a newer release of celery-job-harness: install that one."
+            fail(
+                f"{self.where} is at {before or 'nothing'}, which cannot be migrated to {wanted}: {error}. An unknown "
+                "revision belongs to a newer release of celery-job-harness: install that one."
             )

@@ -8,13 +8,13 @@ import click
 from harness.admin import steer
 from harness.cli.terminal import (
     EXIT_CODES,
-    NOTHING,
+    NO_MATCH,
     actor_option,
     current_admin,
     current_harness,
+    fail,
+    format_time,
     json_option,
-    moment,
-    refuse,
     until_options,
     write_entries,
     write_json,
@@ -23,8 +23,8 @@ from harness.cli.terminal import (
 from harness.store.pauses import RATE, Pause, What
 
 
-class Named(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
-    """`job:NAME`, `queue:NAME`, `tenant:NAME` or `key:NAME`; a name alone is a job's."""
+class PauseTarget(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
+    """A pause target: `job:NAME`, `queue:NAME`, `tenant:NAME` or `key:NAME`. A bare name is a job."""
 
     name = "what"
 
@@ -38,7 +38,7 @@ class Named(click.ParamType):  # type: ignore[type-arg]  # not generic in older 
 
 
 @click.command("pause", epilog=EXIT_CODES)
-@click.argument("what", type=Named(), required=False)
+@click.argument("what", type=PauseTarget(), required=False)
 @click.option("--reason", help="The reason, shown on held jobs and in the audit log.")
 @until_options
 @click.option("--rate", type=float, metavar="N", help="Throttle the job to N per second instead.")
@@ -75,7 +75,7 @@ def pause(
 
 
 @click.command("resume", epilog=EXIT_CODES)
-@click.argument("what", type=Named())
+@click.argument("what", type=PauseTarget())
 @click.option("--rate", type=float, default=RATE, show_default=True, help="Held jobs to release per second.")
 @click.option("--note", help="The reason, for the audit log.")
 @actor_option
@@ -85,7 +85,7 @@ def resume(what: tuple[What, str], rate: float, note: str | None, actor: str, as
     try:
         ended = current_admin(actor).resume(*what, note, rate=rate)
     except steer.NothingToResume as error:
-        refuse(str(error), NOTHING)
+        fail(str(error), NO_MATCH)
     if as_json:
         write_json(_json(ended))
     else:
@@ -96,7 +96,7 @@ def _list(found: list[Pause], as_json: bool) -> None:
     if as_json:
         write_json([_json(each) for each in found])
     elif found:
-        rows = [((moment(each.since), moment(each.until), each.what, each.name), str(each)) for each in found]
+        rows = [((format_time(each.since), format_time(each.until), each.what, each.name), str(each)) for each in found]
         write_entries(("since", "until", "what", "name"), rows)
     else:
         write_line("nothing is paused")
@@ -125,7 +125,9 @@ def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> 
     if as_json:
         write_json([{name: getattr(each, name) for name in each.__dataclass_fields__} for each in found])
     elif found:
-        rows = [((moment(each.last), moment(each.next), each.task, each.name), each.schedule) for each in found]
+        rows = [
+            ((format_time(each.last), format_time(each.next), each.task, each.name), each.schedule) for each in found
+        ]
         write_entries(("last run", "next run", "task", "entry"), rows)
     else:
         write_line("beat's schedule is empty")

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from harness.app import Harness
-from harness.cli.terminal import EXIT_CODES, OK, PARTLY, current_harness, refuse
+from harness.cli.terminal import EXIT_CODES, OK, PARTIAL, current_harness, fail
 from harness.db.errors import DatabaseUnavailable
 from harness.dev.supervisor import run
 from harness.sources import receiver
@@ -32,19 +32,17 @@ def relay(loglevel: str) -> None:
     harness.app.log.setup(loglevel=loglevel.upper(), redirect_stdouts=False)
     # The relay needs the jobs' max_in_flight options.
     harness.app.loader.import_default_modules()
-    _needs_tables(harness)
-    click.echo(f"relaying the jobs of service {harness.settings.service!r}; Ctrl-C or SIGTERM ends it", err=True)
+    _require_tables(harness)
+    click.echo(f"relaying the jobs of service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
     run_relay(harness)
 
 
 @click.command(epilog=EXIT_CODES)
-@click.option(
-    "--source", "sources", multiple=True, metavar="NAME", help="Filter by source. May be given several times."
-)
+@click.option("--source", "sources", multiple=True, metavar="NAME", help="Filter by source. Repeatable.")
 @click.option("--http", is_flag=True, help="Serve the webhook sources only.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="With --http: the address; 0.0.0.0 for all.")
 @click.option(
-    "--port", type=click.IntRange(0, 65_535), default=8080, show_default=True, help="With --http; 0 takes a free one."
+    "--port", type=click.IntRange(0, 65_535), default=8080, show_default=True, help="With --http; 0 picks a free port."
 )
 @click.option("--loglevel", type=LEVELS, default="info", show_default=True)
 def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel: str) -> None:
@@ -62,14 +60,14 @@ def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel
     chosen = chosen_sources(harness, sources)
     webhooks = [source.name for source in chosen if isinstance(source.origin, Http)]
     if http and not webhooks:
-        refuse('None of these sources is a webhook: harness.source("name", Http(path=…, verify=…), job=…).')
+        fail('None of these sources is a webhook: harness.source("name", Http(path=…, verify=…), job=…).')
     if http and find_spec("uvicorn") is None:
-        refuse("uvicorn is not installed. It comes with an extra: pip install 'celery-job-harness[http]'")
-    _needs_tables(harness)
-    click.echo(f"receiving for service {harness.settings.service!r}; Ctrl-C or SIGTERM ends it", err=True)
+        fail("uvicorn is not installed. Install the extra: pip install 'celery-job-harness[http]'")
+    _require_tables(harness)
+    click.echo(f"receiving for service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
     if not http:
         if webhooks:
-            click.echo(f"not answered here, but by a server with --http: {', '.join(webhooks)}", err=True)
+            click.echo(f"these webhooks need a separate process with --http: {', '.join(webhooks)}", err=True)
         receiver.run_receiver(harness, sources)
         return
     from harness.sources.server import serve  # requires the extra
@@ -77,7 +75,7 @@ def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel
     try:
         serve(harness, sources, host, port)
     except OSError as error:
-        refuse(f"Cannot listen on {host}, port {port}: {error}. Choose another --port or --host.")
+        fail(f"Cannot listen on {host}, port {port}: {error}. Choose another --port or --host.")
 
 
 @click.command(epilog=EXIT_CODES)
@@ -91,13 +89,13 @@ def watch(loglevel: str) -> None:
     harness = current_harness()
     harness.app.log.setup(loglevel=loglevel.upper(), redirect_stdouts=False)
     harness.app.loader.import_default_modules()
-    _needs_tables(harness)
-    click.echo(f"watching service {harness.settings.service!r}; Ctrl-C or SIGTERM ends it", err=True)
+    _require_tables(harness)
+    click.echo(f"watching service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
     run_watch(harness)
 
 
 @click.command(epilog=EXIT_CODES)
-@click.option("--port", type=click.IntRange(0, 65_535), help="Serve HTTP on this port; 0 takes a free one.")
+@click.option("--port", type=click.IntRange(0, 65_535), help="Serve HTTP on this port; 0 picks a free port.")
 @click.option(
     "--host",
     default="127.0.0.1",
@@ -114,15 +112,15 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
     """
     harness = current_harness()
     if find_spec("prometheus_client") is None:
-        refuse("prometheus_client is not installed. It comes with an extra: pip install 'celery-job-harness[metrics]'")
+        fail("prometheus_client is not installed. Install the extra: pip install 'celery-job-harness[metrics]'")
     from harness.watch.metrics import ServiceMetrics, exposition, start_server  # requires the extra
 
     harness.app.loader.import_default_modules()
-    _needs_tables(harness, "its metrics are left out")
+    _require_tables(harness, "omitting its metrics")
     service = ServiceMetrics(harness)
     if port is None:
         click.echo(exposition(service, openmetrics=openmetrics), nl=False)
-        ctx.exit(PARTLY if service.failing else OK)
+        ctx.exit(PARTIAL if service.failing else OK)
     harness.app.log.setup(loglevel="WARNING", redirect_stdouts=False)
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -130,14 +128,14 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
     try:
         server = start_server(service, host, port)
     except OSError as error:
-        refuse(f"Cannot listen on {host}, port {port}: {error}. Choose another --port or --host.")
+        fail(f"Cannot listen on {host}, port {port}: {error}. Choose another --port or --host.")
     at = f"http://{f'[{host}]' if ':' in host else host}:{server.server_port}/metrics"
-    click.echo(f"metrics of service {harness.settings.service!r} at {at}; Ctrl-C or SIGTERM ends it", err=True)
+    click.echo(f"metrics of service {harness.settings.service!r} at {at}; stop with Ctrl-C or SIGTERM", err=True)
     stop.wait()
     server.shutdown()
 
 
-def _needs_tables(harness: Harness, then: str = "waiting for it") -> None:
+def _require_tables(harness: Harness, then: str = "waiting for it") -> None:
     """Fail if the tables are missing, but only warn if PostgreSQL is unavailable."""
     try:
         with harness.database.begin("cli") as session:
@@ -152,15 +150,15 @@ def _needs_tables(harness: Harness, then: str = "waiting for it") -> None:
     type=click.Path(file_okay=False, path_type=Path),
     default=Path(".harness"),
     show_default=True,
-    help="Folder of the embedded servers' data.",
+    help="Data directory of the embedded servers.",
 )
-@click.option("--concurrency", type=click.IntRange(1), default=2, show_default=True, help="Processes of the worker.")
+@click.option("--concurrency", type=click.IntRange(1), default=2, show_default=True, help="Worker pool size.")
 @click.option("--console/--no-console", default=None, help="Start the console.  [default: if it is installed]")
 @click.option("--flower/--no-flower", default=None, help="Start Flower.  [default: if it is installed]")
 @click.option(
     "--configured",
     is_flag=True,
-    help="Use the servers that the environment or the app's configuration names. Tables are made there, or migrated.",
+    help="Use the app's configured servers, and create or migrate the tables there.",
 )
 @click.pass_context
 def dev(
@@ -174,6 +172,6 @@ def dev(
     """
     name = ctx.find_root().params.get("app")
     if not isinstance(name, str):
-        raise click.UsageError("Which app? Name its module: celery -A yourapp harness dev")
+        raise click.UsageError("Specify the Celery app: celery -A yourapp harness dev")
     status = run(name, data=data, pool_size=concurrency, console=console, flower=flower, on_configured=configured)
     ctx.exit(status)

@@ -9,11 +9,11 @@ from typing import Any
 
 from harness.cli.terminal import (
     INDENT,
-    line,
-    many,
-    moment,
-    say,
-    span,
+    echo,
+    format_duration,
+    format_time,
+    one_line,
+    pluralize,
     write_line,
 )
 from harness.core.failure import Reason, application_frames
@@ -27,34 +27,34 @@ from harness.store.fence import FenceRow, FenceState
 from harness.store.inbox import InboxRow
 
 #: Longer bodies are truncated.
-LONGEST_BODY = 20_000
+MAX_BODY_LENGTH = 20_000
 
 
-def to_do(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) -> list[str]:
+def build_advice(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) -> list[str]:
     """Return advice and suggested commands for an open dead letter."""
     if dead_letter.resolved_at is not None:
         return []
     replay, discard = (
         command(f"replay {dead_letter.id}"),
-        command(f'discard {dead_letter.id} --note "why it need not run"'),
+        command(f'discard {dead_letter.id} --note "REASON"'),
     )
     if fence is not None and fence.state is FenceState.DONE:
-        return ["It has succeeded meanwhile. A replay only closes the dead letter, and sends nothing.", replay]
+        return ["It has already succeeded. A replay only closes the dead letter, and sends nothing.", replay]
     if waits:
         return [
-            "It is being tried again.",
+            "It is being replayed.",
             f"{INDENT}celery -A yourapp harness job {quote_positional(dead_letter.job_id)}",
         ]
     if dead_letter.has_no_message:
         return [
-            "No message could be made of it, so there is nothing to replay. Send it by hand, then discard.",
+            "It could not be serialised, so there is nothing to replay. Send it manually, then discard.",
             discard,
         ]
     advice = advice_for(dead_letter.reason, dead_letter.consumer)
-    told = [f"{advice.do} Is a replay safe? {advice.safe}"]
+    lines = [f"{advice.do} Is a replay safe? {advice.safe}"]
     if dead_letter.reason is Reason.outcome_unknown:
-        told += [f"Its idempotency key: {idempotency_key(dead_letter.consumer, dead_letter.job_id)}"]
-    return told + textwrap.wrap(advice.more, 100) + [replay, discard]
+        lines += [f"Its idempotency key: {idempotency_key(dead_letter.consumer, dead_letter.job_id)}"]
+    return lines + textwrap.wrap(advice.more, 100) + [replay, discard]
 
 
 def command(words: str) -> str:
@@ -94,11 +94,11 @@ def audit_json(trail: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     return [{name: row[column] for name, column in names.items()} for row in trail]
 
 
-def waiting_json(row: InboxRow, seen: dict[str, Any]) -> dict[str, Any]:
-    """Extend a waiting job's list entry, `seen`, with its failures and message."""
+def waiting_json(row: InboxRow, listed: dict[str, Any]) -> dict[str, Any]:
+    """Extend a waiting job's list entry, `listed`, with its failures and message."""
     names = ("generation", "sequence", "priority", "correlation_id", "failures")
     more = {name: getattr(row, name) for name in names}
-    return seen | more | {"arguments": build_view(row.message), "message": _message_json(row.message)}
+    return listed | more | {"arguments": build_view(row.message), "message": _message_json(row.message)}
 
 
 def _message_json(message: Message) -> dict[str, Any]:
@@ -138,9 +138,9 @@ def write_dead_letter(
     _write_facts(
         f"dead letter {dead_letter.id}: {dead_letter.task} {dead_letter.job_id}",
         ("reason", f"{dead_letter.reason}: {advice_for(dead_letter.reason, dead_letter.consumer).said}"),
-        ("error", line(f"{dead_letter.error_type}: {dead_letter.error_message}", 200)),
+        ("error", one_line(f"{dead_letter.error_type}: {dead_letter.error_message}", 200)),
         ("status", dead_letter.status + (" (resolved)" if closed else "")),
-        ("needs a person", dead_letter.surfaced),
+        ("needs review", dead_letter.surfaced),
         ("replays", dead_letter.replays),
         ("tenant", dead_letter.tenant),
         ("ordering key", _key(dead_letter)),
@@ -153,15 +153,15 @@ def write_dead_letter(
     if full:
         _write_more(dead_letter, fence, waits)
     elif place := application_frames(dead_letter.traceback):
-        say("\nwhere")
+        echo("\nwhere")
         _write_value(place)
     _write_job(dead_letter.payload, dead_letter.failures, full=full)
     if full:
         _write_message(dead_letter.message)
         _write_history(dead_letter.lineage, trail)
-    if told := to_do(dead_letter, fence, waits):
-        say("\nwhat to do")
-        for each in told:
+    if lines := build_advice(dead_letter, fence, waits):
+        echo("\nwhat to do")
+        for each in lines:
             write_line(f"  {each}")
 
 
@@ -171,40 +171,40 @@ def _write_more(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) ->
         "",
         (
             "attempts",
-            f"{spent_attempts(dead_letter)} ({many(dead_letter.deliveries, 'delivery')} since the last outcome)",
+            f"{spent_attempts(dead_letter)} ({pluralize(dead_letter.deliveries, 'delivery')} since the last outcome)",
         ),
         ("fingerprint", dead_letter.fingerprint),
         ("correlation id", dead_letter.correlation_id),
         ("consumer", dead_letter.consumer),
         ("priority", dead_letter.priority),
-        ("created", moment(dead_letter.created_at)),
-        ("updated", moment(dead_letter.updated_at)),
-        ("reviewed", dead_letter.reviewer and f"{moment(dead_letter.reviewed_at)} by {dead_letter.reviewer}"),
-        ("resolved", moment(dead_letter.resolved_at)),
+        ("created", format_time(dead_letter.created_at)),
+        ("updated", format_time(dead_letter.updated_at)),
+        ("reviewed", dead_letter.reviewer and f"{format_time(dead_letter.reviewed_at)} by {dead_letter.reviewer}"),
+        ("resolved", format_time(dead_letter.resolved_at)),
         ("fence", state),
     )
 
 
 def _write_history(lineage: Sequence[dict[str, Any]], trail: Iterable[dict[str, Any]]) -> None:
     if lineage:
-        say("\nlineage")
+        echo("\nlineage")
         for event in lineage:
             more = " ".join(f"{key}={value}" for key, value in event.items() if key not in ("at", "event"))
             write_line(f"  {event.get('at', '')}  {event.get('event', '')}  {more}")
-    say("\naudit trail")
+    echo("\naudit trail")
     for row in trail:
         why = f": {row['reason']}" if row["reason"] else ""
-        write_line(f"  {moment(row['at'])}  {row['action']} by {row['actor']}{why}")
+        write_line(f"  {format_time(row['at'])}  {row['action']} by {row['actor']}{why}")
 
 
-def write_waiting(row: InboxRow, seen: dict[str, Any], due: str) -> None:
-    """Print a waiting job in full. `seen` is its list entry."""
+def write_waiting(row: InboxRow, listed: dict[str, Any], due: str) -> None:
+    """Print a waiting job in full. `listed` is its list entry."""
     _write_facts(
         f"job {row.job_id}: {row.task}",
-        ("due", f"{due} ({moment(row.available_at)})"),
-        ("waits", seen["waits_for"]),
-        ("relay error", not seen["waits_for"] and seen["relay_error"] and line(seen["relay_error"], 300)),
-        ("attempts", f"{row.attempts} failed ({many(row.deliveries, 'delivery')} since the last outcome)"),
+        ("due", f"{due} ({format_time(row.available_at)})"),
+        ("waits", listed["waits_for"]),
+        ("relay error", not listed["waits_for"] and listed["relay_error"] and one_line(listed["relay_error"], 300)),
+        ("attempts", f"{row.attempts} failed ({pluralize(row.deliveries, 'delivery')} since the last outcome)"),
         ("dispatches", row.dispatches and f"{row.dispatches} since the last outcome"),
         ("queue", row.message.queue),
         ("consumer", row.consumer),
@@ -213,7 +213,7 @@ def write_waiting(row: InboxRow, seen: dict[str, Any], due: str) -> None:
         ("ordering key", _key(row)),
         ("priority", row.priority),
         ("replay of", row.letter_id and f"dead letter {row.letter_id}: {command(f'show {row.letter_id}').strip()}"),
-        ("created", f"{moment(row.created_at)}, {span(seen['age'])} ago"),
+        ("created", f"{format_time(row.created_at)}, {format_duration(listed['age'])} ago"),
     )
     _write_job(build_view(row.message), row.failures, full=True)
     _write_message(row.message)
@@ -233,21 +233,23 @@ def _write_facts(title: str, *facts: tuple[str, Any]) -> None:
 
 def _write_job(arguments: Any, failures: Sequence[dict[str, Any]], *, full: bool) -> None:
     """Print arguments and failures, with tracebacks if `full`."""
-    say("\narguments")
-    _write_value(_filled(arguments))
-    say("\n" + many(len(failures), "failure"))
+    echo("\narguments")
+    _write_value(_without_empty(arguments))
+    echo("\n" + pluralize(len(failures), "failure"))
     for failure in failures:
         who = f"  worker {failure['worker']}" if failure.get("worker") else ""
-        often = f"  {failure['times']} times since {failure['first_at']}" if failure.get("times") else ""
+        repeats = f"  {failure['times']} times since {failure['first_at']}" if failure.get("times") else ""
         write_line(
-            f"  {failure.get('at', '')}  attempt {failure.get('attempt', '?')}  {failure.get('kind', '')}{often}{who}"
+            f"  {failure.get('at', '')}  attempt {failure.get('attempt', '?')}  {failure.get('kind', '')}{repeats}{who}"
         )
-        _write_value(line(f"{failure.get('error_type', '')}: {failure.get('message', '')}", 10_000 if full else 200))
+        _write_value(
+            one_line(f"{failure.get('error_type', '')}: {failure.get('message', '')}", 10_000 if full else 200)
+        )
         if failure.get("traceback") and full:
             _write_value(failure["traceback"])
 
 
-def _filled(arguments: Any) -> Any:
+def _without_empty(arguments: Any) -> Any:
     """Omit an empty `args` or `kwargs`."""
     if isinstance(arguments, dict) and arguments.keys() == {"args", "kwargs"}:
         return {name: value for name, value in arguments.items() if value} or arguments
@@ -255,17 +257,17 @@ def _filled(arguments: Any) -> Any:
 
 
 def _write_message(message: Message) -> None:
-    say(f"\nmessage ({message.content_type}, {message.content_encoding}) of the queue {message.queue}")
+    echo(f"\nmessage ({message.content_type}, {message.content_encoding}) of the queue {message.queue}")
     write_line("  headers")
     _write_value(message.headers)
     write_line("  properties")
     _write_value(message.properties)
-    write_line(f"  body: {many(len(message.body), 'byte')}, sha256 {hashlib.sha256(message.body).hexdigest()}")
+    write_line(f"  body: {pluralize(len(message.body), 'byte')}, sha256 {hashlib.sha256(message.body).hexdigest()}")
     body = _text(message.body)
-    shown = repr(message.body[:LONGEST_BODY]) if body is None else body[:LONGEST_BODY]
-    _write_value(shown + ("…  (--json has all of it)" if len(body or message.body) > LONGEST_BODY else ""))
+    shown = repr(message.body[:MAX_BODY_LENGTH]) if body is None else body[:MAX_BODY_LENGTH]
+    _write_value(shown + ("…  (--json has all of it)" if len(body or message.body) > MAX_BODY_LENGTH else ""))
 
 
 def _write_value(value: Any) -> None:
     text = value if isinstance(value, str) else json.dumps(jsonable(value), indent=2, ensure_ascii=False)
-    say(textwrap.indent(text.rstrip("\n"), "    ", lambda _: True))
+    echo(textwrap.indent(text.rstrip("\n"), "    ", lambda _: True))

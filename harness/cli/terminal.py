@@ -22,8 +22,8 @@ from harness.db.urls import parse_url
 from harness.deprecated.names import with_old_json_keys
 
 #: Exit codes.
-OK, REFUSED, USAGE, NOTHING, PARTLY = 0, 1, 2, 3, 4
-EXIT_CODES = "Exit codes: 0 done; 1 error or refused; 2 wrong usage; 3 nothing matched; 4 some of it failed."
+OK, FAILED, USAGE, NO_MATCH, PARTIAL = 0, 1, 2, 3, 4
+EXIT_CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 nothing matched; 4 partial failure."
 
 #: Context keys of the command's name, and of the words that follow `harness`.
 COMMAND, ARGUMENTS = "harness.command", "harness.arguments"
@@ -38,7 +38,7 @@ def current_harness() -> Harness:
     root = context.find_root()
     if "app" in root.params and root.params["app"] is None:
         words = context.command_path.removeprefix(f"{root.command_path} ")
-        raise click.UsageError(f"Which app? Name its module: celery -A yourapp {words}")
+        raise click.UsageError(f"Specify the Celery app: celery -A yourapp {words}")
     context.meta[COMMAND] = context.command.name
     return Harness.of(context.obj.app)
 
@@ -50,7 +50,7 @@ def current_admin(actor: str | None = None) -> Admin:
         harness.app.loader.import_default_modules()  # the tasks' type hints determine what is masked
     except Exception as error:  # a broken task module must not lock operators out during an incident
         click.echo(
-            f"Warning: cannot import the app's tasks, so secrets may not be masked: {line(repr(error))}", err=True
+            f"Warning: cannot import the app's tasks, so secrets may not be masked: {one_line(repr(error))}", err=True
         )
     return Admin(harness, Identity.superuser(actor or os_user()), timeout=0)
 
@@ -62,7 +62,7 @@ def where(harness: Harness) -> str:
     return f"schema {settings.schema_name!r} of {masked(url)}"
 
 
-def again(*more: object) -> str:
+def rerun_command(*more: object) -> str:
     """Return the current command line with additional options."""
     if launcher := LAUNCHER.get():
         args = click.get_current_context().meta[ARGUMENTS]
@@ -70,17 +70,17 @@ def again(*more: object) -> str:
     return " ".join(map(quote, ["celery", *sys.argv[1:], *map(str, more)]))
 
 
-class Refusal(click.ClickException):
-    """Ends a command with a message on stderr and a code."""
+class CommandFailed(click.ClickException):
+    """An error that ends a command with a message on stderr and an exit code."""
 
     def __init__(self, message: str, code: int) -> None:
-        super().__init__(plain(masked(message)))
+        super().__init__(sanitize(masked(message)))
         self.exit_code = code  # type: ignore[misc]
 
 
-def refuse(message: str, code: int = REFUSED) -> NoReturn:
+def fail(message: str, code: int = FAILED) -> NoReturn:
     """End the command with this message on stderr."""
-    raise Refusal(message, code)
+    raise CommandFailed(message, code)
 
 
 # -- options ----------------------------------------------------------------------------------------------------------
@@ -126,7 +126,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # not generic in old
             self.fail(str(error), param, ctx)
 
 
-class Moment(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
+class Timestamp(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
     """A time such as `2027-01-02 18:00 UTC`. The default zone is local."""
 
     name = "time"
@@ -146,12 +146,12 @@ def choice(values: Iterable[str]) -> Any:
 def until_options(function: Any) -> Any:
     """Add --until and --for, passed as `until`: a time, seconds from now, or None."""
 
-    @click.option("--until", type=Moment(), help="Until this time: '2027-01-02 18:00 UTC'.")
+    @click.option("--until", type=Timestamp(), help="Until this time: '2027-01-02 18:00 UTC'.")
     @click.option("--for", "span", type=Duration(), metavar="DURATION", help="For this duration: 15m, 2h, 1d12h.")
     @wraps(function)
     def read(*args: Any, until: datetime | None, span: float | None, **more: Any) -> Any:
         if until is not None and span is not None:
-            raise click.UsageError("Give --until or --for, not both.")
+            raise click.UsageError("Specify --until or --for, not both.")
         return function(*args, until=span if until is None else until, **more)
 
     return read
@@ -160,14 +160,14 @@ def until_options(function: Any) -> Any:
 # -- output -----------------------------------------------------------------------------------------------------------
 
 
-def say(text: str = "") -> None:
+def echo(text: str = "") -> None:
     """Print text, escaping control characters other than line breaks and tabs."""
-    click.echo(with_app(plain(text)))
+    click.echo(with_app(sanitize(text)))
 
 
 def write_line(text: str = "") -> None:
     """Print exactly one line, so that a line break in an ID, name or note cannot forge output."""
-    say(escape(text))
+    echo(escape(text))
 
 
 def write_json(value: Any) -> None:
@@ -184,23 +184,23 @@ def width(otherwise: int = 160) -> int:
     return shutil.get_terminal_size((otherwise, 0)).columns
 
 
-def plain(text: str) -> str:
+def sanitize(text: str) -> str:
     """Escape terminal control characters in untrusted text."""
     return "".join(c if c.isprintable() or c in "\n\t" else f"\\x{ord(c):02x}" for c in text)
 
 
-def line(text: str, longest: int = 80) -> str:
+def one_line(text: str, max_length: int = 80) -> str:
     """Truncate `text` to one line."""
-    flat = " ".join(plain(text).split())
-    return flat if len(flat) <= longest else flat[: max(longest, 1) - 1] + "…"
+    flat = " ".join(sanitize(text).split())
+    return flat if len(flat) <= max_length else flat[: max(max_length, 1) - 1] + "…"
 
 
-def short(error_type: str) -> str:
+def short_type(error_type: str) -> str:
     """Return an exception's class name without its module."""
     return error_type.rpartition(".")[2]
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration in its two largest units: `2h 5m`."""
     left, words = round(abs(seconds)), []
     for unit in "dhms":
@@ -210,13 +210,13 @@ def span(seconds: float) -> str:
     return " ".join(words[:2]) or "0s"
 
 
-def moment(value: datetime | None) -> str:
+def format_time(value: datetime | None) -> str:
     """Format a time to the second, with its offset."""
     return "" if value is None else value.isoformat(sep=" ", timespec="seconds")
 
 
-def many(count: int, noun: str) -> str:
-    """`1 job`, `2 jobs`, `1 delivery`, `2 deliveries`."""
+def pluralize(count: int, noun: str) -> str:
+    """Format a count with its noun: `1 job`, `2 deliveries`."""
     several = f"{noun[:-1]}ies" if noun.endswith("y") and noun[-2:-1] not in "aeiou" else f"{noun}s"
     return f"{count} {noun if count == 1 else several}"
 
@@ -231,12 +231,12 @@ def write_entries(head: Sequence[str], rows: Iterable[tuple[Sequence[str], str |
     names = [name.removeprefix(">") for name in head]
     widths = [max(len(row[i]) for row in [names, *(values for values, _ in made)]) for i in range(len(head))]
 
-    def laid(values: Sequence[str]) -> str:
+    def format_row(values: Sequence[str]) -> str:
         cells = [v.rjust(w) if name[0] == ">" else v.ljust(w) for v, w, name in zip(values, widths, head, strict=True)]
         return "  ".join(cells).rstrip()
 
-    say(laid(names))
+    echo(format_row(names))
     for values, detail in made:
-        say(laid(values))
-        for text in [line(detail, width() - len(INDENT))] if isinstance(detail, str) else detail:
+        echo(format_row(values))
+        for text in [one_line(detail, width() - len(INDENT))] if isinstance(detail, str) else detail:
             write_line(INDENT + text)

@@ -30,7 +30,7 @@ from harness.store.console import NO_TOKEN, Token
 #: Session lifetime in seconds.
 SESSION = 12 * 3600.0
 #: Invalid credentials allowed per address, and the window in seconds.
-MAX_INVALID, WITHIN = 10, 60.0
+MAX_INVALID, THROTTLE_WINDOW = 10, 60.0
 #: Size of the console's connection pool.
 CONNECTIONS = 8
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1", "[::1]")
@@ -59,9 +59,9 @@ class Access:
                 f"harness_console_proxies: {error}. Write addresses like 10.0.0.5 or 10.1.0.0/16."
             ) from None
         self.groups = {name: _group(name, given) for name, given in settings.console_groups.items()}
-        self.recent = QueryCache()
+        self.cache = QueryCache()
         self._links: dict[str, Identity] = {}
-        self._wrong: dict[str, deque[float]] = defaultdict(deque)
+        self._failures: dict[str, deque[float]] = defaultdict(deque)
         self._lock = threading.Lock()
 
     @property
@@ -76,9 +76,9 @@ class Access:
         """Return the caller's identity. Raises Unauthenticated, TooManyAttempts or DatabaseUnavailable."""
         scheme, _, secret = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer":
-            return _identity(self._known(request, secret.strip(), is_session=False))
-        if (ask := self.harness.settings.console_identify) is not None:
-            found = ask(request)
+            return _identity(self._authenticate(request, secret.strip(), is_session=False))
+        if (hook := self.harness.settings.console_identify) is not None:
+            found = hook(request)
             if inspect.isawaitable(found):
                 found = from_thread.run(_await, found)
             if isinstance(found, Identity):
@@ -86,12 +86,12 @@ class Access:
         if (found := self._from_proxy(request)) is not None:
             return found
         if secret := request.cookies.get(self.cookie, ""):
-            return _identity(self._known(request, secret, is_session=True))
+            return _identity(self._authenticate(request, secret, is_session=True))
         raise Unauthenticated("Sign in, or send a bearer token.")
 
     def sign_in(self, request: Request, secret: str) -> str:
-        """Open a session with a token; returns the session's secret."""
-        token = self._known(request, secret.strip(), is_session=False)
+        """Open a session with a token and return the session's secret."""
+        token = self._authenticate(request, secret.strip(), is_session=False)
         return self._open(_identity(token), token.id)
 
     def link(self, name: str) -> str:
@@ -104,7 +104,7 @@ class Access:
         """Open a session with a one-time link and return the session's secret."""
         identity = self._links.pop(secret, None)
         if identity is None:
-            self._count_wrong(request)
+            self._record_failure(request)
             raise Unauthenticated("This link was already used or has expired. Restart the console for a new one.")
         return self._open(identity, NO_TOKEN)
 
@@ -125,12 +125,12 @@ class Access:
                 session_of=token_id,
             )
 
-    def _known(self, request: Request, secret: str, *, is_session: bool) -> Token:
+    def _authenticate(self, request: Request, secret: str, *, is_session: bool) -> Token:
         with self.database.begin("console") as session:
             found = self.tokens.find(session, self.service, secret, is_session=is_session)
         if found is None:
             if not is_session:  # an expired cookie is not an attack
-                self._count_wrong(request)
+                self._record_failure(request)
             raise Unauthenticated(
                 "This session has ended." if is_session else "The token is unknown, expired or revoked."
             )
@@ -151,18 +151,18 @@ class Access:
         named = {group.strip() for line in request.headers.getlist(groups_header) for group in line.split(",")}
         return Identity.combine(names[0].strip(), [self.groups[group] for group in sorted(named & self.groups.keys())])
 
-    def _count_wrong(self, request: Request) -> None:
+    def _record_failure(self, request: Request) -> None:
         """Throttle invalid credentials only. Valid ones always pass, because users behind a proxy share an address."""
         now = time.monotonic()
         with self._lock:
-            if len(self._wrong) > 10_000:
-                self._wrong.clear()
-            wrong = self._wrong[_host(request)]
-            while wrong and wrong[0] < now - WITHIN:
-                wrong.popleft()
-            if len(wrong) >= MAX_INVALID:
+            if len(self._failures) > 10_000:
+                self._failures.clear()
+            failures = self._failures[_host(request)]
+            while failures and failures[0] < now - THROTTLE_WINDOW:
+                failures.popleft()
+            if len(failures) >= MAX_INVALID:
                 raise TooManyAttempts("Too many invalid tokens from this address. Valid tokens still work.")
-            wrong.append(now)
+            failures.append(now)
 
 
 async def _await(found: Any) -> Any:
@@ -187,10 +187,10 @@ def _group(name: str, given: Any) -> Identity:
         permissions = frozenset(Permission(each) for each in more.pop("permissions", ()))
         tenants, clearance = more.pop("tenants", ()), int(more.pop("clearance", 0))
         if more or isinstance(tenants, str):
-            raise ValueError(f"{', '.join(more) or 'tenants'} is not expected like this")
+            raise ValueError(f"{', '.join(more) or 'tenants'} is invalid")
     except (TypeError, ValueError) as error:
         raise ConfigError(
-            f"harness_console_groups[{name!r}]: {error}. It is a dict with permissions ({', '.join(Permission)}), "
+            f"harness_console_groups[{name!r}]: {error}. Expected a dict with permissions ({', '.join(Permission)}), "
             "tenants (a list, or None for all) and clearance (0 to 3)."
         ) from None
     return Identity(name, permissions, None if tenants is None else frozenset(tenants), clearance)
@@ -205,14 +205,16 @@ def identity(request: Request) -> Identity:
     return access.identify(request)
 
 
-def reader(request: Request, who: Annotated[Identity, Depends(identity)]) -> Admin:
+CurrentIdentity = Annotated[Identity, Depends(identity)]
+
+
+def reader(request: Request, who: CurrentIdentity) -> Admin:
     """Provide the caller's `Admin` as a dependency."""
     access: Access = request.app.state.access
-    return Admin(access.harness, who, access.database, access.recent)
+    return Admin(access.harness, who, access.database, access.cache)
 
 
-Who = Annotated[Identity, Depends(identity)]
-Read = Annotated[Admin, Depends(reader)]
+CurrentAdmin = Annotated[Admin, Depends(reader)]
 
 
 # -- signing in -------------------------------------------------------------------------------------------------------
@@ -221,7 +223,7 @@ router = APIRouter(include_in_schema=False)
 
 
 @router.get("/sign-in")
-def ask_to_sign_in(request: Request, link: str = "") -> Response:
+def show_sign_in(request: Request, link: str = "") -> Response:
     """Show the sign-in form, or follow a one-time link."""
     if not link:
         root, text = _root(request).rstrip("/"), "Enter your access token."

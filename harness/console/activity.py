@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from harness.admin.queues import QueueStats
-from harness.console.format import BARS, span
+from harness.console.format import BARS, format_duration
 from harness.console.view import View
 
 
@@ -21,15 +21,16 @@ def build_activity(view: View) -> dict[str, Any]:
     model: dict[str, Any] = {"workers": workers, "running": running, "queues": None, "throughput": None}
     if reader.sees_everything:
         stats = reader.queues({name for worker in workers for name in worker["queues"]})
-        model["queues"] = [_describe_queue(each, workers) for each in stats]
+        model["queues"] = [describe_queue(each, workers) for each in stats]
         model |= {"throughput": reader.throughput(BARS)}
     return model
 
 
-def _describe_queue(queue: QueueStats, workers: list[dict[str, Any]]) -> dict[str, Any]:
+def describe_queue(queue: QueueStats, workers: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return a queue's row in the overview."""
     waits = [worker["queues"][queue.name] for worker in workers if queue.name in worker["queues"]]
     latency = queue.oldest
     if latency is None:  # RabbitMQ cannot show its oldest message, so use the wait of the latest job started
         latency = max((wait for wait in waits if wait is not None), default=None)
-    shown = "–" if latency is None else span(latency)
+    shown = "–" if latency is None else format_duration(latency)
     return {"name": queue.name, "depth": queue.depth, "latency": shown, "workers": len(waits)}

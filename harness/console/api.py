@@ -16,6 +16,7 @@ from typing import IO, Annotated, Any, Literal
 
 from fastapi import APIRouter, Depends, Header, Path, Query, Request, Response
 from fastapi.dependencies.models import Dependant
+from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse, StreamingResponse
 from pydantic import AfterValidator, AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field
 from sqlalchemy.exc import IntegrityError
@@ -28,7 +29,7 @@ from harness.admin.records import Details, JobLife, Page, to_public_entry
 from harness.admin.replay import Result
 from harness.admin.service import Admin
 from harness.admin.steer import Scheduled
-from harness.console.access import Read
+from harness.console.access import CurrentAdmin
 from harness.console.system import run_checks
 from harness.core.durations import parse_time
 from harness.core.errors import HarnessError, Refused
@@ -50,7 +51,7 @@ def _utc(value: datetime) -> datetime:
     try:
         return value.astimezone(UTC)  # PostgreSQL rejects some offsets
     except OverflowError:
-        raise ValueError("there is no such time in UTC") from None
+        raise ValueError("is out of range in UTC") from None
 
 
 def _parse_time(value: Any) -> Any:
@@ -61,9 +62,9 @@ When = Annotated[AwareDatetime, BeforeValidator(_parse_time), AfterValidator(_ut
 ANY_CASE = BeforeValidator(lambda value: value.lower() if isinstance(value, str) else value)
 Text = Annotated[str, AfterValidator(_storable), Field(max_length=1000)]
 Id = Annotated[int, Field(ge=1, lt=2**63)]
-DeadLetterId = Annotated[int, Path(ge=1, lt=2**63, description="The id of a dead letter.")]
-Limit = Annotated[int, Query(ge=1, le=200, description="At most this many.")]
-Before = Annotated[Id | None, Query(description="The next page: only those that are older than this id.")]
+DeadLetterId = Annotated[int, Path(ge=1, lt=2**63, description="The dead letter's ID.")]
+Limit = Annotated[int, Query(ge=1, le=200, description="Maximum number of results.")]
+Before = Annotated[Id | None, Query(description="Cursor for the next page: only lower IDs.")]
 
 
 class Problem(BaseModel):
@@ -84,7 +85,7 @@ ERRORS: dict[int | str, dict[str, Any]] = {
         404: "The object does not exist or is hidden from the caller.",
         409: "The state has changed, or does not allow the action.",
         422: "The request is invalid.",
-        429: "Too many wrong tokens came from this address.",
+        429: "Too many invalid tokens came from this address.",
         503: "PostgreSQL or the audit log is unavailable. See `Retry-After`.",
     }.items()
 }
@@ -94,7 +95,7 @@ router = APIRouter(prefix="/api/v1", responses=ERRORS)
 # -- responses --------------------------------------------------------------------------------------------------------
 
 #: Bytes of a message's body that are shown as text.
-LONGEST_BODY = 20_000
+MAX_BODY_LENGTH = 20_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +113,9 @@ class MessageView:
     @classmethod
     def of(cls, message: Message) -> MessageView:
         try:
-            text = message.body[:LONGEST_BODY].decode("utf-8", "ignore" if message.body[LONGEST_BODY:] else "strict")
+            text = message.body[:MAX_BODY_LENGTH].decode(
+                "utf-8", "ignore" if message.body[MAX_BODY_LENGTH:] else "strict"
+            )
         except UnicodeDecodeError:
             text = None
         headers, properties = jsonable(message.headers), jsonable(message.properties)
@@ -130,25 +133,25 @@ class DeadLetter(Details):
 # -- reading ----------------------------------------------------------------------------------------------------------
 
 
-def chosen(
-    read: Read,
+def build_filter(
+    admin: CurrentAdmin,
     status: Annotated[
         Literal["pending_review", "replayed", "discarded", "all"], ANY_CASE, Query(description="Filter by status.")
     ] = "pending_review",
-    reason: Annotated[Reason | None, ANY_CASE, Query(description="Why the job is dead.")] = None,
-    task: Annotated[Text | None, Query(description="Celery's name of the task.")] = None,
+    reason: Annotated[Reason | None, ANY_CASE, Query(description="Filter by reason.")] = None,
+    task: Annotated[Text | None, Query(description="Filter by task name.")] = None,
     consumer: Annotated[Text | None, Query(description="`service/task`.")] = None,
-    queue: Annotated[Text | None, Query(description="The queue that it came from.")] = None,
+    queue: Annotated[Text | None, Query(description="Filter by queue.")] = None,
     tenant: Annotated[Text | None, Query(description="The job's tenant.")] = None,
-    fingerprint: Annotated[Text | None, Query(description="The same error, from the same place in the code.")] = None,
+    fingerprint: Annotated[Text | None, Query(description="Filter by error fingerprint.")] = None,
     correlation_id: Annotated[Text | None, Query(description="The job's correlation ID.")] = None,
-    job_id: Annotated[Text | None, Query(description="The id of the job.")] = None,
-    since: Annotated[When | None, Query(description="Not written before this time.")] = None,
-    until: Annotated[When | None, Query(description="Written before this time.")] = None,
-    error: Annotated[Text | None, Query(description="A part of the error's type or text. Needs view_payload.")] = None,
+    job_id: Annotated[Text | None, Query(description="The job ID.")] = None,
+    since: Annotated[When | None, Query(description="Created at or after this time.")] = None,
+    until: Annotated[When | None, Query(description="Created before this time.")] = None,
+    error: Annotated[Text | None, Query(description="A substring of the error. Requires view_payload.")] = None,
     argument: Annotated[
         list[Text] | None,
-        Query(description="`name:value`, the value in JSON or as plain text: `account_id:7`. Needs view_payload."),
+        Query(description="`name:value`, the value in JSON or as plain text: `account_id:7`. Requires view_payload."),
     ] = None,
 ) -> Filter:
     """Build a filter from the query parameters."""
@@ -165,14 +168,14 @@ def chosen(
         since=since,
         until=until,
         error=error,
-        arguments=tuple(read.harness.argument(*_argument(each)) for each in argument or ()),
+        arguments=tuple(admin.harness.argument(*_argument(each)) for each in argument or ()),
     )
 
 
 def _argument(given: str) -> tuple[str, str]:
     name, colon, value = given.partition(":")
     if not (name and colon):
-        raise BadRequest(f"argument={given!r}: write name:value, such as account_id:7.")
+        raise BadRequest(f"argument must be name:value, such as account_id:7, got {given!r}.")
     return name, value
 
 
@@ -180,20 +183,20 @@ class BadRequest(HarnessError):
     """The request is invalid."""
 
 
-Chosen = Annotated[Filter, Depends(chosen)]
+QueryFilter = Annotated[Filter, Depends(build_filter)]
 
 
-@router.get("/dead-letters", summary="List dead letters, the newest first")
+@router.get("/dead-letters", summary="List dead letters, newest first")
 def list_dead_letters(
     response: Response,
-    read: Read,
-    which: Chosen,
+    admin: CurrentAdmin,
+    which: QueryFilter,
     limit: Limit = 50,
     before: Before = None,
-    after: Annotated[Id | None, Query(description="The page before: only those that are newer than this id.")] = None,
+    after: Annotated[Id | None, Query(description="Cursor for the previous page: only higher IDs.")] = None,
 ) -> Page:
     """`X-Total-Count` counts the visible matches, up to 1000. `X-Truncated: true` means that there may be more."""
-    page = read.dead_letters(which, limit=limit, before=None if after else before, after=after)
+    page = admin.dead_letters(which, limit=limit, before=None if after else before, after=after)
     response.headers["X-Total-Count"] = str(page.total)
     if page.truncated:
         response.headers["X-Truncated"] = "true"
@@ -203,11 +206,11 @@ def list_dead_letters(
 @router.get("/dead-letters/{dead_letter_id}", summary="Get a dead letter")
 def show_dead_letter(
     dead_letter_id: DeadLetterId,
-    read: Read,
+    admin: CurrentAdmin,
     reveal: Annotated[bool, Query(description="Show masked values. Audited.")] = False,
 ) -> DeadLetter:
     """Secrets are masked. The read is audited."""
-    found = read.dead_letter(dead_letter_id, reveal=reveal)
+    found = admin.dead_letter(dead_letter_id, reveal=reveal)
     shown = {field.name: getattr(found, field.name) for field in fields(found)}
     shown["message"] = found.message and MessageView.of(found.message)
     return DeadLetter(**shown | {"audit": [to_public_entry(row) for row in found.audit]})
@@ -216,10 +219,10 @@ def show_dead_letter(
 @router.get(
     "/dead-letters/{dead_letter_id}/message", response_class=Response, summary="Download a dead letter's message"
 )
-def show_message(dead_letter_id: DeadLetterId, read: Read) -> Response:
+def show_message(dead_letter_id: DeadLetterId, admin: CurrentAdmin) -> Response:
     """The exact bytes, as a download. If they contain secrets, this is audited as a reveal."""
     name = f'attachment; filename="dead-letter-{dead_letter_id}.bin"'
-    body = read.message(dead_letter_id).body
+    body = admin.message(dead_letter_id).body
     return Response(body, media_type="application/octet-stream", headers={"Content-Disposition": name})
 
 
@@ -228,14 +231,14 @@ def show_message(dead_letter_id: DeadLetterId, read: Read) -> Response:
 )
 def show_attached(
     dead_letter_id: DeadLetterId,
-    sha256: Annotated[str, Path(pattern="^[0-9a-f]{64}$", description="As the argument has it.")],
-    read: Read,
+    sha256: Annotated[str, Path(pattern="^[0-9a-f]{64}$", description="The checksum in the argument.")],
+    admin: CurrentAdmin,
 ) -> Response:
     """Served as a download. The response is aborted if the checksum does not match."""
-    content = read.attached(dead_letter_id, sha256)
+    content = admin.attached(dead_letter_id, sha256)
     name = f'attachment; filename="dead-letter-{dead_letter_id}-{sha256[:8]}.bin"'
     headers = {"Content-Disposition": name, "Content-Length": str(content.size)}
-    file = BytesIO(content.read()) if content.url is None else read.harness.attachments.open(content.url)
+    file = BytesIO(content.read()) if content.url is None else admin.harness.attachments.open(content.url)
     return StreamingResponse(_checked(file, sha256), media_type="application/octet-stream", headers=headers)
 
 
@@ -248,33 +251,33 @@ def _checked(file: IO[bytes], wanted: str) -> Iterator[bytes]:
             yield last
             last = part
     if digest.hexdigest() != wanted:
-        raise OSError("An attached content is not the one that was sent: its sha256 differs.")
+        raise OSError("The attachment does not match its SHA-256 checksum.")
     yield last
 
 
 @router.get("/causes", summary="Count dead letters by cause")
 def list_causes(
-    read: Read,
+    admin: CurrentAdmin,
     limit: Limit = 50,
     offset: Annotated[int, Query(ge=0, le=10_000, description="Number of causes to skip.")] = 0,
-    task: Annotated[Text | None, Query(description="Celery's name of the task.")] = None,
-    reason: Annotated[Reason | None, ANY_CASE, Query(description="Why the jobs are dead.")] = None,
-    tenant: Annotated[Text | None, Query(description="Count only its jobs.")] = None,
-    error: Annotated[Text | None, Query(description="A part of the newest error. Needs view_payload.")] = None,
+    task: Annotated[Text | None, Query(description="Filter by task name.")] = None,
+    reason: Annotated[Reason | None, ANY_CASE, Query(description="Filter by reason.")] = None,
+    tenant: Annotated[Text | None, Query(description="Count only this tenant's jobs.")] = None,
+    error: Annotated[Text | None, Query(description="A substring of the latest error. Requires view_payload.")] = None,
     closed: Annotated[bool, Query(description="Only causes without an open dead letter.")] = False,
 ) -> list[Cause]:
     """A cause groups failures by task, reason and raising statement. The most urgent come first."""
     which = {"task": task, "reason": reason, "words": error}
-    return CauseReader(read).find(tenant=tenant, closed=closed, limit=limit, offset=offset, **which)
+    return CauseReader(admin).find(tenant=tenant, closed=closed, limit=limit, offset=offset, **which)
 
 
 @router.get("/jobs/{job_id:path}", summary="Get a job")
-def show_job(job_id: Annotated[Text, Path(description="The id of the job.")], read: Read) -> list[JobLife]:
+def show_job(job_id: Annotated[Text, Path(description="The job ID.")], admin: CurrentAdmin) -> list[JobLife]:
     """The state and timeline of each task's job with this ID."""
-    return read.job(job_id)
+    return admin.job(job_id)
 
 
-After = Annotated[Text | None, Query(description="The next page. The header `Link` of this one has its address.")]
+After = Annotated[Text | None, Query(description="Cursor for the next page, from the `Link` header.")]
 
 
 def _cursor(after: str | None) -> PageCursor | None:
@@ -287,7 +290,7 @@ def _cursor(after: str | None) -> PageCursor | None:
             raise ValueError("no id")
         return _utc(datetime.fromisoformat(at)), int(number)
     except ValueError:
-        raise BadRequest(f"after={after!r}: take the address in the header Link of the page before.") from None
+        raise BadRequest(f"after must be a cursor from a Link header, got {after!r}.") from None
 
 
 def _page(
@@ -305,63 +308,63 @@ def _page(
 def list_inbox(
     request: Request,
     response: Response,
-    read: Read,
+    admin: CurrentAdmin,
     limit: Limit = 50,
     after: After = None,
-    ordering_key: Annotated[Text | None, Query(description="Only jobs of this key. Needs view_payload.")] = None,
+    ordering_key: Annotated[Text | None, Query(description="Filter by ordering key. Requires view_payload.")] = None,
 ) -> list[dict[str, Any]]:
     """Includes retries, replays, scheduled jobs and jobs that wait for their ordering key."""
-    rows = read.inbox(limit=limit + 1, ordering_key=ordering_key, after=_cursor(after))
+    rows = admin.inbox(limit=limit + 1, ordering_key=ordering_key, after=_cursor(after))
     page = _page(request, response, rows, limit, lambda row: row["cursor"])
     return [{name: value for name, value in row.items() if name != "cursor"} for row in page]
 
 
 @router.get("/keys", summary="List blocked ordering keys")
 def list_keys(
-    request: Request, response: Response, read: Read, limit: Limit = 50, after: After = None
+    request: Request, response: Response, admin: CurrentAdmin, limit: Limit = 50, after: After = None
 ) -> list[dict[str, Any]]:
     """Oldest first. A key resumes when its dead letter is replayed successfully or discarded."""
-    rows = read.blocked_keys(limit=limit + 1, after=_cursor(after))
+    rows = admin.blocked_keys(limit=limit + 1, after=_cursor(after))
     page = _page(request, response, rows, limit, lambda row: (row["since"], row["letter_id"]))
     return [{"dead_letter_id": row.pop("letter_id"), **row} for row in page]
 
 
 @router.get("/heartbeats", summary="List process heartbeats")
-def list_heartbeats(read: Read) -> list[Heartbeat]:
+def list_heartbeats(admin: CurrentAdmin) -> list[Heartbeat]:
     """Newest first. Ages are in seconds."""
-    return read.heartbeats()
+    return admin.heartbeats()
 
 
 @router.get("/schedule", summary="List the beat schedule")
-def list_schedule(read: Read) -> list[Scheduled]:
+def list_schedule(admin: CurrentAdmin) -> list[Scheduled]:
     """Includes the last and next run, where known."""
-    return read.schedule()
+    return admin.schedule()
 
 
 @router.get("/checks", summary="Run the configuration checks")
-def list_checks(read: Read) -> list[dict[str, Any]]:
+def list_checks(admin: CurrentAdmin) -> list[dict[str, Any]]:
     """Worst first. Requires `platform`. Querying PostgreSQL and the broker may take seconds."""
-    return [{**asdict(finding), "verdict": str(finding.verdict)} for finding in run_checks(read)]
+    return [{**asdict(finding), "verdict": str(finding.verdict)} for finding in run_checks(admin)]
 
 
 @router.get("/audit", summary="List audit entries")
 def list_audit(
-    read: Read,
+    admin: CurrentAdmin,
     limit: Limit = 50,
     before: Before = None,
-    actor: Annotated[Text | None, Query(description="Only what this person or program did.")] = None,
-    action: Annotated[Text | None, ANY_CASE, Query(description="Only this: replayed, discarded, viewed, …")] = None,
-    dead_letter_id: Annotated[Id | None, Query(description="Only of this dead letter.")] = None,
+    actor: Annotated[Text | None, Query(description="Filter by actor.")] = None,
+    action: Annotated[Text | None, ANY_CASE, Query(description="Filter by action, such as `replayed`.")] = None,
+    dead_letter_id: Annotated[Id | None, Query(description="Filter by dead letter.")] = None,
 ) -> list[dict[str, Any]]:
     """Newest first."""
-    rows = read.audit(limit=limit, before=before, actor=actor, action=action, letter_id=dead_letter_id)
+    rows = admin.audit(limit=limit, before=before, actor=actor, action=action, letter_id=dead_letter_id)
     return [to_public_entry(row) for row in rows]
 
 
 @router.get("/metrics", response_class=Response, summary="Get Prometheus metrics")
-def show_metrics(request: Request, read: Read) -> Response:
+def show_metrics(request: Request, admin: CurrentAdmin) -> Response:
     """Covers all tenants, so it requires `platform`."""
-    read.need(Permission.view, Permission.platform)
+    admin.require(Permission.view, Permission.platform)
     text = request.app.state.metrics()
     return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
@@ -373,40 +376,40 @@ class KeyUsed(HarnessError):
     """An Idempotency-Key was used for another request."""
 
 
-class Once:
+class IdempotentCall:
     """Execute an action once per actor and `Idempotency-Key`, or unconditionally without a key."""
 
-    def __init__(self, read: Admin, key: str | None, digest: bytes) -> None:
-        self.read, self.key, self.digest = read, key, digest
+    def __init__(self, admin: Admin, key: str | None, digest: bytes) -> None:
+        self.admin, self.key, self.digest = admin, key, digest
 
-    def __call__(self, act: Callable[..., Any], answer: Callable[[Any], dict[str, Any]], status: int) -> Response:
-        """Run `act`, storing the response through its `then` argument. `answer` builds the body from its result."""
+    def __call__(self, call: Callable[..., Any], build_body: Callable[[Any], dict[str, Any]], status: int) -> Response:
+        """Run `call`, storing the response through its `then` argument. `build_body` receives its result."""
         if (kept := self._kept()) is not None:
             return kept
 
         def keep(session: Session, result: Any) -> None:
-            self.keep(session, {"status": status, "body": answer(result)})
+            self.keep(session, {"status": status, "body": build_body(result)})
 
         try:
-            result = act(then=keep)
+            result = call(then=keep)
         except (Refused, IntegrityError):  # a concurrent duplicate may have committed first
             if (kept := self._kept()) is not None:
                 return kept
             raise
-        return JSONResponse(answer(result), status)
+        return JSONResponse(build_body(result), status)
 
-    def keep(self, session: Session, answer: dict[str, Any]) -> None:
+    def keep(self, session: Session, response: dict[str, Any]) -> None:
         """Store the response in the action's transaction."""
         if self.key is not None:
-            read = self.read
-            read.store.requests.keep(session, read.service, read.identity.name, self.key, self.digest, answer)
+            admin = self.admin
+            admin.store.requests.keep(session, admin.service, admin.identity.name, self.key, self.digest, response)
 
     def _kept(self) -> Response | None:
         if self.key is None:
             return None
-        read = self.read
-        with read.begin() as session:
-            found = read.store.requests.find(session, read.service, read.identity.name, self.key)
+        admin = self.admin
+        with admin.begin() as session:
+            found = admin.store.requests.find(session, admin.service, admin.identity.name, self.key)
         if found is None:
             return None
         if found[0] != self.digest:
@@ -416,34 +419,34 @@ class Once:
 
 async def once(
     request: Request,
-    read: Read,
+    admin: CurrentAdmin,
     idempotency_key: Annotated[
         Text | None, Header(description="A unique string. A repeated request with this key runs only once.")
     ] = None,
-) -> Once:
+) -> IdempotentCall:
     """Guard a mutating route: reject parameters that it would ignore, and honour `Idempotency-Key`."""
     _check_parameters(request)
     query = f"?{request.url.query}" if request.url.query else ""
     what = f"{request.method} {request.url.path}{query}\n".encode() + await request.body()
-    return Once(read, idempotency_key, hashlib.sha256(what).digest())
+    return IdempotentCall(admin, idempotency_key, hashlib.sha256(what).digest())
 
 
 def _check_parameters(request: Request) -> None:
-    """Raise BadRequest for an unknown, empty or repeated query parameter: ignoring it would widen the selection."""
+    """Reject an unknown, empty or repeated query parameter: ignoring it would widen the selection."""
     known = sorted(_get_query_names(request.scope["route"].dependant))
     for name in request.query_params:
         values = request.query_params.getlist(name)
         if name not in known:
             raise BadRequest(f"Unknown query parameter {name!r}. This route accepts: {', '.join(known) or 'none'}.")
         if not all(values) or (len(values) > 1 and name != "argument"):
-            raise BadRequest(f"Query parameter {name!r} must have exactly one non-empty value.")
+            raise RequestValidationError([{"loc": ("query", name), "msg": "Must have exactly one non-empty value"}])
 
 
 def _get_query_names(dependant: Dependant) -> set[str]:
     return {each.alias for each in dependant.query_params}.union(*map(_get_query_names, dependant.dependencies))
 
 
-DoOnce = Annotated[Once, Depends(once)]
+Idempotent = Annotated[IdempotentCall, Depends(once)]
 
 
 class Body(BaseModel):
@@ -480,9 +483,9 @@ class Edited(BaseModel):
 
 
 @router.get("/dead-letters/{dead_letter_id}/form", summary="Get editable arguments")
-def show_form(dead_letter_id: DeadLetterId, read: Read) -> Form:
+def show_form(dead_letter_id: DeadLetterId, admin: CurrentAdmin) -> Form:
     """The handler's JSON schema and the current values, with secrets masked. Returns 409 if they cannot be edited."""
-    return read.form(dead_letter_id)
+    return admin.form(dead_letter_id)
 
 
 @router.post(
@@ -491,15 +494,15 @@ def show_form(dead_letter_id: DeadLetterId, read: Read) -> Form:
     summary="Edit and replay a dead letter",
     response_model=Edited,
 )
-def edit_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Edit) -> Response:
+def edit_dead_letter(dead_letter_id: DeadLetterId, admin: CurrentAdmin, execute: Idempotent, given: Edit) -> Response:
     """Creates a new job and closes the dead letter. Returns 422 for invalid arguments."""
-    read.need(Permission.view, Permission.view_payload, Permission.edit)
-    act = partial(read.edit, dead_letter_id, given.arguments, given.note, seen=given.seen)
-    return do(act, lambda job_id: {"dead_letter_id": dead_letter_id, "job_id": job_id}, 202)
+    admin.require(Permission.view, Permission.view_payload, Permission.edit)
+    call = partial(admin.edit, dead_letter_id, given.arguments, given.note, seen=given.seen)
+    return execute(call, lambda job_id: {"dead_letter_id": dead_letter_id, "job_id": job_id}, 202)
 
 
 class Discard(Body):
-    """`note`: why the job need not run."""
+    """`note` gives the reason, for the audit log."""
 
     note: Annotated[Text, Field(min_length=1)]
     seen: Annotated[int, Field(ge=0, lt=2**31)] | None = None
@@ -516,22 +519,26 @@ class Acted(BaseModel):
 @router.post(
     "/dead-letters/{dead_letter_id}/replay", status_code=202, summary="Replay a dead letter", response_model=Acted
 )
-def replay_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Replay | None = None) -> Response:
+def replay_dead_letter(
+    dead_letter_id: DeadLetterId, admin: CurrentAdmin, execute: Idempotent, given: Replay | None = None
+) -> Response:
     """Runs the same message with a full set of attempts. Poll the dead letter for the outcome."""
-    read.need(Permission.view, Permission.replay)
-    asked = given or Replay()
-    if asked.to_task or asked.to_queue:
-        read.need(Permission.edit)
-    to = read.harness.destination(asked.to_task, asked.to_queue)
-    act = partial(read.replay, dead_letter_id, asked.note, seen=asked.seen, to=to)
-    done = do(act, lambda result: {"dead_letter_id": dead_letter_id, "result": result}, 202)
+    admin.require(Permission.view, Permission.replay)
+    options = given or Replay()
+    if options.to_task or options.to_queue:
+        admin.require(Permission.edit)
+    to = admin.harness.destination(options.to_task, options.to_queue)
+    call = partial(admin.replay, dead_letter_id, options.note, seen=options.seen, to=to)
+    done = execute(call, lambda result: {"dead_letter_id": dead_letter_id, "result": result}, 202)
     done.headers["Location"] = f"/api/v1/dead-letters/{dead_letter_id}"
     return done
 
 
 @router.post("/dead-letters/{dead_letter_id}/discard", summary="Discard a dead letter", response_model=Acted)
-def discard_dead_letter(dead_letter_id: DeadLetterId, read: Read, do: DoOnce, given: Discard) -> Response:
+def discard_dead_letter(
+    dead_letter_id: DeadLetterId, admin: CurrentAdmin, execute: Idempotent, given: Discard
+) -> Response:
     """Its job will not run again."""
-    read.need(Permission.view, Permission.discard)
-    act = partial(read.discard, dead_letter_id, given.note, seen=given.seen)
-    return do(act, lambda result: {"dead_letter_id": dead_letter_id, "result": result}, 200)
+    admin.require(Permission.view, Permission.discard)
+    call = partial(admin.discard, dead_letter_id, given.note, seen=given.seen)
+    return execute(call, lambda result: {"dead_letter_id": dead_letter_id, "result": result}, 200)

@@ -45,7 +45,7 @@ HEADERS = {
 #: The methods that change nothing.
 SAFE = ("GET", "HEAD", "OPTIONS")
 #: Maximum request size in bytes.
-LARGEST = 4_000_000
+MAX_REQUEST_BYTES = 4_000_000
 #: SQLSTATEs: undefined_table, undefined_column, insufficient_privilege.
 NO_TABLE = ("42P01", "42703", "42501")
 #: `Retry-After` in seconds while PostgreSQL is unavailable.
@@ -79,17 +79,17 @@ def create_app(harness: Runtime) -> FastAPI:
     app.state.metrics = lambda: exposition(service)
     for router in ROUTERS:
         app.include_router(router)
-    app.add_middleware(Guard, recent=app.state.access.recent)
+    app.add_middleware(Guard, cache=app.state.access.cache)
     for error in (HarnessError, HTTPException, RequestValidationError, DBAPIError):
-        app.add_exception_handler(error, answer_error)
+        app.add_exception_handler(error, handle_error)
     return app
 
 
 class Guard:
     """Reject cross-site requests, add security headers, and clear the cache after each change."""
 
-    def __init__(self, app: ASGIApp, recent: QueryCache) -> None:
-        self.app, self.recent = app, recent
+    def __init__(self, app: ASGIApp, cache: QueryCache) -> None:
+        self.app, self.cache = app, cache
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -103,12 +103,12 @@ class Guard:
                     headers.setdefault(name, value)
                 headers.setdefault("Cache-Control", "no-store")
                 if scope["method"] not in SAFE:
-                    self.recent.forget()
+                    self.cache.clear()
             await send(message)
 
         if is_forged(scope["method"], Headers(scope=scope)):
-            refusal = answer(Request(scope), 403, "Cross-site request rejected", "Nothing was done.")
-            await refusal(scope, receive, send_with_headers)
+            rejection = error_response(Request(scope), 403, "Cross-site request rejected", "Nothing was done.")
+            await rejection(scope, receive, send_with_headers)
         else:
             await self.app(scope, _limit_body(receive), send_with_headers)
 
@@ -121,7 +121,7 @@ def _limit_body(receive: Receive) -> Receive:
         nonlocal size
         message = await receive()
         size += len(message.get("body", b""))
-        if size > LARGEST:
+        if size > MAX_REQUEST_BYTES:
             raise HTTPException(413)
         return message
 
@@ -141,53 +141,55 @@ def is_forged(method: str, headers: Headers) -> bool:
 # -- errors -----------------------------------------------------------------------------------------------------------
 
 
-def answer_error(request: Request, error: Exception) -> Response:
+def handle_error(request: Request, error: Exception) -> Response:
     """Map an exception to a response."""
     match error:
         case access.Unauthenticated():
             if not is_api(request) and request.method == "GET" and not request.url.path.endswith("/sign-in"):
                 return RedirectResponse(f"{request.scope.get('root_path', '')}/sign-in", status_code=303)
-            return answer(request, 401, "Invalid token", str(error), {"WWW-Authenticate": "Bearer"})
+            return error_response(request, 401, "Invalid token", str(error), {"WWW-Authenticate": "Bearer"})
         case access.TooManyAttempts():
-            return answer(request, 429, "Too many attempts", str(error), {"Retry-After": str(int(access.WITHIN))})
+            return error_response(
+                request, 429, "Too many attempts", str(error), {"Retry-After": str(int(access.THROTTLE_WINDOW))}
+            )
         case Forbidden():
-            return answer(request, 403, "Not allowed", str(error))
+            return error_response(request, 403, "Not allowed", str(error))
         case NotFound() | NoSuchDeadLetter():
-            return answer(request, 404, "Not found", "It does not exist, or you do not have access to it.")
+            return error_response(request, 404, "Not found", "It does not exist, or you do not have access to it.")
         case InvalidPayload():
-            return answer(request, 422, "Invalid arguments", error.message, errors=error.errors)
+            return error_response(request, 422, "Invalid arguments", error.message, errors=error.errors)
         case ReasonMissing():
-            return answer(request, 422, "A reason is missing", str(error))
+            return error_response(request, 422, "A reason is missing", str(error))
         case Refused():
-            return answer(request, 409, "Refused", str(error))
+            return error_response(request, 409, "Refused", str(error))
         case DBAPIError() if sqlstate(error) in NO_TABLE:
-            what = "Run `celery -A yourapp harness migrate`, and the GRANTs of its --grants."
-            return answer(request, 503, "The tables are older than this release", what, {"Retry-After": "60"})
+            what = "Run `celery -A yourapp harness migrate`, and apply the output of `migrate --grants ROLE`."
+            return error_response(request, 503, "The tables are older than this release", what, {"Retry-After": "60"})
         case DBAPIError() if not is_unavailable(error):
             log.error("console: %s %s: %s", request.method, request.url.path, error.orig)
-            return answer(request, 500, "Database error", "See the console's log.")
+            return error_response(request, 500, "Database error", "See the console's log.")
         case AuditUnavailable():
             log.error("console: %s", error)
             what = "Nothing was shown or changed. See the console's log."
-            return answer(request, 503, "Audit log unavailable", what, {"Retry-After": str(RETRY_AFTER)})
+            return error_response(request, 503, "Audit log unavailable", what, {"Retry-After": str(RETRY_AFTER)})
         case DatabaseUnavailable() | DBAPIError():
             what = "Nothing is lost: workers hold their messages and resume when it recovers."
-            return answer(request, 503, "Database unavailable", what, {"Retry-After": str(RETRY_AFTER)})
+            return error_response(request, 503, "Database unavailable", what, {"Retry-After": str(RETRY_AFTER)})
         case RequestValidationError():
-            wrong = [{"where": list(each["loc"]), "what": each["msg"]} for each in error.errors()]
-            return answer(request, 422, "Invalid request", "See errors.", errors=wrong)
+            errors = [{"where": list(each["loc"]), "what": each["msg"]} for each in error.errors()]
+            return error_response(request, 422, "Invalid request", "See errors.", errors=errors)
         case HTTPException():
             if error.status_code == 404:
-                return answer(request, 404, "Not found", "It does not exist, or you do not have access to it.")
-            return answer(request, error.status_code, str(error.detail), "", error.headers)
-    return answer(request, 422, "Invalid request", str(error))
+                return error_response(request, 404, "Not found", "It does not exist, or you do not have access to it.")
+            return error_response(request, error.status_code, str(error.detail), "", error.headers)
+    return error_response(request, 422, "Invalid request", str(error))
 
 
 def is_api(request: Request) -> bool:
     return request.url.path.removeprefix(str(request.scope.get("root_path", ""))).startswith(API)
 
 
-def answer(
+def error_response(
     request: Request, status: int, title: str, detail: str, headers: Mapping[str, str] | None = None, **more: Any
 ) -> Response:
     """Render an error as RFC 9457 problem details, or as a page."""

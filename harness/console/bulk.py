@@ -15,8 +15,8 @@ from pydantic import Field
 from harness.admin.bulk import MOST
 from harness.admin.errors import NotFound
 from harness.admin.identity import Permission
-from harness.console.access import Read
-from harness.console.api import ANY_CASE, ERRORS, Body, Chosen, DoOnce, Id, Limit, Text
+from harness.console.access import CurrentAdmin
+from harness.console.api import ANY_CASE, ERRORS, Body, Id, Idempotent, Limit, QueryFilter, Text
 from harness.core.reasons import EXCLUDED_FROM_BULK
 from harness.store.bulk import BulkAct, BulkRequest
 
@@ -42,34 +42,34 @@ class Bulk(Body):
 
 
 @router.post("/dead-letters/bulk", status_code=202, summary="Start a bulk replay or discard", response_model=BulkAct)
-def begin_bulk(read: Read, which: Chosen, do: DoOnce, given: Bulk) -> Response:
+def begin_bulk(admin: CurrentAdmin, which: QueryFilter, execute: Idempotent, given: Bulk) -> Response:
     """Freezes the selection for the watch process. Poll `Location` for progress.
 
     A replay skips `outcome_unknown`, `too_old` and `conflict` unless `ids` names them.
     """
     action = Permission.discard if given.action == "discard" else Permission.replay
-    read.need(Permission.view, action, Permission.bulk)
-    spared = () if given.ids or given.action == "discard" else EXCLUDED_FROM_BULK
-    which = replace(which, ids=tuple(given.ids or ()), newest=given.newest, without=spared)
+    admin.require(Permission.view, action, Permission.bulk)
+    skipped = () if given.ids or given.action == "discard" else EXCLUDED_FROM_BULK
+    which = replace(which, ids=tuple(given.ids or ()), newest=given.newest, without=skipped)
     wanted = BulkRequest(str(action), given.note, given.rate, given.stop_after)
-    act = partial(read.start_bulk, wanted, which, expect=given.expect, limit=given.limit)
-    begun = do(act, lambda act_id: {"id": act_id}, 202)
-    act_id = json.loads(bytes(begun.body))["id"]
-    return JSONResponse(jsonable_encoder(show_act(act_id, read)), 202, headers={"Location": f"/api/v1/bulk/{act_id}"})
+    call = partial(admin.start_bulk, wanted, which, expect=given.expect, limit=given.limit)
+    started = execute(call, lambda act_id: {"id": act_id}, 202)
+    act_id = json.loads(bytes(started.body))["id"]
+    return JSONResponse(jsonable_encoder(show_act(act_id, admin)), 202, headers={"Location": f"/api/v1/bulk/{act_id}"})
 
 
 @router.get("/bulk", summary="List bulk operations")
-def list_acts(read: Read, limit: Limit = 50) -> list[BulkAct]:
+def list_acts(admin: CurrentAdmin, limit: Limit = 50) -> list[BulkAct]:
     """Newest first: your own, or all with `platform`."""
-    return read.acts(limit=limit)
+    return admin.bulk_operations(limit=limit)
 
 
 @router.get("/bulk/{act_id}", summary="Get a bulk operation")
 def show_act(
-    act_id: Annotated[int, Path(ge=1, lt=2**63, description="The bulk operation's ID.")], read: Read
+    act_id: Annotated[int, Path(ge=1, lt=2**63, description="The bulk operation's ID.")], admin: CurrentAdmin
 ) -> BulkAct:
     """Includes the number of dead letters with each result."""
-    found = read.acts(act_id)
+    found = admin.bulk_operations(act_id)
     if not found:
         raise NotFound("No such bulk operation.")
     return found[0]
@@ -77,10 +77,12 @@ def show_act(
 
 @router.post("/bulk/{act_id}/cancel", summary="Stop a bulk operation", response_model=BulkAct)
 def cancel_bulk(
-    act_id: Annotated[int, Path(ge=1, lt=2**63, description="The bulk operation's ID.")], read: Read, do: DoOnce
+    act_id: Annotated[int, Path(ge=1, lt=2**63, description="The bulk operation's ID.")],
+    admin: CurrentAdmin,
+    execute: Idempotent,
 ) -> Response:
     """The remaining dead letters stay open. Jobs already replayed continue."""
-    read.need(Permission.view, Permission.bulk)
-    act = partial(read.stop_bulk, act_id)
-    do(act, lambda _: {"id": act_id}, 200)
-    return JSONResponse(jsonable_encoder(show_act(act_id, read)))
+    admin.require(Permission.view, Permission.bulk)
+    call = partial(admin.stop_bulk, act_id)
+    execute(call, lambda _: {"id": act_id}, 200)
+    return JSONResponse(jsonable_encoder(show_act(act_id, admin)))

@@ -15,7 +15,7 @@ from markupsafe import Markup
 #: Charts show three hours in five-minute bars.
 BARS, BAR = 36, timedelta(minutes=5)
 #: Longer bodies are truncated.
-LONGEST_BODY = 20_000
+MAX_BODY_LENGTH = 20_000
 _UNITS = (("day", 86_400), ("h", 3600), ("min", 60), ("s", 1))
 
 
@@ -24,12 +24,12 @@ def number(value: float | None) -> str:
     return "–" if value is None else f"{value:,.0f}"
 
 
-def many(count: int, noun: str, several: str | None = None) -> str:
-    """`1 job`, `1,284 jobs`."""
+def pluralize(count: int, noun: str, several: str | None = None) -> str:
+    """Format a count with its noun: `1 job`, `1,284 jobs`."""
     return f"{number(count)} {noun if count == 1 else several or noun + 's'}"
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration: `9 s`, `2 min 48 s`, `26 min`, `3 h 5 min`, `6 days`."""
     left = max(round(seconds), 0)
     parts: list[tuple[int, str]] = []
@@ -63,17 +63,17 @@ class Clock:
         return at.astimezone(self.zone)
 
     def age(self, at: datetime) -> float:
-        """Seconds since then."""
+        """Return the seconds since `at`."""
         return (self.now - at).total_seconds()
 
     def text(self, at: datetime, *, exact: bool = False) -> str:
-        """`2 s ago`, `03:12`, `Wed 22:05`, `12 Dec`, `12 Dec 2025`; with `exact` today's have seconds."""
+        """Format as `2 s ago`, `03:12`, `Wed 22:05` or `12 Dec`. `exact` adds seconds to today's times."""
         there, today = self.local(at), self.local(self.now)
         days = (today.date() - there.date()).days
         if exact and days == 0:
             return f"{there:%H:%M:%S}"
         if 0 <= self.age(at) < 60 and not exact:
-            return f"{span(self.age(at))} ago"
+            return f"{format_duration(self.age(at))} ago"
         if days == 0:
             return f"{there:%H:%M}"
         if -7 < days < 7:
@@ -88,14 +88,14 @@ class Clock:
         full = f"{there:%Y-%m-%d %H:%M:%S} {there.tzname()}"
         live = " data-ago" if not exact and 0 <= self.age(at) < 60 else ""
         # Times need no escaping, and a list has hundreds of them.
-        told = self.text(at, exact=exact)
-        return Markup(f'<time datetime="{there.isoformat()}" title="{full}"{live}>{told}</time>')
+        label = self.text(at, exact=exact)
+        return Markup(f'<time datetime="{there.isoformat()}" title="{full}"{live}>{label}</time>')
 
     def until(self, at: datetime) -> str:
         """Return a countdown, which the script updates during the last hour."""
         left = max(0.0, -self.age(at))
         live = Markup(" data-in") if left < 3600 else ""
-        return Markup('<time datetime="{}"{}>{}</time>').format(at.isoformat(), live, span(left))
+        return Markup('<time datetime="{}"{}>{}</time>').format(at.isoformat(), live, format_duration(left))
 
     def ticking(self) -> str:
         """Return the current time, which the script updates."""
@@ -118,7 +118,7 @@ def bars(counts: Sequence[int], *, width: int, height: int, hot: bool = False) -
     return Markup("".join(drawn))
 
 
-def told(counts: Sequence[int], clock: Clock) -> str:
+def describe_chart(counts: Sequence[int], clock: Clock) -> str:
     """Describe a chart for screen readers."""
     seen = [place for place, count in enumerate(counts) if count]
     if not seen:
@@ -160,12 +160,12 @@ def arguments(payload: Any) -> list[tuple[str, Any]]:
 
 
 def in_one_line(payload: Any, longest: int = 120) -> str:
-    """`account_id 4711, points 50`."""
+    """Format arguments on one line: `account_id 4711, points 50`."""
     parts = (f"{name} {value if isinstance(value, str) else value_text(value)}" for name, value in arguments(payload))
-    return cut(", ".join(parts), longest)
+    return truncate(", ".join(parts), longest)
 
 
-def cut(text: str, longest: int) -> str:
+def truncate(text: str, longest: int) -> str:
     """Truncate a string to one line."""
     flat = " ".join(text[: longest * 4].split())
     return flat if len(flat) <= longest else flat[: longest - 1] + "…"
@@ -177,13 +177,13 @@ def body_text(body: bytes) -> str:
         text = body.decode()
     except UnicodeDecodeError:
         text = repr(body)
-    return text if len(text) <= LONGEST_BODY else f"{text[:LONGEST_BODY]}…"
+    return text if len(text) <= MAX_BODY_LENGTH else f"{text[:MAX_BODY_LENGTH]}…"
 
 
 # -- addresses ---------------------------------------------------------------------------------------------------------
 
 
-def address(path: str, query: Mapping[str, Any] | None = None, /, **changed: Any) -> str:
+def build_url(path: str, query: Mapping[str, Any] | None = None, /, **changed: Any) -> str:
     """Build a URL, omitting empty parameters."""
     together = {**(query or {}), **changed}
     pairs = [(name, value) for name, value in together.items() if value not in (None, "", ())]

@@ -9,11 +9,11 @@ from markupsafe import Markup
 
 from harness.admin.errors import NotFound
 from harness.admin.history import JobState
-from harness.admin.reader import MOST
+from harness.admin.reader import MAX_COUNT
 from harness.admin.records import JobLife
-from harness.console.answers import describe_job
-from harness.console.format import address, cut, many, number, span
+from harness.console.format import build_url, format_duration, number, pluralize, truncate
 from harness.console.letters import UNTIL, build_row, first_line
+from harness.console.summaries import describe_job
 from harness.console.view import ROWS, Button, Rendering, View
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
@@ -42,17 +42,17 @@ def job(view: View) -> Rendering:
         "answer": "",
         "lead": "",
         "acts": [],
-        "may_not": "",
+        "permission_hint": "",
         "related": [],
         "until": UNTIL,
     }
-    model["sees"] = view.may("view_payload")
+    model["can_read"] = view.may("view_payload")
     if not job_id:
         return Rendering("job.html", model)
     try:
-        found = view.reader.job(job_id, look=not view.live)
+        found = view.reader.job(job_id, payload=not view.live)
     except NotFound:
-        if model["sees"] and not view.live and any(results := view.reader.search(job_id, limit=ROWS)):
+        if model["can_read"] and not view.live and any(results := view.reader.search(job_id, limit=ROWS)):
             rows = [build_row(view, row, by_error=False) for row in results[0]]
             listed = {"words": job_id, "letters": rows, "waiting": [_waiting(row) for row in results[1]]}
             return Rendering("search.html", listed | {"is_cut": max(len(rows), len(results[1])) >= ROWS, "live": ""})
@@ -64,9 +64,9 @@ def job(view: View) -> Rendering:
         return Rendering("job.html", model, status=404)
     view.query = {**view.query, "id": job_id}
     found.sort(key=lambda each: each.state is not JobState.waiting)  # the buttons belong to the first
-    model["jobs"] = [_life(view, each) for each in found]
+    model["jobs"] = [_describe_job(view, each) for each in found]
     model["related"] = _related(view, found)
-    model["acts"] = _acts(view, found[0])
+    model["acts"] = _get_buttons(view, found[0])
     model["do"] = view.asks(model["acts"])
     return Rendering("job.html", model)
 
@@ -76,11 +76,11 @@ def _get_job_id(view: View) -> str:
     typed = view.query.get("id", "")
     if typed != typed.strip():
         with suppress(NotFound):
-            return view.reader.job(typed, look=False)[0].job_id
+            return view.reader.job(typed, payload=False)[0].job_id
     return typed.strip()
 
 
-def _life(view: View, job: JobLife) -> dict[str, Any]:
+def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     answer, lead = describe_job(job, view.clock)
     steps = [_step(step.at, step.what, step.error) for step in job.steps]
     waits = job.waits
@@ -89,12 +89,12 @@ def _life(view: View, job: JobLife) -> dict[str, Any]:
     if job.state is JobState.waiting and waits and not waits["waits_for"] and waits["due_in"] > 0:
         attempt = f"Attempt {waits['attempts'] + 1}"
         steps.append({"at": waits["available_at"], "what": attempt, "kind": "next", "error": ""})
-    known = waits or (job.dead_letter and _fields_of(job.dead_letter)) or {}
+    known = waits or (job.dead_letter and _get_fields(job.dead_letter)) or {}
     facts = []
     if known.get("tenant"):
         facts.append(("Tenant", known["tenant"], ""))
     if known.get("ordering_key"):
-        facts.append(("Key", known["ordering_key"], address("/inbox", key=known["ordering_key"])))
+        facts.append(("Key", known["ordering_key"], build_url("/inbox", key=known["ordering_key"])))
     if known.get("queue"):
         facts.append(("Queue", known["queue"], ""))
     if job.dead_letter is not None:
@@ -116,16 +116,16 @@ def _related(view: View, jobs: list[JobLife]) -> list[dict[str, str]]:
     ]
     found = {}
     for correlation in {*known} - {None}:
-        for row in view.reader.dead_letters(Filter(correlation_id=correlation), limit=MAX_RELATED, look=False).rows:
+        for row in view.reader.dead_letters(Filter(correlation_id=correlation), limit=MAX_RELATED, payload=False).rows:
             ended = "discarded" if row.status == "discarded" else "succeeded"
             found[str(row.job_id), row.task] = "is a dead letter" if row.resolved_at is None else ended
-        for each in view.reader.inbox(correlation_id=correlation, limit=MAX_RELATED, look=False):
-            found[each["job_id"], each["task"]] = "waits"
+        for each in view.reader.inbox(correlation_id=correlation, limit=MAX_RELATED, payload=False):
+            found[each["job_id"], each["task"]] = "is waiting"
     mine = {job.job_id for job in jobs}
     return [{"job_id": job, "task": task, "state": state} for (job, task), state in found.items() if job not in mine]
 
 
-def _fields_of(row: Any) -> dict[str, Any]:
+def _get_fields(row: Any) -> dict[str, Any]:
     return {name: getattr(row, name) for name in ("tenant", "ordering_key", "queue", "arguments")}
 
 
@@ -133,10 +133,10 @@ def _step(at: Any, what: str, error: str) -> dict[str, Any]:
     kind = next((kind for begin, kind in _KINDS.items() if what.startswith(begin)), "")
     if " discarded" in what or " replayed" in what or " viewed" in what:
         kind = ""
-    return {"at": at, "what": what[:1].upper() + what[1:], "kind": kind, "error": cut(error, 300)}
+    return {"at": at, "what": what[:1].upper() + what[1:], "kind": kind, "error": truncate(error, 300)}
 
 
-def _acts(view: View, job: JobLife) -> list[Button]:
+def _get_buttons(view: View, job: JobLife) -> list[Button]:
     if job.dead_letter is not None and job.state is JobState.dead:
         return [Button("look", "View the dead letter", href=f"/dead-letters/{job.dead_letter.id}")]
     if job.state is not JobState.waiting or not view.may("steer"):
@@ -167,44 +167,50 @@ def inbox(view: View) -> Rendering:
     """Show blocked ordering keys, pauses and waiting jobs."""
     stuck = [key for key in view.reader.blocked_keys(limit=ROWS) if key["waiting"]]
     before = Filter(ids=tuple(key["letter_id"] for key in stuck))
-    errors = {row.id: row.error_message for row in view.reader.dead_letters(before, look=False).rows} if stuck else {}
+    errors = (
+        {row.id: row.error_message for row in view.reader.dead_letters(before, payload=False).rows} if stuck else {}
+    )
     waits = view.reader.waits()
     total = sum(each.jobs for each in waits.values())
     key, kind = view.query.get("key"), view.query.get("for")
     jobs = None
-    told = ""
+    label = ""
     if key or kind:
-        found = view.reader.inbox(ordering_key=key or None, limit=ROWS if key else MOST, look=False)
+        found = view.reader.inbox(ordering_key=key or None, limit=ROWS if key else MAX_COUNT, payload=False)
         jobs = [job for job in found if key or get_wait_kind(job) == kind][:ROWS]
-        told = f"Jobs of the key {key}" if key else next((what for name, what, *_ in WAITS if name == kind), "Jobs")
-    steers, paused = view.may("steer"), view.reader.pauses()
+        label = (
+            f"Jobs with the ordering key {key}"
+            if key
+            else next((what for name, what, *_ in WAITS if name == kind), "Jobs")
+        )
+    can_steer, paused = view.may("steer"), view.reader.pauses()
     heading = "Retries and scheduled"
     lead = "These jobs run automatically when they are due. No ordering key is blocked."
     if stuck:
-        heading = f"{many(len(stuck), 'blocked ordering key')}"
+        heading = f"{pluralize(len(stuck), 'blocked ordering key')}"
         lead = "A key resumes when its dead letter is replayed successfully or discarded."
     model = {
         "heading": heading,
         "lead": lead,
         "keys": [_key(view, each, errors.get(each["letter_id"]), len(stuck)) for each in stuck],
-        "steers": steers,
-        "do": "pause" if steers and view.do == "pause" else "",
+        "can_steer": can_steer,
+        "do": "pause" if can_steer and view.do == "pause" else "",
         "paused": [_paused(view, each) for each in paused],
         "until": UNTIL,
         "kinds": KINDS if view.may("platform") else [kind for kind in KINDS if kind[0] == What.tenant],
-        "total_told": f"{many(total, 'job')} waiting" if total else "No waiting jobs to show",
+        "total_label": f"{pluralize(total, 'job')} waiting" if total else "No waiting jobs to show",
         "reasons": [_reason(*each, waits.get(each[0])) for each in WAITS] if total else [],
         "jobs": None if jobs is None else [_waiting(each) for each in jobs],
-        "jobs_told": told,
+        "jobs_label": label,
     }
     return Rendering("inbox.html", model, "inbox")
 
 
 def _paused(view: View, pause: Pause) -> dict[str, Any]:
     until = Markup(" until {}").format(view.clock.mark(pause.until)) if pause.until else ""
-    how = "Paused" if pause.rate is None else f"Slowed to {pause.rate:g} a second"
+    how = "Paused" if pause.rate is None else f"Throttled to {pause.rate:g} per second"
     return {
-        "what": f"{str(pause.what).capitalize()} {pause.name}",
+        "what": f"{str(pause.what).capitalize()} {pause.name}" + (f" of {pause.tenant}" if pause.tenant else ""),
         "detail": Markup("{}{} by {}: {}").format(how, until, pause.actor, pause.reason),
         "fields": {"kind": str(pause.what), "name": pause.name},
     }
@@ -223,7 +229,7 @@ def get_wait_kind(row: dict[str, Any]) -> str:
 
 def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> dict[str, Any]:
     name = row["ordering_key"]
-    behind = view.reader.inbox(limit=3, ordering_key=name, look=False) if name and together <= 10 else []
+    behind = view.reader.inbox(limit=3, ordering_key=name, payload=False) if name and together <= 10 else []
     return {
         "name": name or "–",
         "title": f"{row['task']}: {first_line(error) or ADVICE[Reason(row['reason'])].said}",
@@ -235,28 +241,36 @@ def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> d
 
 
 def _reason(name: str, what: str, more: str, bad: bool, seen: Any) -> dict[str, Any]:
-    """`seen`: the row of `counts.waits`, or None."""
-    soon = "" if seen is None or name in ("turn", "worker", "relay") else f"in {span(seen.next_in)}"
+    """Describe one wait reason. `seen` is its row from `counts.waits`, or None."""
+    soon = "" if seen is None or name in ("turn", "worker", "relay") else f"in {format_duration(seen.next_in)}"
     return {
         "name": name,
         "what": what,
         "more": more,
-        "href": address("/inbox", **{"for": name}),
+        "href": build_url("/inbox", **{"for": name}),
         "bad": bad,
         "count": 0 if seen is None else seen.jobs,
-        "oldest": "–" if seen is None else span(seen.oldest),
+        "oldest": "–" if seen is None else format_duration(seen.oldest),
         "next": soon,
     }
 
 
 def _waiting(row: dict[str, Any]) -> dict[str, Any]:
     due = row["due_in"]
-    when = "running" if row["claimed"] else "sent" if row["leased"] else "now" if due <= 0 else f"in {span(due)}"
+    when = (
+        "running"
+        if row["claimed"]
+        else "sent"
+        if row["leased"]
+        else "now"
+        if due <= 0
+        else f"in {format_duration(due)}"
+    )
     error = f"{row['error_type']}: {row['error_message']}" if row["error_type"] and row["error_message"] else ""
     return {
         "task": row["task"],
         "job_id": row["job_id"] or "–",
         "next": row["waits_for"] or when,
         "attempts": number(row["attempts"]),
-        "error": cut(error, 240),
+        "error": truncate(error, 240),
     }

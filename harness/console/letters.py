@@ -11,9 +11,11 @@ from typing import Any
 
 from harness.admin.bulk import MOST as MAX_BULK
 from harness.admin.identity import Permission
-from harness.admin.reader import MOST
+from harness.admin.reader import MAX_COUNT
 from harness.admin.records import Details, Page, Row
-from harness.console.answers import (
+from harness.console.editing import build_fields
+from harness.console.format import build_url, in_one_line, number, pluralize, truncate
+from harness.console.summaries import (
     PROBE,
     URGENT,
     Status,
@@ -23,8 +25,6 @@ from harness.console.answers import (
     summarize_cause,
     summarize_letter,
 )
-from harness.console.editing import build_fields
-from harness.console.format import address, cut, in_one_line, many, number
 from harness.console.view import ROWS, Button, Rendering, View
 from harness.core.durations import coerce_duration
 from harness.core.errors import UsageError
@@ -48,7 +48,7 @@ SINCE = {"3600": "Last hour", "86400": "Last 24 hours", "604800": "Last 7 days"}
 #: Choices for the duration of a pause, mute or postponement, in seconds.
 UNTIL = (("3600", "In 1 hour"), ("28800", "In 8 hours"), ("86400", "In 24 hours"), ("604800", "In 7 days"))
 #: Maximum length of an error in a list.
-LONGEST_ERROR = 240
+MAX_ERROR_LENGTH = 240
 
 
 # -- lists -------------------------------------------------------------------------------------------------------------
@@ -75,17 +75,17 @@ def causes(view: View) -> Rendering:
     filtered = any(view.query.get(name) for name in ("job", "reason", "tenant", "q", "since"))
     total = sum(cause.open for cause in shown)
     plus = " or more" if more or offset else ""
-    heading = f"{many(total, 'dead letter')}{plus}, {many(len(shown), 'cause')}"
+    heading = f"{pluralize(total, 'dead letter')}{plus}, {pluralize(len(shown), 'cause')}"
     if which == "closed":
-        heading = f"{many(len(shown), 'closed cause')}{plus}"
+        heading = f"{pluralize(len(shown), 'closed cause')}{plus}"
     elif which == "muted":
-        heading = f"{many(len(shown), 'muted cause')}{plus}"
+        heading = f"{pluralize(len(shown), 'muted cause')}{plus}"
     elif not shown:
         heading = "No dead letter matches" if filtered or view.scope_warning else "No dead letters"
     # A cause stores only its latest error, so older dead letters can match even if no cause does.
     matches = None
     if view.query.get("q"):
-        matches = view.reader.dead_letters(matching(view), limit=1, look=False)
+        matches = view.reader.dead_letters(matching(view), limit=1, payload=False)
         heading = heading if shown or not (matches.rows or matches.truncated) else "No cause matches"
     lead = "Failed jobs are kept with their messages until they are replayed or discarded."
     model = {
@@ -96,11 +96,11 @@ def causes(view: View) -> Rendering:
             view.link(**{"from": offset - ROWS if offset > ROWS else None}) if offset else "",
             view.link(**{"from": offset + ROWS}) if more else "",
         ),
-        "nothing": _nothing(view, "cause"),
+        "nothing": _empty_message(view, "cause"),
         "matches": matches,
-        "matches_url": address("/dead-letters", view.here.query, **{"from": None}),
+        "matches_url": build_url("/dead-letters", view.here.query, **{"from": None}),
     }
-    return Rendering("causes.html", model | _around_list(view, which or "causes", filtered), "dead-letters")
+    return Rendering("causes.html", model | _build_list_controls(view, which or "causes", filtered), "dead-letters")
 
 
 def matching(view: View, at: datetime | None = None) -> Filter:
@@ -123,13 +123,13 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
     job, correlation, closed = view.query.get("job"), view.query.get("correlation"), view.query.get("which") == "closed"
     which = matching(view)
     page = view.reader.dead_letters(
-        which, limit=ROWS, before=view.number("before"), after=view.number("after"), look=not view.live
+        which, limit=ROWS, before=view.number("before"), after=view.number("after"), payload=not view.live
     )
     filtered = any(view.query.get(name) for name in ("job", "reason", "correlation", "since", "tenant", "q"))
     choose = not closed and (view.may("replay") or view.may("discard"))
     more = choose and view.may("bulk") and (page.truncated or page.total > len(page.rows))
-    count = f"more than {number(MOST)} dead letters" if page.truncated else many(page.total, "dead letter")
-    of = f" of {job}" if job else f" of the correlation {correlation}" if correlation else ""
+    count = f"more than {number(MAX_COUNT)} dead letters" if page.truncated else pluralize(page.total, "dead letter")
+    of = f" of {job}" if job else f" with the correlation ID {correlation}" if correlation else ""
     model = {
         "heading": (count[0].upper() + count[1:] + of) if page.rows else "No dead letter matches",
         "lead": "Newest first. Select rows to replay or discard them." if page.rows else "",
@@ -144,9 +144,9 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
         "all": _all(view) if more and view.do in ("all", "replay-all", "discard-all") else None,
         "active_bulk": active_bulk(view),
         "pages": _pages(view, page),
-        "nothing": _nothing(view, "dead letter"),
+        "nothing": _empty_message(view, "dead letter"),
     }
-    return Rendering("letters.html", model | _around_list(view, "letters", filtered), "dead-letters")
+    return Rendering("letters.html", model | _build_list_controls(view, "letters", filtered), "dead-letters")
 
 
 def _all(view: View) -> dict[str, Any]:
@@ -154,12 +154,14 @@ def _all(view: View) -> dict[str, Any]:
     at = datetime.now(UTC)
     found = _preview(view, matching(view, at), view.do.rpartition("-")[0])
     count, whole = number(found["count"]), "The oldest" if found["count"] == MAX_BULK else "All"
-    acts = [Button("replay-all", f"Replay {count}…", asks=True)] if view.may("replay") else []
-    acts += [Button("discard-all", f"Discard {count}…", asks=True, apart=bool(acts))] if view.may("discard") else []
+    buttons = [Button("replay-all", f"Replay {count}…", asks=True)] if view.may("replay") else []
+    buttons += (
+        [Button("discard-all", f"Discard {count}…", asks=True, apart=bool(buttons))] if view.may("discard") else []
+    )
     return found | {
-        "told": f"{whole} {count} that match",
-        "acts": acts if found["count"] else [],
-        "do": view.asks(acts),
+        "label": f"{whole} {count} that match",
+        "acts": buttons if found["count"] else [],
+        "do": view.asks(buttons),
         "fields": found["fields"] | {"at": at.isoformat()},
     }
 
@@ -187,8 +189,8 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
         "id": cause.id,
         "href": f"/causes/{cause.id}",
         "title": get_title(cause),
-        "said": advice_for(cause.reason, cause.consumer).said,
-        "standing": _brief(get_cause_status(cause, view.clock, bars), cause),
+        "summary": advice_for(cause.reason, cause.consumer).said,
+        "status": _brief(get_cause_status(cause, view.clock, bars), cause),
         "urgent": cause.state in URGENT,
         "bars": bars,
         "open": cause.open,
@@ -197,9 +199,9 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
     }
 
 
-def _brief(standing: Status, cause: Cause) -> Status:
+def _brief(status: Status, cause: Cause) -> Status:
     """Omit a quiet cause's time, which has its own column."""
-    return replace(standing, brief="") if cause.state is State.quiet else standing
+    return replace(status, brief="") if cause.state is State.quiet else status
 
 
 def get_title(cause: Cause) -> str:
@@ -209,27 +211,27 @@ def get_title(cause: Cause) -> str:
 
 def first_line(error: str | None) -> str:
     """Return the first line of an error, truncated."""
-    return cut((error or "").strip().partition("\n")[0], LONGEST_ERROR)
+    return truncate((error or "").strip().partition("\n")[0], MAX_ERROR_LENGTH)
 
 
 def build_row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
     error = first_line(row.error_message) or row.error_type
-    standing = None
+    status = None
     if row.status == "replayed" and is_tracked(row.consumer):
-        standing = Status("Replayed", "")
+        status = Status("Replayed", "")
     elif row.resolved_at is not None:
-        standing = Status("Discarded", "") if row.status == "discarded" else Status("Succeeded", "green")
+        status = Status("Discarded", "") if row.status == "discarded" else Status("Succeeded", "green")
     elif row.status == "replayed":
-        standing = Status("Replaying", "")
+        status = Status("Replaying", "")
     elif row.replays:
-        standing = Status("Failed again", "red")
+        status = Status("Failed again", "red")
     return {
         "id": row.id,
         "job_id": row.job_id or f"dead letter {row.id}",
         "second": error if by_error else in_one_line(row.arguments),
         "tenant": row.tenant,
         "died_at": row.died_at,
-        "standing": standing,
+        "status": status,
     }
 
 
@@ -240,24 +242,24 @@ def _reason(view: View) -> Reason | None:
     return Reason(text.lower()) if text else None
 
 
-def _nothing(view: View, what: str) -> str:
+def _empty_message(view: View, what: str) -> str:
     if view.query.get("which") == "muted":
         return "No cause is muted."
     if words := view.query.get("q"):
         where = "latest error" if what == "cause" else "error"
-        return f"No {what} in this list has “{cut(words, 80)}” in its {where}."
+        return f"No {what} in this list has “{truncate(words, 80)}” in its {where}."
     if any(view.query.get(name) for name in ("job", "reason", "tenant", "since", "correlation")):
         return f"No {what} matches the filter."
     return f"No open {what}s{'' if view.reader.sees_everything else ' are visible to you'}."
 
 
-def _around_list(view: View, here: str, filtered: bool) -> dict[str, Any]:
+def _build_list_controls(view: View, here: str, filtered: bool) -> dict[str, Any]:
     """Build the tabs and the filter form, preserving the selection."""
     names = ("job", "reason", "tenant", "since", "q")
     query = {name: view.query[name] for name in names if view.query.get(name)}
     tabs = (
-        ("causes", "By cause", address("/causes", query)),
-        ("letters", "All", address("/dead-letters", query)),
+        ("causes", "By cause", build_url("/causes", query)),
+        ("letters", "All", build_url("/dead-letters", query)),
         ("muted", "Muted", "/causes?which=muted"),
         ("closed", "Closed", "/causes?which=closed"),
     )
@@ -271,13 +273,13 @@ def _around_list(view: View, here: str, filtered: bool) -> dict[str, Any]:
         if view.may("view_payload")
         else None,
         "picks": [
-            pick(view, "job", "Job", [("", "Every job"), *((job, job) for job in jobs)]),
-            pick(view, "reason", "Reason", [("", "Every reason"), *((str(r), ADVICE[r].said) for r in Reason)]),
-            *([pick(view, "tenant", "Tenant", [("", "Every tenant"), *((t, t) for t in tenants)])] if tenants else []),
+            pick(view, "job", "Job", [("", "All jobs"), *((job, job) for job in jobs)]),
+            pick(view, "reason", "Reason", [("", "All reasons"), *((str(r), ADVICE[r].said) for r in Reason)]),
+            *([pick(view, "tenant", "Tenant", [("", "All tenants"), *((t, t) for t in tenants)])] if tenants else []),
             pick(view, "since", "Since", since),
         ],
         "filtered": filtered,
-        "clear": address(view.here.path, kept),
+        "clear": build_url(view.here.path, kept),
     }
 
 
@@ -296,16 +298,16 @@ def cause(view: View, cause_id: int) -> Rendering:
     """Show one cause."""
     found = view.causes.get(cause_id)
     bars = view.causes.bars([found]).get(found.id, [])
-    standing, said = get_cause_status(found, view.clock, bars), summarize_cause(found)
+    status, summary = get_cause_status(found, view.clock, bars), summarize_cause(found)
     which = replace(cause_filter(found), unresolved=found.state is not State.closed)
     page = view.reader.dead_letters(
-        which, limit=ROWS // 2, before=view.number("before"), after=view.number("after"), look=not view.live
+        which, limit=ROWS // 2, before=view.number("before"), after=view.number("after"), payload=not view.live
     )
     affected = view.causes.affected(found)
-    acts = get_cause_buttons(view, found, said.is_safe)
+    buttons = get_cause_buttons(view, found, summary.is_safe)
     notes = get_note_buttons(view, found)
     hours = [f"{view.clock.local(view.clock.now - timedelta(hours=ago)):%H:%M}" for ago in (3, 2, 1)]
-    asked = view.asks([*acts, *notes])
+    asked = view.asks([*buttons, *notes])
     readable = [row.id for row in page.rows if row.error_message is not None and not view.live]
     example = view.reader.record(readable[0]) if readable else None
     model = {
@@ -314,15 +316,15 @@ def cause(view: View, cause_id: int) -> Rendering:
         "preview": _preview(view, which, asked) if asked in ("replay", "discard") else None,
         "cause": found,
         "error": first_line(found.error_message) or found.error_type,
-        "standing": standing,
-        "said": said,
+        "status": status,
+        "summary": summary,
         "bars_now": bars or [0],
         "urgent": found.state in URGENT,
         "hours": hours,
-        "acts": acts,
+        "acts": buttons,
         "do": asked,
         "active_bulk": active_bulk(view),
-        "may_not": may_not(view, "replay") if found.pending else "",
+        "permission_hint": permission_hint(view, "replay") if found.pending else "",
         "notes": notes,
         "until": UNTIL,
         "affected": affected if affected != [(None, found.open)] else [],
@@ -347,7 +349,7 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
     if action and view.may("bulk"):
         scope = scope.narrowed(Permission.bulk)
     which = replace(which, without=EXCLUDED_FROM_BULK if action == "replay" else ())
-    ids = [letter_id for letter_id, _ in scope.chosen(which, MAX_BULK)]
+    ids = [letter_id for letter_id, _ in scope.select_pending(which, MAX_BULK)]
     errors = scope.distinct_errors(ids) if action else []
     warning = REPLAY_WARNING if action == "replay" and scope.has_tracked(ids) else ""
     return {
@@ -361,28 +363,28 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
 def active_bulk(view: View) -> BulkAct | None:
     """Return the bulk operation that was started from this page."""
     number = view.number("act")
-    return next(iter(view.reader.acts(number)), None) if number is not None else None
+    return next(iter(view.reader.bulk_operations(number)), None) if number is not None else None
 
 
 def get_cause_buttons(view: View, found: Cause, safe: bool) -> list[Button]:
     """Return a cause's buttons. Jobs that could take effect twice are never replayed in bulk."""
-    acts = []
+    buttons = []
     bulk, left = view.may("bulk"), found.pending
     if left and view.may("replay") and found.reason not in EXCLUDED_FROM_BULK:
         if left == 1:
-            acts.append(Button("replay-one", "Replay", first=safe))
+            buttons.append(Button("replay-one", "Replay", first=safe))
         elif bulk:
             worked = found.state is State.probe_worked
             if left > PROBE and not worked:
-                acts.append(Button("probe", f"Replay {PROBE} as a probe", first=safe))
+                buttons.append(Button("probe", f"Replay {PROBE} as a probe", first=safe))
             text = f"Replay the other {number(left)}…" if worked else f"Replay all {number(left)}…"
-            acts.append(Button("replay", text, asks=True, first=safe and (worked or left <= PROBE)))
+            buttons.append(Button("replay", text, asks=True, first=safe and (worked or left <= PROBE)))
     if found.state is State.still_failing and view.may("steer") and view.may("platform"):
-        acts.append(Button("pause", "Pause the job…", asks=True))
+        buttons.append(Button("pause", "Pause the job…", asks=True))
     if left and view.may("discard") and (bulk or left == 1):
         text = "Discard…" if left == 1 else f"Discard all {number(left)}…"
-        acts.append(Button("discard", text, asks=True, apart=bool(acts)))
-    return acts
+        buttons.append(Button("discard", text, asks=True, apart=bool(buttons)))
+    return buttons
 
 
 def get_note_buttons(view: View, found: Cause) -> list[Button]:
@@ -393,7 +395,7 @@ def get_note_buttons(view: View, found: Cause) -> list[Button]:
     return [Button("note", "Add a note…", asks=True), *[mute] * view.reader.may_mute]
 
 
-def may_not(view: View, permission: str) -> str:
+def permission_hint(view: View, permission: str) -> str:
     """Return a sentence that names a missing permission, or ""."""
     if view.may(permission):
         return ""
@@ -408,7 +410,9 @@ def _build_cause_history(found: Cause) -> list[dict[str, Any]]:
         at = datetime.fromisoformat(note["at"])
         history.append({"at": at, "what": f"{note['by']}: “{note['text']}”", "kind": ""})
     if found.succeeded_at:
-        history.append({"at": found.succeeded_at, "what": f"{many(found.resolved, 'job')} resolved", "kind": "good"})
+        history.append(
+            {"at": found.succeeded_at, "what": f"{pluralize(found.resolved, 'job')} resolved", "kind": "good"}
+        )
     return sorted(history, key=lambda each: each["at"])
 
 
@@ -417,27 +421,27 @@ def _build_cause_history(found: Cause) -> list[dict[str, Any]]:
 
 def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[str, str]] | None = None) -> Rendering:
     """Show one dead letter."""
-    found = view.reader.dead_letter(letter_id, look=not view.live, reveal=reveal)
+    found = view.reader.dead_letter(letter_id, payload=not view.live, reveal=reveal)
     row = found.row
     cause = view.causes.of(row)
     behind = _behind(view, row.id) if found.blocks else 0
-    said = summarize_letter(found, cause)
-    failures, acts = found.failures, get_letter_buttons(view, found, said.is_safe)
+    summary = summarize_letter(found, cause)
+    failures, buttons = found.failures, get_letter_buttons(view, found, summary.is_safe)
     model = {
-        "letter": _Whole(found),
+        "letter": _LetterFields(found),
         "cause": cause,
         "error": first_line(row.error_message) or row.error_type,
-        "standing": get_letter_status(found, view.clock, behind, cause),
-        "said": said,
+        "status": get_letter_status(found, view.clock, behind, cause),
+        "summary": summary,
         "key": get_external_key(found),
         "in_doubt": row.reason in CHECK_BEFORE_REPLAY and row.resolved_at is None and not found.in_inbox,
-        "acts": acts,
-        "do": view.asks(acts),
-        "may_not": may_not(view, "replay") if row.resolved_at is None else "",
+        "acts": buttons,
+        "do": view.asks(buttons),
+        "permission_hint": permission_hint(view, "replay") if row.resolved_at is None else "",
         "behind": behind,
         "diff": diff,
-        "fields": build_fields(view.reader.form(row.id), view.given) if view.asks(acts) == "change" else [],
-        "sees": found.message is not None,
+        "fields": build_fields(view.reader.form(row.id), view.given) if view.asks(buttons) == "change" else [],
+        "can_read": found.message is not None,
         "attached": find_attachments(found.message) if found.message else [],
         "frames": application_frames(found.traceback),
         "worker": failures[-1].get("worker") if failures else None,
@@ -448,10 +452,12 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
 
 def _behind(view: View, letter_id: int) -> int:
     """Count the jobs that a dead letter blocks."""
-    return next((key["waiting"] for key in view.reader.blocked_keys(limit=MOST) if key["letter_id"] == letter_id), 0)
+    return next(
+        (key["waiting"] for key in view.reader.blocked_keys(limit=MAX_COUNT) if key["letter_id"] == letter_id), 0
+    )
 
 
-class _Whole:
+class _LetterFields:
     """A dead letter with the fields of its row and of its details."""
 
     def __init__(self, found: Details) -> None:
@@ -469,26 +475,26 @@ def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
     row = found.row
     if row.resolved_at is not None or found.in_inbox:
         return []
-    acts, may = [], partial(view.reader.may, tenant=row.tenant)
+    buttons, may = [], partial(view.reader.may, tenant=row.tenant)
     if row.reason in CHECK_BEFORE_REPLAY and found.fence != "done":
         if may(Permission.discard):
-            acts.append(Button("there", "It took effect…", asks=True))
+            buttons.append(Button("there", "It took effect…", asks=True))
         if may(Permission.replay):
-            acts.append(Button("absent", "It did not…", asks=True))
-        return [*acts, Button("leave", "Not sure: leave it open", href="/causes")] if acts else []
+            buttons.append(Button("absent", "It did not…", asks=True))
+        return [*buttons, Button("leave", "Not sure: leave it open", href="/causes")] if buttons else []
     if may(Permission.replay) and row.reason == Reason.conflict and found.fence != "done":
-        acts.append(Button("beside", "Run it as well…", asks=True))
+        buttons.append(Button("beside", "Run it as well…", asks=True))
     elif may(Permission.replay):
-        acts.append(Button("replay", "Replay", first=safe, fields={"seen": row.replays}))
+        buttons.append(Button("replay", "Replay", first=safe, fields={"seen": row.replays}))
     if may(Permission.edit) and may(Permission.view_payload) and row.known and row.reason not in NOT_EDITABLE:
-        acts.append(Button("change", "Edit and replay…", asks=True))
+        buttons.append(Button("change", "Edit and replay…", asks=True))
     if may(Permission.discard):
-        acts.append(Button("discard", "Discard…", asks=True, apart=bool(acts)))
-    return acts
+        buttons.append(Button("discard", "Discard…", asks=True, apart=bool(buttons)))
+    return buttons
 
 
 _DONE = {
-    "dead_lettered": ("Dead", "bad"),
+    "dead_lettered": ("Dead-lettered", "bad"),
     "replayed": ("Replayed", ""),
     "resolved": ("Succeeded", "good"),
     "discarded": ("Discarded", ""),
@@ -498,34 +504,34 @@ _DONE = {
 
 def _build_letter_history(found: Details) -> list[dict[str, Any]]:
     """Return attempts and actions in chronological order, without views."""
-    told = []
+    events = []
     for failure in found.failures:
         if failure.get("at"):
             worker = f" on {failure['worker']}" if failure.get("worker") else ""
             what = f"Attempt {failure.get('attempt', '?')} failed{worker}"
-            told.append({"at": datetime.fromisoformat(failure["at"]), "what": what, "kind": "bad"})
+            events.append({"at": datetime.fromisoformat(failure["at"]), "what": what, "kind": "bad"})
     for event in found.lineage:
         if event.get("event") in ("failed_again", "resolved", "superseded"):
             good = event["event"] == "resolved"
             what = {"failed_again": "Its replay failed", "resolved": "Resolved"}.get(event["event"], "Superseded")
             kind = "good" if good else "bad"
-            told.append({"at": datetime.fromisoformat(event["at"]), "what": what, "kind": kind})
-    for act in found.audit:
-        what, kind = _DONE.get(act["action"], (act["action"].replace("_", " ").capitalize(), ""))
-        if act["action"] in ("viewed", "resolved"):
+            events.append({"at": datetime.fromisoformat(event["at"]), "what": what, "kind": kind})
+    for entry in found.audit:
+        what, kind = _DONE.get(entry["action"], (entry["action"].replace("_", " ").capitalize(), ""))
+        if entry["action"] in ("viewed", "resolved"):
             continue
-        by = "" if act["action"] == "dead_lettered" else f" by {act['actor']}"
-        why = f": “{act['reason']}”" if act["reason"] else ""
-        told.append({"at": act["at"], "what": f"{what}{by}{why}", "kind": kind})
-    return sorted(told, key=lambda each: each["at"])
+        by = "" if entry["action"] == "dead_lettered" else f" by {entry['actor']}"
+        why = f": “{entry['reason']}”" if entry["reason"] else ""
+        events.append({"at": entry["at"], "what": f"{what}{by}{why}", "kind": kind})
+    return sorted(events, key=lambda each: each["at"])
 
 
-def chosen(values: Iterable[str]) -> tuple[int, ...]:
+def parse_ids(values: Iterable[str]) -> tuple[int, ...]:
     """Parse the IDs of the selected rows."""
     return tuple(sorted({int(value) for value in values if value.isascii() and value.isdecimal() and len(value) < 19}))
 
 
-def given_until(form: Mapping[str, str]) -> float:
+def parse_until(form: Mapping[str, str]) -> float:
     """Return the duration selected in a form, in seconds."""
     return _parse_seconds("until", form.get("until") or UNTIL[0][0])
 

@@ -18,9 +18,9 @@ from harness.admin.cache import EVERY
 from harness.db.errors import DatabaseUnavailable
 
 #: Keep-alive interval in seconds. The script reports a lost stream after ten.
-SIGN = 4.0
+KEEP_ALIVE = 4.0
 #: Seconds after which the browser must reconnect and authenticate again.
-LONGEST = 300.0
+MAX_DURATION = 300.0
 
 #: The browser updates relative times itself.
 _TIMES = re.compile(r"(<time [^>]*>)[^<]*(?=</time>)")
@@ -30,30 +30,34 @@ Pieces = dict[str, str]
 
 def changed(before: Pieces, now: Pieces) -> Pieces:
     """Return the parts that are new or have changed, ignoring relative times."""
-    return {name: text for name, text in now.items() if name not in before or _still(before[name]) != _still(text)}
+    return {
+        name: text
+        for name, text in now.items()
+        if name not in before or _without_times(before[name]) != _without_times(text)
+    }
 
 
-def _still(text: str) -> str:
+def _without_times(text: str) -> str:
     return _TIMES.sub(r"\1", text)
 
 
-async def events(request: Request, look: Callable[[], Pieces]) -> AsyncIterator[str]:
-    """Yield one page's events. `look` renders its parts and may block."""
+async def events(request: Request, render: Callable[[], Pieces]) -> AsyncIterator[str]:
+    """Yield one page's events. `render` renders its parts and may block."""
     known: Pieces | None = None
-    end, sign = time.monotonic() + LONGEST, 0.0
+    end, keep_alive_at = time.monotonic() + MAX_DURATION, 0.0
     yield "retry: 3000\n\n"
     while time.monotonic() < end and not await request.is_disconnected():
         try:
-            now = await run_in_threadpool(look)
+            now = await run_in_threadpool(render)
         except DatabaseUnavailable:
-            yield event("away", {})
+            yield event("unavailable", {})
             known = None
-            await sleep(SIGN)
+            await sleep(KEEP_ALIVE)
             continue
-        news = now if known is None else changed(known, now)
-        if news or time.monotonic() > sign:
-            yield event("parts", news)
-            sign = time.monotonic() + SIGN
+        updates = now if known is None else changed(known, now)
+        if updates or time.monotonic() > keep_alive_at:
+            yield event("parts", updates)
+            keep_alive_at = time.monotonic() + KEEP_ALIVE
         known = now
         await sleep(EVERY)
 

@@ -11,9 +11,9 @@ from typing import Any
 from markupsafe import Markup
 
 from harness.console.activity import build_activity
-from harness.console.answers import URGENT, Status, get_cause_status, summarize_cause
-from harness.console.format import cut, many, span
+from harness.console.format import format_duration, pluralize, truncate
 from harness.console.letters import first_line, get_title
+from harness.console.summaries import URGENT, Status, get_cause_status, summarize_cause
 from harness.console.view import Rendering, View
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter
@@ -21,12 +21,12 @@ from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, parse_rec
 from harness.watch.alerts import ALERTING
 
 #: Seconds without a heartbeat after which a process is reported missing.
-SILENT = {RELAY: 120.0, RECEIVER: 120.0, BEAT: 240.0}
+HEARTBEAT_TIMEOUT = {RELAY: 120.0, RECEIVER: 120.0, BEAT: 240.0}
 #: Seconds after which a due but unpublished job is a problem.
 OVERDUE = 300.0
 DAY = 86_400.0
 #: Maximum number of causes with their own row.
-MOST = 20
+MAX_CAUSES = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class Item:
     """A row of the overview. `count` is the number of affected jobs, if that applies."""
 
     name: str
-    standing: Status
+    status: Status
     title: str
     href: str
     detail: str = ""
@@ -48,21 +48,27 @@ def overview(view: View) -> Rendering:
     """Show urgent problems, other open causes and live activity."""
     causes = view.causes.find(muted=False, limit=200)
     bars = view.causes.bars(causes)
-    heard = processes(view)
-    now = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in [*filter(_is_now, causes)][:MOST]]
+    process_list = processes(view)
+    now = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in [*filter(_is_urgent, causes)][:MAX_CAUSES]]
     now += _blocked(view)
-    now += [_silent(view, process) for process in heard if process.silent]
+    now += [_describe_missing(view, process) for process in process_list if process.silent]
     now += [*_overdue(view), *_alert_problems(view)]
     activity = build_activity(view)
     now += _queue_problems(activity)
-    kept = [cause for cause in causes if not _is_now(cause) and cause.state is not State.blocked]
-    doubtful = [cause for cause in kept if cause.state is not State.quiet][:MOST]
+    kept = [cause for cause in causes if not _is_urgent(cause) and cause.state is not State.blocked]
+    doubtful = [cause for cause in kept if cause.state is not State.quiet][:MAX_CAUSES]
     later = _backlogs(view, activity) + [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in doubtful]
     later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars)
-    verdict, lead = _headline(view, now, later)
-    model: dict[str, Any] = {"verdict": verdict, "lead": lead, "now": now, "later": later, "heard": heard}
+    headline, lead = _headline(view, now, later)
+    model: dict[str, Any] = {
+        "headline": headline,
+        "lead": lead,
+        "now": now,
+        "later": later,
+        "process_list": process_list,
+    }
     model["activity"] = activity
-    recent = [act for act in view.reader.acts(limit=10) if view.clock.age(act.created_at) < DAY]
+    recent = [act for act in view.reader.bulk_operations(limit=10) if view.clock.age(act.created_at) < DAY]
     model["replays"] = replays = [act for act in recent if act.action == "replay"]
     named = {act.cause_id for act in replays} - {None}
     model["causes"] = {each.id: get_title(each) for each in view.causes.find(ids=named)} if named else {}
@@ -87,13 +93,13 @@ def _backlogs(view: View, activity: dict[str, Any]) -> list[Item]:
             status = Status("No worker", "amber")
             items.append(Item(f"queue-{index}", status, title, "/system", do=do, count=queue["depth"], urgent=False))
     if pauses := view.reader.pauses():
-        names = cut(", ".join(f"{each.what} {each.name}" for each in pauses), 200)
-        title = many(len(pauses), "active pause")
+        names = truncate(", ".join(f"{each.what} {each.name}" for each in pauses), 200)
+        title = pluralize(len(pauses), "active pause")
         items.append(Item("paused", Status("Paused", "amber"), title, "/inbox", names, urgent=False))
     return items
 
 
-def _is_now(cause: Cause) -> bool:
+def _is_urgent(cause: Cause) -> bool:
     # Blocked keys share one row.
     return cause.state in URGENT and cause.state is not State.blocked
 
@@ -101,14 +107,14 @@ def _is_now(cause: Cause) -> bool:
 def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[str, str]:
     kept = "Dead letters are kept until they are replayed or discarded."
     if now:
-        return f"{many(len(now), 'problem')} {'needs' if len(now) == 1 else 'need'} attention", kept
+        return f"{pluralize(len(now), 'problem')} {'needs' if len(now) == 1 else 'need'} attention", kept
     if view.reader.tenants.names == frozenset():
         return "No access to any tenant", "This page cannot show whether jobs are failing."
     if later:
         return "Nothing urgent", kept
     if count := view.causes.names()[2]:
-        return "Nothing urgent", f"Muted causes have {many(count, 'open dead letter')}."
-    if view.reader.dead_letters(Filter(unresolved=True), limit=1, look=False).rows:
+        return "Nothing urgent", f"Muted causes have {pluralize(count, 'open dead letter')}."
+    if view.reader.dead_letters(Filter(unresolved=True), limit=1, payload=False).rows:
         return "New dead letters", "They will appear here in a few seconds."
     if not view.reader.sees_everything:
         return "No problems in the jobs you can see", "Other jobs may be failing."
@@ -118,13 +124,11 @@ def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[s
 
 
 def _describe_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
-    standing = get_cause_status(cause, view.clock, bars)
+    status = get_cause_status(cause, view.clock, bars)
     urgent = cause.state in URGENT
     do = summarize_cause(cause).do if cause.pending else ""
     title = get_title(cause)
-    return Item(
-        f"cause-{cause.id}", standing, title, f"/causes/{cause.id}", standing.rest, do, bars, cause.open, urgent
-    )
+    return Item(f"cause-{cause.id}", status, title, f"/causes/{cause.id}", status.rest, do, bars, cause.open, urgent)
 
 
 def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]]) -> list[Item]:
@@ -133,14 +137,14 @@ def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]]) -> li
         return [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in quiet]
     newest = max(quiet, key=lambda cause: (cause.died_at is not None, cause.died_at))
     jobs = list(dict.fromkeys(cause.task for cause in quiet))
-    names = ", ".join(jobs[:3]) + (f" and {many(len(jobs) - 3, 'other job')}" if len(jobs) > 3 else "")
+    names = ", ".join(jobs[:3]) + (f" and {pluralize(len(jobs) - 3, 'other job')}" if len(jobs) > 3 else "")
     together = [sum(each) for each in zip(*(bars.get(cause.id, []) for cause in quiet), strict=False)]
     since = view.clock.mark(newest.died_at)
     return [
         Item(
             "quiet",
             Status("Quiet", "", brief=_since(since)),
-            f"{many(len(quiet), 'cause')} with no recent failures",
+            f"{pluralize(len(quiet), 'cause')} with no recent failures",
             "/causes",
             f"{names}.",
             bars=together,
@@ -160,15 +164,15 @@ def _blocked(view: View) -> list[Item]:
         return []
     longest, behind = keys[0], sum(key["waiting"] for key in keys)
     name = longest["ordering_key"] or "a hidden key"
-    rows = view.reader.dead_letters(Filter(ids=(longest["letter_id"],)), look=False).rows
-    stand = "1 ordering key is blocked by a dead letter"
+    rows = view.reader.dead_letters(Filter(ids=(longest["letter_id"],)), payload=False).rows
+    title = "1 ordering key is blocked by a dead letter"
     if len(keys) > 1:
-        stand = f"{many(len(keys), 'ordering key')} are blocked by dead letters"
+        title = f"{pluralize(len(keys), 'ordering key')} are blocked by dead letters"
     return [
         Item(
             "blocked",
             Status("Blocked", "red", _since(view.clock.mark(longest["since"]))),
-            stand,
+            title,
             "/inbox",
             f"Oldest is {name}: {first_line(rows[0].error_message) or longest['task'] if rows else longest['task']}",
             "Replay or discard the dead letter to release the jobs behind it.",
@@ -185,8 +189,8 @@ def _overdue(view: View) -> list[Item]:
     return [
         Item(
             "overdue",
-            Status("Not sent", "red", f"for {span(relay.late)}"),
-            f"{many(due, 'job')} {'is' if due == 1 else 'are'} due, and not sent",
+            Status("Not sent", "red", f"for {format_duration(relay.late)}"),
+            f"{pluralize(due, 'job')} {'is' if due == 1 else 'are'} due but not published",
             "/inbox",
             "The relay is not publishing due jobs.",
             "Check the relay’s heartbeat and log.",
@@ -207,13 +211,13 @@ def _alert_problems(view: View) -> list[Item]:
             Item("audit", Status("Changed", "red", since), title, "/audit", "An entry does not match its seal.", do)
         )
     if ALERTING in opened:
-        standing = Status("Failing", "red", _since(view.clock.mark(opened[ALERTING])))
+        status = Status("Failing", "red", _since(view.clock.mark(opened[ALERTING])))
         do = "Check the log of the watch process."
-        items.append(Item(ALERTING, standing, "The alert loop is failing", "/system", "No alerts are sent.", do))
+        items.append(Item(ALERTING, status, "The alert loop is failing", "/system", "No alerts are sent.", do))
     for channel, count, error in undelivered:
-        title = f"{many(count, 'alert')} did not reach {channel}"
+        title = f"{pluralize(count, 'alert')} did not reach {channel}"
         do = "Fix the channel. Delivery is retried automatically."
-        items.append(Item(f"alerts-{channel}", Status("Not sent", "red"), title, "/system", cut(error, 200), do))
+        items.append(Item(f"alerts-{channel}", Status("Not sent", "red"), title, "/system", truncate(error, 200), do))
     return items
 
 
@@ -234,12 +238,12 @@ class Process:
 def processes(view: View) -> list[Process]:
     """Group heartbeats by role and source, missing processes first."""
     found = []
-    signs = sorted(view.reader.heartbeats(), key=_kind)
-    for (role, source), theirs in groupby(signs, key=_kind):
-        beats = sorted(theirs, key=lambda sign: sign.age)
-        fresh = [sign.name for sign in beats if sign.age <= SILENT.get(role, 120.0)]
+    heartbeats = sorted(view.reader.heartbeats(), key=_kind)
+    for (role, source), group in groupby(heartbeats, key=_kind):
+        beats = sorted(group, key=lambda heartbeat: heartbeat.age)
+        fresh = [heartbeat.name for heartbeat in beats if heartbeat.age <= HEARTBEAT_TIMEOUT.get(role, 120.0)]
         silent = not fresh
-        what = {RELAY: many(len(fresh) or 1, "relay"), BEAT: "Beat"}.get(role, role.capitalize())
+        what = {RELAY: pluralize(len(fresh) or 1, "relay"), BEAT: "Beat"}.get(role, role.capitalize())
         if role == RECEIVER:
             what = f"Receiver of {source}"
         at = view.clock.now - timedelta(seconds=beats[0].age)
@@ -247,22 +251,22 @@ def processes(view: View) -> list[Process]:
     return sorted(found, key=lambda process: not process.silent)
 
 
-def _kind(sign: Heartbeat) -> tuple[str, str]:
-    return sign.role, parse_receiver_name(sign.name)[0] if sign.role == RECEIVER else ""
+def _kind(heartbeat: Heartbeat) -> tuple[str, str]:
+    return heartbeat.role, parse_receiver_name(heartbeat.name)[0] if heartbeat.role == RECEIVER else ""
 
 
 #: The impact of a missing process, and the fix.
-MEANS = {
+IMPACT = {
     RELAY: ("Retries and replays are not sent.", "Start a worker, or a relay."),
-    RECEIVER: ("The messages of its source stay in their queue.", "Start a worker, or a receiver."),
+    RECEIVER: ("Messages from its source are not ingested.", "Start a worker, or a receiver."),
     BEAT: ("Scheduled jobs are not sent. Retries and maintenance continue.", "Start beat again."),
 }
 
 
-def _silent(view: View, process: Process) -> Item:
-    means, do = MEANS.get(process.role, ("", "Start it again."))
+def _describe_missing(view: View, process: Process) -> Item:
+    means, do = IMPACT.get(process.role, ("", "Start it again."))
     since = _since(view.clock.mark(process.at))
-    age = span(view.clock.age(process.at))
+    age = format_duration(view.clock.age(process.at))
     what = process.what if process.role != RELAY else "The relay"
     title = f"{what} has not been seen for {age}"
-    return Item(f"silent-{process.role}", Status("Silent", "red", since), title, "/system", means, do)
+    return Item(f"silent-{process.role}", Status("No heartbeat", "red", since), title, "/system", means, do)

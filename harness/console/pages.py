@@ -21,8 +21,8 @@ from starlette.routing import compile_path
 from harness.admin.cache import QueryCache
 from harness.admin.errors import NotFound
 from harness.admin.service import Admin
-from harness.console import acts, jobs, letters, live, overview, system
-from harness.console.access import Read
+from harness.console import forms, jobs, letters, live, overview, system
+from harness.console.access import CurrentAdmin
 from harness.console.format import Clock, parse_zone
 from harness.console.view import Notice, Rendering, View
 from harness.core.errors import InvalidPayload, Refused, UsageError
@@ -90,7 +90,7 @@ def build_view(request: Request, reader: Admin, **more: Any) -> View:
     given = {
         "path": request.url.path.removeprefix(root) or "/",
         "query": {name: clean(value) for name, value in request.query_params.items()},
-        "told": NOTICES.get(request.query_params.get("told", "")),
+        "notice": NOTICES.get(request.query_params.get("told", "")),
     }
     return View(
         reader,
@@ -98,16 +98,16 @@ def build_view(request: Request, reader: Admin, **more: Any) -> View:
         root=root,
         theme=theme if theme in ("light", "dark") else "",
         shortcuts=cookies.get("harness_shortcuts") != "off",
-        leaves=request.app.state.access.cookie in cookies,
+        can_sign_out=request.app.state.access.cookie in cookies,
         **given | more,
     )
 
 
-def show(request: Request, reader: Read) -> Response:
+def show(request: Request, reader: CurrentAdmin) -> Response:
     """Render a page."""
     view = build_view(request, reader)
     shown = page_at(view.path)(view)
-    return HTMLResponse(view.draw(shown), shown.status)
+    return HTMLResponse(view.render(shown), shown.status)
 
 
 # -- forms -------------------------------------------------------------------------------------------------------------
@@ -116,15 +116,15 @@ def show(request: Request, reader: Read) -> Response:
 NOTICES = {
     "replayed": Notice("Replayed. The job is in the inbox, and this page will show its result."),
     "replaying": Notice("Replaying the selected jobs, oldest first."),
-    "resolved": Notice("The job had succeeded meanwhile. The dead letter is closed.", "Nothing was sent.", "green"),
+    "resolved": Notice("The job had already succeeded. The dead letter is closed.", "Nothing was sent.", "green"),
     "changed": Notice("A new job with these arguments is in the inbox. This dead letter is closed."),
     "discarded": Notice("Discarded. The job will not run."),
     "discarding": Notice("Discarded. These jobs will not run."),
-    "noted": Notice("The note is in the history."),
-    "muted": Notice("Muted. Its jobs stay as they are."),
+    "noted": Notice("Note added."),
+    "muted": Notice("Muted. Its dead letters stay open."),
     "unmuted": Notice("Unmuted."),
-    "now": Notice("Its next attempt is sent to the queue now."),
-    "postponed": Notice("Postponed. No attempt is spent."),
+    "now": Notice("The next attempt is due now."),
+    "postponed": Notice("Postponed. This did not use an attempt."),
     "cancelled": Notice("Cancelled. The job is a dead letter now, and can be replayed."),
     "paused": Notice("Paused. New jobs will wait."),
     "unknown-queue": Notice("The app has no queue of this name. Check the spelling.", "Paused.", "amber"),
@@ -140,9 +140,9 @@ async def _form(request: Request) -> FormData:
 Sent = Annotated[FormData, Depends(_form)]
 
 
-def act(request: Request, reader: Read, form: Sent) -> Response:
+def submit(request: Request, reader: CurrentAdmin, form: Sent) -> Response:
     """Run a form's action and redirect. If it is rejected, show why and keep the input."""
-    view = build_view(request, reader, told=None)
+    view = build_view(request, reader, notice=None)
     given = {name: clean(value) for name, value in form.items() if isinstance(value, str)}
     if len(request.query_params.multi_items()) > len(view.query):
         raise UsageError("A query parameter is repeated. Nothing was done.")
@@ -150,19 +150,19 @@ def act(request: Request, reader: Read, form: Sent) -> Response:
     if (kept := _done_before(reader, once)) is not None:
         return RedirectResponse(view.link(**kept), status_code=303)
     try:
-        done = acts.act(view, given, [value for value in form.getlist("id") if isinstance(value, str)])
+        done = forms.submit(view, given, [value for value in form.getlist("id") if isinstance(value, str)])
     except (Refused, InvalidPayload) as error:
-        view.told, view.given = acts.refusal(view, error), given
+        view.notice, view.given = forms.rejection(view, error), given
         view.query = {**view.query, "do": given.get("act", "").replace("review", "change")}  # keep the form open
-        return HTMLResponse(view.draw(page_at(view.path)(view)), 409)
+        return HTMLResponse(view.render(page_at(view.path)(view)), 409)
     if isinstance(done, Rendering):
-        return HTMLResponse(view.draw(done))
+        return HTMLResponse(view.render(done))
     name, _, number = done.partition("=")
-    told = {name: number} if number else {"told": done}
+    result = {name: number} if number else {"told": done}
     if once:
         with suppress(IntegrityError), reader.begin() as session:
-            reader.store.requests.keep(session, reader.service, reader.identity.name, once, b"", told)
-    return RedirectResponse(view.link(**told), status_code=303)
+            reader.store.requests.keep(session, reader.service, reader.identity.name, once, b"", result)
+    return RedirectResponse(view.link(**result), status_code=303)
 
 
 def _done_before(reader: Admin, once: str) -> dict[str, str] | None:
@@ -175,14 +175,14 @@ def _done_before(reader: Admin, once: str) -> dict[str, str] | None:
 
 
 @router.get("/live")
-async def stream(request: Request, reader: Read, page: str) -> Response:
+async def stream(request: Request, reader: CurrentAdmin, page: str) -> Response:
     """Stream a page's changes."""
     path, _, query = page.partition("?")
-    draw = page_at(path)
+    render = page_at(path)
     who = reader.identity
     zone, root = request.cookies.get("harness_zone"), str(request.scope.get("root_path", "")).rstrip("/")
 
-    def look() -> live.Pieces:
+    def render_parts() -> live.Pieces:
         view = View(
             reader,
             Clock(datetime.now(UTC), parse_zone(zone)),
@@ -191,13 +191,13 @@ async def stream(request: Request, reader: Read, page: str) -> Response:
             root,
             live=True,
         )
-        view.draw(draw(view))
+        view.render(render(view))
         return view.pieces
 
     key = ("page", page, who, zone)
-    recent: QueryCache = request.app.state.access.recent
+    cache: QueryCache = request.app.state.access.cache
     return StreamingResponse(
-        live.events(request, lambda: recent.get(key, look)),
+        live.events(request, lambda: cache.get(key, render_parts)),
         media_type="text/event-stream",
         headers={"X-Accel-Buffering": "no"},
     )
@@ -206,13 +206,15 @@ async def stream(request: Request, reader: Read, page: str) -> Response:
 for _path in PAGES:
     router.add_api_route(_path, show, methods=["GET"])
 for _path in ("/", "/causes/{number:int}", "/dead-letters", "/dead-letters/{number:int}", "/jobs", "/inbox", "/system"):
-    router.add_api_route(_path, act, methods=["POST"])
+    router.add_api_route(_path, submit, methods=["POST"])
 
 
 # -- preferences -------------------------------------------------------------------------------------------------------
 
 
-def _keep(name: str, values: tuple[str, ...], request: Request, reader: Read, form: Sent) -> Response:
+def _save_preference(
+    name: str, values: tuple[str, ...], request: Request, reader: CurrentAdmin, form: Sent
+) -> Response:
     """Store a preference in a cookie and redirect back."""
     root, back = str(request.scope.get("root_path", "")).rstrip("/"), str(form.get("back", ""))
     inside = back.startswith(f"{root}/") and not back.startswith("//") and "\\" not in back
@@ -223,13 +225,13 @@ def _keep(name: str, values: tuple[str, ...], request: Request, reader: Read, fo
 
 
 @router.post("/theme")
-def keep_theme(request: Request, reader: Read, form: Sent) -> Response:
-    return _keep("theme", ("light", "dark"), request, reader, form)
+def save_theme(request: Request, reader: CurrentAdmin, form: Sent) -> Response:
+    return _save_preference("theme", ("light", "dark"), request, reader, form)
 
 
 @router.post("/shortcuts")
-def keep_shortcuts(request: Request, reader: Read, form: Sent) -> Response:
-    return _keep("shortcuts", ("on", "off"), request, reader, form)
+def save_shortcuts(request: Request, reader: CurrentAdmin, form: Sent) -> Response:
+    return _save_preference("shortcuts", ("on", "off"), request, reader, form)
 
 
 @router.get("/static/{name}")

@@ -25,7 +25,7 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
     if owner is None and not access.is_configured:
         raise ConfigError(
             f"No sign-in method for {host}: no token exists, and neither harness_console_identify nor "
-            "harness_console_proxies is set. Make a token first: celery -A yourapp harness console token create NAME"
+            "harness_console_proxies is set. Create a token first: celery -A yourapp harness console token create NAME"
         )
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listening = socket.socket(family, socket.SOCK_STREAM)
@@ -37,7 +37,7 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
         listening.close()
         raise ConfigError(f"Cannot listen on {host}, port {port}: {error}. Choose another.") from None
     at = f"http://{f'[{host}]' if ':' in host else host}:{listening.getsockname()[1]}/"
-    click.echo(f"console of service {harness.settings.service!r} at {at}; Ctrl-C or SIGTERM ends it", err=True)
+    click.echo(f"console of service {harness.settings.service!r} at {at}; stop with Ctrl-C or SIGTERM", err=True)
     if owner is not None:
         click.echo(f"sign in once with {at}sign-in?link={access.link(owner)}", err=True)
     # `proxy_headers` would let a header impersonate the trusted proxy, and an access log would record the link's

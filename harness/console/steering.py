@@ -11,8 +11,8 @@ from pydantic import BaseModel, BeforeValidator, Field
 
 from harness.admin import steer
 from harness.admin.identity import Permission
-from harness.console.access import Read
-from harness.console.api import ANY_CASE, ERRORS, BadRequest, Body, DoOnce, Text, When
+from harness.console.access import CurrentAdmin
+from harness.console.api import ANY_CASE, ERRORS, BadRequest, Body, Idempotent, Text, When
 from harness.core.durations import coerce_duration
 from harness.store.pauses import RATE, Pause, What
 
@@ -28,7 +28,7 @@ class Waiting(Body):
 
 
 class Postpone(Waiting):
-    """`until`: a time, or `seconds` from now."""
+    """Specify either the time `until`, or `seconds` from now."""
 
     until: When | None = None
     seconds: (
@@ -76,54 +76,54 @@ def _job_ids(job_ids: list[str]) -> dict[str, list[str]]:
 
 
 @router.post("/inbox/run-now", summary="Run a waiting job now", response_model=Changed)
-def run_job_now(read: Read, do: DoOnce, given: Waiting) -> Response:
+def run_job_now(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
     """A job that is already published or running is unchanged."""
-    read.need(Permission.view, Permission.steer)
-    act = partial(read.run_now, [given.job_id], given.note, task=given.task)
-    return do(act, _job_ids, 200)
+    admin.require(Permission.view, Permission.steer)
+    call = partial(admin.run_now, [given.job_id], given.note, task=given.task)
+    return execute(call, _job_ids, 200)
 
 
 @router.post("/inbox/postpone", summary="Postpone a waiting job", response_model=Changed)
-def postpone_job(read: Read, do: DoOnce, given: Postpone) -> Response:
+def postpone_job(admin: CurrentAdmin, execute: Idempotent, given: Postpone) -> Response:
     """This does not use an attempt."""
-    read.need(Permission.view, Permission.steer)
+    admin.require(Permission.view, Permission.steer)
     until = given.until if given.seconds is None else given.seconds
     if until is None or (given.until and given.seconds):
         raise BadRequest("Specify either until or seconds.")
-    act = partial(read.postpone, [given.job_id], until, given.note, task=given.task)
-    return do(act, _job_ids, 200)
+    call = partial(admin.postpone, [given.job_id], until, given.note, task=given.task)
+    return execute(call, _job_ids, 200)
 
 
 @router.post("/inbox/cancel", summary="Cancel a waiting job", response_model=Changed)
-def cancel_job(read: Read, do: DoOnce, given: Waiting) -> Response:
+def cancel_job(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
     """The job becomes a `revoked` dead letter, which can be replayed. Requires a note."""
-    read.need(Permission.view, Permission.steer)
-    act = partial(read.cancel, given.job_id, given.note or "", task=given.task)
-    return do(act, lambda _: _job_ids([given.job_id]), 200)
+    admin.require(Permission.view, Permission.steer)
+    call = partial(admin.cancel, given.job_id, given.note or "", task=given.task)
+    return execute(call, lambda _: _job_ids([given.job_id]), 200)
 
 
 @router.get("/pauses", summary="List pauses")
-def list_pauses(read: Read) -> list[Pause]:
+def list_pauses(admin: CurrentAdmin) -> list[Pause]:
     """Oldest first. Without `platform`, only pauses of jobs, queues and your own tenants."""
-    return read.pauses()
+    return admin.pauses()
 
 
 @router.post("/pauses", summary="Pause a job, a queue, a tenant or an ordering key", response_model=Pause)
-def pause_this(read: Read, do: DoOnce, given: PauseThis) -> Response:
+def pause_this(admin: CurrentAdmin, execute: Idempotent, given: PauseThis) -> Response:
     """Applies within 5 seconds. Held jobs use no attempts. For an unknown queue, the response has a `warning`."""
-    act = partial(read.pause, given.what, given.name, given.note, until=given.until, rate=given.rate)
-    warning = steer.get_pause_warning(read.harness, given.what, given.name)
-    return do(act, lambda pause: jsonable_encoder(pause) | ({"warning": warning} if warning else {}), 200)
+    call = partial(admin.pause, given.what, given.name, given.note, until=given.until, rate=given.rate)
+    warning = steer.get_pause_warning(admin.harness, given.what, given.name)
+    return execute(call, lambda pause: jsonable_encoder(pause) | ({"warning": warning} if warning else {}), 200)
 
 
 @router.post("/pauses/resume", summary="End a pause", response_model=Pause)
-def resume_this(read: Read, do: DoOnce, given: ResumeThis) -> Response:
+def resume_this(admin: CurrentAdmin, execute: Idempotent, given: ResumeThis) -> Response:
     """Held jobs are released at `rate` per second."""
-    return do(partial(read.resume, given.what, given.name, given.note, rate=given.rate), jsonable_encoder, 200)
+    return execute(partial(admin.resume, given.what, given.name, given.note, rate=given.rate), jsonable_encoder, 200)
 
 
 @router.post("/schedule/run", summary="Run an entry of beat's schedule now", response_model=Changed)
-def run_entry(read: Read, do: DoOnce, given: RunEntry) -> Response:
+def run_entry(admin: CurrentAdmin, execute: Idempotent, given: RunEntry) -> Response:
     """The schedule itself is unchanged. Requires `platform`."""
-    read.need(Permission.view, Permission.steer, Permission.platform)
-    return do(partial(read.run_scheduled, given.name, given.note), lambda job_id: _job_ids([job_id]), 200)
+    admin.require(Permission.view, Permission.steer, Permission.platform)
+    return execute(partial(admin.run_scheduled, given.name, given.note), lambda job_id: _job_ids([job_id]), 200)

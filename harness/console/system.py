@@ -9,13 +9,13 @@ from itertools import groupby
 from typing import Any
 
 from harness.admin.identity import Permission
-from harness.admin.reader import MOST
+from harness.admin.reader import MAX_COUNT
 from harness.admin.service import Admin
 from harness.checks.finding import Finding, Severity
 from harness.checks.run import diagnose
-from harness.console.format import many, span
+from harness.console.format import format_duration, pluralize
 from harness.console.letters import pick
-from harness.console.overview import MEANS, processes
+from harness.console.overview import IMPACT, processes
 from harness.console.view import ROWS, Rendering, View
 from harness.store.audit import Action
 from harness.store.pauses import What
@@ -28,17 +28,17 @@ LATE = 120.0
 CHECKS_GRACE = 60.0
 DAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
 #: The description of each action. `{}` is its subject.
-ACTS: dict[str, str] = {
+DESCRIPTIONS: dict[str, str] = {
     Action.dead_lettered: "wrote {}",
     Action.replayed: "replayed {}",
     Action.resolved: "closed {}: its job has succeeded",
-    Action.superseded: "closed {}: another one has taken its place",
+    Action.superseded: "closed {} as superseded",
     Action.surfaced: "flagged {} for review",
     Action.discarded: "discarded {}",
     Action.viewed: "viewed {}",
     Action.revealed: "revealed the masked values of {}",
     Action.bulk_stopped: "stopped a bulk operation",
-    Action.edited: "changed {}, and sent it as a new job",
+    Action.edited: "edited {} and replayed it as a new job",
     Action.bulk: "started a bulk operation",
     Action.muted: "muted {}",
     Action.purged: "deleted old closed dead letters",
@@ -52,29 +52,35 @@ ACTS: dict[str, str] = {
     Action.token_revoked: "revoked {}",
 }
 #: The default filter omits the high-volume actions.
-OPERATOR_ACTIONS = tuple(act for act in Action if act not in (Action.dead_lettered, Action.viewed, Action.resolved))
+OPERATOR_ACTIONS = tuple(
+    action for action in Action if action not in (Action.dead_lettered, Action.viewed, Action.resolved)
+)
 
 
 def run_checks(reader: Admin) -> list[Finding]:
     """Run `harness check`, worst result first. It queries PostgreSQL and the broker, which may take seconds."""
-    reader.need(Permission.view, Permission.platform)
-    return reader.shared(partial(diagnose, reader.harness), "checks", grace=CHECKS_GRACE)
+    reader.require(Permission.view, Permission.platform)
+    return reader.cached(partial(diagnose, reader.harness), "checks", grace=CHECKS_GRACE)
 
 
 def system(view: View) -> Rendering:
     """Show processes, checks and the schedule."""
-    heard = processes(view)
-    silent = [process for process in heard if process.silent]
+    process_list = processes(view)
+    silent = [process for process in process_list if process.silent]
     found = run_checks(view.reader) if view.reader.tenants == ALL_TENANTS else []
     bad = [each for each in found if each.verdict in (Severity.broken, Severity.warning, Severity.unknown)]
     heading, lead = "All processes are running", "Every known process has a recent heartbeat."
     if silent:
-        means, do = MEANS.get(silent[0].role, ("", "Start it again."))
-        heading = f"{silent[0].what} is silent" if len(silent) == 1 else f"{len(silent)} kinds of processes are silent"
+        means, do = IMPACT.get(silent[0].role, ("", "Start it again."))
+        heading = (
+            f"{silent[0].what} has no heartbeat"
+            if len(silent) == 1
+            else f"{len(silent)} process types have no heartbeat"
+        )
         lead = f"{means} {do}"
     elif any(each.verdict is Severity.broken for each in bad):
         heading, lead = "A configuration check failed", "See the first check below for the fix."
-    elif not heard:
+    elif not process_list:
         heading, lead = "No process has been seen", "Start a worker, which also starts a relay."
     schedule = [
         {
@@ -90,20 +96,20 @@ def system(view: View) -> Rendering:
     model = {
         "heading": heading,
         "lead": lead,
-        "heard": heard,
-        "checks_told": f"{len(bad)} of {len(found)} {'warns' if len(bad) == 1 else 'warn'}" if found else "",
+        "process_list": process_list,
+        "checks_label": f"{len(bad)} of {len(found)} {'needs' if len(bad) == 1 else 'need'} attention" if found else "",
         "warnings": [_warning(each) for each in bad],
         "fine": [each.name for each in found if each not in bad],
         "schedule": schedule,
-        "steers": view.may("steer") and view.may("platform"),
+        "can_steer": view.may("steer") and view.may("platform"),
     }
     return Rendering("system.html", model, "system")
 
 
 def when_text(schedule: str) -> str:
-    """`60.0` is "every 1 min", `<crontab: 15 3 * * * (m/h/dM/MY/d)>` "every day at 03:15"; others stay as they are."""
+    """Describe a simple interval or crontab in words, such as "every day at 03:15"."""
     with suppress(ValueError):
-        return f"every {span(float(schedule))}"
+        return f"every {format_duration(float(schedule))}"
     crontab = re.fullmatch(r"<crontab: (\S+) (\S+) (\S+) (\S+) (\S+) .*>", schedule)
     if crontab is None:
         return schedule.strip("<>")
@@ -139,16 +145,16 @@ def audit(view: View) -> Rendering:
     model = {
         "heading": heading,
         "lead": lead,
-        "entries": [_entry([*same]) for _, same in groupby(shown, key=_together)],
+        "entries": [_entry([*same]) for _, same in groupby(shown, key=_group_key)],
         "pages": _Older(view.link(before=shown[-1]["id"]) if len(rows) > ROWS else ""),
         "search": {"name": "q", "value": view.query.get("q", ""), "text": "Job ID"},
         "kept": {},
         "picks": [
-            pick(view, "what", "What", [("", "Operator actions"), *_CHOICES]),
+            pick(view, "what", "Action", [("", "By operators"), *_CHOICES]),
             pick(
                 view,
                 "who",
-                "Who",
+                "Actor",
                 [("", "All actors"), *((who, who) for who in sorted({row["actor"] for row in rows}))],
             ),
         ],
@@ -163,24 +169,24 @@ def _describe_integrity(reader: Admin) -> tuple[str, str]:
     """Verify the newest seals, and return a heading that claims no more than was checked."""
     if reader.identity.tenants_for(Permission.audit).names is not None:
         return "Audit log", "Actions on your tenants’ jobs. Checking the log’s seals requires access to all tenants."
-    found = reader.shared(partial(verify, reader.database, reader.store, newest=MOST), "seals", grace=CHECKS_GRACE)
+    found = reader.cached(partial(verify, reader.database, reader.store, newest=MAX_COUNT), "seals", grace=CHECKS_GRACE)
     command = "To verify the whole log: celery -A yourapp harness audit verify"
     if found.differences or "audit" in reader.alerts()[0]:
         what = found.named[0].capitalize() if found.named else "An older entry does not match its seal"
         return "The audit log was modified", f"{what}. {command}"
     if not found.sealed:
         return "Audit log", "No entries are sealed yet. The watch process seals them every minute."
-    checked = f"{many(found.sealed, 'sealed entry', 'sealed entries')} verified."
-    if found.sealed >= MOST:
+    checked = f"{pluralize(found.sealed, 'sealed entry', 'sealed entries')} verified."
+    if found.sealed >= MAX_COUNT:
         checked = f"The newest {checked} Older entries were not checked."
-    unsealed = f" {found.waiting:,}{'+' * (found.waiting >= MOST)} not sealed yet." if found.waiting else ""
+    unsealed = f" {found.waiting:,}{'+' * (found.waiting >= MAX_COUNT)} not sealed yet." if found.waiting else ""
     return "Audit log", f"{checked}{unsealed} {command}"
 
 
 def _describe_subject(details: dict[str, Any]) -> str:
     for key, noun in (("dead_letter_ids", "dead letter"), ("job_ids", "job"), ("audit_ids", "retained message")):
         if key in details:
-            return many(len(details[key]), noun)
+            return pluralize(len(details[key]), noun)
     if "subject" in details:
         return f"the alert {details['subject']}" if details["subject"] else "all alerts"
     return next((f"{what} {details[what]}" for what in (*What, "token") if what in details), "an item")
@@ -202,7 +208,7 @@ class _Older:
         self.older = older
 
 
-def _together(row: dict[str, Any]) -> tuple[Any, ...]:
+def _group_key(row: dict[str, Any]) -> tuple[Any, ...]:
     """Group entries with the same actor, action, reason and minute, if they are about dead letters."""
     if not row["letter_id"]:
         return (row["id"],)
@@ -219,7 +225,14 @@ def _entry(rows: list[dict[str, Any]]) -> dict[str, Any]:
     if cause := details.get("cause_id"):
         href, about = f"/causes/{cause}", f"cause {cause}"
     if count > 1:
-        what, about = many(count, "dead letter"), f"{about} and {many(count - 1, 'other')}"
+        what, about = pluralize(count, "dead letter"), f"{about} and {pluralize(count - 1, 'other')}"
     action = "unmuted" if row["action"] == Action.muted and details.get("seconds") == 0 else row["action"]
-    told = ACTS.get(action, action.replace("_", " ") + " {}").replace("{}", what)
-    return {"at": row["at"], "actor": row["actor"], "what": told, "href": href, "about": about, "why": row["reason"]}
+    description = DESCRIPTIONS.get(action, action.replace("_", " ") + " {}").replace("{}", what)
+    return {
+        "at": row["at"],
+        "actor": row["actor"],
+        "what": description,
+        "href": href,
+        "about": about,
+        "why": row["reason"],
+    }

@@ -17,8 +17,8 @@ from harness.admin.causes import CauseReader
 from harness.admin.identity import Permission
 from harness.admin.service import Admin
 from harness.console import format as formats
-from harness.console.answers import describe_bulk
-from harness.console.format import Clock, address
+from harness.console.format import Clock, build_url
+from harness.console.summaries import describe_bulk
 from harness.core.text import with_app
 
 #: Query parameters that links do not preserve.
@@ -39,7 +39,7 @@ class Here:
 
     @property
     def url(self) -> str:
-        return address(self.path, self.query)
+        return build_url(self.path, self.query)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,8 +79,8 @@ class Rendering:
 class View:
     """One request for a page.
 
-    `root` is the mount path and `path` is relative to it. `told` is a notice, and `given` the input of a redisplayed
-    form. `live` is set when rendering for the stream, and `leaves` when there is a session to sign out of.
+    `root` is the mount path and `path` is relative to it. `notice` is a notice, and `given` the input of a redisplayed
+    form. `live` is set when rendering for the stream, and `can_sign_out` when there is a session to sign out of.
     """
 
     reader: Admin
@@ -90,8 +90,8 @@ class View:
     root: str = ""
     theme: str = ""
     shortcuts: bool = True
-    leaves: bool = False
-    told: Notice | None = None
+    can_sign_out: bool = False
+    notice: Notice | None = None
     given: Mapping[str, str] = field(default_factory=dict)
     live: bool = False
     pieces: dict[str, str] = field(default_factory=dict)
@@ -131,9 +131,9 @@ class View:
         """The name of the open confirmation."""
         return self.query.get("do", "")
 
-    def asks(self, acts: Sequence[Button]) -> str:
+    def asks(self, buttons: Sequence[Button]) -> str:
         """Return the open confirmation if it belongs to one of these buttons."""
-        return self.do if any(act.asks and act.name == self.do for act in acts) else ""
+        return self.do if any(button.asks and button.name == self.do for button in buttons) else ""
 
     def number(self, name: str) -> int | None:
         """Return a numeric query parameter, or None."""
@@ -142,11 +142,13 @@ class View:
 
     def link(self, **changed: Any) -> str:
         """Return this page's URL with changed parameters."""
-        return address(self.here.path, self.here.query, **changed)
+        return build_url(self.here.path, self.here.query, **changed)
 
-    def draw(self, shown: Rendering) -> str:
+    def render(self, shown: Rendering) -> str:
         """Render the page, and collect its live parts in `pieces`."""
-        stream = "" if shown.status != 200 else address(f"{self.root}/live", page=address(self.path, self.here.query))
+        stream = (
+            "" if shown.status != 200 else build_url(f"{self.root}/live", page=build_url(self.path, self.here.query))
+        )
         model = {
             "service": self.reader.service,
             "open_count": self.causes.names()[2],
@@ -160,8 +162,8 @@ class View:
             "do": self.do,
             "theme": self.theme,
             "shortcuts": self.shortcuts,
-            "leaves": self.leaves,
-            "told_now": self.told,
+            "can_sign_out": self.can_sign_out,
+            "notice": self.notice,
             "given": _Given(self.given),
             "hidden": self._hidden,
             "live_part": self._live_part,
@@ -221,6 +223,6 @@ def templates() -> Environment:
         "value": formats.value_text,
         "arguments": formats.arguments,
     }
-    names = ("many", "address", "bars", "told", "body_text")
+    names = ("pluralize", "build_url", "bars", "describe_chart", "body_text")
     made.globals |= {name: getattr(formats, name) for name in names} | {"describe_bulk": describe_bulk}
     return made

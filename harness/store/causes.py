@@ -36,7 +36,7 @@ class State(StrEnum):
     """The state of a cause, most urgent first. The first match applies."""
 
     still_failing = "still_failing"
-    """A job died of it in the last ten minutes."""
+    """A job failed with this cause in the last ten minutes."""
     blocked = "blocked"
     """One of its dead letters blocks an ordering key."""
     failed_again = "failed_again"
@@ -44,11 +44,11 @@ class State(StrEnum):
     in_doubt = "in_doubt"
     """Its jobs may or may not have taken effect."""
     replaying = "replaying"
-    """Jobs are being tried again."""
+    """Jobs are being replayed."""
     probe_worked = "probe_worked"
-    """All that were replayed have succeeded, no job has died since, and some dead letters are left."""
+    """Every replay succeeded, no job has failed since, and some dead letters remain."""
     quiet = "quiet"
-    """None of these."""
+    """It has open dead letters, but no recent activity."""
     closed = "closed"
     """It has no open dead letter."""
 
@@ -131,7 +131,7 @@ class Causes:
         return int(session.scalar(text(self._count), {"service": service}) or 0)
 
     def lag(self, session: Session, service: str) -> float:
-        """The age in seconds of the oldest change that is not counted; 0 if there is none."""
+        """Return the age in seconds of the oldest uncounted change, or 0."""
         changes = self._names["changes"]
         oldest = f"SELECT extract(epoch FROM now() - at) FROM {changes} WHERE service = :service ORDER BY id LIMIT 1"
         return max(0.0, float(session.scalar(text(oldest), {"service": service}) or 0.0))
@@ -189,7 +189,7 @@ class Causes:
     def get(
         self, session: Session, service: str, cause_id: int, tenants: Iterable[str | None] | None = None
     ) -> Cause | None:
-        """One cause; None if the service has none with this id, or the tenants have no dead letter of it."""
+        """Return a cause, or None if it is unknown or has no dead letters in these tenants."""
         return next(iter(self.find(session, service, tenants, ids=[cause_id])), None)
 
     def bars(
@@ -216,7 +216,7 @@ class Causes:
     def affected(
         self, session: Session, cause_id: int, tenants: Iterable[str | None] | None = None, most: int = 20
     ) -> list[tuple[str | None, int]]:
-        """The tenants with open dead letters of a cause, and how many: those with the most first."""
+        """Count a cause's open dead letters per tenant, largest first."""
         query = f"""
             SELECT nullif(tenant, '') AS tenant, pending + replaying AS open FROM {self._names["tenants"]}
             WHERE cause_id = :id AND pending + replaying > 0
@@ -226,7 +226,7 @@ class Causes:
         return [(row.tenant, row.open) for row in session.execute(text(query), values)]
 
     def names(self, session: Session, service: str, tenants: Iterable[str | None] | None = None) -> Sequence[Row[Any]]:
-        """`task`, `tenant` and how many dead letters are `open`, for each pair that has had some."""
+        """Count the `open` dead letters of each `task` and `tenant` that has had any."""
         query = f"""
             SELECT c.task, nullif(t.tenant, '') AS tenant, sum(t.pending + t.replaying)::bigint AS open
             FROM {self._names["causes"]} c JOIN {self._names["tenants"]} t ON t.cause_id = c.id
@@ -236,7 +236,7 @@ class Causes:
         return session.execute(text(query), {"service": service, "tenants": _tenants(tenants)}).all()
 
     def totals(self, session: Session, service: str) -> Sequence[Row[Any]]:
-        """`pending`, `surfaced` and `replaying` dead letters by `consumer` and `reason`, as of now."""
+        """Count the current `pending`, `surfaced` and `replaying` dead letters by `consumer` and `reason`."""
         return session.execute(text(self._totals), {"service": service}).all()
 
     def add_note(
@@ -253,7 +253,7 @@ class Causes:
         return self._change(session, new, service=service, id=cause_id, by=by, reason=reason, seconds=seconds)
 
     def unmute(self, session: Session, service: str, cause_id: int) -> bool:
-        """Send alerts of this cause again. False if the service has no such cause."""
+        """End a cause's mute. Return False if there is no such cause."""
         new = "muted_until = NULL, muted_by = NULL, muted_reason = NULL"
         return self._change(session, new, service=service, id=cause_id)
 
@@ -330,12 +330,12 @@ _COUNT = f"""
     SELECT count(*) FROM changes
 """
 
-_MINE = "(CAST(:tenants AS text[]) IS NULL OR {tenant} = ANY(CAST(:tenants AS text[])))"
+_IN_TENANTS = "(CAST(:tenants AS text[]) IS NULL OR {tenant} = ANY(CAST(:tenants AS text[])))"
 _ORDER = "array_position(CAST(:order AS text[]), state), pending + replaying DESC, id DESC"
 #: The newest dead letter of the cause `f` among these tenants.
 _NEWEST = f"""
     SELECT newest, coalesce(error_message, '') AS error_message FROM {{{{tenants}}}} t
-    WHERE t.cause_id = f.id AND {_MINE.format(tenant="t.tenant")} ORDER BY died_at DESC NULLS LAST LIMIT 1"""
+    WHERE t.cause_id = f.id AND {_IN_TENANTS.format(tenant="t.tenant")} ORDER BY died_at DESC NULLS LAST LIMIT 1"""
 
 # Reads only the aggregated counts, and fetches texts only for the rows returned.
 _FIND = f"""
@@ -343,7 +343,7 @@ _FIND = f"""
         SELECT l.consumer, l.reason, l.fingerprint, count(DISTINCT p.ordering_key) AS blocks
         FROM (SELECT * FROM {{places}} WHERE service = :service AND blocks LIMIT {MOST_BLOCKING}) p
         JOIN {{letters}} l ON l.id = p.letter_id
-        WHERE l.resolved_at IS NULL AND {_MINE.format(tenant="coalesce(l.tenant, '')")}
+        WHERE l.resolved_at IS NULL AND {_IN_TENANTS.format(tenant="coalesce(l.tenant, '')")}
           AND EXISTS (
             SELECT FROM {{inbox}} i
             WHERE i.service = p.service AND i.ordering_key = p.ordering_key AND i.sequence > p.sequence
@@ -353,7 +353,7 @@ _FIND = f"""
         SELECT c.*, {", ".join(f"sum(t.{name}::integer) AS {name}" for name in CAUSE_COUNTS)},
             min(t.first_at) AS first_at, max(t.died_at) AS died_at, max(t.succeeded_at) AS succeeded_at
         FROM {{causes}} c JOIN {{tenants}} t ON t.cause_id = c.id
-        WHERE c.service = :service AND {_MINE.format(tenant="t.tenant")}
+        WHERE c.service = :service AND {_IN_TENANTS.format(tenant="t.tenant")}
           AND (CAST(:ids AS bigint[]) IS NULL OR c.id = ANY(CAST(:ids AS bigint[])))
           AND (CAST(:consumer AS text) IS NULL OR c.consumer = :consumer)
           AND (CAST(:task AS text) IS NULL OR c.task = :task)

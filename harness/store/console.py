@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from harness.store.inbox import seconds
 
-#: `session_of` of a session that was opened without a token. Ids begin at 1.
+#: `session_of` of a session that was opened without a token. IDs start at 1.
 NO_TOKEN = 0
 #: Seconds to retain a response.
 KEPT = 86_400.0
@@ -75,7 +75,7 @@ class Tokens:
         return secret
 
     def find(self, session: Session, service: str, secret: str, *, is_session: bool) -> Token | None:
-        """The token, or session, with this secret; None where it is unknown, expired or revoked."""
+        """Return the token or session with this secret, or None if it is unknown, expired or revoked."""
         t = self.table
         kind = t.c.session_of.is_not(None) if is_session else t.c.session_of.is_(None)
         query = self._living(service).where(t.c.hash == _hash(secret), kind)
@@ -83,13 +83,13 @@ class Tokens:
         return None if row is None else Token(**row)
 
     def all(self, session: Session, service: str) -> list[Token]:
-        """The tokens that can be used, oldest first, without sessions."""
+        """Return the valid tokens, oldest first, without sessions."""
         t = self.table
         query = self._living(service).where(t.c.session_of.is_(None)).order_by(t.c.id)
         return [Token(**row) for row in session.execute(query).mappings()]
 
     def revoke(self, session: Session, service: str, token_id: int) -> bool:
-        """Delete a token and the sessions that were opened with it. False where there is none."""
+        """Delete a token and the sessions that were opened with it. Return False if it does not exist."""
         t = self.table
         gone = delete(t).where(t.c.service == service, or_(t.c.id == token_id, t.c.session_of == token_id))
         return bool(session.execute(gone.returning(t.c.id)).all())

@@ -32,11 +32,9 @@ from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.settings import AlertChannel, Settings
 from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Delivery
-from harness.store.audit import Action
 from harness.store.causes import Cause, State
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, parse_receiver_name
 from harness.store.outbox import WITH_OUTBOX
-from harness.store.store import Store
 from harness.store.tables import tables_of
 from harness.watch.audit_seals import verify
 from harness.watch.channels import NotSent, get_events, send
@@ -238,19 +236,6 @@ def _needs_update(channel: AlertChannel, count: int, reported: int, age: float) 
 
 def _get_peak_title(row: Any) -> str:
     return str(row["peak_title"] if (row.get("peak") or 0) > row["count"] else row["title"])
-
-
-def mute(session: Session, store: Store, service: str, subject: str, by: str, reason: str, seconds: float) -> bool:
-    """Mute a subject, or `ALL`, for `seconds`. 0 ends the mute. Returns False for an unknown cause."""
-    kind, _, number = subject.partition(":")
-    if kind in ("cause", "surfaced"):
-        if not store.causes.mute(session, service, int(number), by, reason, seconds):
-            return False
-    else:
-        store.alerts.mute(session, service, subject, by, reason, seconds)
-    details = {"subject": subject, "seconds": seconds}
-    store.audit.write(session, service=service, actor=by, action=Action.muted, reason=reason, details=details)
-    return True
 
 
 #: Closing messages by kind, for alerts that are not about dead letters.

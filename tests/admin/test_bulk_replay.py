@@ -1,4 +1,4 @@
-"""Many letters at once."""
+"""Replaying and discarding several dead letters."""
 
 import threading
 
@@ -15,7 +15,7 @@ MANY = 60
 
 
 def fill(place: Place, count: int = MANY) -> list[int]:
-    """`count` dead jobs, in three statements; every second one has succeeded meanwhile."""
+    """`count` dead jobs, in three statements; every second one has already succeeded."""
     first = place.dead("j0")
     columns = (
         "service, consumer, task, body, content_type, content_encoding, headers, properties, queue, reason, attempts,"
@@ -38,7 +38,7 @@ def fill(place: Place, count: int = MANY) -> list[int]:
     return ids
 
 
-def test_many_of_which_half_have_succeeded(place: Place) -> None:
+def test_replay_many_resolves_completed_jobs(place: Place) -> None:
     ids = fill(place)
     progress: list[object] = []
     counts = replay_many(
@@ -62,8 +62,8 @@ def test_many_of_which_half_have_succeeded(place: Place) -> None:
     assert place.one("SELECT count(*) FROM core.inbox") == MANY // 2
 
 
-def test_two_operators_with_the_same_letters(place: Place) -> None:
-    """In opposite order: no deadlock, and each job is given back once."""
+def test_concurrent_bulk_replays_send_each_job_once(place: Place) -> None:
+    """Opposite orders must not deadlock or requeue a job twice."""
     ids = fill(place)
     counts: list[dict[str, int]] = []
 
@@ -93,7 +93,7 @@ def test_one_that_fails_does_not_stop_the_others(place: Place) -> None:
     assert place.state("b") is FenceState.DEAD
 
 
-def test_a_stale_connection_costs_nothing(place: Place) -> None:
+def test_stale_connection_is_retried(place: Place) -> None:
     ids = [place.dead("a"), place.dead("b")]
     pid = place.one("SELECT pg_backend_pid()")
     other = Database(place.url)
@@ -104,7 +104,7 @@ def test_a_stale_connection_costs_nothing(place: Place) -> None:
     assert counts["replayed"] == 2
 
 
-def test_without_a_database_the_rest_is_not_tried(place: Place) -> None:
+def test_outage_skips_remaining_dead_letters(place: Place) -> None:
     nowhere = Database("postgresql://postgres@127.0.0.1:1/none")
     counts = replay_many(nowhere, place.store, SERVICE, range(1, 500), "ann", place.events)
     assert counts == {"replayed": 0, "resolved": 0, "refused": 0, "failed": 499}

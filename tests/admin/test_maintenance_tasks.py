@@ -1,4 +1,4 @@
-"""`harness.prune` and `harness.replay`: Celery's doors to what the other tests of this folder try directly."""
+"""The `harness.prune` and `harness.replay` Celery tasks."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_sweep(place: Place, app: Celery) -> None:
     assert place.audit(letter_id)[0][1] == "harness.replay"
 
 
-def test_letters_by_number(place: Place, app: Celery) -> None:
+def test_replay_task_takes_ids(place: Place, app: Celery) -> None:
     first, second = place.dead("a"), place.dead("b", task="gateless")
     counts = run(app, "harness.replay", [first, second], actor="ann", reason="provider is back")
     assert counts == {"replayed": 2, "resolved": 0, "refused": 0, "failed": 0}
@@ -63,7 +63,7 @@ def test_letters_by_number(place: Place, app: Celery) -> None:
     assert run(app, "harness.replay", letter_ids=[])["replayed"] == 0
 
 
-def test_discard_by_number(place: Place, app: Celery) -> None:
+def test_discard_task_takes_ids(place: Place, app: Celery) -> None:
     letter_id = place.dead("a")
     with pytest.raises(ReasonMissing):
         run(app, "harness.discard", [letter_id], reason=" ")
@@ -72,14 +72,14 @@ def test_discard_by_number(place: Place, app: Celery) -> None:
     assert place.audit(letter_id) == [("discarded", "ann", "a test order")]
 
 
-def test_they_are_ordinary_late_acknowledged_tasks() -> None:
+def test_maintenance_tasks_use_acks_late() -> None:
     app, _ = app_of("postgresql://nowhere/none")
     for name in ("harness.prune", "harness.replay", "harness.discard", "harness.alert", "harness.seal"):
         assert app.tasks[name].acks_late
         assert not getattr(app.tasks[name], "is_job", False)
 
 
-def test_the_schedule() -> None:
+def test_default_schedule() -> None:
     app, _ = app_of("postgresql://nowhere/none")
     schedule = app.conf.beat_schedule
     assert {name: entry["schedule"] for name, entry in schedule.items()} == {
@@ -91,7 +91,7 @@ def test_the_schedule() -> None:
     assert all(entry["options"]["expires"] == entry["schedule"] for entry in schedule.values())
 
 
-def test_the_schedule_can_be_changed_and_switched_off() -> None:
+def test_schedule_can_be_changed_and_switched_off() -> None:
     app, _ = app_of("postgresql://nowhere/none", prune_every=None, replay_every=5, alert_every=None, seal_every=None)
     assert {name: entry["schedule"] for name, entry in app.conf.beat_schedule.items()} == {"harness.replay": 5.0}
 
@@ -123,7 +123,7 @@ def test_arguments_are_read_as_a_worker_reads_them(name: str) -> None:
     assert (list(args), dict(kwargs)) == ([1], {"b": 2})
 
 
-def test_what_a_worker_refuses_to_read_is_refused() -> None:
+def test_unaccepted_content_is_rejected() -> None:
     app = Celery(set_as_current=False)
     with pytest.raises(Exception, match="pickle"):
         decode_arguments(app, Message(b"\x80\x04N.", "application/x-python-serialize", "binary", {}, {}, "q"))

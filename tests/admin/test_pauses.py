@@ -1,4 +1,4 @@
-"""What the relay does with rows that a pause is about, statement by statement."""
+"""The relay's statements for paused inbox rows."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def end(place: Place, what: What, name: str, **more: float) -> bool:
 
 
 def send(place: Place, limit: int = 1000) -> list[str]:
-    """One round of a relay: the ids of the jobs that it would send."""
+    """Run one relay round and return the job IDs that it would publish."""
     with place.database.begin() as session:
         place.store.pauses.release(session, SERVICE)
     with place.database.begin() as session:
@@ -37,7 +37,7 @@ def put(place: Place, *job_ids: str, task: str = "pay", **more: object) -> None:
 @pytest.mark.parametrize(
     ("what", "name"), [(What.job, "pay"), (What.queue, "payments"), (What.tenant, "acme"), (What.key, "k1")]
 )
-def test_a_pause_holds_what_it_names_and_nothing_else(place: Place, what: What, name: str) -> None:
+def test_pause_holds_only_its_target(place: Place, what: What, name: str) -> None:
     pause(place, what, name)
     put(place, "held", tenant="acme", ordering_key="k1")
     other = arrival("free", "ship", tenant="other", ordering_key="k2")
@@ -51,7 +51,7 @@ def test_a_pause_holds_what_it_names_and_nothing_else(place: Place, what: What, 
     assert not end(place, what, name)
 
 
-def test_a_pause_ends_by_itself(place: Place) -> None:
+def test_pause_expires(place: Place) -> None:
     put(place, "a")
     pause(place, What.job, "pay", until=3600.0)
     assert send(place) == []
@@ -62,21 +62,21 @@ def test_a_pause_ends_by_itself(place: Place) -> None:
     assert place.one("SELECT count(*) FROM core.pauses") == 0
 
 
-def test_many_go_on_at_a_rate(place: Place) -> None:
+def test_resume_is_rate_limited(place: Place) -> None:
     put(place, *(f"j{n:02}" for n in range(20)))
     pause(place, What.job, "pay")
     assert send(place) == []
     assert end(place, What.job, "pay", rate=2.0)
     assert len(send(place)) == 2
     assert send(place) == []  # half a second is not over
-    for many in (10, 8):  # after a long time, those of five seconds
+    for many in (10, 8):  # the burst is capped at five seconds' worth
         place.run("UPDATE core.pauses SET released_at = now() - interval '1 hour'")
         assert len(send(place)) == many
     put(place, "new")
     assert send(place) == ["new"], "what comes after the end does not wait"
 
 
-def test_a_slowed_job_goes_on_at_its_rate(place: Place) -> None:
+def test_throttled_job_runs_at_its_rate(place: Place) -> None:
     pause(place, What.job, "pay", rate=2.0)
     put(place, *"abcde")
     put(place, "other", task="ship")
@@ -92,7 +92,7 @@ def test_a_slowed_job_goes_on_at_its_rate(place: Place) -> None:
     assert send(place) == [], "f is paused by its tenant as well"
 
 
-def test_a_claim_whose_time_is_over_is_settled_all_the_same(place: Place) -> None:
+def test_expired_claim_is_settled_during_pause(place: Place) -> None:
     """Its handler has run: a pause comes too late."""
     put(place, "a")
     place.fence("a", FenceState.CLAIMED)

@@ -1,4 +1,4 @@
-"""What prune deletes, and what it never does. Rows are made old by moving their times."""
+"""Retention rules of `prune`. Tests age rows by changing their timestamps."""
 
 import sys
 import threading
@@ -26,7 +26,7 @@ def run(place: Place, **more: Any) -> dict[str, int]:
 
 
 def age(place: Place, **days: float) -> None:
-    """Move every fence of these jobs so many days into the past."""
+    """Age the fences of these jobs by a number of days."""
     for job_id, number in days.items():
         place.run(
             "UPDATE core.processed_jobs SET processed_at = now() - :age * interval '1 day' WHERE job_id = :id",
@@ -39,7 +39,7 @@ def fences(place: Place) -> set[str]:
     return {row.job_id for row in place.run("SELECT job_id FROM core.processed_jobs")}
 
 
-def test_expired_fences_go_and_those_inside_the_window_stay(place: Place) -> None:
+def test_prune_deletes_only_expired_fences(place: Place) -> None:
     for job_id in ("old", "older", "young"):
         place.done(job_id)
     age(place, old=7.001, older=400, young=6.999)
@@ -50,7 +50,7 @@ def test_expired_fences_go_and_those_inside_the_window_stay(place: Place) -> Non
     assert len(place.told) == 1
 
 
-def test_a_fence_with_an_inbox_row_or_an_open_letter_stays(place: Place) -> None:
+def test_fence_with_an_inbox_row_or_an_open_dead_letter_stays(place: Place) -> None:
     place.wait("waits")
     place.done("busy")
     with place.database.begin() as session:
@@ -65,7 +65,7 @@ def test_a_fence_with_an_inbox_row_or_an_open_letter_stays(place: Place) -> None
     assert fences(place) == {"waits", "busy", "pending", "replayed", "claimed"}
 
 
-def test_a_fence_that_a_transaction_holds_stays_and_nobody_waits(place: Place) -> None:
+def test_prune_skips_locked_fence(place: Place) -> None:
     place.done("held")
     place.done("free")
     age(place, held=99, free=99)
@@ -75,8 +75,8 @@ def test_a_fence_that_a_transaction_holds_stays_and_nobody_waits(place: Place) -
     assert fences(place) == {"held"}
 
 
-def test_a_job_that_is_replayed_while_prune_runs_keeps_its_fence(place: Place) -> None:
-    """The letter is open as long as prune can see it, and the fence is young as soon as it is not."""
+def test_job_that_is_replayed_while_prune_runs_keeps_its_fence(place: Place) -> None:
+    """Prune sees either the open dead letter or the renewed fence."""
     letters = [place.dead(f"j{n}") for n in range(100)]
     place.run("UPDATE core.processed_jobs SET processed_at = now() - interval '99 days'")
     stop = threading.Event()
@@ -96,7 +96,7 @@ def test_a_job_that_is_replayed_while_prune_runs_keeps_its_fence(place: Place) -
     assert len(fences(place)) == 100
 
 
-def test_only_the_own_service(place: Place) -> None:
+def test_other_services_are_untouched(place: Place) -> None:
     place.done("a")
     place.done("a", service="billing2")
     place.done("a", service="%")
@@ -111,7 +111,7 @@ def test_only_the_own_service(place: Place) -> None:
     assert {row.consumer for row in place.run("SELECT consumer FROM core.processed_jobs")} == {"billing2/pay"}
 
 
-def test_letters_go_when_closed_for_long_and_pending_ones_never(place: Place) -> None:
+def test_prune_deletes_only_expired_closed_dead_letters(place: Place) -> None:
     numbers = {
         name: place.dead(name, tenant="t" if name == "resolved" else None)
         for name in ("pending", "replayed", "resolved", "discarded", "young")
@@ -156,8 +156,8 @@ def test_batches_are_bounded_and_cover_the_whole_table(place: Place) -> None:
     assert max(after - before for before, after in zip([0, *totals], totals, strict=False)) < 1000
 
 
-def test_only_what_is_old_is_read(place: Place) -> None:
-    """Not what is young, nor what is kept for ever, what other services have, or what has an open dead letter."""
+def test_prune_reads_only_expired_rows(place: Place) -> None:
+    """Recent and permanent fences, other services' fences and those with open dead letters are not read."""
     place.run(
         "INSERT INTO core.processed_jobs (job_id, consumer, state, processed_at, remember)"
         " SELECT 'j' || n, 'billing/pay', 'done', now() - CASE WHEN n % 3 = 0 THEN interval '1 day'"
@@ -181,7 +181,7 @@ def test_only_what_is_old_is_read(place: Place) -> None:
     event.listen(place.database.engine, "before_cursor_execute", note)
     assert run(place, batch=2)["fences"] == 2
     event.remove(place.database.engine, "before_cursor_execute", note)
-    for old in (8, 99):  # once more, before and after PostgreSQL knows the table
+    for old in (8, 99):  # before and after ANALYZE
         place.done(f"again {old}")
         age(place, **{f"again {old}": old})
         read = 0
@@ -196,15 +196,15 @@ def test_only_what_is_old_is_read(place: Place) -> None:
 
 
 def rows_read(plan: dict[str, Any]) -> int:
-    """The rows of `processed_jobs` that a statement has read, also those that it did not want."""
+    """Count the fences that a statement read, including those it filtered out."""
     read = 0
     if plan.get("Relation Name") == "processed_jobs" and "Scan" in plan["Node Type"]:
         read = (plan["Actual Rows"] + plan.get("Rows Removed by Filter", 0)) * plan["Actual Loops"]
     return int(read) + sum(rows_read(part) for part in plan.get("Plans", ()))
 
 
-def test_what_must_stay_does_not_hide_what_may_go(place: Place) -> None:
-    """However many there are, and of one time."""
+def test_retained_fences_do_not_block_pruning(place: Place) -> None:
+    """This holds for any number of fences with the same timestamp."""
     for number in range(9):
         place.wait(f"waits-{number}")
     place.run("UPDATE core.processed_jobs SET processed_at = now() - interval '99 days'")
@@ -217,8 +217,8 @@ def test_what_must_stay_does_not_hide_what_may_go(place: Place) -> None:
     assert fences(place) == {f"waits-{number}" for number in range(9)}
 
 
-def test_whoever_closes_a_dead_letter_frees_its_fence(place: Place) -> None:
-    """Also a release that does not know the column."""
+def test_closing_dead_letter_makes_fence_prunable(place: Place) -> None:
+    """This includes releases that predate the column."""
     place.dead("closed")
     place.dead("open")
     age(place, closed=99, open=99)
@@ -230,7 +230,7 @@ def test_whoever_closes_a_dead_letter_frees_its_fence(place: Place) -> None:
     assert run(place)["fences"] == 1
 
 
-def test_each_row_says_how_long_it_is_kept(place: Place) -> None:
+def test_retention_is_stored_per_fence(place: Place) -> None:
     kept = {"month": 30 * DAY, "two days": 2 * DAY, "usual": 0.0, "for ever": float("inf")}
     for job_id, remember in kept.items():
         with place.database.begin() as session:
@@ -242,7 +242,7 @@ def test_each_row_says_how_long_it_is_kept(place: Place) -> None:
         assert fences(place) == left, f"after {days} days"
 
 
-def test_what_an_older_worker_wrote_is_kept_as_the_job_says_now(place: Place) -> None:
+def test_legacy_fences_get_current_retention(place: Place) -> None:
     place.done("old")
     place.done("other", task="ship")
     age(place, old=8, other=8)
@@ -252,8 +252,8 @@ def test_what_an_older_worker_wrote_is_kept_as_the_job_says_now(place: Place) ->
     assert fences(place) == {"old"}, "also where the next one to prune does not know the job"
 
 
-def test_a_job_that_is_discarded_is_remembered_from_then_on(place: Place) -> None:
-    """Also where its fence was written by somebody who did not know the job."""
+def test_discard_restarts_retention(place: Place) -> None:
+    """This holds even if the fence's writer did not have the job registered."""
     store = place.store.with_forms(ArgumentForms(), {"pay": 30 * DAY, "mail": 0.0}.__getitem__)
     for task in ("pay", "mail"):
         letter = place.dead(task, task=task)
@@ -265,7 +265,7 @@ def test_a_job_that_is_discarded_is_remembered_from_then_on(place: Place) -> Non
         assert fences(place) == left, f"after {days} days"
 
 
-def test_nobody_deletes_what_is_kept(place: Place) -> None:
+def test_retained_fence_cannot_be_deleted(place: Place) -> None:
     """An older release does not know the column."""
     for job_id in ("kept", "usual"):
         place.done(job_id)
@@ -278,7 +278,7 @@ def test_nobody_deletes_what_is_kept(place: Place) -> None:
     assert fences(place) == set()
 
 
-def test_on_the_tables_of_the_first_release(place: Place) -> None:
+def test_prune_works_on_oldest_schema(place: Place) -> None:
     downgrade(place.url, revision="0001")
     for job_id in ("old", "young"):
         place.done(job_id)
@@ -320,7 +320,7 @@ def test_one_tenants_failure_does_not_stop_the_others(place: Place, caplog: pyte
     assert "tenant 'bad'" in caplog.text
 
 
-def test_letters_are_deleted_in_batches_until_none_is_left(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_letters_are_deleted_in_batches_until_none_is_left(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.modules["harness.admin.prune"], "BATCH", 2)
     for n in range(5):
         discard(place.database, place.store, SERVICE, place.dead(f"j{n}"), "ann", Events(), "no need")
@@ -328,7 +328,7 @@ def test_letters_are_deleted_in_batches_until_none_is_left(place: Place, monkeyp
     assert run(place)["dead_letters"] == 5
 
 
-def test_two_at_once_delete_each_row_once(place: Place) -> None:
+def test_concurrent_prunes_delete_each_row_once(place: Place) -> None:
     place.run(
         "INSERT INTO core.processed_jobs (job_id, consumer, state, processed_at)"
         " SELECT 'j' || n, 'billing/pay', 'done', now() - interval '99 days' FROM generate_series(1, 20000) n"
@@ -353,15 +353,15 @@ def test_two_at_once_delete_each_row_once(place: Place) -> None:
     ("processed_ttl", "dead_letters_ttl"),
     [(DAY - 1, DAY), (0, DAY), (-1, DAY), (float("nan"), DAY), (7 * DAY, DAY - 1)],
 )
-def test_short_ttls_are_refused(place: Place, processed_ttl: float, dead_letters_ttl: float) -> None:
+def test_short_ttls_are_rejected(place: Place, processed_ttl: float, dead_letters_ttl: float) -> None:
     place.done("a")
     age(place, a=99)
-    with pytest.raises(ConfigError, match="a day at least"):
+    with pytest.raises(ConfigError, match="at least a day"):
         prune(place.database, place.store, SERVICE, processed_ttl, dead_letters_ttl, place.events)
     assert fences(place) == {"a"}
 
 
-def test_database_away_is_raised(place: Place) -> None:
+def test_outage_raises_database_unavailable(place: Place) -> None:
     nowhere = Database("postgresql://postgres@127.0.0.1:1/none")
     with pytest.raises(DatabaseUnavailable):
         prune(nowhere, place.store, SERVICE, 7 * DAY, 90 * DAY, place.events)

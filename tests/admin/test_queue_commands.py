@@ -55,7 +55,7 @@ def test_pause_and_resume(place: Place, shell: Shell) -> None:
     inbox = shell("inbox").stdout
     assert inbox.splitlines()[1].startswith("paused")
     assert "job pay is paused by ann: the bank is down" in inbox
-    assert "waits: job pay is paused by ann: the bank is down" in shell("job", "a").stdout
+    assert "waiting: job pay is paused by ann: the bank is down" in shell("job", "a").stdout
     assert shell.json("inbox")["jobs"][0]["waits_for"] == "job pay is paused by ann: the bank is down"
     assert "tenant acme is paused until" in shell("check", code=None).stdout
 
@@ -73,7 +73,7 @@ def test_pause_and_resume(place: Place, shell: Shell) -> None:
     assert audited(place)[0][4] == {"job": "pay"}
 
 
-def test_what_can_not_be_paused(place: Place, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_pause_is_rejected(place: Place, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     for wrong, error in (
         ({"reason": " "}, ReasonMissing),
         ({"name": ""}, Refused),
@@ -86,11 +86,11 @@ def test_what_can_not_be_paused(place: Place, shell: Shell, monkeypatch: pytest.
     monkeypatch.setattr(steer, "MOST", 1)
     steer.pause(shell.harness, What.key, "a", reason="x", actor="ann")
     steer.pause(shell.harness, What.key, "a", reason="y", actor="ann")
-    with pytest.raises(Refused, match="not possible"):
+    with pytest.raises(Refused, match="At most 1"):
         steer.pause(shell.harness, What.key, "b", reason="x", actor="ann")
 
 
-def test_a_waiting_job_is_postponed_run_now_and_cancelled(place: Place, shell: Shell) -> None:
+def test_waiting_job_is_postponed_run_now_and_cancelled(place: Place, shell: Shell) -> None:
     place.wait("a")
     place.wait("sent")
     place.run("UPDATE core.inbox SET leased_until = now() + interval '1 hour' WHERE job_id = 'sent'")
@@ -98,7 +98,7 @@ def test_a_waiting_job_is_postponed_run_now_and_cancelled(place: Place, shell: S
     assert lease(place) == []
     assert "Specify --until or --for" in shell("inbox", "postpone", "a", code=2).stderr
     shell("inbox", "postpone", "a", "--until", (datetime.now(UTC) + timedelta(hours=2)).isoformat())
-    assert "none of them" in shell("inbox", "postpone", "sent", "--for", "1h", code=3).stdout
+    assert "no matching job" in shell("inbox", "postpone", "sent", "--for", "1h", code=3).stdout
     shell("inbox", "now", "a", "--actor", "bob")
     assert lease(place) == ["a"]
     place.run("UPDATE core.inbox SET leased_until = NULL WHERE job_id = 'a'")
@@ -107,7 +107,7 @@ def test_a_waiting_job_is_postponed_run_now_and_cancelled(place: Place, shell: S
 
 
 def test_postponed_while_relays_send(place: Place, shell: Shell) -> None:
-    """Either the relay has it, and it is not postponed, or it waits."""
+    """A job is either published or postponed, never both."""
     ids = [f"j{n}" for n in range(60)]
     for job_id in ids:
         place.wait(job_id)
@@ -120,7 +120,7 @@ def test_postponed_while_relays_send(place: Place, shell: Shell) -> None:
     assert sorted(sent + postponed) == sorted(ids)
 
 
-def test_beats_schedule(place: Place, shell: Shell) -> None:
+def test_schedule_lists_and_runs_entries(place: Place, shell: Shell) -> None:
     app = shell.app
     app.conf.beat_schedule = {
         "nightly": {"task": "pay", "schedule": crontab(hour=3, minute=0), "kwargs": {"account": 7}},

@@ -1,4 +1,4 @@
-"""One letter: replayed, resolved, refused, discarded."""
+"""Replaying, resolving and discarding one dead letter."""
 
 import threading
 
@@ -63,14 +63,14 @@ def test_job_that_has_succeeded_is_resolved_and_not_sent(place: Place) -> None:
     assert place.told == []
 
 
-def test_a_fence_that_is_missing_is_put_there(place: Place) -> None:
+def test_replay_recreates_missing_fence(place: Place) -> None:
     letter_id = place.dead("a")
     place.run("DELETE FROM core.processed_jobs")
     assert again(place, letter_id) is Result.replayed
     assert place.state("a") is FenceState.WAITING
 
 
-def test_a_waiting_job_that_lost_its_inbox_row_is_given_back(place: Place) -> None:
+def test_replay_restores_missing_inbox_row(place: Place) -> None:
     letter_id = place.dead("a")
     again(place, letter_id)
     place.run("DELETE FROM core.inbox")
@@ -78,8 +78,8 @@ def test_a_waiting_job_that_lost_its_inbox_row_is_given_back(place: Place) -> No
     assert place.waiting("a").letter_id == letter_id
 
 
-def test_an_inbox_row_of_a_dead_job_does_not_hide_the_replay(place: Place) -> None:
-    """A copy that found the fence busy may have left one, with no say."""
+def test_inbox_row_of_a_dead_job_does_not_hide_the_replay(place: Place) -> None:
+    """A duplicate delivery that found the fence locked may have left a stale row."""
     letter_id = place.dead("a")
     with place.database.begin() as session:
         place.store.inbox.add(session, arrival("a"), deliveries=3)
@@ -89,11 +89,11 @@ def test_an_inbox_row_of_a_dead_job_does_not_hide_the_replay(place: Place) -> No
     assert row.generation > 0
 
 
-def test_twice_is_refused(place: Place) -> None:
+def test_second_replay_is_rejected(place: Place) -> None:
     letter_id = place.dead("a")
     again(place, letter_id)
     generation = place.waiting("a").generation
-    with pytest.raises(AlreadyReplayed, match="inbox"):
+    with pytest.raises(AlreadyReplayed, match="already being replayed"):
         again(place, letter_id)
     with pytest.raises(AlreadyReplayed):
         close(place, letter_id)
@@ -102,7 +102,7 @@ def test_twice_is_refused(place: Place) -> None:
     assert len(place.audit(letter_id)) == 1
 
 
-def test_closed_letters_and_strangers_are_refused(place: Place) -> None:
+def test_closed_and_unknown_dead_letters_are_rejected(place: Place) -> None:
     letter_id = place.dead("a")
     close(place, letter_id)
     with pytest.raises(DeadLetterClosed, match="discarded"):
@@ -118,7 +118,7 @@ def test_closed_letters_and_strangers_are_refused(place: Place) -> None:
     assert place.letter(other, "shop").status == "pending_review"
 
 
-def test_a_closed_letter_says_so_even_if_the_job_has_another_life(place: Place) -> None:
+def test_closed_dead_letter_is_rejected_after_id_reuse(place: Place) -> None:
     letter_id = place.dead("a")
     again(place, letter_id)
     place.done("a")
@@ -129,7 +129,7 @@ def test_a_closed_letter_says_so_even_if_the_job_has_another_life(place: Place) 
         again(place, letter_id)
 
 
-def test_failing_again_returns_the_same_letter_with_its_history(place: Place) -> None:
+def test_failing_again_returns_the_same_dead_letter_with_its_history(place: Place) -> None:
     letter_id = place.dead("a")
     again(place, letter_id)
     place.run("DELETE FROM core.inbox")
@@ -141,7 +141,7 @@ def test_failing_again_returns_the_same_letter_with_its_history(place: Place) ->
     assert again(place, letter_id) is Result.replayed
 
 
-def test_seen_guards_against_a_letter_that_moved_on(place: Place) -> None:
+def test_stale_replay_count_is_rejected(place: Place) -> None:
     letter_id = place.dead("a")
     again(place, letter_id, seen=0)
     place.run("DELETE FROM core.inbox")
@@ -177,14 +177,14 @@ def test_discard_of_a_job_that_has_succeeded_resolves(place: Place) -> None:
     assert place.letter(letter_id).status == "replayed"
 
 
-def test_discarding_a_letter_without_a_fence_keeps_late_copies_out(place: Place) -> None:
+def test_discarding_a_dead_letter_without_a_fence_keeps_late_copies_out(place: Place) -> None:
     letter_id = place.dead("a")
     place.run("DELETE FROM core.processed_jobs")
     close(place, letter_id)
     assert place.state("a") is FenceState.DEAD
 
 
-def test_nothing_stays_when_the_audit_row_cannot_be_written(place: Place) -> None:
+def test_audit_failure_rolls_back(place: Place) -> None:
     letter_id = place.dead("a")
     place.run("ALTER TABLE core.audit_log ADD CONSTRAINT full_ CHECK (false) NOT VALID")
     with pytest.raises(DBAPIError):
@@ -228,7 +228,7 @@ class AtWork:
 
 
 def waits_for_lock(place: Place) -> None:
-    """Until some backend of this database waits for a lock."""
+    """Wait until a backend of this database is blocked on a lock."""
     for _ in range(2000):
         if place.one(WAITING):
             return
@@ -237,7 +237,7 @@ def waits_for_lock(place: Place) -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_replay_waits_for_a_job_at_work_and_goes_by_what_became_of_it(place: Place, fails: bool) -> None:
+def test_replay_waits_for_running_job_outcome(place: Place, fails: bool) -> None:
     letter_id = place.dead("a")
     again(place, letter_id)
     found: list[object] = []
@@ -265,7 +265,7 @@ def test_replay_waits_for_a_job_at_work_and_goes_by_what_became_of_it(place: Pla
     assert place.letter(letter_id).replays == 1
 
 
-def test_replay_does_not_wait_for_ever_for_a_job_at_work(place: Place) -> None:
+def test_replay_times_out_on_running_job(place: Place) -> None:
     letter_id = place.dead("a")
     again(place, letter_id)
     with AtWork(place, "a", place.waiting("a").generation), pytest.raises(JobBusy, match="is running"):
@@ -273,8 +273,8 @@ def test_replay_does_not_wait_for_ever_for_a_job_at_work(place: Place) -> None:
     assert place.letter(letter_id).resolved_at is not None
 
 
-def test_first_delivery_at_work_while_its_old_letter_has_no_fence(place: Place) -> None:
-    """The fence does not exist yet for others: the replay waits for the insert all the same."""
+def test_replay_without_fence_waits_for_running_delivery(place: Place) -> None:
+    """The replay waits for the uncommitted insert of the fence."""
     letter_id = place.dead("a")
     place.run("DELETE FROM core.processed_jobs")
     with AtWork(place, "a", None), pytest.raises(JobBusy):
@@ -283,7 +283,7 @@ def test_first_delivery_at_work_while_its_old_letter_has_no_fence(place: Place) 
     assert place.waiting("a") is None
 
 
-def test_many_at_once_give_the_job_back_once(place: Place) -> None:
+def test_concurrent_replays_requeue_once(place: Place) -> None:
     letter_id = place.dead("a")
     results: list[object] = []
     start = threading.Barrier(8)

@@ -1,4 +1,4 @@
-"""The gated sweep: replayed, untouched, surfaced; and only once."""
+"""Automatic replay through `can_replay`."""
 
 import threading
 from collections.abc import Mapping
@@ -20,7 +20,7 @@ NONE = {"replayed": 0, "resolved": 0, "not_yet": 0, "surfaced": 0, "skipped": 0,
 
 
 def run(place: Place, jobs: Mapping[str, Any], **more: Any) -> dict[str, int]:
-    """The counts that are not 0."""
+    """Return the non-zero counts."""
     database = more.get("database", place.database)
     counts = sweep(database, place.store, jobs, "beat", place.events, more.get("decode", decode))
     assert counts.keys() == NONE.keys()
@@ -35,7 +35,7 @@ def never(session: Session, arguments: Mapping[str, Any]) -> bool:
     return False
 
 
-def test_the_gate_decides_by_arguments_and_database(place: Place) -> None:
+def test_gate_decides_by_arguments_and_database(place: Place) -> None:
     place.run("CREATE TABLE open_accounts (account int)")
     first, second = place.dead("a"), place.dead("b", message=message("b", args=["8"]))
     seen: list[Mapping[str, Any]] = []
@@ -57,11 +57,11 @@ def test_the_gate_decides_by_arguments_and_database(place: Place) -> None:
     assert place.state("a") is FenceState.DEAD
     assert place.waiting("b").letter_id == second
     assert (place.waiting("b").attempts, place.waiting("b").message.queue) == (0, "payments")
-    assert place.audit(second) == [("replayed", "beat", "the gate says that it can succeed now")]
+    assert place.audit(second) == [("replayed", "beat", "allowed by can_replay")]
     assert run(place, job(gate)) == {"not_yet": 1}
 
 
-def test_only_jobs_with_a_gate_of_the_own_service_and_consumer(place: Place) -> None:
+def test_sweep_is_limited_to_own_gated_jobs(place: Place) -> None:
     letters = [
         place.dead("a", task="other"),
         place.dead("b", service="shop"),
@@ -73,7 +73,7 @@ def test_only_jobs_with_a_gate_of_the_own_service_and_consumer(place: Place) -> 
         assert place.letter(letter_id, service).status == "pending_review"
 
 
-def test_only_pending_letters(place: Place) -> None:
+def test_sweep_replays_only_pending_dead_letters(place: Place) -> None:
     place.run("UPDATE core.dead_letters SET status = 'replayed' WHERE id = :id", id=place.dead("a"))
     place.run(
         "UPDATE core.dead_letters SET resolved_at = now(), status = 'replayed' WHERE id = :id", id=place.dead("b")
@@ -81,7 +81,7 @@ def test_only_pending_letters(place: Place) -> None:
     assert run(place, job(always)) == {}
 
 
-def test_a_job_that_has_succeeded_is_resolved(place: Place) -> None:
+def test_job_that_has_succeeded_is_resolved(place: Place) -> None:
     letter_id = place.dead("a")
     place.done("a")
     assert run(place, job(always)) == {"resolved": 1}
@@ -144,7 +144,7 @@ def says_commit(session: Session, arguments: Mapping[str, Any]) -> bool:
 
 
 @pytest.mark.parametrize("gate", [writes, raises, swallows, commits, commits_below, says_commit])
-def test_a_faulty_gate_is_logged_and_changes_nothing(place: Place, gate: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_faulty_gate_is_logged_and_changes_nothing(place: Place, gate: Any, caplog: pytest.LogCaptureFixture) -> None:
     place.run("CREATE TABLE looked (n int)")
     bad, good = place.dead("a"), place.dead("b", task="other")
     before = place.letter(bad)
@@ -157,14 +157,14 @@ def test_a_faulty_gate_is_logged_and_changes_nothing(place: Place, gate: Any, ca
     assert f"dead letter {bad} of pay" in caplog.text
 
 
-def test_a_message_that_does_not_fit_the_handler_is_left_alone(place: Place) -> None:
+def test_message_that_does_not_fit_the_handler_is_left_alone(place: Place) -> None:
     place.dead("a", message=message("a", account="seven"))
     place.dead("b", message=Message(b"\xff\x00", "application/json", "utf-8", {}, {}, "payments"))
     assert run(place, job(always)) == {"skipped": 2}
     assert place.one("SELECT count(*) FROM core.inbox") == 0
 
 
-def test_two_sweeps_at_once_drive_a_letter_once(place: Place) -> None:
+def test_concurrent_sweeps_replay_once(place: Place) -> None:
     letters = [place.dead(f"j{n}") for n in range(20)]
     asked: list[int] = []
     start = threading.Barrier(4)
@@ -195,7 +195,7 @@ def test_two_sweeps_at_once_drive_a_letter_once(place: Place) -> None:
     assert place.one("SELECT count(*) FROM core.inbox") == 20
 
 
-def test_the_claim_holds_no_row_lock_while_the_gate_looks(place: Place) -> None:
+def test_gate_runs_without_row_lock(place: Place) -> None:
     """A person may replay the letter meanwhile; the sweep finds it replayed, and does not do it again."""
     letter_id = place.dead("a")
 
@@ -211,7 +211,7 @@ def test_the_claim_holds_no_row_lock_while_the_gate_looks(place: Place) -> None:
     assert place.letter(letter_id).replays == 1
 
 
-def test_a_letter_that_failed_again_behind_the_gates_back_is_looked_at_anew(place: Place) -> None:
+def test_failure_during_gate_requires_new_check(place: Place) -> None:
     letter_id = place.dead("a")
 
     def gate(session: Session, arguments: Mapping[str, Any]) -> bool:
@@ -226,8 +226,8 @@ def test_a_letter_that_failed_again_behind_the_gates_back_is_looked_at_anew(plac
     assert place.letter(letter_id).replays == 1
 
 
-def test_a_job_at_work_is_skipped_soon(place: Place) -> None:
-    """Somebody holds the fence of a pending letter: the sweep goes on with the others."""
+def test_sweep_skips_running_job(place: Place) -> None:
+    """The sweep skips a locked fence and continues."""
     place.dead("a")
     place.dead("b")
     with place.database.begin() as session:
@@ -242,12 +242,12 @@ def arrival_key(job_id: str) -> Any:
     return Key(where.job_id, where.consumer)
 
 
-def test_database_away_is_raised(place: Place) -> None:
+def test_outage_raises_database_unavailable(place: Place) -> None:
     with pytest.raises(DatabaseUnavailable):
         run(place, job(always), database=Database("postgresql://postgres@127.0.0.1:1/none"))
 
 
-def test_a_connection_that_breaks_under_the_gate_is_no_fault_of_the_gate(place: Place) -> None:
+def test_disconnect_during_gate_is_an_outage(place: Place) -> None:
     place.dead("a")
 
     def gate(session: Session, arguments: Mapping[str, Any]) -> bool:

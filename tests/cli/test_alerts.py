@@ -1,4 +1,4 @@
-"""`harness alerts`: what people are told of, and the channels that do not work."""
+"""The `alerts` commands, including failing channels."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def hook() -> Iterator[Receiver]:
 
 def test_list_retry_mute_and_test(place: Place, hook: Receiver) -> None:
     shell = Shell(place.url, alerts=[{"type": "webhook", "url": hook.url, "name": "ops"}])
-    assert shell("alerts", "list").stdout == "no alert\n"
+    assert shell("alerts", "list").stdout == "no alerts\n"
     assert "sent to ops" in shell("alerts", "test", "ops").stdout
     assert hook.requests[0].json["data"]["subject"] == "test"
-    assert "There are: ops" in shell("alerts", "test", "oops", code=3).stderr
+    assert "Channels: ops" in shell("alerts", "test", "oops", code=3).stderr
     shell("alerts", "mute", "--for", "2h", "--reason", "maintenance")
     place.dead("a")
     evaluate(shell.harness)
@@ -38,7 +38,7 @@ def test_list_retry_mute_and_test(place: Place, hook: Receiver) -> None:
     assert "1 messages to ops could not be delivered: HTTP 500" in finding.what
     assert "1 message due" in shell("alerts", "retry").stdout
     assert deliver(shell.harness) == {"sent": 1, "failed": 0}
-    assert "Nothing waits" in shell("alerts", "retry", code=3).stderr
+    assert "No undelivered" in shell("alerts", "retry", code=3).stderr
     [alert] = shell.json("alerts", "list")
     shell("alerts", "mute", alert["id"], "--for", "2h", "--reason", "we know", "--actor", "ann")
     [cause] = shell.json("dead-letters", "causes")
@@ -48,7 +48,7 @@ def test_list_retry_mute_and_test(place: Place, hook: Receiver) -> None:
     shell.close()
 
 
-def test_a_variable_that_is_missing_is_found(place: Place) -> None:
+def test_missing_channel_variable_is_reported(place: Place) -> None:
     shell = Shell(place.url, alerts=[{"type": "apprise", "url": "$NOT_THERE"}])
     [finding] = [finding for finding in diagnose(shell.harness) if finding.name == "alerts"]
     assert "needs NOT_THERE" in finding.what

@@ -1,4 +1,4 @@
-"""What is shown names the app, so that its commands can be pasted: on the terminal, in errors, the log and pages."""
+"""Suggested commands name the real app in CLI output, errors, logs and pages."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _started(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["celery", "-A", "shop.tasks", "worker", "-A", "x"])
 
 
-def test_how_the_app_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_app_name_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     for words in (["--app", "shop.tasks"], ["--app=shop.tasks"], ["-Ashop.tasks"], ["-q", "-A", "shop.tasks"]):
         monkeypatch.setattr(sys, "argv", ["celery", *words, "worker"])
         assert with_app(TEXT) == SHOWN
@@ -38,7 +38,7 @@ def test_how_the_app_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert with_app(TEXT) == SHOWN
 
 
-def test_what_a_project_says_stays_as_it_is() -> None:
+def test_application_messages_are_unchanged() -> None:
     class ServiceError(Exception):
         def __init__(self, message: str, *, code: int) -> None:
             super().__init__(message)
@@ -52,7 +52,7 @@ def test_what_a_project_says_stays_as_it_is() -> None:
     assert named(f'<input value="{TEXT}">{TEXT}').endswith(SHOWN)
 
 
-def test_errors_the_log_and_pages(caplog: pytest.LogCaptureFixture) -> None:
+def test_errors_logs_and_pages_name_the_app(caplog: pytest.LogCaptureFixture) -> None:
     assert str(ConfigError(TEXT)) == SHOWN
     assert repr(pickle.loads(pickle.dumps(InvalidPayload(TEXT)))) == f"InvalidPayload({SHOWN!r})"
     assert SHOWN in plain_page("", "Not now", TEXT)
@@ -69,8 +69,8 @@ def test_errors_the_log_and_pages(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.messages[2].endswith(" see='celery -A shop.tasks harness dead-letters show 7'")
 
 
-def test_the_command_line(place: Place, shell: Shell) -> None:
-    """What a command prints, what it refuses, and what it says of wrong usage."""
+def test_cli_hints_name_the_app(place: Place, shell: Shell) -> None:
+    """Covers normal output, errors and usage errors."""
     shell.name = "shop.tasks"
     letter_id = place.dead("order-1")
     place.dead("order-2", task="a b")
@@ -86,15 +86,15 @@ def test_the_command_line(place: Place, shell: Shell) -> None:
     ):
         assert shell(*words, code=code).stderr.endswith(f": celery -A shop.tasks harness {hint}")
     older = shell("dead-letters", "list", "--limit", 1).stdout.splitlines()[-1]
-    assert older == "older ones: celery -A shop.tasks harness dead-letters list --limit 1 --before 2"
+    assert older == "next page: celery -A shop.tasks harness dead-letters list --limit 1 --before 2"
 
 
-def test_a_check_names_what_its_command_is_about() -> None:
+def test_check_hint_names_its_target() -> None:
     answer = Diagnosis(Severity.warning, "", "To end it: celery -A yourapp harness resume WHAT")
     assert answer.substitute("WHAT", "job:a b").do == "To end it: celery -A yourapp harness resume 'job:a b'"
 
 
-def test_the_doctor_breaks_no_command(place: Place, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_output_does_not_wrap_commands(place: Place, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "60")
     shell.name = "shop.tasks"
     shell("pause", "queue:everything that is slow", "--reason", "a deploy")

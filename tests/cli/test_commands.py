@@ -1,4 +1,4 @@
-"""The other commands, the errors in words, and the command line as a user starts it."""
+"""Maintenance commands, error messages and subprocess invocation."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def commands(command: click.Command, path: str = "") -> Iterator[tuple[str, clic
 ALL = dict(commands(group))
 
 
-def test_the_commands() -> None:
+def test_group_lists_all_commands() -> None:
     assert set(ALL) == {
         "", "check", "migrate", "dev", "relay", "receive", "watch", "metrics", "health", "job", "attachment",
         "inbox", "inbox now", "inbox cancel", "inbox received", "inbox postpone", "pause", "resume",
@@ -57,7 +57,7 @@ def test_help_is_complete(path: str) -> None:
 
 
 @pytest.mark.process
-def test_a_worker_does_not_import_what_commands_need() -> None:
+def test_worker_does_not_import_command_modules() -> None:
     """Celery loads the group in each of its processes."""
     code = (
         "import sys, harness.cli as cli; before = {'alembic', 'rich'} & {*sys.modules};"
@@ -67,7 +67,7 @@ def test_a_worker_does_not_import_what_commands_need() -> None:
     assert ended.stdout.split() == ["0", "<Command", "migrate>"], ended.stderr
 
 
-def test_migrate_says_from_and_to(empty_database: str) -> None:
+def test_migrate_prints_both_revisions(empty_database: str) -> None:
     shell = Shell(empty_database)
     assert "is at nothing" in shell("migrate", "--check", code=1).stderr
     out = " ".join(shell("migrate").stdout.split())
@@ -81,22 +81,22 @@ def test_migrate_says_from_and_to(empty_database: str) -> None:
     assert current_revision(empty_database) == newest_revision()
     assert f"{newest_revision()} → nothing" in " ".join(shell("migrate", "--down", "base", "--yes").stdout.split())
     assert current_revision(empty_database) is None
-    assert "can't be brought to" in shell("migrate", "--down", "9999", "--yes", code=1).stderr
+    assert "cannot be migrated to" in shell("migrate", "--down", "9999", "--yes", code=1).stderr
     shell.close()
 
 
-def test_a_database_of_a_newer_release(place: Place, shell: Shell) -> None:
-    """A roll-back runs `migrate` of the older release again: no reason to stop it."""
+def test_migrate_accepts_newer_schema(place: Place, shell: Shell) -> None:
+    """A rollback runs the older release's `migrate`, which must succeed."""
     place.run("UPDATE core.harness_version SET version_num = '9999'")
     done = shell("migrate")
     assert "a newer release has migrated it" in done.stderr
     assert "9999" in done.stdout
-    assert "of a newer release" in shell("migrate", "--check").stdout
+    assert "from a newer release" in shell("migrate", "--check").stdout
     assert shell.json("migrate", "--check")["status"] == "ahead"
     assert "newer release" in shell("migrate", "--down", "base", "--yes", code=1).stderr
 
 
-def test_another_schema(empty_database: str) -> None:
+def test_migrate_uses_configured_schema(empty_database: str) -> None:
     shell = Shell(empty_database, schema="jobs")
     assert "schema 'jobs'" in shell("migrate").stdout
     assert current_revision(empty_database, "jobs") == newest_revision()
@@ -112,13 +112,13 @@ def test_another_schema(empty_database: str) -> None:
         (("--grants", ""), "--grants needs the name of a role"),
     ],
 )
-def test_migrate_refuses(shell: Shell, words: tuple[str, ...], said: str) -> None:
+def test_migrate_rejects_invalid_options(shell: Shell, words: tuple[str, ...], said: str) -> None:
     assert said in " ".join(shell("migrate", *words, code=2).stderr.split())
 
 
-def test_an_argument_that_is_no_text(shell: Shell) -> None:
+def test_non_utf8_argument_is_rejected(shell: Shell) -> None:
     for words in (("job", "\udcff"), ("dead-letters", "list", "--task", "\udcff")):
-        assert r"'\udcff' can't be searched or stored: it is not UTF-8" in shell(*words, code=1).stderr
+        assert r"'\udcff' cannot be searched or stored: it is not UTF-8" in shell(*words, code=1).stderr
 
 
 def test_prune(place: Place, shell: Shell) -> None:
@@ -184,22 +184,22 @@ COMMANDS = (
 
 
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
-def test_a_schema_that_is_not_there(empty_database: str, words: tuple[str, ...]) -> None:
+def test_missing_schema_is_reported(empty_database: str, words: tuple[str, ...]) -> None:
     shell = Shell(empty_database)
     assert "celery -A yourapp harness migrate" in shell(*words, code=1).stderr
     shell.close()
 
 
 @pytest.mark.parametrize("words", [*COMMANDS[:4], ("migrate",)], ids=" ".join)
-def test_a_database_that_is_away(words: tuple[str, ...]) -> None:
+def test_unavailable_database_is_reported(words: tuple[str, ...]) -> None:
     shell = Shell("postgresql://ann:s3cret@127.0.0.1:1/none", outage_hold=0.1)
     result = shell(*words, code=1)
-    assert "PostgreSQL cannot be used" in result.stderr
+    assert "PostgreSQL is unavailable" in result.stderr
     assert "127.0.0.1:1/none" in result.stderr
     assert "s3cret" not in result.output
 
 
-def test_the_password_is_never_printed(place: Place) -> None:
+def test_password_is_never_printed(place: Place) -> None:
     shell = Shell(place.url.replace("//postgres@", "//postgres:s3cret@"))
     assert "s3cret" not in shell("migrate").output
     shell.close()
@@ -235,19 +235,19 @@ def test_dev_passes_its_options_on(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
 
 
 def celery(url: str, *words: str) -> subprocess.CompletedProcess[str]:
-    """The command as a user starts it."""
+    """Run the command in a new interpreter."""
     command = [sys.executable, "-m", "celery", "-A", "tests.cli.app", "harness", *words]
     env = os.environ | {"HARNESS_DATABASE_URL": url}
     return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
 
 
 def celery_again(url: str, *words: str, app: bool = True) -> subprocess.CompletedProcess[str]:
-    """The same without importing everything once more."""
+    """Run the command in a forked process, which skips the imports."""
     command = [*(["-A", "tests.cli.app"] if app else []), "harness", *words]
     return forked.celery(command, os.environ | {"HARNESS_DATABASE_URL": url}, ROOT)
 
 
-def test_from_the_shell(empty_database: str) -> None:
+def test_commands_run_as_subprocess(empty_database: str) -> None:
     refused = celery(empty_database, "dead-letters", "list")
     assert refused.returncode == 1
     assert "celery -A tests.cli.app harness migrate" in refused.stderr
@@ -270,7 +270,7 @@ def test_from_the_shell(empty_database: str) -> None:
     place.database.dispose()
 
 
-def test_relay_runs_until_it_is_told_to_end(database: str, tmp_path: Path) -> None:
+def test_relay_runs_until_signalled(database: str, tmp_path: Path) -> None:
     log, env = tmp_path / "log", os.environ | {"HARNESS_DATABASE_URL": database}
     relay = forked.Forked(["-A", "tests.cli.app", "harness", "relay"], ROOT, env, log)
     try:
@@ -285,13 +285,13 @@ def test_relay_runs_until_it_is_told_to_end(database: str, tmp_path: Path) -> No
 
 
 def _default(pid: int) -> bool:
-    """Is SIGTERM not caught by the process?"""
+    """Return whether the process has no SIGTERM handler."""
     status = Path(f"/proc/{pid}/status").read_text()
     caught = int(next(line for line in status.splitlines() if line.startswith("SigCgt:")).split()[1], 16)
     return not caught & 1 << signal.SIGTERM - 1
 
 
-def test_without_an_app(empty_database: str) -> None:
+def test_missing_app_is_a_usage_error(empty_database: str) -> None:
     result = celery_again(empty_database, "inbox", app=False)
     assert result.returncode == 2
     assert "celery -A yourapp" in result.stderr

@@ -33,7 +33,7 @@ def test_list_shows_pending_dead_letters_newest_first(place: Place, shell: Shell
     ]
     assert shell("dead-letters", "list", "--limit", 1).stdout.splitlines()[-2:] == [
         "1 of 2 dead letters",
-        f"older ones: celery -A yourapp harness dead-letters list --limit 1 --before {third}",
+        f"next page: celery -A yourapp harness dead-letters list --limit 1 --before {third}",
     ]
     assert ids(shell.json("dead-letters", "list", "--status", "all")) == [third, second, first]
 
@@ -42,8 +42,8 @@ def ids(page: dict[str, Any]) -> list[int]:
     return [one["dead_letter_id"] for one in page["dead_letters"]]
 
 
-def test_list_page_by_page(place: Place, shell: Shell) -> None:
-    """A page does not move when those before it are dealt with, or when new ones come."""
+def test_list_paginates(place: Place, shell: Shell) -> None:
+    """Cursors are stable when dead letters are closed or added."""
     letters = [place.dead(f"order-{number}") for number in range(5)][::-1]
     first = shell.json("dead-letters", "list", "--limit", 2)
     assert (first["total"], first["next"], ids(first)) == (5, letters[1], letters[:2])
@@ -112,7 +112,7 @@ def test_nothing_matches(place: Place, shell: Shell) -> None:
     assert "has no dead letter 7" in shell("dead-letters", "show", 7, code=3).stderr
 
 
-def test_show_says_everything(place: Place, shell: Shell) -> None:
+def test_show_full_prints_all_details(place: Place, shell: Shell) -> None:
     letter_id = place.dead("order-1", tenant="t1", ordering_key="k", sequence=41, correlation_id="corr")
     shell("dead-letters", "replay", letter_id, "--actor", "ann", "--note", "provider is back")
     place.run("DELETE FROM core.inbox")
@@ -140,7 +140,7 @@ shop.bank.Timeout: no answer
 """
 
 
-def test_show_has_what_decides(place: Place, shell: Shell) -> None:
+def test_show_prints_summary_and_advice(place: Place, shell: Shell) -> None:
     letter_id = place.dead("order-1")
     place.run("UPDATE core.dead_letters SET traceback = :trace", trace=TRACE)
     out = shell("dead-letters", "show", letter_id).stdout
@@ -181,7 +181,7 @@ def test_show_json_is_complete(place: Place, shell: Shell) -> None:
     assert [(row["action"], row["actor"], row["note"]) for row in shown["audit"]] == [("discarded", "ann", "no need")]
 
 
-def test_a_hostile_payload_does_not_steer_the_terminal(place: Place, shell: Shell) -> None:
+def test_payload_control_characters_are_escaped(place: Place, shell: Shell) -> None:
     evil = "\x1b[2J\x1b]0;gotcha\x07[red]x[/red]\x9b"
     sent = Message(evil.encode(), None, None, {"x": evil}, {}, "q")
     letter_id = place.dead("a", message=sent, error=evil, task="pay", tenant=evil)
@@ -194,13 +194,13 @@ def test_a_hostile_payload_does_not_steer_the_terminal(place: Place, shell: Shel
         assert "[red]x[/red]" in out.replace("\n", "")
 
 
-def test_replay_by_number(place: Place, shell: Shell) -> None:
+def test_replay_by_id(place: Place, shell: Shell) -> None:
     first, second = place.dead("a"), place.dead("b")
     place.done("b")
     out = shell("dead-letters", "replay", first, second).stdout
     assert out.splitlines() == [
-        "1 dead letter replayed: the relay sends 1 job to the queue now",
-        "1 dead letter resolved, nothing sent: 1 job had succeeded meanwhile",
+        "1 dead letter replayed: the relay will publish 1 job",
+        "1 dead letter resolved, nothing sent: 1 job had already succeeded",
     ]
     assert place.state("a") is FenceState.WAITING
     assert place.waiting("a").letter_id == first
@@ -208,8 +208,8 @@ def test_replay_by_number(place: Place, shell: Shell) -> None:
     assert place.audit(first) == [("replayed", getpass.getuser(), None)]
 
 
-def test_a_job_that_would_run_beside_another_is_confirmed(place: Place, shell: Shell) -> None:
-    """Also when it is named: a replay of it credits what the first job with the id has credited."""
+def test_conflict_replay_requires_confirmation(place: Place, shell: Shell) -> None:
+    """This applies to explicit IDs too, because the replay would repeat the first job's effect."""
     number, other = place.dead("order-1#83b99b98", reason=Reason.conflict), place.dead("a")
     refused = shell("dead-letters", "replay", number, other, code=1).stderr
     assert refused.startswith("1 job would run in addition to the first job")
@@ -230,7 +230,7 @@ def test_exit_codes_of_replay(place: Place, shell: Shell) -> None:
         (first, "replayed"), (second, "failed"), (999, "refused"),
     ]  # fmt: skip
     refused = shell("dead-letters", "replay", first, code=1)
-    assert f"refused: Dead letter {first} is being tried again" in refused.stderr
+    assert f"refused: Dead letter {first} is already being replayed" in refused.stderr
     shell("dead-letters", "replay", code=2)
     shell("dead-letters", "replay", "x", code=2)
     shell("dead-letters", "replay", "--older", "soon", code=2)
@@ -265,7 +265,7 @@ class Terminal:
             return True
 
 
-def test_numbers_and_filters_together_narrow(place: Place, shell: Shell) -> None:
+def test_ids_and_filters_intersect(place: Place, shell: Shell) -> None:
     first, second = place.dead("a"), place.dead("b", task="ship")
     found = shell.json("dead-letters", "replay", first, second, "--task", "ship", "--dry-run")
     assert found == {"matched": 1, "dry_run": True, "results": [{"dead_letter_id": second}], "ids": [second]}
@@ -290,7 +290,7 @@ def test_discard_in_bulk(place: Place, shell: Shell) -> None:
     assert place.one("SELECT count(*) FROM core.audit_log WHERE actor = 'ann' AND action = 'discarded'") == 3
 
 
-def test_only_the_own_service(place: Place, shell: Shell) -> None:
+def test_other_services_are_untouched(place: Place, shell: Shell) -> None:
     foreign = place.dead("a", service="shop")
     shell("dead-letters", "show", foreign, code=3)
     shell("dead-letters", "replay", foreign, code=3)
@@ -299,7 +299,7 @@ def test_only_the_own_service(place: Place, shell: Shell) -> None:
     assert place.letter(foreign, "shop").status == "pending_review"
 
 
-def test_many_troubles_are_not_all_printed(place: Place, shell: Shell) -> None:
+def test_error_output_is_truncated(place: Place, shell: Shell) -> None:
     result = shell("dead-letters", "replay", *range(100, 150), code=3)
     assert len(result.stderr.splitlines()) == 21
     assert "30 more" in result.stderr
@@ -314,5 +314,5 @@ def test_dead_letters_are_found_by_an_argument(shell: Shell, place: Place) -> No
     assert [
         each["dead_letter_id"] for each in shell.json("dead-letters", "list", "--argument", "account=7")["dead_letters"]
     ] == [found]
-    assert shell.json("dead-letters", "list", "--argument", "account=8")["total"] == 1  # its producer has not named it
+    assert shell.json("dead-letters", "list", "--argument", "account=8")["total"] == 1  # passed positionally
     assert "Write it like account_id=7" in shell("dead-letters", "list", "--argument", "account", code=2).stderr

@@ -9,7 +9,7 @@ from tests.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 
 
-def test_a_job_from_the_command_line(shell: Shell, place: Place) -> None:
+def test_enqueue_creates_job(shell: Shell, place: Place) -> None:
     words = ("enqueue", "pay", "--kwargs", '{"account": 7}', "--job-id", "order-1")
     assert shell(*words, "--delay", "2h", "--priority", 3, "--tenant", "acme").stdout == "order-1 enqueued\n"
     row = place.waiting("order-1")
@@ -27,15 +27,17 @@ def test_a_job_from_the_command_line(shell: Shell, place: Place) -> None:
         (("nothing",), 1, "Its jobs: "),
         (("pay",), 1, "account"),
         (("pay", "--kwargs", "[]"), 2, "not a JSON object"),
-        (("pay", "--args", "{"), 2, "not JSON"),
-        (("pay", "--args", "[" * 100_000), 2, "not JSON that can be read: maximum recursion depth"),
+        (("pay", "--args", "{"), 2, "not valid JSON"),
+        (("pay", "--args", "[" * 100_000), 2, "not valid JSON: maximum recursion depth"),
         (("pay", "--args", "[7]", "--eta", "soon"), 2, "ISO 8601"),
         (("pay", "--args", "[7]", "--eta", "2040-01-31T09:00:00"), 1, "time zone"),
         (("pay", "--args", "[7]", "--delay", "1h", "--eta", "2040-01-31T09:00:00Z"), 1, "Give one"),
         (("pay", "--args", "[8]", "--job-id", "taken"), 1, "other arguments"),
     ],
 )
-def test_what_is_refused(shell: Shell, place: Place, words: tuple[str, ...], code: int, said: str) -> None:
+def test_enqueue_rejects_invalid_input(
+    shell: Shell, place: Place, words: tuple[str, ...], code: int, said: str
+) -> None:
     shell("enqueue", "pay", "--args", "[7]", "--job-id", "taken")
     assert said in " ".join(shell("enqueue", *words, code=code).stderr.split())
     assert place.one("SELECT count(*) FROM core.inbox") == 1

@@ -1,4 +1,4 @@
-"""`dead-letters show` ends with what to do next, whatever the reason; `explain` says more."""
+"""The advice in `dead-letters show` and `explain`."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.rigs.dead_letters import Place
 
 
 def said(shell: Shell, letter_id: int) -> str:
-    """What `show` says below "what to do", '' for nothing."""
+    """Return the "what to do" section of `show`, or an empty string."""
     return shell("dead-letters", "show", letter_id).stdout.partition("\nwhat to do\n")[2]
 
 
 @pytest.mark.parametrize("reason", list(Reason))
-def test_each_reason_has_advice_and_whole_commands(place: Place, shell: Shell, reason: Reason) -> None:
+def test_every_reason_has_advice_and_complete_commands(place: Place, shell: Shell, reason: Reason) -> None:
     letter_id = place.dead("order-1", reason=reason)
     told = said(shell, letter_id)
     assert ADVICE[reason].do in told
@@ -28,13 +28,13 @@ def test_each_reason_has_advice_and_whole_commands(place: Place, shell: Shell, r
     assert f"{reason} " in shell("explain").stdout
 
 
-def test_a_dead_letter_that_is_being_tried_again_or_has_succeeded_or_is_closed(place: Place, shell: Shell) -> None:
+def test_advice_follows_dead_letter_state(place: Place, shell: Shell) -> None:
     letter_id = place.dead("order-1")
     shell("dead-letters", "replay", letter_id)
-    assert "It is being tried again.\n      celery -A yourapp harness job order-1" in said(shell, letter_id)
+    assert "It is being replayed.\n      celery -A yourapp harness job order-1" in said(shell, letter_id)
     place.run("DELETE FROM core.inbox")
     place.done("order-1")
-    assert "It has succeeded meanwhile. A replay only closes the dead letter" in said(shell, letter_id)
+    assert "It has already succeeded. A replay only closes the dead letter" in said(shell, letter_id)
     shell("dead-letters", "replay", letter_id)
     other = place.dead("order-2", ordering_key="7")
     assert "ordering key   7\n" in shell("dead-letters", "show", other).stdout

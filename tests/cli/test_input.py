@@ -11,7 +11,8 @@ from harness.core.durations import parse_duration, parse_time
 
 
 @pytest.mark.parametrize(
-    "text", ["1h 30m", "1.5H", "90min", " 1 hour, 30 minutes ", terminal.span(5400), pages.span(5400)]
+    "text",
+    ["1h 30m", "1.5H", "90min", " 1 hour, 30 minutes ", terminal.format_duration(5400), pages.format_duration(5400)],
 )
 def test_duration_spellings(text):
     assert parse_duration(text) == 5400

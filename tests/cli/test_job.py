@@ -1,4 +1,4 @@
-"""`job JOB_ID`: what became of it; and what is said where a name or an id fits nothing."""
+"""The `job` and `inbox` commands, and hints for unknown names and IDs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FAILURES = [
 ]
 
 
-def test_one_job_is_shown_whole(place: Place, shell: Shell) -> None:
+def test_job_full_prints_all_details(place: Place, shell: Shell) -> None:
     place.wait("order-1")
     place.wait("order-2")
     place.run(
@@ -46,14 +46,14 @@ def test_one_job_is_shown_whole(place: Place, shell: Shell) -> None:
     assert (row["message"]["queue"], row["relay_error"], row["attempts"]) == ("payments", "no queue", 2)
 
 
-def test_an_id_of_two_jobs_shows_both(place: Place, shell: Shell) -> None:
+def test_shared_id_shows_both_jobs(place: Place, shell: Shell) -> None:
     place.wait("a")
     place.wait("a", task="ship")
     place.wait("a", service="shop")
     assert {row["task"] for row in shell.json("job", "a")} == {"pay", "ship"}
 
 
-def test_each_state_is_told(place: Place, shell: Shell) -> None:
+def test_job_describes_every_state(place: Place, shell: Shell) -> None:
     place.done("paid")
     letter_id = place.dead("broke")
     discarded = place.dead("dropped")
@@ -68,7 +68,7 @@ def test_each_state_is_told(place: Place, shell: Shell) -> None:
         ("broke", "dead", f"dead letter {letter_id}, exhausted"),
         ("dropped", "discarded", f"dead letter {discarded} was discarded: sent twice"),
         ("waits", "waiting", "attempt 1 is due now"),
-        ("sent", "sent", "sent; with the broker"),
+        ("sent", "sent", "sent; queued in the broker"),
         ("calls", "claimed", "running an external call"),
     ):
         assert said in shell("job", job_id).stdout.splitlines()[0]
@@ -81,21 +81,21 @@ def test_each_state_is_told(place: Place, shell: Shell) -> None:
     assert f"celery -A yourapp harness dead-letters replay {letter_id}\n" in shown
 
 
-def test_what_waits_to_be_ready_and_what_came_with_other_content(place: Place, shell: Shell) -> None:
+def test_job_shows_not_ready_state_and_conflicts(place: Place, shell: Shell) -> None:
     place.wait("order-1")
     failure = {"kind": "not_ready", "message": "no label yet", "at": "2026-01-01T10:00:00+00:00", "attempt": 1}
     place.run("UPDATE core.inbox SET failures = CAST(:failures AS jsonb)", failures=json.dumps([failure]))
-    assert "not ready yet: no label yet; looked at again now" in shell("job", "order-1").stdout
+    assert "not ready yet: no label yet; next check now" in shell("job", "order-1").stdout
     letter_id = place.dead("order-1#83b99b98", reason=Reason.conflict)
     assert f"celery -A yourapp harness dead-letters show {letter_id}" in shell("job", "order-1").stdout
     shell("dead-letters", "replay", letter_id, "--expect", 1)
     assert f"different arguments is dead letter {letter_id}, replayed:\n" in shell("job", "order-1").stdout
 
 
-def test_a_job_that_is_not_known(shell: Shell) -> None:
+def test_unknown_job_is_explained(shell: Shell) -> None:
     said = " ".join(shell("job", "nobody", code=3).stderr.split())
     for words in (
-        "does not know job nobody",
+        "has no record of job nobody",
         "never sent",
         "more than 7d ago",
         "plain",
@@ -105,13 +105,13 @@ def test_a_job_that_is_not_known(shell: Shell) -> None:
     assert "harness job order-1" in shell("inbox", "order-1", code=3).stderr
 
 
-def test_a_job_that_may_wait_in_its_queue() -> None:
-    assert why_unknown(9, "celery: 9 messages", "7d").startswith("Most likely it still waits in its queue")
-    assert why_unknown(None, "the broker does not say", "7d").startswith("Perhaps it still waits in its queue")
+def test_unknown_job_hint_uses_queue_depth() -> None:
+    assert why_unknown(9, "celery: 9 messages", "7d").startswith("Most likely it is still queued")
+    assert why_unknown(None, "the broker does not say", "7d").startswith("Perhaps it is still queued")
     assert "empty (celery: 0 messages). So most likely it was never sent" in why_unknown(0, "celery: 0 messages", "7d")
 
 
-def test_a_job_that_waits_for_its_next_attempt_can_be_tried_now(place: Place, shell: Shell) -> None:
+def test_retrying_job_suggests_run_now(place: Place, shell: Shell) -> None:
     place.wait("order 1")
     hint = "celery -A yourapp harness inbox now 'order 1'\n"
     assert hint not in shell("job", "order 1").stdout, "it is due"
@@ -119,7 +119,7 @@ def test_a_job_that_waits_for_its_next_attempt_can_be_tried_now(place: Place, sh
     assert hint in shell("job", "order 1").stdout
 
 
-def test_a_cause_that_is_seldom_replayed_is_looked_at_first(place: Place, shell: Shell) -> None:
+def test_cause_that_needs_review_suggests_show(place: Place, shell: Shell) -> None:
     cancelled, failed = place.dead("a", reason=Reason.revoked), place.dead("b")
     shown = shell("dead-letters", "causes").stdout
     assert f"celery -A yourapp harness dead-letters show {cancelled}\n" in shown
@@ -134,7 +134,7 @@ def test_run_now(place: Place, shell: Shell) -> None:
     assert "1 job due now: a" in shell("inbox", "now", "a").stdout
     assert place.run("SELECT job_id, attempts FROM core.inbox WHERE available_at <= now()") == [("a", 2)]
     assert shell.json("inbox", "now", "--task", "pay")["due"] == ["a", "b"]
-    assert "none of them waits" in shell("inbox", "now", "sent", code=3).stdout
+    assert "no matching job" in shell("inbox", "now", "sent", code=3).stdout
     assert "Specify job IDs" in shell("inbox", "now", code=2).stderr
 
 
@@ -156,24 +156,24 @@ def test_cancel(place: Place, shell: Shell) -> None:
     assert place.waiting("order-1").message == letter.message, "it can be run after all"
 
 
-def test_what_cannot_be_cancelled(place: Place, shell: Shell) -> None:
-    assert "does not wait" in shell("inbox", "cancel", "nobody", "--note", "x", code=3).stderr
+def test_cancel_rejects_jobs_that_are_not_waiting(place: Place, shell: Shell) -> None:
+    assert "is not waiting" in shell("inbox", "cancel", "nobody", "--note", "x", code=3).stderr
     assert "--note is empty" in shell("inbox", "cancel", "a", "--note", " ", code=2).stderr
     place.wait("calls")
     place.run("UPDATE core.processed_jobs SET state = 'claimed'")
     assert "cannot be cancelled" in shell("inbox", "cancel", "calls", "--note", "x", code=1).stderr
     place.run("UPDATE core.processed_jobs SET state = 'done'")
-    assert "does not wait any more" in shell("inbox", "cancel", "calls", "--note", "x", code=1).stderr
+    assert "is no longer waiting" in shell("inbox", "cancel", "calls", "--note", "x", code=1).stderr
     assert place.state("calls") is FenceState.DONE
 
 
-def test_a_stranger_does_not_steer_the_terminal(place: Place, shell: Shell) -> None:
+def test_job_output_escapes_control_characters(place: Place, shell: Shell) -> None:
     place.wait("order-1")
     place.run("UPDATE core.inbox SET relay_error = chr(27) || '[31m', correlation_id = chr(27) || ']0;x'")
     assert chr(27) not in shell("job", "order-1", "--full").stdout
 
 
-def test_the_id_of_a_job_is_not_that_of_a_dead_letter(shell: Shell) -> None:
+def test_job_id_is_rejected_as_dead_letter_id(shell: Shell) -> None:
     words: tuple[object, ...]
     for words in (("show", "order-2"), ("replay", "order-2"), ("discard", "order-2", "--note", "x"), ("show", 2**63)):
         said = " ".join(shell("dead-letters", *words, code=2).stderr.replace("│", " ").split())
@@ -187,7 +187,7 @@ def test_not_ready_spends_no_attempt(place: Place, shell: Shell) -> None:
     assert "  attempts       0 (" in shell("dead-letters", "show", letter_id, "--full").stdout
 
 
-def test_a_task_of_another_name(place: Place, shell: Shell) -> None:
+def test_unknown_task_suggests_similar_names(place: Place, shell: Shell) -> None:
     place.dead("a", task="billing.credit_points")
     assert "did you mean billing.credit_points?" in shell("dead-letters", "list", "--task", "credit_points").stdout
     near = shell("dead-letters", "replay", "--task", "billing.credit_point", "--yes", code=3).stdout
@@ -198,25 +198,25 @@ def test_a_task_of_another_name(place: Place, shell: Shell) -> None:
     assert shell("dead-letters", "list", "--task", "qqqqqq").stdout.endswith("there is no task qqqqqq\n")
 
 
-def test_the_codes_are_those_of_the_help(place: Place, shell: Shell) -> None:
+def test_exit_codes_match_help(place: Place, shell: Shell) -> None:
     letter_id = place.dead("a")
     shell("dead-letters", "replay", 99, code=3)
     shell("dead-letters", "replay", 99, letter_id, code=4)
     shell("inbox", "--limit", 1)
-    assert "also where nothing waits" in " ".join(shell("inbox", "--help").stdout.split())
+    assert "even if the inbox is empty" in " ".join(shell("inbox", "--help").stdout.split())
 
 
-def test_a_mere_list_has_nothing_under_way() -> None:
+def test_read_command_outage_mentions_no_transaction() -> None:
     away = Shell("postgresql://ann:x@127.0.0.1:1/none", outage_hold=0.1)
     for words in (("dead-letters", "list"), ("inbox",)):
         said = away(*words, code=1).stderr
         assert "?." not in said
-        assert "under way" not in said
-    assert "under way" in away("dead-letters", "discard", 1, "--note", "x", "--older", "1d", code=1).stderr
+        assert "not committed" not in said
+    assert "not committed" in away("dead-letters", "discard", 1, "--note", "x", "--older", "1d", code=1).stderr
     away.close()
 
 
-def test_the_driver_of_the_url_is_named() -> None:
+def test_error_names_database_driver() -> None:
     for driver in ("pg8000", "asyncpg"):
         shell = Shell(f"postgresql+{driver}://ann:secret@127.0.0.1:1/none")
         said = shell("inbox", code=1).stderr
@@ -233,7 +233,7 @@ def test_the_driver_of_the_url_is_named() -> None:
         shell.close()
 
 
-def test_a_password_in_the_query_of_the_url_is_not_shown(place: Place) -> None:
+def test_password_in_the_query_of_the_url_is_not_shown(place: Place) -> None:
     user, password = place.database.url.username, place.database.url.password
     url = place.database.url.set(username=None, password=None).update_query_dict({"user": user, "password": password})
     shell = Shell(url.render_as_string(hide_password=False))
@@ -243,7 +243,7 @@ def test_a_password_in_the_query_of_the_url_is_not_shown(place: Place) -> None:
     shell.close()
 
 
-def test_ids_are_shown_as_they_are(place: Place, shell: Shell) -> None:
+def test_ids_are_printed_verbatim(place: Place, shell: Shell) -> None:
     job_id = "order:key:100"
     letter_id = place.dead(job_id)
     place.run("UPDATE core.dead_letters SET error_message = ':warning: left'")
@@ -252,7 +252,7 @@ def test_ids_are_shown_as_they_are(place: Place, shell: Shell) -> None:
     assert (job_id in shown, ":warning:" in shown) == (True, True)
 
 
-def test_a_role_without_rights(place: Place) -> None:
+def test_missing_privileges_are_explained(place: Place) -> None:
     place.run("CREATE ROLE one_job_test LOGIN PASSWORD 'x'")
     try:
         url = place.database.url.set(username="one_job_test", password="x")
@@ -261,14 +261,14 @@ def test_a_role_without_rights(place: Place) -> None:
         assert "permission denied for schema core" in said
         assert "harness migrate --grants one_job_test" in said
         checked = " ".join(poor("check", code=1).stdout.split())
-        assert "may not: USAGE on schema core" in checked
+        assert "privileges: USAGE on schema core" in checked
         assert "harness migrate --grants one_job_test" in checked
         poor.close()
     finally:
         place.run("DROP ROLE one_job_test")
 
 
-def test_a_job_that_others_hear_of_is_cancelled_by_a_worker(place: Place, shell: Shell) -> None:
+def test_cancel_rejects_job_with_callbacks(place: Place, shell: Shell) -> None:
     body = json.dumps([[], {"account": 7}, {"errbacks": [{"task": "told"}]}])
     place.wait("order-1")
     place.run("UPDATE core.inbox SET body = convert_to(:body, 'UTF8')", body=body)
@@ -277,9 +277,9 @@ def test_a_job_that_others_hear_of_is_cancelled_by_a_worker(place: Place, shell:
     assert place.waiting("order-1") is not None
 
 
-def test_other_content_under_the_id_of_a_dead_job_is_not_cancelled_away(place: Place, shell: Shell) -> None:
+def test_cancel_keeps_conflicting_message_of_dead_job(place: Place, shell: Shell) -> None:
     place.wait("order-1")
     place.run("UPDATE core.inbox SET letter_id = NULL")
     place.dead("order-1")
-    assert "is dead already" in shell("inbox", "cancel", "order-1", "--note", "x", code=1).stderr
+    assert "already has a dead letter" in shell("inbox", "cancel", "order-1", "--note", "x", code=1).stderr
     assert place.waiting("order-1") is not None

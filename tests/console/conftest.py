@@ -22,7 +22,7 @@ EVERYTHING = frozenset(Permission)
 
 
 class Console:
-    """The app, its harness, and clients of different people."""
+    """An in-process console that creates clients with different identities."""
 
     def __init__(self, place: Place, **settings: Any) -> None:
         self.place = place
@@ -34,7 +34,7 @@ class Console:
 
         self.app = create_app(self.harness)
         self.clients: list[TestClient] = []
-        # One event loop for all requests, as a server has it. Else each would start one, in a thread of its own.
+        # Share one event loop, as a server does. TestClient would otherwise start one per request.
         self._loop = ExitStack()
         self._portal = self._loop.enter_context(start_blocking_portal())
 
@@ -45,12 +45,12 @@ class Console:
         return Reader(self.harness, who, self.app.state.access.database)
 
     def client(self, *permissions: Permission, **who: Any) -> TestClient:
-        """Somebody with a token, who may do this."""
+        """Return a client whose token has these permissions."""
         secret = self.token(*permissions, **who)
         return self.browser(headers={"Authorization": f"Bearer {secret}"})
 
     def browser(self, **options: Any) -> TestClient:
-        """Somebody whom nobody knows yet."""
+        """Return an unauthenticated client."""
         made = TestClient(self.app, base_url="http://localhost", follow_redirects=False, **options)
         made.portal = self._portal
         self.clients.append(made)
@@ -71,7 +71,7 @@ class Console:
 
 @pytest.fixture
 def start(place: Place) -> Iterator[Callable[..., Console]]:
-    """Makes consoles with settings."""
+    """Provide a factory for consoles with custom settings."""
     made: list[Console] = []
 
     def start(**settings: Any) -> Console:

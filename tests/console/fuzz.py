@@ -1,4 +1,4 @@
-"""Requests that nobody has thought of, made by schemathesis from the API's own description."""
+"""Fuzz the API with requests that schemathesis generates from its OpenAPI schema."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from schemathesis.checks import CHECKS, load_all_checks
 from tests.console.conftest import EVERYTHING, Console
 
 load_all_checks()
-#: Left out: an answer to a request with a wrong value may be 404 or 409, if that is looked at first.
+#: Invalid input may yield 404 or 409 if those conditions are checked first, so that check is omitted.
 CHECKED = [
     check
     for check in CHECKS.get_all()
@@ -22,7 +22,7 @@ CHECKED = [
 
 
 def fuzz(console: Console, examples: int, told: Callable[[str], None] = bool) -> tuple[int, list[str]]:
-    """Send each operation so many requests. Returns how many there were, and the faults with a request that shows each.
+    """Fuzz every operation. Return the number of requests, and each failure with a reproducing request.
 
     `told` is called with the name of each operation before it begins.
     """

@@ -1,4 +1,4 @@
-"""Who may do what: every identity × route × tenant × level, as the rules say it.
+"""The permission matrix: every identity × route × tenant × level.
 
 The rules are written down here a second time, and not read from the code.
 """
@@ -19,7 +19,7 @@ from tests.console.conftest import Console
 from tests.rigs.dead_letters import Place, message
 
 API = "/api/v1"
-#: An attached content, as a message has it.
+#: An attachment reference.
 REPORT = {"harness_attached": hashlib.sha256(b"report").hexdigest(), "size": 6, "content": "cmVwb3J0"}
 VIEW, PAYLOAD, REPLAY, EDIT, DISCARD, BULK, AUDIT, STEER, PLATFORM = (
     Permission(name)
@@ -39,13 +39,13 @@ ONE: dict[tuple[str, str], tuple[set[Permission], Any]] = {
         {"note": "x", "seen": 9, "arguments": {"account": 1}},
     ),
 }
-#: Lists of what belongs to tenants, and where the ids of the dead letters stand in their answers.
+#: Tenant-scoped list routes, with functions that extract their dead letter IDs.
 LISTS: dict[str, tuple[set[Permission], Callable[[Any], Iterable[int]]]] = {
     "/dead-letters": ({VIEW}, lambda answer: [row["id"] for row in answer["rows"]]),
     "/keys": ({VIEW}, lambda answer: [row["dead_letter_id"] for row in answer]),
     "/audit": ({AUDIT}, lambda answer: [row["dead_letter_id"] for row in answer]),
 }
-#: All others, with a path that can be asked for.
+#: The remaining routes, with a concrete path.
 OTHERS: dict[tuple[str, str], tuple[set[Permission], str, Any]] = {
     ("GET", "/causes"): ({VIEW}, "/causes", None),
     ("GET", "/jobs/{job_id}"): ({VIEW}, "/jobs/nobody", None),
@@ -70,7 +70,7 @@ OTHERS: dict[tuple[str, str], tuple[set[Permission], str, Any]] = {
         {"action": "discard", "expect": 1, "note": "x"},
     ),
 }
-#: What somebody may do, from nothing to everything.
+#: Roles, from no permissions to all.
 ROLES: tuple[set[Permission], ...] = (
     set(), {VIEW}, {VIEW, PAYLOAD}, {PAYLOAD, REPLAY, EDIT, DISCARD, BULK}, {VIEW, REPLAY}, {VIEW, PAYLOAD, EDIT},
     {VIEW, STEER}, {VIEW, DISCARD}, {VIEW, DISCARD, BULK}, {VIEW, AUDIT}, {VIEW, PLATFORM}, set(Permission),
@@ -80,7 +80,7 @@ TENANTS = (frozenset({"A"}), frozenset[str](), None)
 
 @dataclass
 class Matrix:
-    """A console with a dead letter of each tenant and level, and whoever the next request is from."""
+    """A console with a dead letter for each tenant and level, and a switchable identity."""
 
     console: Console
     letters: dict[int, tuple[str | None, int]]
@@ -103,7 +103,7 @@ class Matrix:
             self.wrong.append(repr(about)[:2000])
 
     def check(self, who: Identity | None, every: bool = True) -> None:
-        """Every route, as this person.
+        """Check every route with this identity.
 
         `every`: also where a route is refused whatever it is about, it is asked about every dead letter, not about the
         one that most may see and the one that hardly anybody may.
@@ -114,7 +114,7 @@ class Matrix:
                 got = self.ask(who, method, path.format(dead_letter_id=letter, sha256=REPORT["harness_attached"]), body)
                 expected = self._expected(who, needed, letter)
                 if expected == 200 and method == "POST":
-                    expected = 409  # `seen` says that somebody else was faster
+                    expected = 409  # `seen` is stale
                 self.expect(got.status_code == expected, who, method, path, self.letters[letter], got.text)
         for path, (needed, ids) in LISTS.items():
             got = self.ask(who, "GET", f"{path}?limit=200", None)
@@ -132,7 +132,7 @@ class Matrix:
             if expected == 200 and method == "POST" and who is not None:
                 expected = 409  # there is no such thing, or fewer are left than were seen
                 if path.startswith("/inbox/") and not (PLATFORM in who.permissions and who.clearance == 3):
-                    expected = 404  # who does not see everything is not told which of them it is
+                    expected = 404  # scoped callers cannot distinguish hidden from missing
                 if path == "/inbox/run-now" and expected == 409:
                     expected = 200  # nothing waits
                 if path == "/inbox/postpone" and expected == 409:
@@ -159,7 +159,7 @@ def matrix(start: Callable[..., Console], place: Place) -> Matrix:
         return now[0]
 
     def levels(session: Any, jobs: Any) -> dict[int, int]:
-        return {job.id: {0: 0, 2: 2}[job.arguments["account"]] for job in jobs}  # others raise: nobody knows
+        return {job.id: {0: 0, 2: 2}[job.arguments["account"]] for job in jobs}  # raises for an unknown level
 
     console = start(console_identify=identify, levels=levels)
     letters = {}
@@ -174,6 +174,6 @@ def matrix(start: Callable[..., Console], place: Place) -> Matrix:
 
 
 def people() -> list[Identity | None]:
-    """Everybody: each role, with some and all tenants, and each clearance."""
+    """Return every combination of role, tenants and clearance."""
     every = itertools.product(ROLES, TENANTS, (0, 1, 2, 3))
     return [None, *(Identity("kim", frozenset(role), tenants, clearance) for role, tenants, clearance in every)]

@@ -1,4 +1,4 @@
-"""Who gets in: tokens, sessions, the one-time link, a proxy's headers, a function of the project; and who does not."""
+"""Authentication by token, session, one-time link, proxy headers and the identify hook."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ VIEW = Permission.view
 
 
 def who(console: Console, client: TestClient, **headers: str) -> Identity | int:
-    """Whom the console takes this client for, or the status of its refusal."""
+    """Return the client's authenticated name, or the error status."""
 
     @console.app.get("/api/v1/who")
-    def answer(known: access.Who) -> dict[str, Any]:
+    def answer(known: access.CurrentIdentity) -> dict[str, Any]:
         return {
             "name": known.name,
             "permissions": sorted(known.permissions),
@@ -36,7 +36,7 @@ def who(console: Console, client: TestClient, **headers: str) -> Identity | int:
     return Identity(body["name"], frozenset(map(Permission, body["permissions"])), tenants, body["clearance"])
 
 
-def test_a_token_signs_in_and_its_session_ends_with_it(console: Console) -> None:
+def test_token_signs_in_and_its_session_ends_with_it(console: Console) -> None:
     secret = console.token(VIEW, tenants={"A"}, clearance=2, name="kim")
     kim = Identity("kim", frozenset({VIEW}), frozenset({"A"}), 2)
     browser = console.browser()
@@ -52,7 +52,7 @@ def test_a_token_signs_in_and_its_session_ends_with_it(console: Console) -> None
     assert secret not in cookie
     assert who(console, browser) == kim
     session = browser.cookies[console.app.state.access.cookie]
-    assert who(console, console.browser(), Authorization=f"Bearer {session}") == 401  # a session is no token
+    assert who(console, console.browser(), Authorization=f"Bearer {session}") == 401  # not a bearer token
 
     database, store = console.place.database, console.place.store
     with database.begin() as work:
@@ -63,7 +63,7 @@ def test_a_token_signs_in_and_its_session_ends_with_it(console: Console) -> None
     assert stored[0][0] == 0
 
 
-def test_the_printed_link_works_once(console: Console) -> None:
+def test_printed_link_works_once(console: Console) -> None:
     link = console.app.state.access.link("root")
     first, second = console.browser(), console.browser()
     assert first.get("/sign-in", params={"link": link}).headers["location"] == "/"
@@ -76,7 +76,7 @@ def test_the_printed_link_works_once(console: Console) -> None:
     assert who(console, first) == 401
 
 
-def test_only_a_trusted_proxy_says_who_somebody_is(start: Callable[..., Console]) -> None:
+def test_identity_headers_require_trusted_proxy(start: Callable[..., Console]) -> None:
     groups = {"ops": {"permissions": ["view", "replay"], "tenants": ["A"], "clearance": 1}, "all": {"tenants": None}}
     console = start(console_proxies=("10.1.0.0/16",), console_groups=groups)
     headers = {"X-Forwarded-User": "kim", "X-Forwarded-Groups": "ops, unknown"}
@@ -91,7 +91,7 @@ def test_only_a_trusted_proxy_says_who_somebody_is(start: Callable[..., Console]
     assert more.tenants is None
 
 
-def test_a_function_of_the_project_may_be_asked(start: Callable[..., Console]) -> None:
+def test_identify_hook_authenticates(start: Callable[..., Console]) -> None:
     async def identify(request: Any) -> Identity | None:
         return Identity("kim", frozenset({VIEW})) if request.headers.get("x-key") == "right" else None
 
@@ -100,14 +100,14 @@ def test_a_function_of_the_project_may_be_asked(start: Callable[..., Console]) -
     assert who(console, console.browser(), **{"X-Key": "wrong"}) == 401
 
 
-def test_wrong_settings_are_named(start: Callable[..., Console]) -> None:
+def test_invalid_settings_are_reported(start: Callable[..., Console]) -> None:
     with pytest.raises(ConfigError, match=r"harness_console_proxies: 'proxy\.local'"):
         start(console_proxies=("proxy.local",))
     with pytest.raises(ConfigError, match=r"harness_console_groups\['ops'\].*'veiw' is not a valid Permission"):
         start(console_groups={"ops": {"permissions": ["veiw"]}})
 
 
-def test_guessing_is_slow_and_does_not_lock_out_who_is_signed_in(console: Console) -> None:
+def test_throttling_does_not_lock_out_valid_users(console: Console) -> None:
     secret = console.token(VIEW)
     browser, guesser = console.browser(), console.browser()
     browser.post("/sign-in", data={"token": secret})
@@ -121,7 +121,7 @@ def test_guessing_is_slow_and_does_not_lock_out_who_is_signed_in(console: Consol
     assert isinstance(who(console, browser), Identity)
 
 
-def test_another_site_can_do_nothing(console: Console) -> None:
+def test_cross_site_requests_are_rejected(console: Console) -> None:
     browser = console.browser()
     browser.post("/sign-in", data={"token": console.token(VIEW)})
     for foreign in (
@@ -137,7 +137,7 @@ def test_another_site_can_do_nothing(console: Console) -> None:
     assert who(console, browser) == 401
 
 
-def test_each_answer_has_the_security_headers(console: Console) -> None:
+def test_every_response_has_security_headers(console: Console) -> None:
     for path in ("/sign-in", "/no-such-page", "/api/v1/no-such-thing"):
         headers = console.browser().get(path).headers
         assert "default-src 'none'" in headers["content-security-policy"]
@@ -146,7 +146,7 @@ def test_each_answer_has_the_security_headers(console: Console) -> None:
         assert "server" not in headers
 
 
-def test_a_console_behind_https_sets_a_secure_cookie(console: Console) -> None:
+def test_console_behind_https_sets_a_secure_cookie(console: Console) -> None:
     secret = console.token(VIEW)
     for base in ("https://localhost", "http://console.example"):
         client = TestClient(console.app, base_url=base, follow_redirects=False)

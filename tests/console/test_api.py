@@ -1,4 +1,4 @@
-"""The HTTP API: what it answers, what it refuses, and that a request with a key is done once."""
+"""The HTTP API's responses, errors and idempotency keys."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_dead_letters_are_found_by_each_filter(console: Console, place: Place) -
     assert client.get(f"{API}/dead-letters?argument=account").status_code == 422
 
 
-def test_one_dead_letter_its_message_and_its_job(console: Console, place: Place) -> None:
+def test_dead_letter_message_and_job_routes(console: Console, place: Place) -> None:
     sent = message("a/b#1", account=7)
     letter = place.dead("a/b#1", message=sent)
     client = console.client(VIEW, PAYLOAD, PLATFORM)
@@ -62,7 +62,7 @@ def test_one_dead_letter_its_message_and_its_job(console: Console, place: Place)
         assert client.get(f"{API}/{path}").status_code == 200, path
 
 
-def test_what_waits_is_read_page_by_page_while_jobs_come_and_go(console: Console, place: Place) -> None:
+def test_inbox_pagination_is_stable_under_changes(console: Console, place: Place) -> None:
     for number in range(5):
         place.wait(f"j{number}")
         letter = place.dead(f"dead-{number}", ordering_key=f"k{number}", sequence=1)
@@ -85,9 +85,7 @@ def test_what_waits_is_read_page_by_page_while_jobs_come_and_go(console: Console
             assert client.get(f"{API}/{path}", params={"after": wrong}).status_code == 422, wrong
 
 
-def test_an_attached_content_is_downloaded_as_it_was_sent(
-    start: Callable[..., Console], place: Place, tmp_path: Path
-) -> None:
+def test_attachment_download_is_exact(start: Callable[..., Console], place: Place, tmp_path: Path) -> None:
     console = start(attach_store=tmp_path.as_uri(), attach_above=10)
     large, small = console.harness.attach(b"report" * 500_000), Attached.of(b"few")
     references = [TypeAdapter(Attached[bytes]).dump_python(each, mode="json") for each in (large, small)]
@@ -105,12 +103,12 @@ def test_an_attached_content_is_downloaded_as_it_was_sent(
     stored.write_bytes(b"REPORT" * 500_000)
     with pytest.raises((OSError, ExceptionGroup)) as raised:  # older Starlette wraps it in a group
         client.get(f"{url}/{large.sha256}")
-    assert "has changed since it was sent" in repr(raised.value)
+    assert "does not match its SHA-256" in repr(raised.value)
     stored.unlink()
     assert "no longer exists" in client.get(f"{url}/{large.sha256}").json()["detail"]
 
 
-def test_replay_and_discard_are_the_commands(console: Console, place: Place) -> None:
+def test_replay_and_discard_routes(console: Console, place: Place) -> None:
     first, second = place.dead("a", tenant="A"), place.dead("b", tenant="A")
     client = console.client(VIEW, Permission.replay, Permission.discard, name="kim")
     done = client.post(f"{API}/dead-letters/{first}/replay", json={"note": "provider is back"})
@@ -125,7 +123,7 @@ def test_replay_and_discard_are_the_commands(console: Console, place: Place) -> 
     assert (place.state("a"), place.state("b")) == (FenceState.WAITING, FenceState.DEAD)
 
 
-def test_a_request_with_a_key_is_done_once(console: Console, place: Place) -> None:
+def test_idempotency_key_deduplicates_request(console: Console, place: Place) -> None:
     letter = place.dead("a", tenant="A")
     client, other = (console.client(VIEW, Permission.replay, name=name) for name in ("kim", "eve"))
     url, key = f"{API}/dead-letters/{letter}/replay", {"Idempotency-Key": "k1"}
@@ -145,11 +143,11 @@ def test_a_request_with_a_key_is_done_once(console: Console, place: Place) -> No
     assert client.post(url, headers=key).status_code == 202
     assert place.letter(letter).replays == 1
     assert client.post(url, headers=key, json={"note": "another request"}).status_code == 422
-    assert other.post(url, headers=key).status_code == 202  # a key is its owner's
+    assert other.post(url, headers=key).status_code == 202  # keys are per actor
     assert place.letter(letter).replays == 2
 
 
-def test_two_people_replay_at_once_and_one_is_told(console: Console, place: Place) -> None:
+def test_concurrent_replay_rejects_one_caller(console: Console, place: Place) -> None:
     letter = place.dead("a", tenant="A")
     clients = [console.client(VIEW, Permission.replay, name=name) for name in ("kim", "eve")]
     start = threading.Barrier(2)
@@ -163,7 +161,7 @@ def test_two_people_replay_at_once_and_one_is_told(console: Console, place: Plac
     assert place.letter(letter).replays == 1
 
 
-def test_a_foreign_letter_looks_like_none(start: Callable[..., Console], place: Place) -> None:
+def test_other_tenants_dead_letter_returns_404(start: Callable[..., Console], place: Place) -> None:
     console = start(levels=lambda session, jobs: {job.id: 2 for job in jobs})
     letter, foreign = place.dead("a", tenant="A"), place.dead("b", tenant="B")
     client = console.client(*EVERYTHING - {PLATFORM}, tenants={"A"}, clearance=1)
@@ -183,7 +181,7 @@ def test_a_foreign_letter_looks_like_none(start: Callable[..., Console], place: 
     assert [place.audit(number) for number in (letter, foreign)] == [[], []]
 
 
-def test_who_may_not_write_the_audit_log_sees_nothing(console: Console, place: Place) -> None:
+def test_read_fails_if_it_cannot_be_audited(console: Console, place: Place) -> None:
     letter = place.dead("a", tenant="A")
     client = console.client(VIEW, PAYLOAD)
     place.run("ALTER TABLE core.audit_log ADD CONSTRAINT full_disk CHECK (action <> 'viewed') NOT VALID")
@@ -192,14 +190,14 @@ def test_who_may_not_write_the_audit_log_sees_nothing(console: Console, place: P
     assert refused.json()["title"] == "Audit log unavailable"
 
 
-def test_a_request_of_ten_megabytes_is_not_read(console: Console, place: Place) -> None:
+def test_oversized_request_is_rejected(console: Console, place: Place) -> None:
     letter = place.dead("a", tenant="A")
     client = console.client(VIEW, Permission.discard)
     assert client.post(f"{API}/dead-letters/{letter}/discard", json={"note": "x" * 10_000_000}).status_code == 413
 
 
 @pytest.mark.parametrize("text", ["%00", "%ff", "'; DROP TABLE core.inbox; --", "%ed%a0%80", "..%2F..%2Fetc"])
-def test_hostile_texts_are_only_texts(console: Console, place: Place, text: str) -> None:
+def test_untrusted_strings_stay_inert(console: Console, place: Place, text: str) -> None:
     client = console.client(*EVERYTHING)
     for url in (f"jobs/{text}", f"dead-letters?error={text}", f"audit?actor={text}", f"dead-letters?argument=a:{text}"):
         assert client.get(f"{API}/{url}").status_code in (200, 404, 422), url

@@ -1,4 +1,4 @@
-"""Acts on many dead letters: the set that was confirmed, each once, at a bearable speed, whoever dies."""
+"""Bulk operations process the confirmed selection exactly once, at the requested rate, despite crashes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def state(console: Console, act: dict[str, Any]) -> dict[str, Any]:
     return answer
 
 
-def test_a_probe_then_the_rest_and_nothing_that_came_later(console: Console, place: Place) -> None:
+def test_bulk_replay_excludes_later_failures(console: Console, place: Place) -> None:
     ids = [place.dead(f"j{n}", tenant="A") for n in range(6)]
     place.dead("doubt", tenant="A", reason=Reason.outcome_unknown)
     other = place.dead("other", tenant="A", task="mail")
@@ -62,10 +62,10 @@ def test_a_probe_then_the_rest_and_nothing_that_came_later(console: Console, pla
     assert state(console, rest)["replayed"] == 5
     assert place.letter(later).status == "pending_review"
     refused = begin(console, 409, query="task=pay", action="replay", expect=5)
-    assert "1 dead letters are left of the 5" in refused["detail"]
+    assert "Expected 5 pending dead letters, found 1" in refused["detail"]
 
 
-#: What stands in the tables, but for ids and times.
+#: Table contents without IDs and timestamps.
 ROWS = """
     SELECT 'dead letter' AS of,
         to_jsonb(d) - ARRAY['id', 'created_at', 'updated_at', 'reviewed_at', 'resolved_at', 'lineage']
@@ -81,13 +81,13 @@ ROWS = """
 
 
 @pytest.mark.parametrize("action", ["replay", "discard"])
-def test_many_together_end_up_as_each_alone(
+def test_batch_matches_individual_actions(
     console: Console, place: Place, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
-    """Whatever state a job is in."""
-    together, found = bulk._together, []
+    """Covers every job state."""
+    together, found = bulk._process_batch, []
     for settle in (together, lambda *_: 0):
-        monkeypatch.setattr(bulk, "_together", settle)
+        monkeypatch.setattr(bulk, "_process_batch", settle)
         place.run("SET LOCAL session_replication_role = replica; DELETE FROM core.audit_log")
         for table in ("dead_letters", "inbox", "processed_jobs", "bulk_acts", "bulk_dead_letters", "order_places"):
             place.run(f"DELETE FROM core.{table}")
@@ -109,7 +109,7 @@ def test_many_together_end_up_as_each_alone(
     assert len(found[0]) > 35
 
 
-def test_what_somebody_else_has_done_is_left_alone(console: Console, place: Place) -> None:
+def test_bulk_skips_dead_letters_handled_elsewhere(console: Console, place: Place) -> None:
     ids = [place.dead(f"j{n}", tenant="A") for n in range(3)]
     act = begin(console, action="discard", expect=3, note="test data")
     client = console.client(*MAY, name="eve")
@@ -124,12 +124,12 @@ def test_what_somebody_else_has_done_is_left_alone(console: Console, place: Plac
     begin(console, 422, action="discard", expect=1)
 
 
-def test_it_drips_and_stops_after_failures(console: Console, place: Place) -> None:
+def test_bulk_honours_rate_and_failure_limit(console: Console, place: Place) -> None:
     for number in range(8):
         place.dead(f"j{number}", tenant="A")
     act = begin(console, action="replay", expect=8, rate=0.5, stop_after=1)
     place.run("UPDATE core.bulk_acts SET paced_at = now() - interval '1 hour'")
-    assert work(place) == 1  # an hour is no credit
+    assert work(place) == 1  # idle time allows no burst
     assert work(place) == 0
     place.run("UPDATE core.bulk_acts SET paced_at = paced_at - interval '2 s'")
     assert work(place) == 1
@@ -152,7 +152,7 @@ def test_cancel_leaves_the_rest(console: Console, place: Place) -> None:
     assert {place.letter(each).status for each in ids} == {"pending_review"}
 
 
-def test_who_dies_or_works_beside_another_does_nothing_twice(
+def test_bulk_is_idempotent_under_crashes_and_concurrency(
     console: Console, place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ids = [place.dead(f"j{number}", tenant="A") for number in range(40)]

@@ -1,4 +1,4 @@
-"""Causes for who may not see every level: made of the dead letters that may be seen, and the same as the table has."""
+"""With limited clearance, causes are computed from visible dead letters and match the counters."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def console(start: Callable[..., Console]) -> Console:
 
 
 def age(place: Place, *letters: int) -> None:
-    """They died an hour ago, and the table knows it."""
+    """Age the failures and their counters by an hour."""
     count_causes(place.database, place.store, SERVICE)
     ago = timedelta(hours=1)
     for table, column in (("dead_letters", "updated_at"), ("dead_letters", "created_at"), ("cause_tenants", "died_at"),
@@ -47,11 +47,11 @@ def age(place: Place, *letters: int) -> None:
 
 
 def plain(cause: Cause) -> Cause:
-    """Without what may differ: the table also counts what is closed, and knows when the last one succeeded."""
+    """Omit the fields that only the counters have: closed counts and the last success."""
     return replace(cause, resolved=0, discarded=0, succeeded_at=None)
 
 
-def test_who_sees_all_dead_letters_gets_the_causes_of_the_table(console: Console, place: Place) -> None:
+def test_computed_causes_match_counters(console: Console, place: Place) -> None:
     old = [place.dead(f"old-{n}", tenant="A", error="Refused") for n in range(3)]
     blocking = place.dead("front", tenant="A", task="mail", ordering_key="k", sequence=1)
     place.run("INSERT INTO core.order_places VALUES (:id, 'billing', 'k', '3', 1, true)", id=blocking)
@@ -74,7 +74,7 @@ def test_who_sees_all_dead_letters_gets_the_causes_of_the_table(console: Console
     }  # fmt: skip
     assert [plain(cause) for cause in low.find()] == expected
     assert low.names() == high.names()
-    once = [cause for cause in expected if cause.task != "mend"]  # of what died twice only the last time is known
+    once = [cause for cause in expected if cause.task != "mend"]  # repeat failures count once
     assert low.bars(once) == high.bars(once)
     for cause in expected:
         assert plain(low.get(cause.id)) == cause
@@ -88,7 +88,7 @@ def test_who_sees_all_dead_letters_gets_the_causes_of_the_table(console: Console
         assert found[0] == found[1], which
 
 
-def test_what_is_hidden_is_nowhere(console: Console, place: Place) -> None:
+def test_causes_omit_hidden_dead_letters(console: Console, place: Place) -> None:
     seen, mixed = place.dead("a", tenant="A"), place.dead("b", tenant="secret")
     place.dead("c", tenant="secret", task="mail")
     count_causes(place.database, place.store, SERVICE)

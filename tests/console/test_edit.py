@@ -1,4 +1,4 @@
-"""A job with wrong data goes on as a new one; one whose task or queue is gone goes elsewhere."""
+"""Editing a dead letter, and redirecting it to another task or queue."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def in_inbox(place: Place, job_id: str, task: str = "pay") -> Any:
     return place.waiting(job_id, task)
 
 
-def test_changed_arguments_are_a_new_job_that_names_its_origin(console: Console, place: Place) -> None:
+def test_edit_creates_job_linked_to_original(console: Console, place: Place) -> None:
     letter = place.dead("order-1", tenant="A", message=message("order-1", args=[7], points="many"), ordering_key="k")
     client = console.client(*EVERYTHING, name="kim")
     form = client.get(f"{API}/dead-letters/{letter}/form").json()
@@ -56,11 +56,11 @@ def test_changed_arguments_are_a_new_job_that_names_its_origin(console: Console,
 
 
 @pytest.mark.parametrize("reason", [Reason.conflict, Reason.outcome_unknown])
-def test_what_may_have_taken_effect_is_not_edited(console: Console, place: Place, reason: Reason) -> None:
+def test_edit_rejects_unknown_outcome(console: Console, place: Place, reason: Reason) -> None:
     letter = place.dead("a", tenant="A", reason=reason)
     unknown = place.dead("b", tenant="A", task="gone")
     client = console.client(*EVERYTHING)
-    for number, why in ((letter, "its arguments can't be changed"), (unknown, "This app has no job gone")):
+    for number, why in ((letter, "its arguments cannot be edited"), (unknown, "This app has no job 'gone'")):
         assert client.get(f"{API}/dead-letters/{number}/form").status_code == 409
         url, body = f"{API}/dead-letters/{number}/edit-and-replay", {"arguments": {"account": 1}, "note": "x"}
         sent = client.post(url, json=body)
@@ -68,7 +68,7 @@ def test_what_may_have_taken_effect_is_not_edited(console: Console, place: Place
     assert place.one("SELECT count(*) FROM core.inbox") == 0
 
 
-def test_a_job_whose_task_is_gone_goes_to_another(console: Console, place: Place) -> None:
+def test_replay_redirects_removed_task(console: Console, place: Place) -> None:
     letter, taken = (place.dead(job_id, tenant="A", task="old.pay") for job_id in ("a", "b"))
     place.done("b")  # `pay` has had a job b of its own
     body = place.letter(letter).message.body
@@ -115,7 +115,7 @@ def test_on_begin_comes_before_handler_and_levels(start: Any, place: Place) -> N
     assert seen[2:] == ["B", "handler"]
 
 
-def test_a_handlers_search_path_does_not_reach_the_harness(console: Console, place: Place) -> None:
+def test_handlers_search_path_does_not_reach_the_harness(console: Console, place: Place) -> None:
     letter = place.dead("a", tenant="A")
     with place.database.begin() as session:
         session.execute(text("SET LOCAL search_path = nowhere"))  # as `on_begin` may have it
@@ -124,8 +124,8 @@ def test_a_handlers_search_path_does_not_reach_the_harness(console: Console, pla
     assert place.letter(letter).resolved_at is not None
 
 
-def test_one_edits_while_another_replays(console: Console, place: Place) -> None:
-    """Whoever is second is told, and one job runs."""
+def test_concurrent_edit_and_replay_run_one_job(console: Console, place: Place) -> None:
+    """The second caller gets an error, and one job runs."""
     for number in range(5):
         letter = place.dead(f"r{number}", tenant="A")
         start = threading.Barrier(2)

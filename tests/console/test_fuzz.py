@@ -1,4 +1,4 @@
-"""The API keeps to its own description, also where a request is nonsense. `make console-e2e` sends many more."""
+"""The API conforms to its schema for arbitrary requests. `make console-e2e` sends many more."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.console.fuzz import fuzz
 from tests.rigs.dead_letters import Place
 
 
-def test_the_api_is_as_it_describes_itself(console: Console, place: Place) -> None:
+def test_api_conforms_to_openapi_schema(console: Console, place: Place) -> None:
     for number in range(3):
         place.dead(f"j{number}", tenant="A")
     sent, faults = fuzz(console, examples=4)

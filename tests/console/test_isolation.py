@@ -13,7 +13,7 @@ import pytest
 from harness.admin.bulk import drive
 from harness.admin.causes import count_causes
 from harness.admin.identity import Identity, Permission
-from harness.console.acts import HANDLERS
+from harness.console.forms import HANDLERS
 from harness.console.pages import PAGES
 from harness.store.tables import Tenants
 from tests.rigs.dead_letters import SERVICE, arrival, message
@@ -31,7 +31,7 @@ GLOBEX = """
     SELECT to_jsonb(d) FROM core.dead_letters d WHERE tenant = 'globex'
     UNION ALL SELECT to_jsonb(i) FROM core.inbox i WHERE tenant = 'globex'
     UNION ALL SELECT to_jsonb(f) FROM core.processed_jobs f WHERE consumer = 'billing/ship' OR job_id LIKE 'g-%'
-    UNION ALL SELECT to_jsonb(p) FROM core.pauses p WHERE name <> 'acme'
+    UNION ALL SELECT to_jsonb(p) FROM core.pauses p WHERE name NOT LIKE '%acme'
     UNION ALL SELECT to_jsonb(state) FROM core.bulk_acts WHERE id = 1
     UNION ALL SELECT to_jsonb(muted_until) FROM core.causes WHERE muted_until IS NOT NULL
     ORDER BY 1"""

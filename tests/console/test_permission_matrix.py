@@ -1,4 +1,4 @@
-"""Each role, tenant and level against each route: a part of all cells; `make console-e2e` asserts every one."""
+"""A sample of the permission matrix. `make console-e2e` checks every cell."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.console.matrix import API, LISTS, ONE, OTHERS, matrix, people
 from tests.rigs.dead_letters import Place
 
 
-def test_everybody_gets_what_the_rules_say(
+def test_responses_match_permission_matrix(
     start: Callable[..., Console], place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scope, "NOT_FOUND_AFTER", 0.0)

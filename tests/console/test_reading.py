@@ -1,4 +1,4 @@
-"""What a reader sees: its tenants, its levels, its permissions; and that a list and a single look never differ."""
+"""`Reader` enforces tenants, levels and permissions consistently in lists and details."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_tenants_see_their_own_rows_and_only_the_platform_sees_the_rest(console:
     assert [tuple(row) for row in looked] == [(of_a, 4), (of_b, 3), (of_nobody, 1)]
 
 
-def test_jobs_inbox_keys_and_audit_keep_to_the_tenants(console: Console, place: Place) -> None:
+def test_jobs_inbox_keys_and_audit_are_tenant_scoped(console: Console, place: Place) -> None:
     letter = place.dead("a", tenant="A", ordering_key="k", sequence=1)
     place.run("INSERT INTO core.order_places VALUES (:letter, 'billing', 'k', '3', 1, true)", letter=letter)
     place.wait("free")
@@ -71,7 +71,7 @@ def test_jobs_inbox_keys_and_audit_keep_to_the_tenants(console: Console, place: 
             reader.job(job_id)
 
 
-def test_without_view_payload_nothing_that_a_customer_wrote_is_shown(console: Console, place: Place) -> None:
+def test_user_content_requires_view_payload(console: Console, place: Place) -> None:
     secret = "order-of-kim"
     letter = place.dead(secret, tenant="A", ordering_key=secret, correlation_id=secret, error="Timeout")
     place.run(
@@ -102,7 +102,7 @@ def test_without_view_payload_nothing_that_a_customer_wrote_is_shown(console: Co
 def test_pages_go_both_ways_and_the_total_is_exact_up_to_its_limit(
     console: Console, place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reading, "MOST", 5)
+    monkeypatch.setattr(reading, "MAX_COUNT", 5)
     ids = [place.dead(f"j{n}", tenant="A") for n in range(5)]
     reader = console.reader(VIEW)
     first = reader.dead_letters(Filter(), limit=2)
@@ -120,7 +120,7 @@ LEVELS = st.sampled_from([0, 1, 2, 3, 4, -1, None, "1", True, 1.0, "missing", "r
 
 @pytest.fixture
 def leveled(start: Callable[..., Console], monkeypatch: pytest.MonkeyPatch) -> Console:
-    """A console whose project knows the level of each account; the message may say another one."""
+    """Start a console with a level per account, which may differ from the level in the message."""
     monkeypatch.setattr(scope, "NOT_FOUND_AFTER", 0.0)
     known: dict[int, Any] = {}
 
@@ -142,9 +142,7 @@ def leveled(start: Callable[..., Console], monkeypatch: pytest.MonkeyPatch) -> C
 
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(rows=st.lists(st.tuples(LEVELS, LEVELS, st.sampled_from("AB")), min_size=1, max_size=8))
-def test_a_list_shows_exactly_what_each_single_look_shows(
-    leveled: Console, place: Place, rows: list[tuple[Any, Any, str]]
-) -> None:
+def test_list_and_detail_agree_on_visibility(leveled: Console, place: Place, rows: list[tuple[Any, Any, str]]) -> None:
     place.run("DELETE FROM core.dead_letters")
     leveled.known.clear()  # type: ignore[attr-defined]
     needed = {}
@@ -172,12 +170,12 @@ def test_a_list_shows_exactly_what_each_single_look_shows(
             else:
                 with pytest.raises(NotFound):
                     reader.dead_letter(letter)
-        # Rows of dead letters that are gone are of the examples before this one.
+        # Entries of deleted dead letters come from earlier examples.
         assert {row["letter_id"] for row in reader.audit(limit=1000)} & needed.keys() <= expected
 
 
-def test_the_cap_is_told_exactly(leveled: Console, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reading, "MOST", 5)
+def test_truncation_flag_is_exact(leveled: Console, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reading, "MAX_COUNT", 5)
     monkeypatch.setattr(scope, "BATCH", 2)
     leveled.known.update({7: 0})  # type: ignore[attr-defined]
     place_letters = [place.dead(f"j{n}", tenant="A") for n in range(5)]

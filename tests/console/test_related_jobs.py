@@ -1,4 +1,4 @@
-"""What pages show beside their subject: jobs of the same request, the cause of a replay, attached contents."""
+"""Related content on pages: correlated jobs, a replay's cause and attachments."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.rigs.dead_letters import SERVICE, Place, message
 VIEW, PAYLOAD, PLATFORM = Permission.view, Permission.view_payload, Permission.platform
 
 
-def test_other_jobs_of_the_same_correlation_id(console: Console, place: Place) -> None:
+def test_job_page_lists_correlated_jobs(console: Console, place: Place) -> None:
     place.dead("asked-for", tenant="A", correlation_id="request-1")
     place.dead("dead-too", tenant="A", correlation_id="request-1")
     place.dead("of-another", tenant="A", correlation_id="request-2")
@@ -25,12 +25,12 @@ def test_other_jobs_of_the_same_correlation_id(console: Console, place: Place) -
     page = sees.get("/jobs?id=asked-for").text
     _, _, beside = page.partition('id="related"')
     found = re.findall(r'id=([\w-]+)">[\w-]+</a> ([\w ]+)<', beside)
-    assert found == [("dead-too", "is a dead letter"), ("still-waits", "waits")]
+    assert found == [("dead-too", "is a dead letter"), ("still-waits", "is waiting")]
     assert 'id="related"' in sees.get("/jobs?id=still-waits").text
     assert 'id="related"' not in sees_less.get("/jobs?id=asked-for").text
 
 
-def test_a_replay_is_called_by_its_cause(console: Console, place: Place) -> None:
+def test_bulk_replay_is_labelled_with_its_cause(console: Console, place: Place) -> None:
     letter = place.dead("a", tenant="A", task="mail")
     count_causes(place.database, place.store, SERVICE)
     cause = place.one("SELECT id FROM core.causes")
@@ -43,9 +43,9 @@ def test_a_replay_is_called_by_its_cause(console: Console, place: Place) -> None
     )
 
 
-def test_an_attached_content_has_a_link(console: Console, place: Place) -> None:
+def test_attachment_has_download_link(console: Console, place: Place) -> None:
     letter = place.dead("a", tenant="A", message=message("a", report=REPORT))
     client = console.client(VIEW, PAYLOAD)
-    [link] = re.findall(r'href="([^"]+)"[^>]*>Download the attached', client.get(f"/dead-letters/{letter}").text)
+    [link] = re.findall(r'href="([^"]+)"[^>]*>Download the attachment', client.get(f"/dead-letters/{letter}").text)
     assert client.get(link).content == b"report"
     assert "Download" not in console.client(VIEW).get(f"/dead-letters/{letter}").text

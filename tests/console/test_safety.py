@@ -6,9 +6,13 @@ import pytest
 
 from harness.admin import reader, scope
 from harness.admin.causes import count_causes
-from harness.admin.identity import Permission
+from harness.admin.errors import Forbidden
+from harness.admin.identity import Identity, Permission
+from harness.admin.queues import QueueStats
+from harness.admin.service import Admin
 from harness.console import system
 from harness.core.failure import classify
+from harness.store.dead_letters import Filter
 from harness.watch.audit_seals import seal
 from tests.rigs.dead_letters import SERVICE
 
@@ -30,6 +34,11 @@ def handle(case, account):
         fail("closed")
     if case == 3:
         fail("frozen")
+    if case > 5:
+        try:
+            int(account) if case == 6 else {}[account]
+        except Exception as error:
+            raise ValueError(str(error)) from error
     if case == 4:
         raise ValueError(account)
     raise ValueError(account)
@@ -39,7 +48,7 @@ def handle(case, account):
 def fingerprints(source, account):
     module, found = {}, []
     exec(compile(source, "/srv/tasks.py", "exec"), module)
-    for case in range(6):
+    for case in range(8):
         with pytest.raises(ValueError, match=r".") as raised:
             module["handle"](case, account)
         found.append(classify(raised.value).fingerprint)
@@ -48,7 +57,7 @@ def fingerprints(source, account):
 
 def test_fingerprint_separates_raise_statements_and_survives_moved_lines():
     moved = "\n\n" + HANDLER.replace("    if case == 0", "    unrelated = str(case)\n    if case == 0")
-    assert len(set(fingerprints(HANDLER, "a-1"))) == 6
+    assert len(set(fingerprints(HANDLER, "a-1"))) == 8
     assert fingerprints(moved.replace("(\n            f", "(f"), "other") == fingerprints(HANDLER, "a-1")
 
 
@@ -119,7 +128,7 @@ def test_rejected_audit_entry_returns_503_and_changes_nothing(console, place):
 
 
 def test_visible_rows_behind_hidden_ones_are_reachable(start, place, monkeypatch):
-    monkeypatch.setattr(reader, "MOST", 3)
+    monkeypatch.setattr(reader, "MAX_COUNT", 3)
     monkeypatch.setattr(scope, "BATCH", 2)
     console = start(levels=lambda session, jobs: {job.id: 0 if "public" in job.job_id else 3 for job in jobs})
     visible = place.dead("public")
@@ -149,7 +158,7 @@ def test_overview_gives_no_all_clear_for_hidden_or_muted_dead_letters(console, p
 
 
 def test_audit_page_states_how_much_it_verified(console, place, monkeypatch):
-    monkeypatch.setattr(system, "MOST", 2)
+    monkeypatch.setattr(system, "MAX_COUNT", 2)
     letter, client = place.dead("a"), console.client(*Permission)
     for _ in range(3):
         client.get(f"{API}/dead-letters/{letter}")
@@ -167,3 +176,26 @@ def test_search_finds_id_prefixes_and_argument_values(console, place):
         assert console.client(Permission.view).get("/jobs", params={"id": words}).status_code == 404
     for words in ("%", "o_der", "8", "\\", "points=7", "a=1e999", 'a="\\u0000"'):
         assert client.get("/jobs", params={"id": words}).status_code == 404, words
+
+
+def test_overview_shows_pauses_and_queues_without_a_worker(console, monkeypatch):
+    monkeypatch.setattr(reader, "measure_queues", lambda *_: [QueueStats("payments", 40)])
+    client = console.client(*Permission)
+    for tenant in ("acme", "globex"):
+        client.post(f"{API}/pauses", json={"what": "tenant", "name": tenant, "note": "x"})
+    page = client.get("/").text
+    assert "2 active pauses" in page
+    assert "consumes the queue payments" in page
+    assert "paused tenant acme" in client.get("/audit").text
+
+
+def test_service_wide_operations_require_platform_and_are_audited(console, place):
+    operator = Identity("ops", frozenset(Permission) - {Permission.platform}, None)
+    calls = {"list_alerts": (), "mute_alerts": ((), "x", 60), "create_token": ("ci", ["view"], None)}
+    calls |= {"revoke_tokens": ([1],), "erase": ([], "x"), "matching_ids": (Filter(),), "audit_entry": (1,)}
+    for name, arguments in calls.items():
+        with pytest.raises(Forbidden):
+            getattr(Admin(console.harness, operator), name)(*arguments)
+        getattr(Admin(console.harness, Identity.superuser("root")), name)(*arguments)
+    actions = place.one("SELECT array_agg(action ORDER BY id) FROM core.audit_log")
+    assert actions == ["muted", "token_created", "token_revoked"]

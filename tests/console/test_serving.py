@@ -1,4 +1,4 @@
-"""`harness console` as a process: its link, and whom it refuses to answer."""
+"""`harness console` as a process: its sign-in link and startup errors."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ harness = Harness(app, sentry=False)
 
 
 @pytest.mark.process
-def test_the_console_prints_a_link_that_signs_in_and_ends_on_a_signal(
+def test_console_prints_a_link_that_signs_in_and_ends_on_a_signal(
     database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "shop.py").write_text(APP)
@@ -39,7 +39,7 @@ def test_the_console_prints_a_link_that_signs_in_and_ends_on_a_signal(
     try:
         found = until(lambda: re.search(r"sign in once with (\S+)\n", errors.read_text()), 60, "the link")
         assert "console of service 'billing' at http://127.0.0.1:" in errors.read_text()
-        # Who sends half a request keeps nobody from being answered.
+        # An incomplete request does not block other clients.
         address = urlsplit(found[1])
         slow = [socket.create_connection((address.hostname, address.port), 30) for _ in range(60)]
         for each in slow:

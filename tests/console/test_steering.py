@@ -1,12 +1,17 @@
-"""Pause, resume and move what waits: for one's own tenants only, unless somebody sees all of them."""
+"""Pausing, resuming and rescheduling are limited to the caller's tenants."""
 
 from __future__ import annotations
 
+from contextlib import closing
+from dataclasses import replace
 from typing import Any
 
 from harness.admin.identity import Permission
+from harness.brokers.messages import ORDERING_KEY, PAUSED, TENANT, BrokerMessage
+from harness.worker.pauses import KnownPauses
+from tests.admin.test_pauses import send as relay
 from tests.console.conftest import EVERYTHING, Console
-from tests.rigs.dead_letters import Place
+from tests.rigs.dead_letters import Place, message
 
 API = "/api/v1"
 MAY = (Permission.view, Permission.steer)
@@ -20,7 +25,7 @@ def wait(place: Place, job_id: str, tenant: str, key: str | None = None) -> None
     place.run(change, t=tenant, k=key, j=job_id)
 
 
-def test_only_jobs_of_ones_own_tenants_are_moved(console: Console, place: Place) -> None:
+def test_rescheduling_is_tenant_scoped(console: Console, place: Place) -> None:
     wait(place, "a", "A")
     wait(place, "b", "B")
     client = console.client(*MAY, tenants={"A"}, name="kim")
@@ -40,8 +45,8 @@ def test_only_jobs_of_ones_own_tenants_are_moved(console: Console, place: Place)
     assert place.one("SELECT count(*) FROM core.inbox") == 1
 
 
-def test_the_answer_is_kept_in_the_transaction_of_the_act(console: Console, place: Place) -> None:
-    """Where it can't be kept nothing is done. A request that comes again is answered, whatever became of the job."""
+def test_idempotent_response_commits_with_action(console: Console, place: Place) -> None:
+    """If the response cannot be stored, the action rolls back. A repeated request gets the stored response."""
     wait(place, "a", "A")
     client = console.client(*MAY, Permission.platform, tenants={"A"}, name="kim")
     acts = {
@@ -68,7 +73,7 @@ def test_the_answer_is_kept_in_the_transaction_of_the_act(console: Console, plac
         assert (again.status_code, again.json(), place.run(state)) == (200, first.json(), before), path
 
 
-def test_what_stops_other_tenants_needs_platform(console: Console, place: Place) -> None:
+def test_cross_tenant_pause_requires_platform(console: Console, place: Place) -> None:
     wait(place, "a", "A", "mine")
     wait(place, "b", "A", "shared")
     wait(place, "c", "B", "shared")
@@ -86,10 +91,39 @@ def test_what_stops_other_tenants_needs_platform(console: Console, place: Place)
         ("key", "mine"): 200, ("key", "shared"): 404,
     }  # fmt: skip
     assert [pause(root, what, name) for what, name in (("job", "pay"), ("tenant", "B"))] == [200, 200]
-    assert [each["name"] for each in kim.get(f"{API}/pauses").json()] == ["A", "pay"]
+    assert [each["name"] for each in kim.get(f"{API}/pauses").json()] == ["A", "mine", "pay"]
     assert len(root.get(f"{API}/pauses").json()) == 4
     key = {"Idempotency-Key": "k"}
     for _ in range(2):
         ended = kim.post(f"{API}/pauses/resume", json={"what": "tenant", "name": "A"}, headers=key)
         assert (ended.status_code, ended.json()["actor"]) == (200, "kim")
     assert kim.post(f"{API}/pauses/resume", json={"what": "tenant", "name": "A"}).status_code == 409
+
+
+def test_key_pause_does_not_hold_another_tenants_jobs(console, place):
+    wait(place, "a", "A", "order-7")
+    a, b = (console.client(*MAY, tenants={tenant}) for tenant in "AB")
+    key = {"what": "KEY", "name": "order-7", "note": "x"}
+    assert a.post(f"{API}/pauses", json=key).json()["tenant"] == "A"
+    wait(place, "b", "B", "order-7")
+    place.run("UPDATE core.inbox SET available_at = now()")
+    assert relay(place) == ["b"]
+    with closing(KnownPauses()) as worker:
+        worker.open()
+        worker.send(console.reader(*EVERYTHING).pauses())
+        worker.receive()
+        for tenant in "AB":
+            received = BrokerMessage(replace(message("c"), headers={ORDERING_KEY: "order-7", TENANT: tenant}), False)
+            assert (PAUSED in worker.marked(received).marks) == (tenant == "A")
+    assert b.get(f"{API}/pauses").json() == []
+    assert [client.post(f"{API}/pauses/resume", json=key).status_code for client in (b, a)] == [409, 200]
+    assert relay(place) == ["a"]
+    assert console.client(*EVERYTHING).post(f"{API}/pauses", json=key).json()["tenant"] is None
+    assert a.post(f"{API}/pauses/resume", json=key).status_code == 409
+
+
+def test_postponing_to_the_past_is_rejected(console, place):
+    wait(place, "a", "A")
+    body = {"job_id": "a", "until": "2020-01-02 18:00 UTC"}
+    assert console.client(*EVERYTHING).post(f"{API}/inbox/postpone", json=body).status_code == 409
+    assert place.one("SELECT available_at > now() FROM core.inbox")

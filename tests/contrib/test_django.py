@@ -92,6 +92,10 @@ def test_manage_commands(empty_database):
     arguments = ["--args", '["buyer@example.com", 1]', "--job-id", "one", "--json", "--settings=shop.settings"]
     output = python(env, "manage.py", "harness", "enqueue", "shop.tasks.credit_points", *arguments)
     assert json.loads(output)["job_id"] == "one"
+    postponed = ["harness", "inbox", "postpone", "one", "--for=1h"]
+    script = f"from django.core.management import call_command as c; c(*{postponed}); c('harness', 'job', 'one')"
+    for arguments in (["shell", "-c", script], ["harness", "job", "one"]):
+        assert " python manage.py harness inbox now one" in python(env, "manage.py", *arguments)
 
 
 @pytest.mark.parametrize(

@@ -8,40 +8,49 @@ from celery import Celery
 from harness import Harness
 from harness.admin.identity import Identity, Permission
 from harness.admin.service import Admin
+from harness.console.activity import describe_queue
 from harness.store.activity import Activity
 from tests.rigs.workers import ForkedWorker, State, until
 
 
 @pytest.fixture
-def admin(database, redis_url, monkeypatch):
+def admin(database, broker_url, monkeypatch):
     monkeypatch.setattr("harness.admin.queues.BROKER_TIMEOUT", 60)
-    harness = Harness(Celery("tests", broker=redis_url, set_as_current=False), database_url=database, sentry=False)
+    harness = Harness(Celery("tests", broker=broker_url, set_as_current=False), database_url=database, sentry=False)
     yield Admin(harness, Identity.superuser("ops"))
     harness.app.close()
     harness.close()
 
 
-def test_worker_reports_throughput_and_running_jobs(admin, database, redis_url, tmp_path, request):
+def test_worker_reports_throughput_and_running_jobs(admin, database, broker_url, tmp_path, request):
     send = admin.harness.app.send_task
     sent_at = (datetime.now(UTC) - timedelta(minutes=5)).isoformat()
     for _ in range(40):
         send("credit", queue="jobs", headers={"harness_sent_at": sent_at})
-    queue = next(each for each in admin.queues(["jobs"]) if each.name == "jobs")
-    assert queue.depth == 40
-    assert 300 <= queue.oldest < 600
+
+    def measure():
+        return next(each for each in admin.queues(["jobs"]) if each.name == "jobs")
+
+    until(lambda: measure().depth == 40, 60, "the queue depth")
+    assert measure().oldest is None if broker_url.startswith("amqp") else 300 <= measure().oldest < 600
     send("later", queue="jobs")
     send("permanent", queue="jobs")
     State(database).close()  # creates the table that the jobs write to
-    worker = ForkedWorker(redis_url, database, tmp_path / "log", harness_watch="worker")
+    worker = ForkedWorker(broker_url, database, tmp_path / "log", harness_watch="worker")
     worker.launch()
     request.addfinalizer(worker.kill)
     expected = {"completed": 41, "retried": 1, "failed": 1}
     until(lambda: {name: sum(counts) for name, counts in admin.throughput(36).items()} == expected, 90, "the totals")
-    send("credit", kwargs={"pause": 120}, task_id="slow", queue="jobs", headers={"harness_tenant": "acme"})
+    headers = {"harness_tenant": "acme", "harness_sent_at": sent_at}
+    for job_id in ("slow", *range(100)):  # more than the worker prefetches
+        send("credit", kwargs={"pause": 120}, task_id=str(job_id), queue="jobs", headers=headers)
     until(lambda: any(job["job_id"] == "slow" for each in admin.workers() for job in each["running"]), 90, "the job")
-    for tenant, visible in (("acme", ["credit"]), ("globex", [])):
+    backlog = measure()
+    until(lambda: describe_queue(backlog, admin.workers())["latency"].startswith(tuple("56789")), 60, "the latency")
+    assert "min" in describe_queue(backlog, admin.workers())["latency"]
+    for tenant, visible in (("acme", {"credit"}), ("globex", set())):
         [status] = Admin(admin.harness, Identity("ops", frozenset({Permission.view}), frozenset({tenant}))).workers()
-        assert [job["task"] for job in status["running"] if job["job_id"] is None] == visible
+        assert {job["task"] for job in status["running"] if job["job_id"] is None} == visible
 
 
 def test_repeated_report_counts_once(admin):

@@ -326,7 +326,7 @@ def test_workers_role_may_insert_only(place: Place, workers_url: str) -> None:
             with pytest.raises(psycopg2.errors.InsufficientPrivilege):
                 run_sql(workers_url, statement.format(f"core.{table}", column))
     shell = Shell(workers_url)
-    assert "only the role that owns the tables may" in shell("audit", "erase", 1, "--reason", "x", code=1).stderr
+    assert "requires the role that owns the tables" in shell("audit", "erase", 1, "--reason", "x", code=1).stderr
     shell.close()
     poor.database.dispose()
     assert [row[0] for row in place.run("SELECT action FROM core.audit_log")] == ["dead_lettered"]
@@ -359,7 +359,7 @@ def test_row_suffices_after_its_dead_letter_is_gone(place: Place, shell: Shell) 
     assert "body" not in shell.json("audit", "show", 1)
     assert "no message" in shell("audit", "erase", 1, "--reason", "he asked", code=1).stderr
     assert shell("audit", "seal").stdout == "sealed 4 rows\n"  # including two reads
-    assert "nothing differs: 4 sealed rows, 0 not sealed yet, 1 message erased" in shell("audit", "verify").stdout
+    assert "no differences: 4 sealed rows, 0 not sealed yet, 1 message erased" in shell("audit", "verify").stdout
 
 
 def test_every_action_is_audited(place: Place) -> None:
@@ -467,7 +467,7 @@ def test_verify_exit_code_reports_tampering(place: Place, shell: Shell) -> None:
     head = fill(place)
     act(place, "h")
     said = shell("audit", "verify", "--head", head).stdout
-    assert said == f"nothing differs: 6 sealed rows, 1 not sealed yet\nhead {head}\n"
+    assert said == f"no differences: 6 sealed rows, 1 not sealed yet\nhead {head}\n"
     assert "sealed 1 row" in shell("audit", "seal").stdout
     assert "not found in the chain" in shell("audit", "verify", "--head", "0" * 64, code=1).stdout
     assert "is not a chain head" in shell("audit", "verify", "--head", "abc", code=2).stderr

@@ -28,6 +28,6 @@ def test_jobs_of_a_worker(start_worker: Callable[..., Worker], sender: Celery, s
     sender.send_task("credit", kwargs={"pause": 20}, task_id="long")
     until(lambda: "running on" in harness("job", "long").stdout, 15, "the worker says what it is doing")
     sender.send_task("credit", task_id="next")
-    assert re.fullmatch(r"long: running on tests\d+@test, for the first time\n", harness("job", "long").stdout)
+    assert re.fullmatch(r"long: running on tests\d+@test \(first attempt\)\n", harness("job", "long").stdout)
     behind = harness("job", "next").stderr
-    assert "Most likely it still waits in its queue for a worker (jobs: 1 message)." in behind
+    assert "Most likely it is still queued (jobs: 1 message)." in behind

@@ -12,11 +12,11 @@ const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;
 const kept = document.cookie.match(/(?:^|; )harness_zone=([^;]*)/);
 if (zone && (!kept || decodeURIComponent(kept[1]) !== zone)) {
   document.cookie = `harness_zone=${encodeURIComponent(zone)}; path=${root}/; max-age=31536000; samesite=lax`;
-  // Only if the browser takes cookies, or this would never end.
+  // Without cookies, this would reload forever.
   if (zone !== "UTC" && document.cookie.includes("harness_zone=")) location.reload();
 }
 
-function countOn() {
+function updateTimes() {
   for (const time of $$("time[data-ago]")) {
     const seconds = Math.max(0, Math.round((Date.now() - skew - Date.parse(time.dateTime)) / 1000));
     const text = seconds < 60 ? `${seconds} s ago` : `${Math.floor(seconds / 60)} min ago`;
@@ -36,9 +36,9 @@ const fresh = $("#fresh");
 const clock = () => new Date(Date.now() - skew).toLocaleTimeString("en-GB");
 // How far this machine's clock is ahead of the server's.
 const skew = fresh.dataset.now ? Date.now() - Date.parse(fresh.dataset.now) : 0;
-let stream = null, heard = 0, lost = null;
+let stream = null, lastEventAt = 0, lost = null;
 
-function say(text, kind = "", more = "") {
+function showStatus(text, kind = "", more = "") {
   const time = document.createElement("span");
   time.className = "wide-only";
   time.textContent = more;
@@ -51,16 +51,16 @@ const HANDLES = "a, button, input, select, summary, textarea";
 const isHeld = (part) => part.contains(document.activeElement) && document.activeElement.matches(HANDLES)
   || $("details[open]", part) !== null || (!getSelection().isCollapsed && part.contains(getSelection().anchorNode));
 
-// Rows that have come since the page was drawn.
+// Rows added since the page was rendered.
 const unseen = new Set();
 
-function renew(parts, first) {
+function updateParts(parts, first) {
   const newest = Math.max(0, ...$$('[id^="live-letter-"]').map((part) => Number(part.id.slice(12))));
   for (const [name, html] of Object.entries(parts)) {
     const part = document.getElementById(`live-${name}`);
     const row = name.match(/^(state|letter)-(\d+)$/);
     if (!part) {
-      // Older dead letters come up from below when others are settled: they are not news.
+      // Older dead letters move onto the page when others are closed, and are not new.
       if (row && (row[1] === "state" || Number(row[2]) > newest)) unseen.add(row[2]);
     } else if (!isHeld(part)) {
       const made = document.createElement("template");
@@ -87,44 +87,44 @@ function listen() {
   let first = true;
   stream = new EventSource(address);
   stream.addEventListener("parts", (event) => {
-    heard = Date.now();
+    lastEventAt = Date.now();
     lost = null;
-    renew(JSON.parse(event.data), first);
+    updateParts(JSON.parse(event.data), first);
     first = false;
-    say("Live", "", `, ${clock()}`);
+    showStatus("Live", "", `, ${clock()}`);
   });
-  stream.addEventListener("away", () => {
-    heard = Date.now();
-    say("Database unavailable", "red");
+  stream.addEventListener("unavailable", () => {
+    lastEventAt = Date.now();
+    showStatus("Database unavailable", "red");
   });
   stream.onerror = () => {
-    // The browser tries again by itself, but not after an answer that is no stream.
+    // EventSource reconnects automatically, except after an error response.
     if (stream && stream.readyState === EventSource.CLOSED) {
-      hush();
+      disconnect();
       setTimeout(listen, 5000);
     }
   };
 }
 
-function hush() {
+function disconnect() {
   if (stream) stream.close();
   stream = null;
 }
 
-heard = Date.now();
+lastEventAt = Date.now();
 listen();
-document.addEventListener("visibilitychange", () => (document.hidden ? hush() : listen()));
-addEventListener("pagehide", hush);
+document.addEventListener("visibilitychange", () => (document.hidden ? disconnect() : listen()));
+addEventListener("pagehide", disconnect);
 addEventListener("pageshow", listen);
 setInterval(() => {
-  countOn();
-  if ($("#main").dataset.liveFrom && !document.hidden && Date.now() - heard > 10000) {
-    lost = lost || new Date(heard - skew).toLocaleTimeString("en-GB");
-    say(`Not live since ${lost}`, "amber");
+  updateTimes();
+  if ($("#main").dataset.liveFrom && !document.hidden && Date.now() - lastEventAt > 10000) {
+    lost = lost || new Date(lastEventAt - skew).toLocaleTimeString("en-GB");
+    showStatus(`Not live since ${lost}`, "amber");
   }
 }, 1000);
 
-// -- questions in the page --------------------------------------------------------------------------------------------
+// -- confirmations ------- --------------------------------------------------------------------------------------------
 
 let asked = null;
 
@@ -140,45 +140,45 @@ document.addEventListener("htmx:beforeRequest", (event) => {
   asked = open && from.matches("[data-close]") ? open.dataset.asked.replace("review", "change") : null;
 });
 
-// Nothing has reached the server: it can be pressed again.
+// The request failed, so enable the button again.
 document.addEventListener("htmx:sendError", () => {
   for (const button of $$("[aria-busy]")) {
     button.removeAttribute("aria-busy");
     button.disabled = false;
   }
-  say("No response from the console. Try again", "red");
+  showStatus("No response from the console. Try again", "red");
 });
 
 document.addEventListener("htmx:afterSettle", () => {
-  const told = $("#told"), field = $(".confirm.open [autofocus]");
+  const notice = $("#told"), field = $(".confirm.open [autofocus]");
   if (field) field.focus();
   else if (asked) $(`#ask-${asked}`)?.focus();
-  else if (told) told.focus({ preventScroll: true });
+  else if (notice) notice.focus({ preventScroll: true });
   asked = null;
   prepare();
   unseen.clear();
-  // The page may have another address now, and so another stream.
-  hush();
+  // The URL may have changed, so reconnect the stream.
+  disconnect();
   listen();
 });
 
 // -- rows -------------------------------------------------------------------------------------------------------------
 
-function choose() {
+function updateSelection() {
   const chosen = $$('td input[type="checkbox"]:checked').length;
   for (const button of $$("[data-many]")) {
     button.textContent = `${button.dataset.many} ${chosen || ""}`.trim() + ("asks" in button.dataset ? "…" : "");
     button.disabled = !chosen;
   }
-  const told = $("[data-chosen]");
-  if (told) told.textContent = chosen ? `${chosen} selected` : "None selected";
+  const notice = $("[data-chosen]");
+  if (notice) notice.textContent = chosen ? `${chosen} selected` : "None selected";
 }
 
 function prepare() {
   const all = $("[data-all]");
   if (all) all.hidden = false;
-  for (const form of $$("[data-filters]")) form.classList.add("at-once");
-  choose();
+  for (const form of $$("[data-filters]")) form.classList.add("auto-submit");
+  updateSelection();
 }
 
 document.addEventListener("change", (event) => {
@@ -186,7 +186,7 @@ document.addEventListener("change", (event) => {
   if (changed.matches("[data-all]")) {
     for (const box of $$('td input[type="checkbox"]')) box.checked = changed.checked;
   }
-  if (changed.matches('input[type="checkbox"]')) choose();
+  if (changed.matches('input[type="checkbox"]')) updateSelection();
   // On a phone the filter is a sheet with a button of its own.
   if (changed.matches("[data-filters] select") && !changed.closest(":popover-open")) changed.form.requestSubmit();
 });
@@ -201,7 +201,7 @@ addEventListener("pageshow", () => $$("[data-filters] :disabled").forEach((field
 // -- keys -------------------------------------------------------------------------------------------------------------
 
 const PAGES = { o: "/", d: "/causes", i: "/inbox", s: "/system", a: "/audit" };
-let going = 0;
+let prefixPressedAt = 0;
 
 function step(by) {
   const links = $$("[data-rows] tbody th a").filter((link) => link.closest("th").querySelector("a") === link);
@@ -218,7 +218,7 @@ document.addEventListener("keydown", (event) => {
   if (!("shortcuts" in document.body.dataset) || event.ctrlKey || event.metaKey || event.altKey) return;
   if (event.target.matches("input:not([type=checkbox]), select, textarea")) return;
   const key = event.key;
-  if (Date.now() - going < 1500 && PAGES[key]) location.assign(root + PAGES[key]);
+  if (Date.now() - prefixPressedAt < 1500 && PAGES[key]) location.assign(root + PAGES[key]);
   else if (key === "/") $("#find").focus();
   else if (key === "?") location.assign(`${root}/shortcuts`);
   else if (key === "j" || key === "k") step(key === "j" ? 1 : -1);
@@ -226,10 +226,10 @@ document.addEventListener("keydown", (event) => {
   else if (key === "r") $('[data-act="replay"], [data-act="probe"], [data-act="replay-one"]')?.focus();
   else if (key === "d") $('[data-act="discard"]')?.focus();
   else {
-    going = key === "g" ? Date.now() : 0;
+    prefixPressedAt = key === "g" ? Date.now() : 0;
     return;
   }
-  going = 0;
+  prefixPressedAt = 0;
   event.preventDefault();
 });
 

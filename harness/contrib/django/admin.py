@@ -61,7 +61,7 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         def wrapper(request: Any, *args: str) -> Any:
             try:
                 service = Admin(get_harness(), self.get_identity(request))
-                service.need(Permission.view)
+                service.require(Permission.view)
                 return view(request, service, *args)
             except Forbidden as error:
                 raise PermissionDenied(str(error)) from error
@@ -95,8 +95,8 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
             messages.error(request, " ".join(error for errors in form.errors.values() for error in errors))
             return back
         action, selected, reason = (form.cleaned_data[name] for name in ("action", "selected", "reason"))
-        service.need(Permission(action))
-        letters = [service.dead_letter(letter_id, look=False) for letter_id in selected]
+        service.require(Permission(action))
+        letters = [service.dead_letter(letter_id, payload=False) for letter_id in selected]
         if "confirm" not in request.POST:
             repeats = action == "replay" and any(is_tracked(letter.row.consumer) for letter in letters)
             context = {"form": form, "action": action, "letters": letters, "warning": repeats and REPLAY_WARNING}

@@ -21,7 +21,7 @@ from xml.etree import ElementTree
 
 from harness.admin import scope
 from harness.dev.process import ProcessTree
-from tests.campaigns.console.load import Load, fill, slowest, tell
+from tests.campaigns.console.load import Load, fill, report, slowest
 from tests.console.conftest import Console
 from tests.console.fuzz import fuzz
 from tests.console.matrix import matrix, people
@@ -31,11 +31,11 @@ from tests.rigs.servers import Servers, end_on_sigterm
 from tests.rigs.workers import ROOT
 
 #: Milliseconds.
-LONGEST = 300
+MAX_P95_MS = 300
 #: Seconds that each part may take.
-PATIENCE = {"rights": 900, "isolation": 900, "fuzz": 900, "load": 1500, "pages": 900}
-#: What each part has found, in the last line.
-NOTICES = {
+TIMEOUTS = {"rights": 900, "isolation": 900, "fuzz": 900, "load": 1500, "pages": 900}
+#: The fields that each part contributes to the summary line.
+RESULT_NAMES = {
     "pages": ("journeys", "axe"),
     "fuzz": ("schemathesis",),
     "rights": ("authz",),
@@ -47,12 +47,12 @@ STATEMENT = 300
 JOURNEYS = (
     "tests/console/pages",
     "tests/cli/test_input.py",
-    *(f"tests/console/test_{name}.py" for name in ("access", "safety", "secrets")),
+    *(f"tests/console/test_{name}.py" for name in ("access", "safety", "search", "secrets", "steering")),
 )
 
 
-class TooLong(Exception):
-    """A part has not ended in its time."""
+class PartTimeout(Exception):
+    """A part exceeded its time limit."""
 
 
 def main() -> int:
@@ -62,44 +62,44 @@ def main() -> int:
     parser.add_argument("--replays", type=int, default=100_000, help="dead letters replayed at once (default: 100000)")
     parser.add_argument("--examples", type=int, default=100, help="made-up requests for each route (default: 100)")
     parser.add_argument("--rounds", type=int, default=15, help="passes over every route and form (default: 15)")
-    parser.add_argument("--only", choices=tuple(PATIENCE), help="only this part")
-    asked = parser.parse_args()
+    parser.add_argument("--only", choices=tuple(TIMEOUTS), help="only this part")
+    options = parser.parse_args()
     end_on_sigterm()
     servers, good = Servers(), True
-    told: dict[str, str] = {}
+    results: dict[str, str] = {}
     parts: dict[str, Callable[[], tuple[dict[str, str], bool]]] = {
         "pages": _pages,
-        "fuzz": lambda: _in_database(servers, lambda start, place: _fuzz(start, place, asked.examples)),
+        "fuzz": lambda: _in_database(servers, lambda start, place: _fuzz(start, place, options.examples)),
         "rights": lambda: _in_database(servers, _rights),
-        "isolation": lambda: _isolation(servers, asked.rounds),
-        "load": lambda: _in_database(servers, lambda start, place: _load(servers, place, asked)),
+        "isolation": lambda: _isolation(servers, options.rounds),
+        "load": lambda: _in_database(servers, lambda start, place: _load(servers, place, options)),
     }
     try:
         for name, run in parts.items():
-            if asked.only in (None, name):
-                tell(f"{name}: it may take {PATIENCE[name] / 60:g} minutes")
+            if options.only in (None, name):
+                report(f"{name}: it may take {TIMEOUTS[name] / 60:g} minutes")
                 try:
                     with _bounded(name):
                         found, is_good = run()
                 except Exception:
                     traceback.print_exc()
-                    found, is_good = dict.fromkeys(NOTICES[name], "failed"), False
-                told, good = told | found, good and is_good
+                    found, is_good = dict.fromkeys(RESULT_NAMES[name], "failed"), False
+                results, good = results | found, good and is_good
     finally:
         servers.close()
-    print("console: " + " ".join(f"{name}={value}" for name, value in told.items()))
+    print("console: " + " ".join(f"{name}={value}" for name, value in results.items()))
     return 0 if good else 1
 
 
 @contextmanager
 def _bounded(name: str) -> Iterator[None]:
-    """Raise TooLong in the block when its time is over, and again if it does not end then."""
+    """Raise PartTimeout in the block at its time limit, and every minute after that."""
 
     def stop(*_: object) -> None:
-        raise TooLong(f"{name}: not within {PATIENCE[name]} s")
+        raise PartTimeout(f"{name}: not within {TIMEOUTS[name]} s")
 
     signal.signal(signal.SIGALRM, stop)
-    signal.setitimer(signal.ITIMER_REAL, PATIENCE[name], 60)
+    signal.setitimer(signal.ITIMER_REAL, TIMEOUTS[name], 60)
     try:
         yield
     finally:
@@ -133,7 +133,7 @@ def _rights(start: Callable[..., Console], place: Place) -> tuple[dict[str, str]
     for number, who in enumerate(everybody, 1):
         made.check(who)
         if number % 20 == 0 or number == len(everybody):
-            tell(f"{number} of {len(everybody)} identities, {made.asked} requests, {len(made.wrong)} wrong answers")
+            report(f"{number} of {len(everybody)} identities, {made.asked} requests, {len(made.wrong)} wrong answers")
     for wrong in made.wrong[:20]:
         print(f"WRONG: {wrong}")
     return {"authz": f"{made.asked - len(made.wrong)}/{made.asked}"}, not made.wrong
@@ -148,32 +148,32 @@ def _isolation(servers: Servers, rounds: int) -> tuple[dict[str, str], bool]:
 def _fuzz(start: Callable[..., Console], place: Place, examples: int) -> tuple[dict[str, str], bool]:
     for number in range(20):
         place.dead(f"j{number}", tenant="A")
-    sent, faults = fuzz(start(), examples, tell)
-    tell(f"{sent} made-up requests")
+    sent, faults = fuzz(start(), examples, report)
+    report(f"{sent} made-up requests")
     for fault in faults:
         print(f"FAULT: {fault}")
     return {"schemathesis": str(len(faults))}, not faults
 
 
-def _load(servers: Servers, place: Place, asked: argparse.Namespace) -> tuple[dict[str, str], bool]:
-    fill(place, asked.letters)
+def _load(servers: Servers, place: Place, options: argparse.Namespace) -> tuple[dict[str, str], bool]:
+    fill(place, options.letters)
     with tempfile.TemporaryDirectory() as folder:
         load = Load(place, Path(folder), servers.redis_url())
-        longest, is_replayed = slowest(load.pages(asked.seconds)), True
+        longest, is_replayed = slowest(load.pages(options.seconds)), True
         try:
-            if asked.replays:
-                load.replay(min(asked.replays, asked.letters), seconds=600)
+            if options.replays:
+                load.replay(min(options.replays, options.letters), seconds=600)
         except Exception:
             traceback.print_exc()
             is_replayed = False
-    return {"p95_ms": f"{longest:.0f}"}, is_replayed and longest < LONGEST
+    return {"p95_ms": f"{longest:.0f}"}, is_replayed and longest < MAX_P95_MS
 
 
 def _pages() -> tuple[dict[str, str], bool]:
-    """The tests of the pages, in a real browser."""
+    """Run the browser tests and the regression tests."""
     with tempfile.TemporaryDirectory() as folder:
-        log, report = Path(folder, "log"), Path(folder, "report.xml")
-        command = [sys.executable, "-m", "pytest", "-v", "--color=no", *JOURNEYS, f"--junitxml={report}"]
+        log, junit = Path(folder, "log"), Path(folder, "report.xml")
+        command = [sys.executable, "-m", "pytest", "-v", "--color=no", *JOURNEYS, f"--junitxml={junit}"]
         command += ["-o", "junit_family=xunit1"]  # with the properties of each test
         process, seen = ProcessTree(command, folder=ROOT, log=log), 0
         try:
@@ -182,18 +182,18 @@ def _pages() -> tuple[dict[str, str], bool]:
                 lines = log.read_text(errors="replace").splitlines()
                 for line in lines[seen:-1]:
                     if line.startswith("tests/"):
-                        tell(line)
+                        report(line)
                 seen = max(seen, len(lines) - 1)
         finally:
             process.kill_all()
         if process.returncode:
             print(log.read_text(errors="replace")[-10_000:])
-        suite = ElementTree.parse(report).getroot()
+        suite = ElementTree.parse(junit).getroot()
     cases = [*suite.iter("testcase")]
     bad = sum(any(case.find(what) is not None for what in ("failure", "error", "skipped")) for case in cases)
     axe = [each.attrib["value"] for each in suite.iter("property") if each.attrib["name"] == "axe"]
-    told = {"journeys": f"{len(cases) - bad}/{len(cases)}", "axe": axe[0] if axe else "unknown"}
-    return told, process.returncode == 0 and not bad
+    results = {"journeys": f"{len(cases) - bad}/{len(cases)}", "axe": axe[0] if axe else "unknown"}
+    return results, process.returncode == 0 and not bad
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from harness.admin.identity import Permission
 from harness.dev.process import ProcessTree
 from tests.rigs.dead_letters import SERVICE, Place
 
-PEOPLE, GROUPS = 20, 10_000
+USERS, GROUPS = 20, 10_000
 APP = """
 import os
 from celery import Celery
@@ -32,11 +32,12 @@ def pay() -> None: ...
 for number in range(100):
     harness.job(name=f"pay{number}", shared=False)(pay)
 """
-#: What they open. {id}, {cause}: any dead letter, any cause. {group}: a number in the error of a hundred of them.
+#: Request paths. {id} and {cause} are random IDs, and {group} is a number that occurs in 100 errors.
 PAGES = (
     "/", "/causes", "/causes/{cause}", "/dead-letters", "/dead-letters?q=timeout", "/dead-letters?q=from+{group}+in",
     "/dead-letters/{id}", "/jobs?id=job-{id}", "/inbox", "/system", "/audit", "/api/v1/dead-letters?tenant=t7",
     "/api/v1/dead-letters?argument=account:{id}", "/api/v1/causes", "/jobs?id=job-", "/jobs?id={id}",
+    "/dead-letters?q=nowhere", "/dead-letters?q=Timeout:+no+answer+from+{group}+in+10+s",
 )  # fmt: skip
 FILL = """
 INSERT INTO core.dead_letters (
@@ -64,18 +65,18 @@ SELECT job_id, consumer, 'dead' FROM core.dead_letters ORDER BY id LIMIT :count
 """
 
 
-def tell(what: str) -> None:
+def report(what: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {what}", flush=True)
 
 
 def fill(place: Place, letters: int) -> None:
-    """Write so many dead letters, of a week, with their rows in the audit log, and count their causes."""
+    """Write a week of dead letters with their audit entries, and count their causes."""
     step = 50_000
     for first in range(1, letters + 1, step):
         last = min(first + step - 1, letters)
         place.run(FILL, first=first, last=last, all=letters, groups=GROUPS)
         count_causes(place.database, place.store, SERVICE)
-        tell(f"{last:,} dead letters written")
+        report(f"{last:,} dead letters written")
     place.run(LOG)
     place.run("ANALYZE")
 
@@ -94,10 +95,10 @@ class Load:
 
     @contextmanager
     def celery(self, *arguments: str) -> Iterator[ProcessTree]:
-        """A command of the app. Whatever happens, it is gone at the end, with all that it has started."""
+        """Run a Celery command, and stop it and its children on exit."""
         command = [sys.executable, "-m", "celery", "-A", "shop", *arguments]
         log = self.folder / f"{arguments[0]}.log"
-        log.unlink(missing_ok=True)  # of the one before, which had another port
+        log.unlink(missing_ok=True)  # it names the previous port
         process = ProcessTree(command, folder=self.folder, log=log, env=self.environment)
         try:
             yield process
@@ -106,21 +107,21 @@ class Load:
 
     @contextmanager
     def console(self) -> Iterator[str]:
-        """The address of the console."""
+        """Start the console and yield its URL."""
         with self.celery("harness", "console", "--port", "0") as process:
             log = self.folder / "harness.log"
             found = process.wait_until(lambda: re.search(r" at (http://\S+)/;", log.read_text()), 60, "it answers")
             yield found[1]
 
     def pages(self, seconds: float) -> dict[str, float]:
-        """The p95 of each page in milliseconds."""
+        """Return each page's p95 latency in milliseconds."""
         last = self.place.one("SELECT max(id) FROM core.dead_letters")
         causes = self.place.one("SELECT max(id) FROM core.causes")
         took: dict[str, list[float]] = defaultdict(list)
 
         def open_pages(person: int) -> None:
             chance = random.Random(person)
-            time.sleep(person / PEOPLE)
+            time.sleep(person / USERS)
             with httpx2.Client(base_url=url, headers=self.headers, timeout=30) as client:
                 while (begun := time.monotonic()) < until:
                     page = chance.choice(PAGES)
@@ -130,21 +131,21 @@ class Load:
                     assert got.status_code in (200, 404), (page, got.status_code, got.text[:300])
                     time.sleep(max(0.0, begun + 1 - time.monotonic()))
 
-        with self.console() as url, ThreadPoolExecutor(PEOPLE) as people:
+        with self.console() as url, ThreadPoolExecutor(USERS) as people:
             with httpx2.Client(base_url=url, headers=self.headers, timeout=30) as first:
-                for page in PAGES:  # what is compiled once for all
+                for page in PAGES:  # warm up
                     first.get(page.format(id=1, cause=1, group=1))
             until = time.monotonic() + seconds
-            looking = [people.submit(open_pages, person) for person in range(PEOPLE)]
+            futures = [people.submit(open_pages, person) for person in range(USERS)]
             while time.monotonic() < until:
                 time.sleep(min(10.0, seconds))
-                tell(f"{sum(map(len, took.values()))} pages opened")
-            for each in looking:
+                report(f"{sum(map(len, took.values()))} pages opened")
+            for each in futures:
                 each.result()
         return {page: 1000 * sorted(times)[int(len(times) * 0.95)] for page, times in sorted(took.items())}
 
     def replay(self, count: int, seconds: float) -> str:
-        """Replay the oldest dead letters, with a worker that runs their jobs. Says how long it took."""
+        """Replay the oldest dead letters through a real worker, and return a timing summary."""
         self.place.run(FENCES, count=count)
         with (
             self.celery("worker", "-c", "1", "-Q", "payments"),
@@ -159,7 +160,7 @@ class Load:
                 now = client.get(f"/bulk/{act.json()['id']}").json()
                 took = time.monotonic() - begun
                 done = f"{now['total'] - now['waiting']:,} replayed in {took:.0f} s, {now['succeeded']:,} succeeded"
-                tell(done)
+                report(done)
                 assert now["refused"] == now["failed_again"] == 0, now
                 if not now["waiting"]:
                     return done
@@ -167,8 +168,8 @@ class Load:
                 time.sleep(5)
 
 
-def slowest(took: dict[str, float], told: Callable[[str], None] = tell) -> float:
+def slowest(took: dict[str, float], write: Callable[[str], None] = report) -> float:
     """Print the p95 of each page; returns the highest, in milliseconds."""
     for page, milliseconds in took.items():
-        told(f"{milliseconds:6.0f} ms  {page}")
+        write(f"{milliseconds:6.0f} ms  {page}")
     return max(took.values())

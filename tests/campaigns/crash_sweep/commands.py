@@ -113,4 +113,4 @@ def _until_over(lane: Lane, command: list[str], times: int = 4) -> None:
 
 
 def _nothing_left(text: str) -> bool:
-    return any(word in text for word in ("is being tried again", "is closed since"))
+    return any(word in text for word in ("is already being replayed", "was closed at"))

@@ -59,10 +59,10 @@ def test_the_sql_without_a_database() -> None:
     shell = Shell("postgresql://nobody@127.0.0.1:1/none")
     assert "CREATE TABLE core.processed_jobs" in shell("migrate", "--sql", "--from", "base").stdout
     assert "CREATE TABLE" not in shell("migrate", "--sql", "--from", KNOWN[-1], "--lock-timeout", "0.5").stdout
-    assert "no way from 9999" in shell("migrate", "--sql", "--from", "9999", code=1).stderr
-    assert "PostgreSQL cannot be used" in shell("migrate", "--sql", code=1).stderr
-    assert "--from goes with --sql" in shell("migrate", "--from", "base", code=2).stderr
-    assert "exclude each other" in shell("migrate", "--sql", "--check", code=2).stderr
+    assert "no migration path from 9999" in shell("migrate", "--sql", "--from", "9999", code=1).stderr
+    assert "PostgreSQL is unavailable" in shell("migrate", "--sql", code=1).stderr
+    assert "--from requires --sql" in shell("migrate", "--from", "base", code=2).stderr
+    assert "mutually exclusive" in shell("migrate", "--sql", "--check", code=2).stderr
     shell.close()
 
 

@@ -1,4 +1,4 @@
-"""A console with a whole night in its database, for the tests of a file: one server in this process, one browser."""
+"""Module fixtures: an in-process console server on a database with sample incidents."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.rigs.workers import until
 
 @dataclass
 class Console:
-    """A running console. `link()`: an address that signs somebody in once."""
+    """A running console. `link()` returns a one-time sign-in URL."""
 
     url: str
     night: Night
@@ -31,7 +31,7 @@ class Console:
 
 @pytest.fixture(scope="module")
 def night(servers: Servers) -> Iterator[Night]:
-    """The night that `tests.console.pages.night` tells of, in a database of its own."""
+    """Create a database with the sample incidents."""
     url = servers.databases().make()
     place = Place(url)
     yield fill(place)

@@ -1,4 +1,4 @@
-"""A night on which much went wrong, in a database: some hundred dead letters of several causes, tenants and keys.
+"""Sample incidents: several hundred dead letters across causes, tenants and ordering keys.
 
     fill(place)
 
@@ -30,7 +30,7 @@ from tests.rigs.dead_letters import Place
 SERVICE = "billing"
 #: The number of the first job of each cause.
 FIRST = 88000
-#: What nobody may run: it stands in an error, in an argument and in a key.
+#: Markup that must be escaped in errors, arguments and keys.
 SCRIPT = "<script>document.title = 'taken'</script>"
 
 TRACEBACK = """Traceback (most recent call last):
@@ -44,7 +44,7 @@ TRACEBACK = """Traceback (most recent call last):
 
 @dataclass(frozen=True)
 class Cause:
-    """Dead letters that died of the same. `ages`: how long ago each of them did, in seconds."""
+    """Dead letters with one cause. `ages` holds their ages in seconds."""
 
     task: str
     reason: Reason
@@ -59,7 +59,7 @@ class Cause:
 
 
 def _between(first: float, last: float, count: int) -> tuple[float, ...]:
-    """So many times between two ages in minutes, the oldest first."""
+    """Spread a number of times between two ages in minutes, oldest first."""
     return tuple(60 * (first - (first - last) * number / max(count - 1, 1)) for number in range(count))
 
 
@@ -156,7 +156,7 @@ PAYMENT = Cause(
 
 
 def message(task: str, job_id: str, arguments: dict[str, Any], queue: str = "billing") -> Message:
-    """As Celery sends it."""
+    """Build a message in Celery's format."""
     body = json.dumps([[], arguments, {"callbacks": None, "errbacks": None, "chain": None, "chord": None}]).encode()
     headers = {"lang": "py", "task": task, "id": job_id, "origin": "gen712@shop-web-2", "retries": 0}
     return Message(body, "application/json", "utf-8", headers, {"priority": 0, "delivery_mode": 2}, queue)
@@ -168,7 +168,7 @@ def arrival(task: str, job_id: str, arguments: dict[str, Any], **more: Any) -> A
 
 
 class Night:
-    """What was written, by its name: ids of dead letters."""
+    """The sample data, with dead letter IDs by cause name."""
 
     def __init__(self, place: Place) -> None:
         self.place, self.store = place, place.store
@@ -209,7 +209,7 @@ class Night:
         return self.store.dead_letters.write(session, where, reason=cause.reason, failures=failures, **counts)
 
     def work(self) -> int:
-        """What watch process, relay and worker do: each job that was replayed succeeds. Returns how many did."""
+        """Simulate the watch process, relay and worker completing every replay. Return the number of jobs."""
         database, store = self.place.database, self.store
         drive(database, store, SERVICE, self.place.events)
         with database.begin() as session:
@@ -224,7 +224,7 @@ class Night:
         return len(rows)
 
     def hour_later(self) -> None:
-        """No job has died for an hour."""
+        """Age all failures by an hour."""
         self.place.run("UPDATE core.cause_tenants SET died_at = died_at - interval '1 hour'")
 
     def wait(self, session: Session, task: str, numbers: Iterable[int], name: str, **more: Any) -> None:
@@ -272,7 +272,7 @@ WHERE (d.task, d.fingerprint) = (f.task, f.fingerprint) ORDER BY d.id
 
 
 def fill(place: Place) -> Night:
-    """Write the whole night."""
+    """Write all sample data."""
     night = Night(place)
     for name, cause in (("import", ATTACK), ("hook", SENDER), ("export", LEDGER)):
         night.die(name, cause)
@@ -335,7 +335,7 @@ def report_activity(night: Night) -> None:
 
 
 def succeed(place: Place, letter_ids: Iterable[int], actor: str, at: datetime) -> None:
-    """These were replayed, and their jobs have succeeded."""
+    """Mark dead letters as successfully replayed."""
     with place.database.begin() as session:
         for letter_id in letter_ids:
             letter = place.store.dead_letters.get(session, SERVICE, letter_id)
@@ -356,7 +356,7 @@ def succeed(place: Place, letter_ids: Iterable[int], actor: str, at: datetime) -
 
 
 def count(place: Place) -> None:
-    """What the watch process does every few seconds."""
+    """Update the cause counters, as the watch process does."""
     with place.database.begin() as session:
         place.store.causes.count(session, SERVICE)
 

@@ -1,4 +1,4 @@
-"""Each page, for everybody: in light and dark, on a phone, for who can't see it, and without a script."""
+"""Accessibility of every page: light, dark, phone, screen readers and no JavaScript."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WIDE, PHONE = 1280, 360
 
 
 def pages_of(console: Console) -> dict[str, str]:
-    """Each page by its name, with a question open where it has one."""
+    """Return the page URLs by name, with a confirmation open if there is one."""
     letters, place = console.night.letters, console.night.place
     cause = place.one("SELECT id FROM core.causes WHERE task = 'billing.credit_points'")
     return {
@@ -42,7 +42,7 @@ def pages_of(console: Console) -> dict[str, str]:
 
 #: The rules of axe that look at colours. They take four fifths of its time.
 COLOURS = ["color-contrast", "link-in-text-block"]
-#: Asks them about text of a look that has not passed yet: its colour, size and weight, and what is behind it.
+#: Runs them only on text styles (colour, size, weight, background) that have not passed yet.
 NEW_LOOKS = """async (rules) => {
     const passed = (window.passed ??= new Set()), behind = new Map(), looks = new Map();
     for (const element of document.querySelectorAll("body, body *")) {
@@ -70,7 +70,7 @@ ALIKE = """() => {
 
 
 def violations(page: Page, *, alike: bool = True) -> list[str]:
-    """What axe finds, a line each. `alike`: in rows that look like an earlier one, too."""
+    """Return one line per axe violation. `alike` includes rows that repeat an earlier row's structure."""
     if not page.evaluate("'axe' in window"):
         page.evaluate(AXE_SCRIPT)
     context = "document" if alike else f"{{include: document, exclude: ({ALIKE})()}}"
@@ -80,7 +80,7 @@ def violations(page: Page, *, alike: bool = True) -> list[str]:
 
 
 def colours(page: Page) -> list[str]:
-    """What it finds of colours alone."""
+    """Return only the colour violations."""
     return _lines(page.evaluate(NEW_LOOKS, COLOURS))
 
 
@@ -88,8 +88,10 @@ def _lines(found: list[dict[str, Any]]) -> list[str]:
     return [f"{each['id']}: {node['html'][:200]}" for each in found for node in each["nodes"]]
 
 
-def test_axe_finds_nothing(console: Console, browser: Browser, record_property: Callable[[str, object], None]) -> None:
-    """In light and dark, and on a phone, with a question open where a page has one."""
+def test_axe_reports_no_violations(
+    console: Console, browser: Browser, record_property: Callable[[str, object], None]
+) -> None:
+    """Covers light, dark and phone layouts, with confirmations open."""
     page = browser.open(console.link(), width=WIDE, height=900)
     page.emulate_media(reduced_motion="reduce")
     expect(page.get_by_text("Signed in as Ann")).to_be_visible()
@@ -121,8 +123,8 @@ def test_axe_finds_nothing(console: Console, browser: Browser, record_property: 
     browser.assert_quiet()
 
 
-def test_everything_works_without_a_script(console: Console, browser: Browser) -> None:
-    """Look, filter, ask, discard: with links and forms alone."""
+def test_pages_work_without_javascript(console: Console, browser: Browser) -> None:
+    """Browse, filter, confirm and discard using only links and forms."""
     context = browser._chromium.new_context(java_script_enabled=False)
     try:
         page = context.new_page()
@@ -140,7 +142,7 @@ def test_everything_works_without_a_script(console: Console, browser: Browser) -
         context.close()
 
 
-def test_rows_do_not_move_under_a_reader(console: Console, browser: Browser) -> None:
+def test_live_updates_do_not_move_rows(console: Console, browser: Browser) -> None:
     page = browser.open(console.link(), width=WIDE, height=900)
     page.goto(f"{console.url}/dead-letters")
     expect(page.locator("#fresh")).to_contain_text("Live")
@@ -155,7 +157,7 @@ def test_rows_do_not_move_under_a_reader(console: Console, browser: Browser) -> 
     expect(first).to_have_text("late-2")
 
 
-def test_keys_lead_and_never_act(console: Console, browser: Browser) -> None:
+def test_shortcuts_only_navigate(console: Console, browser: Browser) -> None:
     page = browser.open(console.link(), width=WIDE, height=900)
     page.keyboard.press("g")
     page.keyboard.press("d")
@@ -181,7 +183,7 @@ def test_keys_lead_and_never_act(console: Console, browser: Browser) -> None:
     browser.assert_quiet()
 
 
-def test_the_switch_changes_light_and_dark(console: Console, browser: Browser) -> None:
+def test_theme_switch(console: Console, browser: Browser) -> None:
     page = browser.open(f"{console.link()}", width=WIDE, height=900)
     page.goto(f"{console.url}/inbox")
     page.get_by_role("button", name="Dark").click()
@@ -191,8 +193,8 @@ def test_the_switch_changes_light_and_dark(console: Console, browser: Browser) -
     expect(page.locator("html")).to_have_attribute("data-theme", "light")
 
 
-def test_all_that_match_are_chosen_by_their_filter(console: Console, browser: Browser) -> None:
-    """More than a page has, of two causes, and none that has died since they were counted."""
+def test_select_all_applies_filter(console: Console, browser: Browser) -> None:
+    """The selection spans pages and causes, and excludes later failures."""
     place = console.night.place
     count = place.one("SELECT count(*) FROM core.dead_letters WHERE reason = 'exhausted' AND resolved_at IS NULL")
     page = browser.open(console.link(), width=WIDE, height=900)
@@ -204,7 +206,7 @@ def test_all_that_match_are_chosen_by_their_filter(console: Console, browser: Br
     page.locator(".confirm").get_by_label("Reason").fill("Test data (Kim)")
     page.get_by_label("Type the number").fill("17")
     page.get_by_role("button", name=f"Discard {count}").click()
-    expect(page.locator("#told")).to_contain_text(f"You typed 17, and {count} dead letters would be discarded")
+    expect(page.locator("#told")).to_contain_text(f"Type {count} to confirm the number of dead letters")
     page.goto(f"{console.url}/dead-letters?reason=exhausted&do=replay-all")
     later = place.dead("later")
     page.get_by_label("Note for the audit log").fill("Ledger is back")

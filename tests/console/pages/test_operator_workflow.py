@@ -1,4 +1,4 @@
-"""An operator's week in a browser: find the storm, understand it, replay a few, then the rest; settle what is left."""
+"""An incident in a real browser: find the cause, probe, replay the rest and close the remainder."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ def act(page: Page, name: str) -> None:
 
 
 def ask(page: Page, name: str) -> None:
-    """Press a button that asks first. The question opens below it, and has the focus."""
+    """Press a button and wait for its confirmation to open and take focus."""
     page.get_by_role("link", name=name, exact=True).click()
     expect(page.locator(".confirm")).to_be_visible()
     expect(page.locator(".confirm [autofocus]")).to_be_focused()
 
 
-def test_an_operators_week(console: Console, browser: Browser) -> None:
+def test_incident_workflow(console: Console, browser: Browser) -> None:
     night = console.night
     page = browser.open(console.link(), width=1280, height=1400)
     heading, lead, told = page.locator("h1"), page.locator(".lead").first, page.locator("#told")
 
-    # At night: what is it, and must I do something?
+    # Triage from the overview.
     expect(heading).to_have_text("3 problems need attention")
     expect(page.locator("#fresh")).to_contain_text("Live")
     browser.shot(page, "console-overview")
@@ -36,7 +36,7 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     expect(page.get_by_text("Yes, but too early")).to_be_visible()
     browser.shot(page, "console-cause")
 
-    # The ledger answers again. Ten as a probe: what becomes of them is shown without a click.
+    # The ledger has recovered. The probe's result appears without a reload.
     act(page, "Replay 10 as a probe")
     expect(told).to_contain_text("Replaying 10: 0 succeeded, 10 to go")
     assert night.work() == 10
@@ -44,7 +44,7 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     night.hour_later()
     expect(lead).to_contain_text("Probe worked")
 
-    # The rest, with a note; Esc closes the question, and gives the focus back.
+    # Replay the rest. Esc closes the confirmation and restores focus.
     page.reload()
     ask(page, "Replay the other 140…")
     page.keyboard.press("Escape")
@@ -60,24 +60,24 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     expect(told).to_contain_text("Replayed 140: 140 succeeded.")
     expect(lead).to_contain_text("None of its dead letters is open")
 
-    # A call that may have taken effect: it has, says the provider.
+    # An external call with an unknown outcome, which the provider confirms.
     page.goto(f"{console.url}/dead-letters/{night.letters['order'][0]}")
     expect(lead).to_contain_text("In doubt")
     browser.shot(page, "console-in-doubt")
     ask(page, "It took effect…")
-    page.get_by_label("Where you saw it").fill("Charged, ch_3Nq8 at the provider (Ann)")
+    page.get_by_label("Evidence").fill("Charged, ch_3Nq8 at the provider (Ann)")
     act(page, "Discard")
     expect(lead).to_contain_text("By Ann")
 
-    # A job with wrong data goes on as a new one. What the code would not take is said before anything is written.
+    # Edit and replay. Invalid arguments are rejected before anything is written.
     page.goto(f"{console.url}/dead-letters/{night.letters['export'][0]}")
     ask(page, "Edit and replay…")
     expect(page.get_by_label("month")).to_have_value("2026-11")
     page.get_by_label("copies").fill("many")
-    page.get_by_label("Reason").fill("The month was wrong (Kim, finance)")
+    page.get_by_label("Reason").fill("The month was wrong")
     act(page, "Review changes")
     expect(told).to_contain_text("Invalid arguments. copies")
-    expect(page.get_by_label("Reason")).to_have_value("The month was wrong (Kim, finance)")
+    expect(page.get_by_label("Reason")).to_have_value("The month was wrong")
     page.get_by_label("copies").fill("2")
     page.get_by_label("month").fill("2026-12")
     act(page, "Review changes")
@@ -86,12 +86,12 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     assert [trouble[:3] for trouble in browser.troubles] == ["409"]
     browser.troubles.clear()
 
-    # A key that stands still goes on when the dead letter in front has succeeded.
+    # A blocked key resumes when its dead letter's replay succeeds.
     page.get_by_role("link", name="Inbox").click()
     expect(heading).to_have_text("1 blocked ordering key")
     browser.shot(page, "console-inbox")
     page.get_by_role("link", name=re.compile("120.00 does not match invoice")).click()
-    expect(lead).to_contain_text("Blocked. 18 jobs of account-4711 wait behind it")
+    expect(lead).to_contain_text("Blocked. 18 jobs of account-4711 have been waiting behind it")
     browser.shot(page, "console-dead-letter")
     act(page, "Replay")
     expect(told).to_contain_text("Replayed. The job is in the inbox")
@@ -100,7 +100,7 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     page.get_by_role("link", name="Inbox").click()
     expect(heading).to_have_text("Retries and scheduled")
 
-    # Where is my job?
+    # Search by job ID.
     page.keyboard.press("/")
     page.keyboard.type("credit-order-88201")
     page.keyboard.press("Enter")
@@ -113,7 +113,7 @@ def test_an_operators_week(console: Console, browser: Browser) -> None:
     browser.assert_quiet()
 
 
-def test_what_waits_is_postponed_hurried_cancelled_and_paused(console: Console, browser: Browser) -> None:
+def test_postpone_run_now_cancel_and_pause(console: Console, browser: Browser) -> None:
     page = browser.open(console.link(), width=1280, height=900)
     heading, told = page.locator("h1"), page.locator("#told")
     page.goto(f"{console.url}/jobs?id=reminder-7")
@@ -125,13 +125,13 @@ def test_what_waits_is_postponed_hurried_cancelled_and_paused(console: Console, 
     act(page, "Run now")
     expect(heading).to_contain_text("due now")
     ask(page, "Cancel…")
-    page.get_by_label("Reason").fill("Ordered twice (Kim, support)")
+    page.get_by_label("Reason").fill("Ordered twice")
     act(page, "Cancel the job")
-    expect(heading).to_have_text("It is a dead letter")
+    expect(heading).to_have_text("Dead-lettered")
 
     page.get_by_role("link", name="Inbox").click()
     page.get_by_role("link", name="Add a pause…").click()
-    page.get_by_label("What").select_option("Job")
+    page.get_by_label("Target").select_option("Job")
     page.get_by_label("Name").fill("billing.nothing")
     page.get_by_label("Reason").fill("Ledger is down, INC-812")
     act(page, "Pause")
@@ -146,7 +146,7 @@ def test_what_waits_is_postponed_hurried_cancelled_and_paused(console: Console, 
     browser.troubles.clear()
 
 
-def test_two_people_press_at_once(console: Console, browser: Browser) -> None:
+def test_second_replay_names_first_operator(console: Console, browser: Browser) -> None:
     [letter] = console.night.letters["import"]
     ann, kim = (browser.open(console.link(name)) for name in ("Ann", "Kim"))
     for page in (ann, kim):

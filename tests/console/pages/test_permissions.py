@@ -1,4 +1,4 @@
-"""What the pages show to whom: no arguments without `view_payload`, no button without its permission."""
+"""Pages hide arguments without `view_payload`, and buttons without their permission."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def pages(night: Night) -> dict[str, str]:
     }
 
 
-def test_who_may_only_look_sees_no_arguments_errors_ids_or_buttons(app: Any, night: Night) -> None:
+def test_viewer_sees_no_payloads_or_buttons(app: Any, night: Night) -> None:
     with somebody(app, night, Permission.view) as ben:
         for name, path in pages(night).items():
             answer = ben.get(path)
@@ -65,7 +65,7 @@ def test_who_may_only_look_sees_no_arguments_errors_ids_or_buttons(app: Any, nig
         assert 'href="/audit"' not in ben.get("/").text
 
 
-def test_of_other_tenants_nothing_is_seen(app: Any, night: Night) -> None:
+def test_pages_hide_other_tenants(app: Any, night: Night) -> None:
     with somebody(app, night, Permission.view, Permission.view_payload, tenants={"initech"}) as ben:
         shown = ben.get("/causes").text
         assert "25 dead letters, 1 cause" in shown
@@ -75,7 +75,7 @@ def test_of_other_tenants_nothing_is_seen(app: Any, night: Night) -> None:
         assert unknown.text == ben.get("/dead-letters/999999").text
 
 
-def test_a_button_that_is_not_there_does_nothing_either(app: Any, night: Night) -> None:
+def test_forms_enforce_permissions(app: Any, night: Night) -> None:
     [letter] = night.letters["payment"]
     with somebody(app, night, Permission.view, Permission.view_payload) as ben:
         assert ben.post(f"/dead-letters/{letter}", data={"act": "replay"}).status_code == 403
@@ -84,14 +84,14 @@ def test_a_button_that_is_not_there_does_nothing_either(app: Any, night: Night) 
     assert night.place.letter(letter).status == "pending_review"
 
 
-def test_what_may_take_effect_a_second_time_is_replayed_alone_and_with_a_reason(app: Any, night: Night) -> None:
-    """A conflict runs beside the job that had its id first. Of an unknown outcome nobody knows whether it has run."""
+def test_unsafe_replay_is_individual_and_needs_reason(app: Any, night: Night) -> None:
+    """A conflict runs in addition to the first job, and a job with an unknown outcome may have run."""
     conflict, unknown = night.place.dead("order-1#83b99b98", reason=Reason.conflict), night.letters["order"][0]
     waiting = "SELECT count(*) FROM core.inbox WHERE job_id LIKE 'order-1#%'"
     with somebody(app, night, *Permission) as ben:
         page = f"/dead-letters/{conflict}"
         assert "Run it as well…" in ben.get(page).text
-        assert "both take effect" in ben.get(f"{page}?do=beside").text
+        assert "both will take effect" in ben.get(f"{page}?do=beside").text
         chosen = ben.post("/dead-letters", data={"act": "replay-chosen", "id": [conflict, unknown]})
         assert "These may take effect a second time: " in chosen.text
         ben.post(page, data={"act": "beside", "reason": " "})
@@ -100,7 +100,7 @@ def test_what_may_take_effect_a_second_time_is_replayed_alone_and_with_a_reason(
         assert night.place.one(waiting) == 1
 
 
-def test_a_form_that_is_sent_twice_acts_once(app: Any, night: Night) -> None:
+def test_resubmitted_form_is_idempotent(app: Any, night: Night) -> None:
     cause = night.place.one("SELECT id FROM core.causes WHERE task = 'billing.export_ledger'")
     with somebody(app, night, *Permission) as ann:
         form = {"act": "note", "reason": "Asked the ledger team", "once": "a1"}
@@ -111,7 +111,7 @@ def test_a_form_that_is_sent_twice_acts_once(app: Any, night: Night) -> None:
     assert night.place.one("SELECT jsonb_array_length(notes) FROM core.causes WHERE id = :id", id=cause) == 1
 
 
-def test_what_a_stranger_has_sent_is_text(app: Any, night: Night) -> None:
+def test_pages_escape_untrusted_strings(app: Any, night: Night) -> None:
     with somebody(app, night, *Permission) as ann:
         for path in (
             "/causes",

@@ -1,4 +1,4 @@
-"""What the pages say of each state, in plain words; and how they write times, numbers and bars."""
+"""Status texts, and the formatting of times, numbers and charts."""
 
 from __future__ import annotations
 
@@ -15,23 +15,29 @@ import pytest
 from harness.admin.cache import EVERY, QueryCache
 from harness.admin.history import JobState
 from harness.admin.records import Details, JobLife, Row
-from harness.console.answers import describe_job, get_cause_status, get_letter_status, summarize_cause, summarize_letter
 from harness.console.format import (
     Clock,
-    address,
     arguments,
     bars,
     body_text,
+    build_url,
+    describe_chart,
+    format_duration,
     in_one_line,
-    many,
     number,
     parse_zone,
-    span,
-    told,
+    pluralize,
     value_text,
 )
 from harness.console.letters import first_line
 from harness.console.live import changed
+from harness.console.summaries import (
+    describe_job,
+    get_cause_status,
+    get_letter_status,
+    summarize_cause,
+    summarize_letter,
+)
 from harness.console.system import when_text
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE, tracked_consumer
@@ -68,28 +74,28 @@ def test_times_in_the_viewers_zone(ago: timedelta, said: str) -> None:
     assert ("data-ago" in mark) == ("ago" in said)
 
 
-def test_numbers_and_spans() -> None:
+def test_number_and_duration_formats() -> None:
     assert [number(1284), number(0), number(None)] == ["1,284", "0", "–"]
-    assert [many(1, "job"), many(1284, "job")] == ["1 job", "1,284 jobs"]
+    assert [pluralize(1, "job"), pluralize(1284, "job")] == ["1 job", "1,284 jobs"]
     seconds = (0, 9.4, 168, 60, 1560, 11_100, 7200, 86_400, 6 * 86_400 + 7200)
-    assert [span(each) for each in seconds] == [
+    assert [format_duration(each) for each in seconds] == [
         "0 s", "9 s", "2 min 48 s", "1 min", "26 min", "3 h 5 min", "2 h", "1 day", "6 days",
     ]  # fmt: skip
 
 
-def test_a_zone_that_nobody_knows_is_utc() -> None:
+def test_unknown_zone_falls_back_to_utc() -> None:
     assert str(parse_zone("Europe%2FBerlin")) == "Europe/Berlin"
     assert [parse_zone(name) for name in (None, "Mars/Olympus", "../../etc/passwd", "\0")] == [UTC] * 4
 
 
-def test_bars_are_seen_beside_high_ones_and_said() -> None:
+def test_chart_shows_small_bars_and_has_description() -> None:
     counts = [0] * 33 + [1, 400, 0]
     drawn = bars(counts, width=216, height=30, hot=True)
     heights = [float(height) for height in re.findall(r'height="([\d.]+)"', drawn)]
     assert heights == [3.0, 28.0]
     assert "style" not in drawn
-    assert told(counts, CLOCK) == "401 between 03:09 and 03:19, up to 400 in 5 minutes, none since"
-    assert told([0] * 36, CLOCK) == "None in the last 3 hours"
+    assert describe_chart(counts, CLOCK) == "401 between 03:09 and 03:19, up to 400 in 5 minutes, none since"
+    assert describe_chart([0] * 36, CLOCK) == "None in the last 3 hours"
 
 
 def test_arguments_and_bodies_of_any_kind() -> None:
@@ -104,9 +110,9 @@ def test_arguments_and_bodies_of_any_kind() -> None:
     assert first_line("\n one \n two") == "one"
 
 
-def test_addresses_keep_what_is_chosen() -> None:
+def test_urls_preserve_filters() -> None:
     kept = {"job": "a/b#c", "q": ""}
-    assert address("/causes", kept, reason="permanent", since=None) == "/causes?job=a%2Fb%23c&reason=permanent"
+    assert build_url("/causes", kept, reason="permanent", since=None) == "/causes?job=a%2Fb%23c&reason=permanent"
 
 
 def test_schedules_in_words() -> None:
@@ -150,24 +156,24 @@ CAUSE = Cause(
 )
 
 
-def test_each_state_of_a_cause_has_its_words() -> None:
+def test_cause_status_labels() -> None:
     said = {}
     for state in State:
-        standing = get_cause_status(replace(CAUSE, state=state, replaying=92), CLOCK, [0, 100, 61])
-        said[str(state)] = f"{standing.word} ({standing.colour}): {plain(standing.rest)}"
+        status = get_cause_status(replace(CAUSE, state=state, replaying=92), CLOCK, [0, 100, 61])
+        said[str(state)] = f"{status.word} ({status.colour}): {plain(status.rest)}"
     assert said == {
-        "still_failing": "Still failing (red): 161 jobs failed in the last 10 minutes, the last one 2 s ago.",
+        "still_failing": "Still failing (red): At least 161 jobs failed in the last 10 minutes, the last one 2 s ago.",
         "blocked": "Blocked (red): 2 keys are blocked by its dead letters.",
         "failed_again": "Failed again (red): 3 jobs failed again after a replay.",
         "in_doubt": "In doubt (amber): These jobs may have taken effect. They are not retried automatically.",
-        "replaying": "Replaying (): 92 of its jobs are being tried again.",
+        "replaying": "Replaying (): 92 of its jobs are being replayed.",
         "probe_worked": "Probe worked (green): The replayed jobs succeeded, and none has failed since 2 s ago.",
         "quiet": "Quiet (): No new failures since 2 s ago.",
         "closed": "Closed (): None of its dead letters is open.",
     }
 
 
-def test_a_cause_that_still_fails_is_left_alone_and_a_probe_that_worked_is_followed() -> None:
+def test_cause_advice_fits_state_and_reason() -> None:
     early = summarize_cause(replace(CAUSE, state=State.still_failing))
     assert (early.safe, early.is_safe) == ("Yes, but too early", False)
     assert early.do.endswith("Start with 10 as a probe.")
@@ -183,7 +189,7 @@ def test_a_cause_that_still_fails_is_left_alone_and_a_probe_that_worked_is_follo
 
 @pytest.mark.parametrize("reason", Reason)
 @pytest.mark.parametrize("count", [1, 12])
-def test_each_reason_has_four_answers_from_the_one_table(reason: Reason, count: int) -> None:
+def test_every_reason_has_complete_summary(reason: Reason, count: int) -> None:
     said = summarize_cause(replace(CAUSE, reason=reason, pending=count))
     for answer in (said.happened, said.means, said.do):
         assert answer[0].isupper() or answer[0].isdigit()
@@ -230,7 +236,7 @@ def details(row: dict[str, Any] | None = None, **more: Any) -> Details:
     return Details(row=changed_row, advice=ADVICE[Reason(changed_row.reason)], **given | more)
 
 
-def test_each_state_of_a_dead_letter_has_its_words() -> None:
+def test_dead_letter_status_labels() -> None:
     closed = {"resolved_at": NOW - timedelta(minutes=12)}
     failing = replace(CAUSE, state=State.still_failing)
     letters = {
@@ -247,12 +253,12 @@ def test_each_state_of_a_dead_letter_has_its_words() -> None:
     }
     said = {}
     for name, (letter, behind, cause) in letters.items():
-        standing = get_letter_status(letter, CLOCK, behind, cause)
-        said[name] = f"{standing.word}: {plain(standing.rest)}"
+        status = get_letter_status(letter, CLOCK, behind, cause)
+        said[name] = f"{status.word}: {plain(status.rest)}"
     assert said == {
         "plain": "Quiet: It failed at 02:58. It blocks no other jobs.",
         "of a cause that still fails": "Still failing: 1,283 other jobs failed with the same cause.",
-        "blocking": "Blocked: 18 jobs of account-7 wait behind it since 02:58.",
+        "blocking": "Blocked: 18 jobs of account-7 have been waiting behind it since 02:58.",
         "failed again": "Failed again: Its replay failed at 02:58.",
         "in doubt": "In doubt: This job may have taken effect. It is not retried automatically.",
         "given up by its gate": "Needs review: Automatic replay stopped: it was replayed 5 times",
@@ -263,16 +269,16 @@ def test_each_state_of_a_dead_letter_has_its_words() -> None:
     }
 
 
-def test_what_fence_and_inbox_know_comes_before_the_reason() -> None:
+def test_job_state_overrides_reason_advice() -> None:
     assert summarize_letter(details()).happened == "Each of its 5 attempts failed."
     assert summarize_letter(details(fence="done")).do == "Replay it: that only closes the dead letter."
-    assert summarize_letter(details(in_inbox=True)).means == "It is being tried again."
+    assert summarize_letter(details(in_inbox=True)).means == "It is being replayed."
     assert not summarize_letter(details({"reason": "outcome_unknown"})).is_safe
     assert not summarize_letter(details(), replace(CAUSE, state=State.still_failing)).is_safe
     assert summarize_letter(details()).is_safe
 
 
-def test_where_a_job_is() -> None:
+def test_job_state_descriptions() -> None:
     waits = {"attempts": 4, "due_in": 168.0, "waits_for": None, "relay_error": None, "error_message": "no answer"}
 
     def job(state: JobState, row: Row | None = None, **changed: Any) -> str:
@@ -289,20 +295,20 @@ def test_where_a_job_is() -> None:
     )
     assert job(JobState.done) == "Completed / It took effect 0 s ago, once."
     assert job(JobState.dead, replace(ROW, said="Each of its attempts failed")) == (
-        f"It is a dead letter / {effect} Each of its attempts failed: no answer"
+        f"Dead-lettered / {effect} Each of its attempts failed: no answer"
     )
 
 
 # -- live --------------------------------------------------------------------------------------------------------------
 
 
-def test_a_time_that_counts_on_is_no_change() -> None:
+def test_live_diff_ignores_relative_times() -> None:
     before = {"last": '<time datetime="x" data-ago>2 s ago</time>', "open": "12"}
     now = {"last": '<time datetime="x" data-ago>3 s ago</time>', "open": "13", "new": "1"}
     assert changed(before, now) == {"open": "13", "new": "1"}
 
 
-def test_who_looks_at_the_same_shares_one_look() -> None:
+def test_cache_shares_results_by_key() -> None:
     looks, drawn = QueryCache(), []
 
     def draw() -> dict[str, str]:
@@ -313,7 +319,7 @@ def test_who_looks_at_the_same_shares_one_look() -> None:
     assert looks.get("another", draw) == {"n": "2"}
 
 
-def test_an_old_answer_is_shown_while_a_new_one_is_found() -> None:
+def test_cache_serves_stale_result_during_refresh() -> None:
     recent, found, is_free = QueryCache(), [], threading.Event()
 
     def find() -> int:
@@ -329,5 +335,5 @@ def test_an_old_answer_is_shown_while_a_new_one_is_found() -> None:
     is_free.set()
     until(lambda: recent.get("one", find, 60) == 2, 30, "the new answer")
     assert found[0] is threading.current_thread() is not found[1]
-    recent.forget()
+    recent.clear()
     assert recent.get("one", find, 60) == 3

@@ -77,7 +77,7 @@ def test_no_machine_replays_an_unknown_outcome(place: Place) -> None:
     first, second = place.dead("a", reason=Reason.outcome_unknown), place.dead("b")
     counts = sweep(place.database, place.store, job(lambda *_: True), "beat", place.events, decode)
     assert (counts["replayed"], counts["surfaced"]) == (1, 1)
-    assert "no machine" in str(place.letter(first).surfaced)
+    assert "not repeated automatically" in str(place.letter(first).surfaced)
     assert place.letter(second).status == "replayed"
     assert place.state("a") is FenceState.DEAD
 
@@ -87,7 +87,7 @@ def test_a_filter_does_not_mean_what_may_have_taken_effect(place: Place, shell: 
     late = place.dead("c", reason=Reason.too_old)
     said = shell("dead-letters", "replay", "--task", "pay", "--dry-run")
     assert f"would replay 1 dead letter: {other};" in said.stdout
-    assert "2 dead letters left out: outcome_unknown, too_old, conflict must be named" in said.stderr
+    assert "2 dead letters skipped: outcome_unknown, too_old, conflict must be selected" in said.stderr
     assert shell.json("dead-letters", "replay", "--task", "pay", "--yes")["replayed"] == 1
     assert place.state("a") is FenceState.DEAD
     named = shell.json("dead-letters", "replay", "--reason", "outcome_unknown", "--dry-run")

@@ -44,7 +44,7 @@ def test_blocked_keys(lane: Lane) -> None:
     )
     text = command(lane, "inbox")[1]
     assert f"key k, blocked by dead letter {letter}" in text
-    assert "waits its turn" in text
+    assert "waiting for its turn" in text
     assert "blocks" in command(lane, "dead-letters", "show", str(letter))[1]
 
 
@@ -56,7 +56,7 @@ def test_jobs_of_another_server(lane: Lane) -> None:
     assert looked(lane).positions_ahead == 3
     code, text = command(lane, "reorder")
     assert (code, "3 positions of another server found; nothing was done" in text) == (0, True)
-    assert "3 positions numbered anew" in command(lane, "reorder", "--yes")[1]
+    assert "3 positions renumbered" in command(lane, "reorder", "--yes")[1]
     assert looked(lane).positions_ahead == 0
 
 

@@ -87,10 +87,10 @@ def test_troubleshooting_quotes_real_messages(place: Place) -> None:
     shell = Shell(place.url)
     shell("dead-letters", "replay", 1)
     again = shell("dead-letters", "replay", 1, code=1).stderr
-    assert "refused: Dead letter 1 is being tried again" in again
-    assert "refused: Dead letter … is being tried again" in text
+    assert "refused: Dead letter 1 is already being replayed" in again
+    assert "refused: Dead letter … is already being replayed" in text
     assert "no dead letter matches" in shell("dead-letters", "list", "--task", "none").stdout
     shell.close()
     away = Shell("postgresql://ann:x@127.0.0.1:1/none", outage_hold=0.1)
-    assert "PostgreSQL cannot be used at" in away("dead-letters", "list", code=1).stderr
-    assert "PostgreSQL cannot be used at …" in text
+    assert "PostgreSQL is unavailable at" in away("dead-letters", "list", code=1).stderr
+    assert "PostgreSQL is unavailable at …" in text

@@ -10,7 +10,7 @@ from markupsafe import Markup
 
 from harness.admin.history import JobState
 from harness.admin.records import Details, JobLife
-from harness.console.format import Clock, many, number, span
+from harness.console.format import Clock, format_duration, number, pluralize
 from harness.core.failure import Reason
 from harness.core.reasons import (
     CHECK_BEFORE_REPLAY,
@@ -44,7 +44,7 @@ class Status:
 
 
 @dataclass(frozen=True, slots=True)
-class Answers:
+class Summary:
     """The summary of a failure. `safe` is highlighted in `colour` and followed by `rest`."""
 
     happened: str
@@ -72,7 +72,9 @@ def get_cause_status(cause: Cause, clock: Clock, bars: Sequence[int] = ()) -> St
     match cause.state:
         case State.still_failing:
             recent = sum(bars[-2:])
-            died = f"{many(recent, 'job')} failed in the last 10 minutes" if recent else "Jobs keep failing"
+            died = (
+                f"At least {pluralize(recent, 'job')} failed in the last 10 minutes" if recent else "Jobs keep failing"
+            )
             begun = clock.mark(cause.first_at)
             return Status(
                 "Still failing",
@@ -81,19 +83,19 @@ def get_cause_status(cause: Cause, clock: Clock, bars: Sequence[int] = ()) -> St
                 _sentence(died, "the last one", _when(cause.died_at, clock)),
             )
         case State.blocked:
-            keys = many(cause.blocks, "key")
+            keys = pluralize(cause.blocks, "key")
             verb = "is" if cause.blocks == 1 else "are"
             return Status("Blocked", RED, keys, f"{keys} {verb} blocked by its dead letters.")
         case State.failed_again:
-            jobs = many(cause.failed_again, "job")
+            jobs = pluralize(cause.failed_again, "job")
             return Status("Failed again", RED, jobs, f"{jobs} failed again after a replay.")
         case State.in_doubt:
             text = "These jobs may have taken effect. They are not retried automatically."
-            return Status("In doubt", AMBER, "look first", text)
+            return Status("In doubt", AMBER, "verify first", text)
         case State.replaying:
             jobs = number(cause.replaying)
             are = "is" if cause.replaying == 1 else "are"
-            return Status("Replaying", INK, f"{jobs} to go", f"{jobs} of its jobs {are} being tried again.")
+            return Status("Replaying", INK, f"{jobs} to go", f"{jobs} of its jobs {are} being replayed.")
         case State.probe_worked if is_tracked(cause.consumer):
             return Status("Replayed", INK, f"{number(cause.resolved)} sent", "None has failed again so far.")
         case State.probe_worked:
@@ -110,14 +112,14 @@ def _sentence(*parts: str) -> str:
     return Markup("{}, {} {}.").format(*parts)
 
 
-def summarize_cause(cause: Cause) -> Answers:
+def summarize_cause(cause: Cause) -> Summary:
     """Summarise a cause's open dead letters."""
     if cause.state is State.closed:
-        done = f"{many(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
-        return Answers(done, "Nothing is left to decide.", "Nothing.", "Nothing to replay", INK, ".")
+        done = f"{pluralize(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
+        return Summary(done, "Nothing is left to decide.", "Nothing.", "Nothing to replay", INK, ".")
     what = happened(cause.reason, cause.open)
     if cause.replaying and cause.pending:
-        what += f" {number(cause.replaying)} of them {'is' if cause.replaying == 1 else 'are'} being tried again."
+        what += f" {number(cause.replaying)} of them {'is' if cause.replaying == 1 else 'are'} being replayed."
     advice = advice_for(cause.reason, cause.consumer)
     safe, colour, rest = _safe(advice)
     do = advice.do
@@ -129,7 +131,7 @@ def summarize_cause(cause: Cause) -> Answers:
         do += f" Start with {PROBE} as a probe."
     if cause.pending and _is_ongoing(cause) and colour == GREEN:
         safe, colour, rest = _TOO_EARLY
-    return Answers(what, means(cause.reason, cause.open, cause.consumer), do, safe, colour, rest)
+    return Summary(what, means(cause.reason, cause.open, cause.consumer), do, safe, colour, rest)
 
 
 _TOO_EARLY = ("Yes, but too early", RED, ": it is likely to fail again.")
@@ -151,23 +153,25 @@ def _safe(advice: Advice) -> tuple[str, str, str]:
     return text, INK, "."
 
 
-def describe_bulk(act: BulkAct) -> str:
+def describe_bulk(operation: BulkAct) -> str:
     """Describe a bulk operation's progress."""
-    if act.action == "discard":
-        done = f"{number(act.discarded)} of {many(act.total, 'dead letter')} discarded"
-        return f"{done}, {number(act.waiting)} to go." if act.waiting else f"{done}."
-    left, how = act.waiting + act.replayed, f"{number(act.succeeded + act.resolved)} succeeded"
-    how += f", {number(act.failed_again)} failed again" if act.failed_again else ""
-    how += f", {number(act.refused)} were handled elsewhere" if act.refused else ""
-    if act.state == "running" or (act.state == "done" and act.replayed):
-        rate = f", {act.rate:g} a second" if act.rate and act.total > act.rate else ""
-        soon = f", about {span(act.waiting / act.rate)}" if act.rate and act.waiting > act.rate else ""
-        return f"Replaying {number(act.total)}{rate}: {how}, {number(left)} to go{soon}."
-    if act.state == "stopped":
-        return f"Stopped after {many(act.failed_again, 'failure')}: {how}. {number(act.waiting)} are left."
-    if act.state == "cancelled":
-        return f"Stopped: {how}. {number(act.waiting)} are left."
-    return f"Replayed {number(act.total)}: {how}."
+    if operation.action == "discard":
+        done = f"{number(operation.discarded)} of {pluralize(operation.total, 'dead letter')} discarded"
+        return f"{done}, {number(operation.waiting)} to go." if operation.waiting else f"{done}."
+    left, how = operation.waiting + operation.replayed, f"{number(operation.succeeded + operation.resolved)} succeeded"
+    how += f", {number(operation.failed_again)} failed again" if operation.failed_again else ""
+    how += f", {number(operation.refused)} were handled elsewhere" if operation.refused else ""
+    if operation.state == "running" or (operation.state == "done" and operation.replayed):
+        rate = f", {operation.rate:g} per second" if operation.rate and operation.total > operation.rate else ""
+        seconds = operation.waiting / operation.rate if operation.rate else 0
+        soon = f", about {format_duration(seconds)}" if seconds > 1 else ""
+        return f"Replaying {number(operation.total)}{rate}: {how}, {number(left)} to go{soon}."
+    if operation.state == "stopped":
+        failures = pluralize(operation.failed_again, "failure")
+        return f"Stopped after {failures}: {how}. {number(operation.waiting)} are left."
+    if operation.state == "cancelled":
+        return f"Stopped: {how}. {number(operation.waiting)} are left."
+    return f"Replayed {number(operation.total)}: {how}."
 
 
 # -- a dead letter -----------------------------------------------------------------------------------------------------
@@ -182,7 +186,7 @@ def get_letter_status(letter: Details, clock: Clock, behind: int = 0, cause: Cau
         return Status("Discarded", INK, rest=text)
     if row.resolved_at is not None:
         if letter.lineage and letter.lineage[-1].get("event") == "superseded":
-            return Status("Closed", INK, rest="Another dead letter of the same job has taken its place.")
+            return Status("Closed", INK, rest="It was superseded by another dead letter of the same job.")
         if is_tracked(row.consumer):
             return Status("Replayed", INK, rest=_PUBLISHED)
         text = Markup("It completed {}. The dead letter is closed.").format(_when(row.resolved_at, clock))
@@ -192,8 +196,10 @@ def get_letter_status(letter: Details, clock: Clock, behind: int = 0, cause: Cau
     if letter.in_inbox:
         return Status("Replaying", INK, rest="The job is being retried. This page shows its result.")
     if letter.blocks and behind:
-        jobs = f"{many(behind, 'job')} of {row.ordering_key or 'its key'} {'waits' if behind == 1 else 'wait'}"
-        return Status("Blocked", RED, rest=Markup("{} behind it since {}.").format(jobs, clock.mark(row.updated_at)))
+        jobs = f"{pluralize(behind, 'job')} of {row.ordering_key or 'its key'} {'has' if behind == 1 else 'have'}"
+        return Status(
+            "Blocked", RED, rest=Markup("{} been waiting behind it since {}.").format(jobs, clock.mark(row.updated_at))
+        )
     if row.replays:
         what = "Its replay failed" if row.replays == 1 else f"{row.replays} replays have failed, the last one"
         return Status("Failed again", RED, rest=Markup("{} {}.").format(what, _when(row.updated_at, clock)))
@@ -203,13 +209,13 @@ def get_letter_status(letter: Details, clock: Clock, behind: int = 0, cause: Cau
         return Status("Needs review", AMBER, rest=f"Automatic replay stopped: {row.surfaced}")
     if cause is not None and cause.state is State.still_failing:
         others = cause.open - 1
-        also = f"{many(others, 'other job')} failed with the same cause." if others else ""
+        also = f"{pluralize(others, 'other job')} failed with the same cause." if others else ""
         return Status("Still failing", RED, rest=also or Markup("It failed {}.").format(_when(row.died_at, clock)))
     return Status("Quiet", INK, rest=Markup("It failed {}. It blocks no other jobs.").format(_when(row.died_at, clock)))
 
 
 def _when(at: datetime | None, clock: Clock) -> str:
-    """`2 s ago`, `at 03:12`, `on Wed 22:05`, `on 12 Dec`."""
+    """Format a time for a sentence: `2 s ago`, `at 03:12`, `on Wed 22:05`, `on 12 Dec`."""
     mark = clock.mark(at)
     if at is None or clock.age(at) < 60:
         return mark
@@ -217,7 +223,7 @@ def _when(at: datetime | None, clock: Clock) -> str:
     return Markup("at {}" if is_today else "on {}").format(mark)
 
 
-def summarize_letter(letter: Details, cause: Cause | None = None) -> Answers:
+def summarize_letter(letter: Details, cause: Cause | None = None) -> Summary:
     """Summarise one dead letter. Its fence and inbox state take precedence over its reason."""
     row, reason = letter.row, Reason(letter.row.reason)
     what = f"{letter.advice.said}."
@@ -226,19 +232,19 @@ def summarize_letter(letter: Details, cause: Cause | None = None) -> Answers:
     if row.resolved_at is not None:
         then = _PUBLISHED if is_tracked(row.consumer) else "It took effect exactly once."
         then = "It will not run." if row.status == "discarded" else then
-        return Answers(what, then, "Nothing.", "Nothing to replay", INK, ".")
+        return Summary(what, then, "Nothing.", "Nothing to replay", INK, ".")
     if letter.fence == "done":
         then = "It has taken effect, once."
-        return Answers(what, then, "Replay it: that only closes the dead letter.", "Yes", GREEN, ". Nothing is sent.")
+        return Summary(what, then, "Replay it: that only closes the dead letter.", "Yes", GREEN, ". Nothing is sent.")
     if letter.in_inbox:
-        return Answers(what, "It is being tried again.", "Nothing now.", "It is under way", INK, ".")
+        return Summary(what, "It is being replayed.", "Wait for the result.", "Already replaying", INK, ".")
     safe, colour, rest = _safe(letter.advice)
     then = means(reason, 1, row.consumer)
     if letter.blocks:
         then += " The jobs behind it resume when it succeeds or is discarded."
     if cause is not None and _is_ongoing(cause) and cause.open > 1 and colour == GREEN:
         safe, colour, rest = _TOO_EARLY
-    return Answers(
+    return Summary(
         what, then, f"{letter.advice.do} {letter.advice.more}".replace(REPLAY_WARNING, "").strip(), safe, colour, rest
     )
 
@@ -262,19 +268,19 @@ def describe_job(job: JobLife, clock: Clock) -> tuple[str, str]:
         case JobState.done:
             return "Completed", Markup("It took effect {}, once.").format(_when(job.since, clock))
         case JobState.claimed:
-            return "Running", "Its handler calls another service."
+            return "Running", "Its handler is calling an external service."
         case JobState.sent:
             return "Queued or running", Markup("It was sent {}.").format(_when(job.since, clock))
         case JobState.discarded:
-            return "It will not run", "Its dead letter was discarded."
+            return "Discarded", "Its dead letter was discarded, so it will not run."
         case JobState.dead if letter is not None:
             effect = (
                 "" if letter.reason in CHECK_BEFORE_REPLAY or is_tracked(job.consumer) else "It has not taken effect. "
             )
             error = f": {letter.error_message}" if letter.error_message else "."
-            return "It is a dead letter", f"{effect}{letter.said}{error}"
+            return "Dead-lettered", f"{effect}{letter.said}{error}"
         case JobState.dead:
-            return "It is dead", "Its dead letter is gone: pruned, or deleted by hand."
+            return "Failed", "Its dead letter was pruned or deleted manually."
         case JobState.waiting:
             return _waits(job, clock)
 
@@ -284,14 +290,14 @@ def _waits(job: JobLife, clock: Clock) -> tuple[str, str]:
     attempts, due = seen.get("attempts", 0), seen.get("due_in", 0.0)
     rest = REPLAY_WARNING if is_tracked(job.consumer) else "It has not taken effect."
     if attempts:
-        rest += f" {many(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"
+        rest += f" {pluralize(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"
         rest += f": {seen['error_message']}" if seen.get("error_message") else "."
     if paused := seen.get("paused"):
         return "Paused", f"{rest} {paused[:1].upper()}{paused[1:]}."
     if behind := seen.get("waits_for"):
         return "Waiting for its turn", f"{rest} {'Its turn is next.' if 'next' in behind else f'It is {behind}.'}"
     if seen.get("relay_error"):
-        return "It can’t be sent", f"{rest} Relay error: {seen['relay_error']}"
+        return "Cannot be published", f"{rest} Relay error: {seen['relay_error']}"
     at = seen.get("available_at") or clock.now + timedelta(seconds=due)
     when = "due now" if due <= 0 else Markup("in {}").format(clock.until(at))
     return Markup("Waiting for its {} attempt, {}").format("next" if attempts else "first", when), rest

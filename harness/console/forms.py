@@ -12,10 +12,10 @@ from harness.admin.bulk import MOST, FewerLeft
 from harness.admin.errors import NotFound, requiring_audit
 from harness.admin.identity import Permission
 from harness.admin.replay import Result, check_reason
-from harness.console.answers import PROBE
 from harness.console.editing import build_diff, parse_arguments
-from harness.console.format import many, span
-from harness.console.letters import cause_filter, chosen, given_until, letter, letters, matching
+from harness.console.format import format_duration, pluralize
+from harness.console.letters import cause_filter, letter, letters, matching, parse_ids, parse_until
+from harness.console.summaries import PROBE
 from harness.console.view import ROWS, Notice, Rendering, View
 from harness.core.errors import (
     AlreadyReplayed,
@@ -44,7 +44,7 @@ _FILTERS = {
 }
 
 
-def act(view: View, form: Form, ids: Sequence[str]) -> str | Rendering:
+def submit(view: View, form: Form, ids: Sequence[str]) -> str | Rendering:
     """Run a form's action, and return the key of its notice or a page that asks for confirmation."""
     page, _, number = view.path.strip("/").partition("/")
     handler = HANDLERS.get(f"/{page}/{{id}}" if number else f"/{page}", {}).get(form.get("act", ""))
@@ -55,10 +55,10 @@ def act(view: View, form: Form, ids: Sequence[str]) -> str | Rendering:
     unknown |= {name for name in form.keys() - fields if not name.startswith(("argument.", "remove."))}
     if unknown:
         raise UsageError(f"Unknown parameters: {', '.join(sorted(unknown))}. Nothing was done.")
-    return handler(view, form, [int(number)] if number else [*chosen(ids)])
+    return handler(view, form, [int(number)] if number else [*parse_ids(ids)])
 
 
-def refusal(view: View, error: Refused | InvalidPayload) -> Notice:
+def rejection(view: View, error: Refused | InvalidPayload) -> Notice:
     """Build the notice for a rejected action, naming the operator who acted first if there is one."""
     match error:
         case InvalidPayload():
@@ -70,10 +70,10 @@ def refusal(view: View, error: Refused | InvalidPayload) -> Notice:
         case AlreadyReplayed() | DeadLetterChanged() | DeadLetterClosed():
             number = view.path.rpartition("/")[2]
             if view.path.startswith("/dead-letters/") and number.isdecimal():
-                found = view.reader.dead_letter(int(number), look=False)
+                found = view.reader.dead_letter(int(number), payload=False)
                 if found.reviewer is not None and found.reviewed_at is not None:
                     did = "discarded" if found.row.status == "discarded" else "replayed"
-                    before = span(view.clock.age(found.reviewed_at))
+                    before = format_duration(view.clock.age(found.reviewed_at))
                     then = "It runs once." if did == "replayed" else "It will not run."
                     return Notice(f"{found.reviewer} {did} this dead letter {before} before you. {then}")
             return Notice(str(error), "Nothing was done.", "amber")
@@ -144,13 +144,13 @@ def _run_each(action: Callable[..., object]) -> None:
             raise errors[0]
     if errors:
         why = errors[0] if isinstance(errors[0], Refused) else "See the console's log."
-        raise PartlyDone(f"{len(errors)} of {many(len(results), 'dead letter')} did not change. {why}")
+        raise PartlyDone(f"{len(errors)} of {pluralize(len(results), 'dead letter')} did not change. {why}")
 
 
 def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.need(Permission.replay)
+    view.reader.require(Permission.replay)
     _check_selection(ids)
-    rows = view.reader.dead_letters(Filter(ids=tuple(ids)), look=False).rows
+    rows = view.reader.dead_letters(Filter(ids=tuple(ids)), payload=False).rows
     if risky := [str(row.id) for row in rows if row.reason in EXCLUDED_FROM_BULK]:
         which = ", ".join(risky[:3]) + ", …" * (len(risky) > 3)
         raise Refused(f"These may take effect a second time: {which}. Review them individually.")
@@ -159,13 +159,13 @@ def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _ask_discard(view: View, form: Form, ids: Sequence[int]) -> Rendering:
-    view.reader.need(Permission.discard)
+    view.reader.require(Permission.discard)
     _check_selection(ids)
     return letters(view, asked=ids)
 
 
 def _discard_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.need(Permission.discard)
+    view.reader.require(Permission.discard)
     _check_selection(ids)
     _run_each(partial(view.reader.discard_many, ids, form.get("reason", "")))
     return "discarding"
@@ -176,7 +176,7 @@ def _discard_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
 
 def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest, limit: int = MOST) -> str:
     """Start an operation on a cause, or on a list's filter, limited to the dead letters that the form showed."""
-    view.reader.need(Permission(wanted.action), Permission.bulk)
+    view.reader.require(Permission(wanted.action), Permission.bulk)
     if view.path.startswith("/causes/"):
         which, wanted = cause_filter(view.causes.get(ids[0])), replace(wanted, cause_id=ids[0])
     else:
@@ -195,7 +195,7 @@ def _rendered_at(form: Form) -> datetime:
 
 
 def _probe(view: View, form: Form, ids: Sequence[int]) -> str:
-    found = view.reader.narrowed(Permission.replay, Permission.bulk).chosen(
+    found = view.reader.narrowed(Permission.replay, Permission.bulk).select_pending(
         cause_filter(view.causes.get(ids[0])), PROBE
     )
     return _start_bulk(view, {"seen": str(len(found))}, ids, BulkRequest("replay", "As a probe"), PROBE)
@@ -209,7 +209,7 @@ def _replay_all(view: View, form: Form, ids: Sequence[int]) -> str:
 def _discard_all(view: View, form: Form, ids: Sequence[int]) -> str:
     seen, typed = _number(form, "seen") or 0, form.get("number", "").replace(",", "").strip()
     if seen > 1 and typed != str(seen):
-        raise Refused(f"You typed {typed or 'nothing'}, and {seen:,} dead letters would be discarded.")
+        raise Refused(f"Type {seen:,} to confirm the number of dead letters. You typed {typed or 'nothing'}.")
     if seen == 1 and view.path.startswith("/causes/") and not view.may("bulk"):
         return _discard_chosen(view, form, _only_pending(view, ids[0], _number(form, "newest")))
     return _start_bulk(view, form, ids, BulkRequest("discard", check_reason(form.get("reason", ""))))
@@ -220,7 +220,7 @@ def _replay_one(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _only_pending(view: View, cause_id: int, newest: int | None) -> list[int]:
-    found = view.reader.chosen(replace(cause_filter(view.causes.get(cause_id)), newest=newest), 2)
+    found = view.reader.select_pending(replace(cause_filter(view.causes.get(cause_id)), newest=newest), 2)
     if len(found) != 1:
         raise Refused("This cause no longer has exactly one pending dead letter.")
     return [found[0][0]]
@@ -237,7 +237,7 @@ def _note(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _mute(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.mute(ids[0], form.get("reason", ""), given_until(form))
+    view.reader.mute(ids[0], form.get("reason", ""), parse_until(form))
     return "muted"
 
 
@@ -257,7 +257,7 @@ def _now(view: View, form: Form, ids: Sequence[int]) -> str:
 
 def _postpone(view: View, form: Form, ids: Sequence[int]) -> str:
     reason = check_reason(form.get("reason", ""))
-    if not view.reader.postpone([view.query.get("id", "")], given_until(form), reason, task=form.get("task")):
+    if not view.reader.postpone([view.query.get("id", "")], parse_until(form), reason, task=form.get("task")):
         raise NotWaiting("The job is no longer waiting.")
     return "postponed"
 
@@ -269,7 +269,7 @@ def _cancel(view: View, form: Form, ids: Sequence[int]) -> str:
 
 def _pause(view: View, form: Form, ids: Sequence[int]) -> str:
     target = _pause_target({**form, "name": form.get("name", "").strip()})
-    view.reader.pause(*target, form.get("reason", ""), until=given_until(form) if form.get("until") else None)
+    view.reader.pause(*target, form.get("reason", ""), until=parse_until(form) if form.get("until") else None)
     return "unknown-queue" if steer.get_pause_warning(view.reader.harness, *target) else "paused"
 
 
