@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import cache
+from importlib.util import find_spec
 from time import monotonic
 from typing import Any, NoReturn
 
@@ -40,6 +41,7 @@ ANSWERED_WITHIN, REACHED_WITHIN = 10.0, 5.0
 NO_ROUTE, NOT_FOUND = 312, 404
 #: Seconds to wait for a confirm while RabbitMQ says that it takes no messages now. To send once more would be a copy.
 BLOCKED_FOR: ContextVar[float] = ContextVar("harness_blocked_for", default=0.0)
+_HAS_LIBRABBITMQ = find_spec("librabbitmq") is not None
 
 
 def install(app: Celery, find_sink: Callable[[], Sink | None] = lambda: None) -> None:
@@ -201,8 +203,16 @@ class Connection(kombu.Connection):  # type: ignore[misc]
         if issubclass(self.get_transport_cls(), pyamqp.Transport):
             self.transport_options = {"confirm_publish": True, **self.transport_options}
 
+    def _init_params(self, **params: Any) -> None:
+        """Avoid kombu's attempt to import librabbitmq for each connection object. Sentry creates one per task."""
+        if params.get("transport") == "amqp" and not _HAS_LIBRABBITMQ:
+            super()._init_params(**params | {"transport": "pyamqp"})
+            self.transport_cls = "amqp"
+        else:
+            super()._init_params(**params)
+
     def get_transport_cls(self) -> Any:
-        """The class for the URL that is in use."""
+        """Return the transport class for the current URL."""
         return transport_class(super().get_transport_cls())
 
     def __eqhash__(self) -> HashedSeq:
@@ -266,13 +276,15 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
 
     def _create_task_sender(self) -> Callable[..., Any]:
         send = super()._create_task_sender()
+        default_serializer = self.app.conf.task_serializer  # Celery also reads it only once
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
-            if (options.get("serializer") or self.app.conf.task_serializer) != "pickle":  # which keeps all objects
+            if (options.get("serializer") or default_serializer) != "pickle":  # pickle preserves any object
                 body = serialize_body(self.app, name, message.body)
-                if body is not message.body and get_handler_signature(self.app, name) is not None:
-                    message.headers.update(build_original_header(message.body, body))
-                message = message._replace(body=body)
+                if body is not message.body:
+                    if get_handler_signature(self.app, name) is not None:
+                        message.headers.update(build_original_header(message.body, body))
+                    message = message._replace(body=body)
             if options.get("tenant") is not None:  # send_task() and signatures by name do not pass through JobTask
                 message.headers.setdefault(TENANT, str(options["tenant"]))
             # Stand-ins that capture or hold messages are not wrapped: they call `publish` themselves.
@@ -327,7 +339,9 @@ def publish(app: Celery, producer: kombu.Producer, body: Any, options: dict[str,
             raise
         raise _no_route(task, exchange, options, f"{error}") from error
     except EncodeError as error:
-        raise error if get_handler_signature(app, task) is None else build_encode_error(task, error) from error
+        if get_handler_signature(app, task) is None:
+            raise
+        raise build_encode_error(task, error) from error
     except OperationalError as error:
         if os.path.isfile(".harness/env") and "CELERY_BROKER_URL" not in os.environ:
             error.add_note("For the broker of the `dev` command that runs in this folder: . .harness/env")

@@ -293,12 +293,18 @@ class JobTask(Task):  # type: ignore[misc]
         """
         if self.is_job and self.has_fixed_parameters:
             try:
-                self.signature_of_handler.sent.bind(*args, **kwargs)
+                self._check_call(len(args), *kwargs)
             except TypeError as error:
                 injected = ", ".join(self.signature_of_handler.injected)
                 more = f" ({injected}: injected, not sent)" if injected else ""
                 raise TypeError(f"{self.__name__}() {error}{more}") from None
         return super().delay(*args, **kwargs)
+
+    @cached_property
+    def _check_call(self) -> Callable[..., object]:
+        """A cached function that raises TypeError for a wrong number of positional arguments or wrong keywords."""
+        bind = self.signature_of_handler.sent.bind
+        return functools.lru_cache(lambda count, *names: bind(*range(count), **dict.fromkeys(names)))
 
     @cached_property
     def has_fixed_parameters(self) -> bool:

@@ -50,6 +50,15 @@ def test_publish_on_dead_connection_is_retried_on_new_one(proxy: Proxy, rabbitmq
     until(lambda: messages(rabbitmq_url) == 4, 10, "all four")
 
 
+def test_queue_is_declared_again_after_reconnecting(proxy: Proxy, rabbitmq_url: str) -> None:
+    with closing(app_on(proxy.url)) as app, Connection(rabbitmq_url) as admin:
+        app.tasks["job"].delay()
+        admin.default_channel.queue_delete("jobs")
+        assert proxy.go_silent()
+        app.tasks["job"].apply_async(confirm_timeout=2)
+    until(lambda: messages(rabbitmq_url) == 1, 10, "the second message")
+
+
 def test_long_lived_producer_survives_dead_connections(proxy: Proxy, rabbitmq_url: str) -> None:
     with closing(app_on(proxy.url)) as app, app.connection_for_write() as connection:
         producer = app.amqp.Producer(connection, auto_declare=False)
