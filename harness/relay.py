@@ -38,7 +38,7 @@ UNROUTABLE_DELAY = 15.0
 #: Seconds before retrying the row at which publishing failed.
 REFUSED_DELAY = 2.0
 #: Seconds between scans for stuck ordering keys, and the keys per scan.
-MEND_EVERY, MEND_KEYS = 1.0, 500
+REPAIR_EVERY, REPAIR_KEYS = 1.0, 500
 #: Seconds between queries for pauses.
 PAUSES_EVERY = 1.0
 #: Seconds between attempts to open the LISTEN connection.
@@ -88,12 +88,12 @@ class Relay:
         #: Rows that may be leased but were not published, because PostgreSQL became unavailable.
         self._stranded: list[InboxRow] = []
         self.cursor = Cursor()
-        self._mended, self._mend_next = "", 0.0
+        self._last_repaired_key, self._repair_next = "", 0.0
         #: Called each second with the active pauses.
-        self.tell: Callable[[Sequence[Pause]], None] | None = None
+        self.on_pauses: Callable[[Sequence[Pause]], None] | None = None
         self._pauses_next = 0.0
         #: After a failed batch, the next one is published row by row.
-        self._careful = False
+        self._row_by_row = False
 
     def run(self, stop: threading.Event) -> None:
         """Publish until `stop` is set, backing off during database and broker outages."""
@@ -104,13 +104,13 @@ class Relay:
             heartbeat.send()
             try:
                 self.follow_pauses()
-                self.mend()
+                self.repair_order()
                 found = self.step()
                 failures = 0
             except Exception as error:
                 failures += 1
                 if failures in (1, 10) or failures % 100 == 0:
-                    log.warning("relay: not possible now, trying again: %s", f"{type(error).__name__}: {error}"[:300])
+                    log.warning("relay: publishing failed, retrying: %s", f"{type(error).__name__}: {error}"[:300])
                 state = tenacity.RetryCallState(None, None, (), {})  # type: ignore[arg-type]
                 state.attempt_number = min(failures, 20)
                 stop.wait(wait(state))
@@ -135,14 +135,14 @@ class Relay:
             with self.database.begin("release", self._stranded[0].job_id) as session:
                 self.store.inbox.release(session, self._stranded)
             self._stranded = []
-        away: Exception | None = None
+        outage: Exception | None = None
         try:
             rows = self._lease(self._connected)
         except _NotConnected:
             # Connect before leasing. Connecting is slow, and a crash meanwhile would strand the rows for a whole lease.
-            away = self._connect()
+            outage = self._connect()
             rows = self._lease(True)
-        self._publish(rows, away)
+        self._publish(rows, outage)
         return max(len(rows), self.cursor.looked, self.forward())
 
     def _connect(self) -> Exception | None:
@@ -155,9 +155,9 @@ class Relay:
         self._connected = True
         return None
 
-    def _lease(self, go: bool) -> list[InboxRow]:
-        """Lease the due rows. Without `go`, roll back and raise _NotConnected if there are any."""
-        cursor = self.cursor if go else deepcopy(self.cursor)
+    def _lease(self, connected: bool) -> list[InboxRow]:
+        """Lease the due rows. Unless `connected`, roll back and raise _NotConnected if there are any."""
+        cursor = self.cursor if connected else deepcopy(self.cursor)
         with self.database.begin("lease") as session:
             rows = self.store.inbox.lease_due(
                 session,
@@ -169,7 +169,7 @@ class Relay:
                 caps=self.caps(),
                 cursor=cursor,
             )
-            if rows and not go:
+            if rows and not connected:
                 raise _NotConnected
             for row in rows:
                 failpoint("relay_lease_written", row.job_id)
@@ -177,13 +177,13 @@ class Relay:
         self.cursor, self._stranded = cursor, []
         return rows
 
-    def _publish(self, rows: list[InboxRow], away: Exception | None = None) -> None:
-        """Publish leased rows. On a broker error, or the connect error `away`, release the rest and raise it."""
-        width = 1 if self._careful else max(len(rows), 1)
+    def _publish(self, rows: list[InboxRow], outage: Exception | None = None) -> None:
+        """Publish leased rows. On a broker error, or the connect error `outage`, release the rest and raise it."""
+        width = 1 if self._row_by_row else max(len(rows), 1)
         sent, delays = Sent(), list[float]()
         for start in range(0, len(rows), width):
             chunk = rows[start : start + width]
-            sent = Sent(error=away) if away else self.publish(chunk)
+            sent = Sent(error=outage) if outage else self.publish(chunk)
             confirmed = [row for row in chunk if row.id in sent.confirmed]
             for row in confirmed:
                 failpoint("relay_published", row.job_id)
@@ -202,7 +202,7 @@ class Relay:
                 self._release_failed(unknown, sent.error)
                 self._release(rows[start + width :], error=None)
                 break
-        self._careful = sent.error is not None
+        self._row_by_row = sent.error is not None
         if sent.error is not None:
             self._connected = self.connect is None
         if delays:
@@ -212,7 +212,7 @@ class Relay:
 
     def _release_failed(self, rows: list[InboxRow], error: Exception) -> None:
         """Release rows after an error. Delay one only once row-by-row publishing has singled it out."""
-        if self._careful:
+        if self._row_by_row:
             self._release(rows, delay=REFUSED_DELAY, error=f"{type(error).__name__}: {error}"[:1000])
         else:
             self._release(rows, error=None)
@@ -223,9 +223,9 @@ class Relay:
         try:
             with self.database.begin("release", rows[0].job_id) as session:
                 self.store.inbox.release(session, rows, delay=delay, error=error)
-        except DatabaseUnavailable as away:
+        except DatabaseUnavailable as outage:
             self._stranded += rows
-            log.warning("relay: could not release %d leases yet: %s", len(rows), away)
+            log.warning("relay: could not release %d leases yet: %s", len(rows), outage)
 
     def _remove_outside(self, rows: list[InboxRow]) -> None:
         """Delete the published rows of plain tasks and resolve their dead letters, since no worker will.
@@ -253,17 +253,19 @@ class Relay:
         with self.database.begin("pauses") as session:
             self.store.pauses.release(session, self.service)
             pauses = self.store.pauses.in_force(session, self.service)
-        if self.tell is not None:
-            self.tell(pauses)
+        if self.on_pauses is not None:
+            self.on_pauses(pauses)
 
-    def mend(self) -> int:
+    def repair_order(self) -> int:
         """Wake rows that missed their turn in the next range of ordering keys, and return their number."""
         now = time.monotonic()
-        if now < self._mend_next:
+        if now < self._repair_next:
             return 0
-        self._mend_next = now + MEND_EVERY
+        self._repair_next = now + REPAIR_EVERY
         with self.database.begin("mend_order") as session:
-            self._mended, found = self.store.wake.repair(session, self.service, self._mended, MEND_KEYS)
+            self._last_repaired_key, found = self.store.wake.repair(
+                session, self.service, self._last_repaired_key, REPAIR_KEYS
+            )
         return found
 
 
@@ -311,13 +313,13 @@ class WakeUp:
                 time.sleep(left)
                 return False
             try:
-                if self._heard():
+                if self._was_notified():
                     return True
                 select.select([self._raw], [], [], left)
-                if self._heard():
+                if self._was_notified():
                     return True
             except (self.database.engine.dialect.loaded_dbapi.Error, OSError, ValueError) as error:
-                log.debug("relay: the connection that listens is gone: %s", error)
+                log.debug("relay: lost the LISTEN connection: %s", error)
                 self.close()
         return False
 
@@ -352,6 +354,6 @@ class WakeUp:
             with contextlib.suppress(Exception):
                 raw.close()
 
-    def _heard(self) -> bool:
+    def _was_notified(self) -> bool:
         """Read all notifications that have arrived, and return whether one is for this service."""
         return any(payload in ("", self.service) for payload in read_notifications(self._raw))

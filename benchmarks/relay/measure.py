@@ -13,7 +13,7 @@ from kombu import Consumer, Queue
 from benchmarks.relay.stage import Stage
 from benchmarks.stats import quantile
 from harness.brokers.publisher import Publisher
-from harness.worker.sidecars import relay_of
+from harness.worker.sidecars import build_relay
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class Times:
 def rows_per_second(stage: Stage, rows: int) -> float:
     """How fast one relay sends a backlog to a queue from which nobody takes."""
     stage.fill(rows)
-    relay, publisher = relay_of(stage.harness), Publisher(stage.harness.app)
+    relay, publisher = build_relay(stage.harness), Publisher(stage.harness.app)
     relay.publish = publisher
     relay.step()  # opens the connections
     began, sent = time.monotonic(), 0

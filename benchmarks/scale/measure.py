@@ -23,7 +23,7 @@ from harness.core.outcome import Events
 from harness.core.text import uuid7
 from harness.db.database import Database
 from harness.store.fence import FenceState, Key
-from harness.worker.sidecars import relay_of
+from harness.worker.sidecars import build_relay
 from tests.rigs.dead_letters import Place
 
 BATCHES, JOBS = 15, 200
@@ -121,8 +121,8 @@ def relayed(place: Place, broker: str, service: str) -> Relayed:
     """A relay of one of the services, while the rows of all are due. It sends `SENT` of them, or what there is."""
     harness, idle = _harness(place, broker, service), _harness(place, broker, "nobody")
     try:
-        waits = _median(relay_of(idle).step)
-        relay = relay_of(harness)
+        waits = _median(build_relay(idle).step)
+        relay = build_relay(harness)
         relay.step()  # opens the connections
         begun, sent = time.monotonic(), 0
         while sent < SENT and (found := relay.step()):

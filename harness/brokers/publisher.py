@@ -35,13 +35,13 @@ from harness.relay import Rejected, Sent, Unroutable
 from harness.store.inbox import InboxRow
 
 #: Seconds to wait for RabbitMQ's next confirm. It sends none during a memory alarm.
-CONFIRMED_WITHIN = 30.0
+CONFIRM_TIMEOUT = 30.0
 #: The default read and connect timeouts for Redis, in seconds.
-ANSWERED_WITHIN, REACHED_WITHIN = 30.0, 5.0
+REPLY_TIMEOUT, CONNECT_TIMEOUT = 30.0, 5.0
 #: The maximum bytes and messages per Redis pipeline.
-MOST_BYTES, MOST = 4 << 20, 1000
+MAX_BYTES, MAX_MESSAGES = 4 << 20, 1000
 #: Errors for a message that the broker's protocol cannot encode, such as an integer header above 64 bits.
-CANNOT_TRAVEL = (TypeError, ValueError, OverflowError, struct.error, FrameSyntaxError)
+ENCODING_ERRORS = (TypeError, ValueError, OverflowError, struct.error, FrameSyntaxError)
 #: The stored error type for `raise Reject(requeue=True)`.
 _REJECTED = type_name(Reject())
 
@@ -75,7 +75,7 @@ class Publisher:
                     raise
                 self._find_rejected(rows, sent, error)
                 return
-            if sender.spoilt:
+            if sender.broken:
                 self.close()
 
     def _find_rejected(self, rows: Sequence[InboxRow], sent: Sent, error: Exception) -> None:
@@ -130,8 +130,8 @@ def _transport_options(connection: Any) -> dict[str, Any]:
     options["confirm_publish"] = False
     if connection.transport.driver_type == "redis":
         # kombu has no default timeouts.
-        options.setdefault("socket_timeout", ANSWERED_WITHIN)
-        options.setdefault("socket_connect_timeout", REACHED_WITHIN)
+        options.setdefault("socket_timeout", REPLY_TIMEOUT)
+        options.setdefault("socket_connect_timeout", CONNECT_TIMEOUT)
     return options
 
 
@@ -141,7 +141,7 @@ def _transport_options(connection: Any) -> dict[str, Any]:
 def publish_row(producer: Producer, row: InboxRow) -> None:
     """Publish a row through the default exchange, so that no binding duplicates it.
 
-    Raises one of CANNOT_TRAVEL if it cannot be encoded, or the transport's error.
+    Raises one of ENCODING_ERRORS if it cannot be encoded, or the transport's error.
     """
     failpoint("relay_leased", row.job_id)
     message = row.message
@@ -154,7 +154,7 @@ def publish_row(producer: Producer, row: InboxRow) -> None:
         routing_key=message.queue,
         content_type=message.content_type or "application/data",
         content_encoding=message.content_encoding or "binary",
-        headers=headers_of(row),
+        headers=build_headers(row),
         delivery_mode=2,
         mandatory=True,
         retry=False,
@@ -162,7 +162,7 @@ def publish_row(producer: Producer, row: InboxRow) -> None:
     )
 
 
-def headers_of(row: InboxRow) -> dict[str, Any]:
+def build_headers(row: InboxRow) -> dict[str, Any]:
     """Return the message's headers plus the relay's."""
     message = row.message
     past = past_times(row)
@@ -199,17 +199,17 @@ def past_times(row: InboxRow) -> list[str]:
     return [name for name, is_past in (("eta", row.generation > 0), ("expires", has_run)) if is_past]
 
 
-def _no_form(row: InboxRow, error: Exception) -> Rejected:
-    return Rejected(f"this broker's protocol has no form for the message of job {row.job_id} ({type(error).__name__})")
+def _reject_unencodable(row: InboxRow, error: Exception) -> Rejected:
+    return Rejected(f"the broker's protocol cannot encode the message of job {row.job_id} ({type(error).__name__})")
 
 
 # Senders
 
 
 class Sender(Protocol):
-    """A strategy for publishing over one connection. `spoilt` means that the connection must be replaced."""
+    """A strategy for publishing over one connection. `broken` means that the connection must be replaced."""
 
-    spoilt: bool
+    broken: bool
 
     def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
         """Publish rows in order, record the results in `sent` and return the rows not yet attempted.
@@ -221,7 +221,7 @@ class Sender(Protocol):
 class OneByOne:
     """The sender for any transport. A publish that returns counts as confirmed."""
 
-    spoilt = False
+    broken = False
 
     def __init__(self, producer: Producer) -> None:
         self.producer = producer
@@ -231,8 +231,8 @@ class OneByOne:
         for row in rows:
             try:
                 publish_row(self.producer, row)
-            except CANNOT_TRAVEL as error:
-                sent.refused[row.id] = _no_form(row, error)
+            except ENCODING_ERRORS as error:
+                sent.refused[row.id] = _reject_unencodable(row, error)
             else:
                 sent.confirmed.add(row.id)
         return ()
@@ -243,24 +243,24 @@ class Confirmed:
 
     def __init__(self, connection: Any, producer: Producer) -> None:
         self.connection, self.producer = connection, producer
-        self.spoilt = False
+        self.broken = False
         self._confirms = _Confirms(producer.channel)
 
     def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
-        """See `Sender.send`. An encoding error spoils the channel and ends the batch."""
+        """See `Sender.send`. An encoding error breaks the channel and ends the batch."""
         rest: Sequence[InboxRow] = ()
         for number, row in enumerate(rows):
             self._confirms.expect(row)
             try:
                 publish_row(self.producer, row)
-            except CANNOT_TRAVEL as error:
+            except ENCODING_ERRORS as error:
                 self._confirms.forget(row)
-                sent.refused[row.id] = _no_form(row, error)
-                self.spoilt, rest = True, rows[number + 1 :]
+                sent.refused[row.id] = _reject_unencodable(row, error)
+                self.broken, rest = True, rows[number + 1 :]
                 break
         try:
             while self._confirms.open:
-                self.connection.drain_events(timeout=CONFIRMED_WITHIN)
+                self.connection.drain_events(timeout=CONFIRM_TIMEOUT)
         finally:
             self._confirms.move_to(sent)
         return rest
@@ -292,7 +292,7 @@ class _Confirms:
     def move_to(self, sent: Sent) -> None:
         """Move the results received so far into `sent`."""
         for row in self._confirmed:
-            if self._returned and _identity(headers_of(row), row.message.body) in self._returned:
+            if self._returned and _identity(build_headers(row), row.message.body) in self._returned:
                 queue = row.message.queue
                 text = (
                     f"the broker has no queue {queue!r}: job {row.job_id} waits in the inbox for one. Start a worker "
@@ -302,7 +302,7 @@ class _Confirms:
             else:
                 sent.confirmed.add(row.id)
         for row in self._refused:
-            text = f"the broker refuses more messages in queue {row.message.queue!r}: job {row.job_id} waits here"
+            text = f"queue {row.message.queue!r} rejects new messages: job {row.job_id} stays in the inbox"
             sent.refused[row.id] = Unroutable(text)
         self._confirmed, self._refused, self._returned = [], [], set()
 
@@ -328,13 +328,12 @@ def _identity(headers: dict[str, Any], body: bytes) -> tuple[Any, ...]:
 
 
 class Pipelined:
-    """For brokers of the Redis protocol: many rows in one round trip.
+    """The sender for Redis. It publishes many rows in one round trip.
 
-    A row counts as confirmed when the server has answered each of its commands without an error. Where the connection
-    breaks before the answers, it is unknown which rows the server has taken, and all are sent again.
+    A row is confirmed when its command succeeds. If the connection breaks before the replies, all rows are resent.
     """
 
-    spoilt = False
+    broken = False
 
     def __init__(self, producer: Producer) -> None:
         self.producer = producer
@@ -348,13 +347,13 @@ class Pipelined:
             # This channel declares no queues, so kombu publishes each message with exactly one LPUSH.
             channel.conn_or_acquire = lambda: contextlib.nullcontext(pipeline)
             try:
-                while taken < min(len(rows), MOST) and size < MOST_BYTES:
+                while taken < min(len(rows), MAX_MESSAGES) and size < MAX_BYTES:
                     row = rows[taken]
                     taken += 1
                     try:
                         publish_row(self.producer, row)
-                    except CANNOT_TRAVEL as error:
-                        sent.refused[row.id] = _no_form(row, error)
+                    except ENCODING_ERRORS as error:
+                        sent.refused[row.id] = _reject_unencodable(row, error)
                     else:
                         queued.append(row.id)
                         size += len(row.message.body)

@@ -31,15 +31,15 @@ from harness.brokers.capture import CapturingProducer, Sink, task_name
 from harness.brokers.messages import TENANT
 from harness.core.errors import NoRoute
 
-#: Seconds in which RabbitMQ has to confirm a message; `apply_async(confirm_timeout=…)` says otherwise for one.
-CONFIRMED_WITHIN = 10.0
-#: Seconds in which it has to take the bytes of a message, which may be many.
-TAKEN_WITHIN = 60.0
-#: Seconds in which either broker has to answer, and in which one of the Redis protocol has to be reached.
-ANSWERED_WITHIN, REACHED_WITHIN = 10.0, 5.0
-#: AMQP's codes for a message that no queue takes, and for an exchange that does not exist.
+#: Seconds to wait for RabbitMQ's confirm. `apply_async(confirm_timeout=…)` overrides it.
+CONFIRM_TIMEOUT = 10.0
+#: Seconds allowed for writing a message, which may be large.
+WRITE_TIMEOUT = 60.0
+#: Seconds to wait for a reply from either broker, and for a connection to Redis.
+REPLY_TIMEOUT, CONNECT_TIMEOUT = 10.0, 5.0
+#: The AMQP reply codes for an unroutable message and a missing exchange.
 NO_ROUTE, NOT_FOUND = 312, 404
-#: Seconds to wait for a confirm while RabbitMQ says that it takes no messages now. To send once more would be a copy.
+#: Seconds to wait for a confirm while RabbitMQ blocks publishers. Resending would duplicate the message.
 BLOCKED_FOR: ContextVar[float] = ContextVar("harness_blocked_for", default=0.0)
 _HAS_LIBRABBITMQ = find_spec("librabbitmq") is not None
 
@@ -67,9 +67,9 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
     _confirm_selected: bool
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._published = 0  # since the broker has begun to count
+        self._published = 0  # since confirms were enabled
         self._awaited: int | None = None
-        self._refusal: Exception | None = None
+        self._error: Exception | None = None
         self._has_confirmed = False
         super().__init__(*args, **kwargs)
 
@@ -80,13 +80,13 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
             RecoverableConnectionError: The connection stopped responding. kombu retries on a new one.
             OperationalError: The broker is blocked, or a new connection got no confirm either.
         """
-        seconds = options.pop("confirm_timeout", None) or options.get("timeout") or CONFIRMED_WITHIN
-        options["timeout"] = options.get("timeout") or TAKEN_WITHIN
+        seconds = options.pop("confirm_timeout", None) or options.get("timeout") or CONFIRM_TIMEOUT
+        options["timeout"] = options.get("timeout") or WRITE_TIMEOUT
         waits = bool(options.get("mandatory")) or not _may_be_lost(message, options.get("exchange"))
         if waits and not self._confirm_selected:
             self.confirm_select()
             self._confirm_selected, self._published = True, 0
-        self._refusal = None
+        self._error = None
         try:
             self._basic_publish(message, *args, **options)
         except RecoverableConnectionError:
@@ -99,28 +99,28 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
     def wait(self, method: Any, callback: Any = None, timeout: float | None = None, returns_tuple: bool = False) -> Any:
         """Wait for a reply, with a default timeout."""
         try:
-            return super().wait(method, callback, timeout or ANSWERED_WITHIN, returns_tuple)
+            return super().wait(method, callback, timeout or REPLY_TIMEOUT, returns_tuple)
         except TimeoutError as error:
             self._drop()
-            raise RecoverableConnectionError("RabbitMQ does not answer") from error
+            raise RecoverableConnectionError("RabbitMQ did not reply in time") from error
 
     def _wait_for_confirm(self, seconds: float) -> None:
-        self._awaited, began = self._published, monotonic()
+        self._awaited, started = self._published, monotonic()
         try:
             while self._awaited is not None:
                 if self.connection is None:
-                    raise RecoverableConnectionError("the connection to RabbitMQ was closed before it had confirmed")
-                most = max(seconds, BLOCKED_FOR.get()) if self.connection.is_blocked else seconds
+                    raise RecoverableConnectionError("the connection to RabbitMQ was closed before the confirm")
+                limit = max(seconds, BLOCKED_FOR.get()) if self.connection.is_blocked else seconds
                 try:
-                    self.connection.drain_events(timeout=max(0.001, began + most - monotonic()))
+                    self.connection.drain_events(timeout=max(0.001, started + limit - monotonic()))
                 except TimeoutError as error:
-                    if not (self.connection.is_blocked and monotonic() - began < BLOCKED_FOR.get()):
-                        self._not_confirmed(most, error)
+                    if not (self.connection.is_blocked and monotonic() - started < BLOCKED_FOR.get()):
+                        self._not_confirmed(limit, error)
         finally:
             self._awaited = None
         self._has_confirmed = True
-        if self._refusal is not None:
-            raise self._refusal
+        if self._error is not None:
+            raise self._error
 
     def _not_confirmed(self, seconds: float, error: Exception) -> NoReturn:
         blocked = self.connection is not None and self.connection.is_blocked
@@ -128,12 +128,12 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
         text = f"RabbitMQ has not confirmed a message within {seconds:g} s"
         if blocked:
             raise OperationalError(
-                f"{text}: it has an alarm for memory or disk. It may have the message, and deliver it after the alarm."
+                f"{text}: it has an alarm for memory or disk. The message may still be delivered after the alarm."
             ) from error
         if self._has_confirmed:
             raise RecoverableConnectionError(text) from error
         raise OperationalError(
-            f"{text}, over a new connection. It may have the message all the same. Has it an alarm for memory or disk?"
+            f"{text} on a new connection. It may still be delivered. Check for an alarm for memory or disk."
         ) from error
 
     def _drop(self) -> None:
@@ -148,7 +148,7 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
     def _on_basic_nack(self, delivery_tag: int, multiple: bool) -> None:
         super()._on_basic_nack(delivery_tag, multiple)
         if self._answered(delivery_tag, multiple):
-            self._refusal = MessageNacked("RabbitMQ refuses the message; is its queue full?")
+            self._error = MessageNacked("RabbitMQ rejected the message. Its queue may be full.")
 
     def _answered(self, tag: int, multiple: bool) -> bool:
         awaited = self._awaited
@@ -162,7 +162,7 @@ class Channel(pyamqp.Channel):  # type: ignore[misc]
         if self._awaited is None or self.events.get("basic_return"):
             super()._on_basic_return(code, text, exchange, routing_key, message)
         else:
-            self._refusal = error_for_code(code, text, Basic.Return, ChannelError)
+            self._error = error_for_code(code, text, Basic.Return, ChannelError)
 
 
 class WatchedConnection:
@@ -174,7 +174,7 @@ class WatchedConnection:
     def drain_events(self, timeout: float | None = None) -> None:
         """Read until a deadline. py-amqp restarts its timeout at every heartbeat."""
         end = None if timeout is None else monotonic() + timeout
-        # 0 does not wait at all: py-amqp looks so before each message whether the broker is blocked.
+        # A timeout of 0 must not block: py-amqp uses it before each message to check for an alarm.
         while not self.blocking_read(None if end is None else max(0.0, end - monotonic())):
             pass
 
@@ -225,7 +225,7 @@ class Connection(kombu.Connection):  # type: ignore[misc]
 
 
 class Pooled(Connection, PooledConnection):  # type: ignore[misc]
-    """A connection of a pool."""
+    """A pooled connection."""
 
 
 class Pool(ConnectionPool):  # type: ignore[misc]
@@ -236,17 +236,17 @@ class Pool(ConnectionPool):  # type: ignore[misc]
 
 
 @cache
-def transport_class(usual: Any) -> Any:
-    """Return the subclass of the transport `usual` that is used for publishing."""
-    if issubclass(usual, kombu_redis.Transport):
-        # Else a sender waits for ever for a server that is gone. The project's own transport options win.
-        limits = {"socket_timeout": ANSWERED_WITHIN, "socket_connect_timeout": REACHED_WITHIN}
-        limits |= sentinel.channel_attributes(usual.Channel)
-        return type("Transport", (usual,), {"Channel": type("Channel", (usual.Channel,), limits)})
-    if not issubclass(usual, pyamqp.Transport):
-        return usual
-    connection = type("Connection", (WatchedConnection, usual.Connection), {"Channel": Channel})
-    return type("Transport", (usual,), {"Connection": connection})
+def transport_class(base: Any) -> Any:
+    """Return the subclass of the transport `base` that is used for publishing."""
+    if issubclass(base, kombu_redis.Transport):
+        # kombu has no default timeouts. The application's transport options take precedence.
+        limits = {"socket_timeout": REPLY_TIMEOUT, "socket_connect_timeout": CONNECT_TIMEOUT}
+        limits |= sentinel.channel_attributes(base.Channel)
+        return type("Transport", (base,), {"Channel": type("Channel", (base.Channel,), limits)})
+    if not issubclass(base, pyamqp.Transport):
+        return base
+    connection = type("Connection", (WatchedConnection, base.Connection), {"Channel": Channel})
+    return type("Transport", (base,), {"Connection": connection})
 
 
 # -- a task's message --------------------------------------------------------------------------------------------------
@@ -297,11 +297,11 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
 
 
 @cache
-def amqp_class(usual: Any) -> Any:
+def amqp_class(base: Any) -> Any:
     """Combine `AMQP` with the app's configured class."""
-    if issubclass(usual, AMQP):
-        return usual
-    return AMQP if usual is CeleryAMQP else type("AMQP", (AMQP, usual), {})
+    if issubclass(base, AMQP):
+        return base
+    return AMQP if base is CeleryAMQP else type("AMQP", (AMQP, base), {})
 
 
 class _Producer:
@@ -318,7 +318,7 @@ class _Producer:
 
 
 def publish(app: Celery, producer: kombu.Producer, body: Any, options: dict[str, Any]) -> Any:
-    """Publish the message of a task with kombu's `options`. Raises NoRoute if no queue takes it."""
+    """Publish the message of a task with kombu's `options`. Raises NoRoute if it is unroutable."""
     task = task_name(body, options.get("headers"))
     if task is None:  # Celery's event `task-sent`
         return producer.publish(body, **options)
@@ -329,9 +329,9 @@ def publish(app: Celery, producer: kombu.Producer, body: Any, options: dict[str,
         options.pop("expiration", None)
     exchange = getattr(options.get("exchange"), "name", options.get("exchange")) or ""
     fanout = bool(exchange) and _is_fanout(app, options["exchange"])
-    delayed = "x-delay" in (options.get("headers") or {})  # the plugin for that returns what it delivers later
+    delayed = "x-delay" in (options.get("headers") or {})  # the delayed-message plugin returns every message
     if producer.connection.transport_options.get("confirm_publish") and not fanout and not delayed:
-        options.setdefault("mandatory", True)  # else RabbitMQ confirms also what it drops
+        options.setdefault("mandatory", True)  # or RabbitMQ confirms unroutable messages too
     try:
         result = producer.publish(body, **options)
     except ChannelError as error:
@@ -358,10 +358,10 @@ def _is_dropped(channel: Any, exchange: str, routing_key: str) -> bool:
     return not channel._lookup(exchange, routing_key)
 
 
-def _no_route(task: str, exchange: str, options: dict[str, Any], said: str) -> NoRoute:
-    way = f"the exchange {exchange!r} with the routing key" if exchange else "the queue"
+def _no_route(task: str, exchange: str, options: dict[str, Any], detail: str) -> NoRoute:
+    route = f"the exchange {exchange!r} with the routing key" if exchange else "the queue"
     return NoRoute(
-        f"{task} was not sent: there is no way over {way} {options.get('routing_key')!r} ({said}). Correct queue=, "
+        f"{task} was not sent: there is no route to {route} {options.get('routing_key')!r} ({detail}). Correct queue=, "
         "exchange=, routing_key= or task_routes, or start a worker that declares its queue first."
     )
 

@@ -14,7 +14,14 @@ from harness.core.failpoints import failpoint
 from harness.core.message import Message, digest
 from harness.jobs.caller import is_async, run_async, run_steps
 from harness.jobs.enqueue_canvas import build_canvas_entries
-from harness.jobs.entry import NO_OPTIONS, OPTIONS, EnqueueOptions, entry_of, entry_of_call, reject_arguments
+from harness.jobs.entry import (
+    NO_OPTIONS,
+    OPTIONS,
+    EnqueueOptions,
+    build_call_entry,
+    build_signature_entry,
+    reject_arguments,
+)
 from harness.jobs.sending import job_transaction, redirect, redirect_to_session
 from harness.jobs.task import JobTask
 from harness.jobs.typed import (
@@ -31,7 +38,7 @@ from harness.jobs.typed import (
     WithSessionAndJob,
 )
 from harness.runtime import Runtime
-from harness.store.enqueue import Enqueued, Entry, Steps, put_in
+from harness.store.enqueue import Enqueued, Entry, Steps, insert_jobs
 
 if TYPE_CHECKING:
     from harness.jobs.typed import Async, Sync
@@ -42,8 +49,8 @@ Seconds: TypeAlias = float | timedelta
 class Enqueues(Runtime):
     """The methods of `Harness` that send tasks transactionally."""
 
-    # Options beside typed arguments have no place in Python's types: they are typed with a signature, `job.s(…)`.
-    # Beside `job_id=` the arguments are checked at run time only.
+    # A ParamSpec cannot be combined with extra keywords, so options are only typed with a signature, `job.s(…)`.
+    # With `job_id=`, the arguments are checked at run time only.
     @overload
     def enqueue(
         self,
@@ -171,11 +178,11 @@ class Enqueues(Runtime):
         options = {name: value for name, value in kwargs.items() if name in OPTIONS}
         arguments = {name: value for name, value in kwargs.items() if name not in options}
         if not isinstance(job, Signature):
-            steps = _steps(self, [entry_of_call(self.app, job, positional, arguments, options)])
+            steps = _steps(self, [build_call_entry(self.app, job, positional, arguments, options)])
         else:
             reject_arguments(positional, arguments)
             if type(job) is Signature:
-                steps = _steps(self, [entry_of(self.app, job, EnqueueOptions(**options))])
+                steps = _steps(self, [build_signature_entry(self.app, job, EnqueueOptions(**options))])
             else:
                 result_id, jobs, others = build_canvas_entries(self, job, EnqueueOptions(**options))
                 steps = _canvas_steps(self, options.get("job_id") or result_id, jobs, others)
@@ -210,7 +217,7 @@ class Enqueues(Runtime):
         for call in calls:
             if not isinstance(call, Signature):
                 raise UsageError(f"{call!r} is not a signature. Write harness.enqueue_many(session, [job.s(…), …]).")
-            entries.append(entry_of(self.app, call, NO_OPTIONS))
+            entries.append(build_signature_entry(self.app, call, NO_OPTIONS))
         if is_async(session):
             return run_async(self, session, _steps(self, entries))
         return _run(self, session, _steps(self, entries))
@@ -252,13 +259,13 @@ class Enqueues(Runtime):
 
 def _run(harness: Runtime, session: Any, steps: Steps) -> list[Enqueued]:
     failpoint("before_enqueue")
-    answers = run_steps(harness, session, steps)
+    results = run_steps(harness, session, steps)
     failpoint("after_enqueue")
-    return answers
+    return results
 
 
-async def _first(answers: Awaitable[list[Enqueued]]) -> Enqueued:
-    return (await answers)[0]
+async def _first(results: Awaitable[list[Enqueued]]) -> Enqueued:
+    return (await results)[0]
 
 
 def _steps(harness: Runtime, entries: list[Entry]) -> Steps:
@@ -268,7 +275,7 @@ def _steps(harness: Runtime, entries: list[Entry]) -> Steps:
     def same(entry: Entry, stored: bytes) -> bool:
         return harness.store.forms.is_same(entry.arrival.task, entry.arrival.message, stored)
 
-    return put_in(harness.store.enqueueing, harness.settings.service, entries, read, same)
+    return insert_jobs(harness.store.enqueueing, harness.settings.service, entries, read, same)
 
 
 def _canvas_steps(harness: Runtime, result_id: str, jobs: list[Entry], others: list[Entry]) -> Steps:

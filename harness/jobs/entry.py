@@ -32,9 +32,9 @@ def _job_id(text: str) -> str:
     return text
 
 
-_SECONDS = "a number of seconds, 0 or more and at most a hundred years, or such a timedelta"
-_TIME = "a datetime with a time zone, because clocks in two places differ"
-_LABEL = "a printable text of 1 to 1000 bytes"
+_SECONDS = "a number of seconds or a timedelta, from 0 to a hundred years"
+_TIME = "a datetime with a time zone"
+_LABEL = "a printable string of 1 to 1000 bytes"
 
 Label = Annotated[str, AfterValidator(printable(1000))]
 Seconds = Annotated[
@@ -50,12 +50,12 @@ class EnqueueOptions(BaseModel):
     model_config = ConfigDict(strict=True, frozen=True, extra="forbid")
 
     job_id: Annotated[str, AfterValidator(_job_id)] | None = Field(
-        None, description="a printable text of 1 to 255 characters"
+        None, description="a printable string of 1 to 255 characters"
     )
     ordering_key: Label | None = Field(None, description=_LABEL)
     delay: Seconds | None = Field(None, description=_SECONDS)
     eta: AwareDatetime | None = Field(None, description=_TIME)
-    priority: int | None = Field(None, ge=0, le=255, description="a whole number from 0 to 255, as the broker takes it")
+    priority: int | None = Field(None, ge=0, le=255, description="a whole number from 0 to 255")
     expires: Seconds | AwareDatetime | None = Field(None, description=f"{_SECONDS}; or {_TIME}")
     tenant: Label | None = Field(None, description=_LABEL)
     passed: dict[str, Any] = {}
@@ -66,7 +66,7 @@ class EnqueueOptions(BaseModel):
         except ValidationError as error:
             raise UsageError(describe_invalid_option(type(self), options, error)) from None
         if self.delay is not None and self.eta is not None:
-            raise UsageError("delay= and eta= were both given. Give one: seconds from now, or a time.")
+            raise UsageError("delay= and eta= were both given. Pass only one.")
 
 
 NO_OPTIONS = EnqueueOptions()
@@ -74,11 +74,11 @@ NO_OPTIONS = EnqueueOptions()
 OPTIONS = tuple(name for name in EnqueueOptions.model_fields if name != "passed")
 #: Further options that a signature may have.
 _PASSED = ("queue", "headers", "link", "link_error", "serializer", "compression", "shadow")
-#: Names that Celery's signatures have for options of an enqueue.
+#: Celery's names for enqueue options.
 _RENAMED = {"task_id": "job_id", "countdown": "delay"}
 
 
-def entry_of(app: Any, call: Signature, options: EnqueueOptions) -> Entry:
+def build_signature_entry(app: Any, call: Signature, options: EnqueueOptions) -> Entry:
     """Build the row for a signature. `options` override the signature's own."""
     call = maybe_signature(call, app=app)
     if type(call) is not Signature:
@@ -98,7 +98,7 @@ def entry_of(app: Any, call: Signature, options: EnqueueOptions) -> Entry:
     return make_entry(task, call.args or (), call.kwargs or {}, EnqueueOptions(**(given | chosen), passed=passed))
 
 
-def entry_of_call(
+def build_call_entry(
     app: Any, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Entry:
     """Build the row for a job and its arguments. Raises UsageError for other tasks and misspelt options."""
@@ -162,13 +162,13 @@ def make_entry(
 ) -> Entry:
     """Build the row. Raises InvalidPayload or UsageError."""
     original = args, kwargs
-    args, kwargs = task.spec.signature.write(args, kwargs)  # first: the check would use up an iterator
+    args, kwargs = task.spec.signature.write(args, kwargs)  # before validation, which would exhaust an iterator
     if validate:
         task.spec.signature.validate(args, kwargs)
         if task.has_fixed_parameters and (mismatch := task.spec.signature.find_mismatch(args, kwargs)):
             raise mismatch
     job_id = options.job_id or uuid7()
-    message, expires = _message_of(task, job_id, args, kwargs, options)
+    message, expires = _build_message(task, job_id, args, kwargs, options)
     if header := build_original_header(original, (args, kwargs)):
         message = replace(message, headers={**message.headers, **header})
     headers, priority = message.headers, message.properties.get("priority")
@@ -187,7 +187,7 @@ def make_entry(
     return Entry(arrival, options.delay or 0.0, options.eta, expires, generated_id=options.job_id is None)
 
 
-def _message_of(
+def _build_message(
     task: JobTask, job_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: EnqueueOptions
 ) -> tuple[Message, datetime | None]:
     """Return the message and its expiry time. Raises UsageError or EncodeError."""
@@ -202,7 +202,7 @@ def _message_of(
         if links or errbacks:
             validate_callbacks({"callbacks": links, "errbacks": errbacks})
     except InvalidCallback as error:
-        raise UsageError(f"A next step of {task.name} could never be sent: {error}.") from error
+        raise UsageError(f"A callback of {task.name} could never be sent: {error}.") from error
     if options.priority is not None:
         passed["priority"] = options.priority
     if not isinstance(passed.get("queue"), str | Queue | None):
@@ -235,11 +235,11 @@ def _message_of(
     return message if message.queue == name else replace(message, queue=name), expires
 
 
-def resolve_expiry(options: EnqueueOptions, of_task: Any = None) -> datetime | None:
+def resolve_expiry(options: EnqueueOptions, default: Any = None) -> datetime | None:
     """Return the expiry time from the options, or else from the task's `expires`."""
     expires = options.expires
-    if expires is None and of_task is not None:
-        expires = EnqueueOptions(expires=of_task).expires
+    if expires is None and default is not None:
+        expires = EnqueueOptions(expires=default).expires
     return datetime.now(UTC) + timedelta(seconds=expires) if isinstance(expires, float) else expires
 
 
@@ -262,7 +262,7 @@ def _root_and_parent(app: Any, options: dict[str, Any]) -> tuple[Any, Any]:
 
 
 def _queue_name(task: JobTask, queue: Any, captured: Captured) -> str:
-    """The relay sends to the default exchange, where the routing key is the name of a queue."""
+    """Return the job's queue, which the relay uses as the routing key on the default exchange."""
     if isinstance(queue, Broadcast):
         raise UsageError(f"{task.name} is routed to a broadcast, but a job runs once. Route it to a plain queue.")
     if queue is not None:

@@ -23,7 +23,7 @@ from harness.deprecated.names import with_old_fields
 from harness.jobs.entry import EnqueueOptions, make_entry
 from harness.jobs.task import JobTask
 from harness.runtime import Runtime
-from harness.store.enqueue import Entry, Statement, alike, digest_of
+from harness.store.enqueue import Entry, Statement, get_stored_digest, matches_digest
 from harness.store.fence import FenceState, Key
 from harness.store.received import ReceivedRow
 
@@ -208,7 +208,7 @@ def _is_alike(harness: Runtime, entry: Entry, known: bytes | None) -> bool:
             return True
         return isinstance(entry, IncomingEntry) and entry.is_resend is not None and entry.is_resend(known)
 
-    return alike(entry, known, same)
+    return matches_digest(entry, known, same)
 
 
 def _keep(
@@ -256,8 +256,8 @@ def _known(harness: Runtime, row: Row[Any]) -> tuple[ReceiveState | None, bytes 
         return digest(*decode_arguments(harness.app, message))
 
     if row.state in (FenceState.DONE, FenceState.DEAD):
-        return ReceiveState(row.state), digest_of(row, read)
-    return (None, None) if row.row_id is None else (ReceiveState.waiting, digest_of(row, read))
+        return ReceiveState(row.state), get_stored_digest(row, read)
+    return (None, None) if row.row_id is None else (ReceiveState.waiting, get_stored_digest(row, read))
 
 
 def _write_conflict(harness: Runtime, entry: Entry, known: bytes) -> Generator[Statement, Sequence[Row[Any]], Received]:

@@ -1,6 +1,6 @@
 """SQL that inserts jobs into the inbox in the caller's transaction.
 
-`put_in` yields statements instead of executing them, so that it works on any connection. Multiple rows travel as one
+`insert_jobs` yields statements instead of executing them, so that it works on any connection. Multiple rows travel as one
 JSON string, which avoids the drivers' limits on the number of parameters.
 """
 
@@ -83,10 +83,10 @@ Steps = Generator[Statement, Sequence[Row[Any]], list[Enqueued]]
 _ROUNDS = 5
 
 
-def put_in(sql: "Enqueueing", service: str, entries: Sequence[Entry], read: Read, same: Same) -> Steps:
-    """Enqueue jobs: yields statements, is sent their rows, returns one answer for each entry, in order.
+def insert_jobs(sql: "Enqueueing", service: str, entries: Sequence[Entry], read: Read, same: Same) -> Steps:
+    """Yield the statements that enqueue jobs, receive their rows, and return a result for each entry.
 
-    One statement if every job is new. Raises ConflictingJob where an id was used with other arguments. The caller must
+    New jobs take one statement. Raises ConflictingJob if an ID was used with different arguments. The caller must
     then roll back, since other jobs may have been written.
     """
     if len(entries) == 1 and entries[0].generated_id and entries[0].arrival.ordering_key is None:
@@ -103,7 +103,7 @@ def put_in(sql: "Enqueueing", service: str, entries: Sequence[Entry], read: Read
         if existing := [key for key in missing if key not in found]:
             rows = yield sql.look(existing)
             found |= _existing(rows, wanted, read, same)
-    # A job that came and went each time is running: its fence decides.
+    # A job whose row vanished in every round is running, and its fence deduplicates it.
     return [Enqueued(entry.key.job_id, found.get(entry.key, EnqueueState.waiting)) for entry in entries]
 
 
@@ -111,7 +111,7 @@ def _distinct(entries: Sequence[Entry], same: Same) -> dict[Key, Entry]:
     wanted: dict[Key, Entry] = {}
     for entry in entries:
         first = wanted.setdefault(entry.key, entry)
-        if not alike(entry, first.arrival.digest, same):
+        if not matches_digest(entry, first.arrival.digest, same):
             raise _conflict(entry.key, "in the same call")
     return wanted
 
@@ -123,19 +123,19 @@ def _existing(rows: Sequence[Row[Any]], wanted: dict[Key, Entry], read: Read, sa
         decided = row.state in (FenceState.DONE, FenceState.DEAD)
         if not decided and row.row_id is None:
             continue  # it was finished between the two statements
-        if not alike(wanted[key], digest_of(row, read), same):
+        if not matches_digest(wanted[key], get_stored_digest(row, read), same):
             raise _conflict(key, "before")
         found[key] = EnqueueState(row.state) if decided else EnqueueState.waiting
     return found
 
 
-def alike(entry: Entry, known: bytes | None, same: Same) -> bool:
+def matches_digest(entry: Entry, known: bytes | None, same: Same) -> bool:
     """Return whether the entry's arguments match the digest `known`. An unknown digest always matches."""
     digest = entry.arrival.digest
     return known is None or digest is None or known == digest or same(entry, known)
 
 
-def digest_of(row: Row[Any], read: Read) -> bytes | None:
+def get_stored_digest(row: Row[Any], read: Read) -> bytes | None:
     """Return the digest of the stored job's arguments, if there is one."""
     stored = row.row_digest if row.fence_digest is None else row.fence_digest
     if stored is not None:
@@ -150,8 +150,8 @@ def digest_of(row: Row[Any], read: Read) -> bytes | None:
 
 def _conflict(key: Key, where: str) -> ConflictingJob:
     return ConflictingJob(
-        f"Job ID {key.job_id!r} of {key.consumer!r} was used {where} with other arguments. This job was not enqueued. "
-        "Enqueue it under another job_id."
+        f"Job ID {key.job_id!r} of {key.consumer!r} was used {where} with different arguments. "
+        "This job was not enqueued. Enqueue it under another job_id."
     )
 
 
@@ -163,13 +163,13 @@ class Enqueueing:
         jobs = f"json_to_recordset(CAST(:rows AS json)) AS r({', '.join(f'{n} {t}' for n, t in _COLUMNS.items())})"
         plain = f"new AS (SELECT r.*, NULL::bigint AS sequence FROM {jobs})"
         self._insert = self._insert_statement(inbox, fences, plain)
-        # Only a job that is new holds its key. Not EXISTS: for that the planner may read all rows into memory.
+        # Only a new job locks its key. With EXISTS, the planner might hash the whole table.
         of_job = "WHERE it.consumer = r.consumer AND it.job_id = r.job_id"
         is_new = (
             f"(SELECT it.id FROM {inbox} it {of_job}) IS NULL "
             f"AND coalesce((SELECT it.state FROM {fences} it {of_job}), '') NOT IN ('done', 'dead')"
         )
-        # CASE asks for the locks before it draws: see `key_locks`.
+        # CASE takes the locks before nextval: see `key_locks`.
         self._insert_ordered = self._insert_statement(
             inbox,
             fences,
@@ -225,7 +225,7 @@ class Enqueueing:
         )
 
     def insert(self, service: str, entries: Collection[Entry]) -> Statement:
-        """Insert the jobs that are new; returns their keys."""
+        """Insert the jobs that are new and return their keys."""
         ordered = any(entry.arrival.ordering_key is not None for entry in entries)
         if len(entries) == 1 and not ordered:
             values = _values(*entries) | {"service": service}
@@ -376,10 +376,10 @@ class Conflicts:
         actor: str = "",
         payload: Any = None,
     ) -> Statement:
-        """Write the dead letter of `arrival` under the id `own_id`. Returns its `letter_id`; no row if it exists.
+        """Write the dead letter of `arrival` under `own_id`. Returns its `letter_id`, or no row if it exists.
 
-        `at`: when it happened, ISO 8601. `digest`: of its arguments, where the arrival has none. `payload`: a view for
-        people, of JSON's own types; None makes it from the message.
+        `at` is an ISO 8601 time. `digest` defaults to the arrival's. `payload` is the JSON shown to operators, and
+        defaults to a view of the message.
         """
         digest = digest or arrival.digest
         assert digest is not None, "without a digest nothing conflicts"

@@ -31,13 +31,13 @@ PRIORITY_CLASSES = range(10)
 
 @dataclass
 class Cursor:
-    """Where the next batch begins."""
+    """The position at which the next batch begins."""
 
     #: For each priority class the lane (consumer, tenant) that was served last.
     lanes: dict[int, tuple[str, str]] = field(default_factory=dict)
-    #: How many rows the last batch read, leased or not.
+    #: The number of rows that the last batch read, leased or not.
     looked: int = 0
-    #: Most of them waited for their turn: read more the next time.
+    #: Whether most of them were waiting for their turn, so that the next batch reads more.
     deep: bool = False
     #: Seconds until a row held up by an open transaction should be checked again.
     held: float | None = None
@@ -178,7 +178,7 @@ class Dispatch:
         cursor: Cursor,
         lanes: int = 1000,
     ) -> list[Any]:
-        """Lease up to `limit` due rows of a service; returns them in the order in which they are to be sent.
+        """Lease up to `limit` due rows of a service, and return them in publishing order.
 
         Reads at most `lanes` lanes of each priority class, beginning after the one that was served last.
         """

@@ -39,7 +39,7 @@ log = logging.getLogger("harness")
 CONSUMER = "harness.worker.consumer:Consumer"
 #: The sidecar processes, by name.
 CHILDREN: dict[str, Callable[..., None]] = {
-    "relay": partial(run_relay, tell=KNOWN.send),
+    "relay": partial(run_relay, on_pauses=KNOWN.send),
     # Reports pauses when the worker has no relay.
     "pause poller": run_pause_poller,
     "receiver": run_receiver,

@@ -33,17 +33,17 @@ log = logging.getLogger("harness")
 PR_SET_PDEATHSIG = 1
 
 
-def run_relay(harness: Runtime, tell: Callable[[Sequence[Pause]], None] | None = None) -> None:
-    """Run the relay until SIGTERM or SIGINT. `tell` receives the active pauses every second."""
+def run_relay(harness: Runtime, on_pauses: Callable[[Sequence[Pause]], None] | None = None) -> None:
+    """Run the relay until SIGTERM or SIGINT. `on_pauses` receives the active pauses every second."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
-    relay = relay_of(harness)
-    relay.tell = tell
+    relay = build_relay(harness)
+    relay.on_pauses = on_pauses
     relay.run(stop)
 
 
-def relay_of(harness: Runtime) -> Relay:
+def build_relay(harness: Runtime) -> Relay:
     """Build the relay for the harness's service."""
     settings, publisher = harness.settings, Publisher(harness.app)
     return Relay(
@@ -112,7 +112,7 @@ def start_child(harness: Runtime, main: Callable[[Runtime], None], name: str) ->
         main(harness)
         code = 0
     except BaseException:
-        log.exception("%s: ended by an error; the worker starts another one", name)
+        log.exception("%s: exited with an error; the worker will restart it", name)
     finally:
         sys.stderr.flush()
         os._exit(code)

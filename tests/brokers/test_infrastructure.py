@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from harness.checks.facts import QueueFacts
 from harness.checks.rabbitmq import _merge_server_state
 from harness.dev.process import free_port
-from harness.worker.sidecars import relay_of
+from harness.worker.sidecars import build_relay
 from tests.campaigns.failover.servers import RedisNode, SentinelGroup, mock_sqs, sqs_options
 from tests.checks.rig import checked_app
 from tests.rigs.proxy import Proxy
@@ -95,7 +95,7 @@ def test_connection_leaves_a_frozen_master(database: str, tmp_path: Path, stack:
     group = SentinelGroup(stack, tmp_path)
     options = {"broker_transport_options": group.options | {"socket_timeout": 120}}
     service = stack.enter_context(checked_app(database, group.url, options))
-    assert not relay_of(service.harness).highest_first
+    assert not build_relay(service.harness).highest_first
     assert service.app.conf.broker_channel_error_retry
     channel = stack.enter_context(service.app.connection_for_write()).default_channel
     os.kill(group.master.pid, signal.SIGSTOP)
@@ -145,7 +145,7 @@ def test_sqs_relay_keeps_the_group_and_dead_letters_oversized_messages(
         harness.enqueue(session, note, text="я" * 200_000, job_id="large", ordering_key="key")
         harness.enqueue(session, note, text="behind it", ordering_key="key")
         harness.enqueue(session, note, text="in the same batch")
-    relay: Any = relay_of(harness)
+    relay: Any = build_relay(harness)
     stack.callback(relay.publish.close)
     relay.step()
     relay.step()

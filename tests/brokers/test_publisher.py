@@ -92,7 +92,7 @@ def test_missing_or_full_queue_rejects_only_its_rows(rabbitmq_url: str) -> None:
         assert sent.confirmed == {1, 4, 2, 5, 8, 11}
         assert {number for number, error in sent.refused.items() if "no queue 'missing'" in str(error)} == {0, 3, 6, 9}
         assert all("Start a worker with -Q missing, or correct" in str(sent.refused[n]) for n in (0, 3, 6, 9))
-        assert {number for number, error in sent.refused.items() if "refuses more" in str(error)} == {7, 10}
+        assert {number for number, error in sent.refused.items() if "rejects new" in str(error)} == {7, 10}
         assert publisher(rows[2::3]).confirmed == {2, 5, 8, 11}, "the connection remains usable"
     publisher.close()
 

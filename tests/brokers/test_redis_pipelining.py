@@ -118,7 +118,9 @@ def names(*numbers: int) -> list[str]:
     return [f"job-{number}" for number in numbers]
 
 
-@pytest.mark.parametrize("limit", [("MOST", 20), ("MOST_BYTES", 20 * len(row(0).message.body))], ids=lambda one: one[0])
+@pytest.mark.parametrize(
+    "limit", [("MAX_MESSAGES", 20), ("MAX_BYTES", 20 * len(row(0).message.body))], ids=lambda one: one[0]
+)
 @pytest.mark.parametrize("passes", [0, 7, 25, 49])
 def test_disconnect_mid_batch_confirms_only_answered_rows(
     publish: Callable[..., Publisher],
@@ -214,7 +216,7 @@ def test_nothing_is_confirmed_at_maxmemory(publish: Callable[..., Publisher], ow
 def test_publisher_times_out_on_frozen_server(
     publish: Callable[..., Publisher], own_redis: Valkey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(publisher_module, "ANSWERED_WITHIN", 1.0)
+    monkeypatch.setattr(publisher_module, "REPLY_TIMEOUT", 1.0)
     publisher = publish(own_redis.url)
     assert publisher([row(1000)]).confirmed == {1000}
     assert own_redis.pid is not None

@@ -201,7 +201,7 @@ def test_unroutable_task_raises_no_route(broker_url: str, task: str) -> None:
 
 
 def test_undeclared_queue_raises_no_route(rabbitmq_url: str) -> None:
-    with closing(app_on(rabbitmq_url)) as app, pytest.raises(NoRoute, match="no way over the queue 'typo'"):
+    with closing(app_on(rabbitmq_url)) as app, pytest.raises(NoRoute, match="no route to the queue 'typo'"):
         app.send_task("job", queue=Queue("typo", no_declare=True))
 
 

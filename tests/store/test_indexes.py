@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.scale.filling import BIG, Rows, fill_fences, fill_jobs
 from benchmarks.servers import Sql
-from harness.worker.sidecars import relay_of
+from harness.worker.sidecars import build_relay
 from tests.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import Servers
@@ -110,9 +110,9 @@ def get_plans(place: Place, service: str, line: str) -> list[dict[str, Any]]:
         shell = Shell(place.url, service=service, keep_received=30)
         try:
             if line == "relay":
-                relay = relay_of(shell.harness)
+                relay = build_relay(shell.harness)
                 relay.step()
-                relay.mend()
+                relay.repair_order()
                 relay.follow_pauses()
             else:
                 shell(*shlex.split(line))

@@ -15,7 +15,7 @@ from harness.admin.replay import replay_many
 from harness.core.message import Message
 from harness.store.inbox import Arrival
 from harness.store.store import Store
-from harness.worker.sidecars import relay_of
+from harness.worker.sidecars import build_relay
 from tests.rigs.raw_messages import JSON, Raw, Wires, body
 from tests.rigs.workers import State, Worker, until
 
@@ -131,7 +131,7 @@ def test_dead_letter_and_replay_preserve_bytes(
     numbers = [letter.id for letter in letters.values()]
     counts = replay_many(here.database, Store.of("core"), "tests", numbers, "tester", here.events)
     assert counts["replayed"] == len(sent)
-    relay = relay_of(here)
+    relay = build_relay(here)
     assert relay.step() == len(sent)
     relay.publish.close()
     again = {}
@@ -179,12 +179,12 @@ def test_unpublishable_message_does_not_block_others(wires: Wires, here: Harness
         message = Message(body(), JSON, "utf-8", {"task": "echo", "id": job_id, "x": header}, {}, "jobs")
         with here.database.begin() as session:
             store.inbox.add(session, Arrival("tests", "tests/echo", "echo", job_id, message))
-    relay = relay_of(here)
+    relay = build_relay(here)
     relay.step()
     relay.publish.close()
     taken = [raw.headers["id"] for _ in range(3) if (raw := wires.take()) and "id" in raw.headers]
     assert taken == ["first", "last"]
-    assert "no form" in state.letter("poison").error_message
+    assert "cannot encode" in state.letter("poison").error_message
     assert state.inbox("poison") is None
 
 

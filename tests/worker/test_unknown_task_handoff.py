@@ -14,7 +14,7 @@ from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
-from harness.worker.sidecars import relay_of
+from harness.worker.sidecars import build_relay
 
 TASK = "became_a_job"
 KEY = Key("j", f"tests/{TASK}")
@@ -51,7 +51,7 @@ class Old:
 
     def relayed(self) -> tuple[bool, FenceState | None]:
         """Run one relay step and return whether the inbox row and the fence remain."""
-        assert relay_of(self.harness).step() == 1
+        assert build_relay(self.harness).step() == 1
         with self.harness.database.begin() as session:
             fence = self.harness.store.fence.get(session, KEY)
             return self.harness.store.inbox.find(session, KEY) is not None, fence.state if fence else None

@@ -33,7 +33,7 @@ from harness.delivery.protocol import settle
 from harness.delivery.types import Delivery, Job, JobSpec
 from harness.delivery.waits import defer_as_busy
 from harness.relay import Relay
-from harness.store.enqueue import Entry, put_in
+from harness.store.enqueue import Entry, insert_jobs
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.campaigns.state_machine import world
@@ -210,7 +210,7 @@ class Place:
         def same(one: Entry, known: bytes) -> bool:
             return self.store.forms.is_same(one.arrival.task, one.arrival.message, known)
 
-        steps = put_in(self.store.enqueueing, self.service, [entry], read, same)
+        steps = insert_jobs(self.store.enqueueing, self.service, [entry], read, same)
         with self.database.engine.connect() as connection:
             rows: Sequence[Any] | None = None
             try:

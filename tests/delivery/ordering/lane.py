@@ -140,8 +140,8 @@ class Lane:
         rows = self.all(sql, **values)
         return rows[0][0] if rows else None
 
-    def mend(self) -> int:
-        return self.make_relay().mend()
+    def repair_order(self) -> int:
+        return self.make_relay().repair_order()
 
     def close(self) -> None:
         self.database.dispose()

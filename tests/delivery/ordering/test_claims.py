@@ -47,7 +47,7 @@ def test_replay_is_not_sent_while_key_is_claimed(lane: Lane, older: JobSpec) -> 
 
     def meanwhile() -> None:
         lane.replay(letter)
-        assert (lane.relay(), lane.mend(), lane.relay()) == ([], 0, [])
+        assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 0, [])
 
     assert isinstance(lane.run("b", then=meanwhile, spec=CALLS), Completed)
     assert lane.relay() == ["a"]
@@ -79,7 +79,7 @@ def test_later_job_does_not_overtake_claimed_job(lane: Lane) -> None:
     assert lane.relay() == ["a", "x"]
 
     def meanwhile() -> None:
-        assert (lane.relay(), lane.mend(), lane.relay()) == ([], 0, [])
+        assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 0, [])
         assert isinstance(lane.run("x", spec=CALLS), Completed), "another key"
 
     assert isinstance(lane.run("a", then=meanwhile, spec=CALLS), Completed)
@@ -99,14 +99,14 @@ def test_abandoned_claim_holds_key_until_dead_lettered(lane: Lane, spec: JobSpec
     lane.put("a", "b")
     lane.relay()
     dies_at_its_call(lane, "a")
-    assert (lane.relay(), lane.mend(), lane.relay()) == ([], 0, [])
+    assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 0, [])
     time_is_over(lane, "a")
     assert lane.relay() == ["a"]
     outcome = lane.run("a", spec=spec)
     assert isinstance(outcome, Dead)
     assert outcome.reason is Reason.outcome_unknown
     if spec is CALLS_AND_BLOCKS:
-        assert (lane.relay(), lane.mend(), lane.relay()) == ([], 0, [])
+        assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 0, [])
         lane.discard(outcome.dead_letter_id)
     assert lane.relay() == ["b"]
     assert lane.ran == [], "nobody called a again"
@@ -117,7 +117,7 @@ def test_expired_claim_is_dead_lettered_before_replay(lane: Lane, spec: JobSpec)
     letter = with_a_letter(lane)
     dies_at_its_call(lane, "b")
     lane.replay(letter)
-    assert (lane.relay(), lane.mend(), lane.relay()) == ([], 0, [])
+    assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 0, [])
     time_is_over(lane, "b")
     # Recording b's dead letter does not require its turn. Otherwise it would wait as long as a does.
     assert lane.relay() == ["b"]

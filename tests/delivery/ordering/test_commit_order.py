@@ -91,7 +91,7 @@ def test_successor_waits_for_retry(lane: Lane, error: Exception) -> None:
     assert lane.relay() == ["a"]
     assert isinstance(lane.run("a", fail=error), Deferred)
     lane.all("UPDATE core.inbox SET available_at = now() + interval '1 hour' WHERE job_id = 'a'")
-    assert (lane.relay(), lane.mend(), lane.relay()) == ([], 0, [])
+    assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 0, [])
     lane.all("UPDATE core.inbox SET available_at = now() WHERE job_id = 'a'")
     assert lane.relay() == ["a"]
     assert isinstance(lane.run("a"), Completed)
@@ -116,7 +116,7 @@ def test_dead_letter_may_block_its_key(lane: Lane, how: str) -> None:
         lane.crash("a", BLOCKS)
         lane.relay()
         letter = dead(lane.crash("a", BLOCKS))
-    assert (lane.relay(), lane.mend(), lane.relay()) == ([], 0, [])
+    assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 0, [])
     with lane.database.begin() as session:
         [blocked] = lane.store.order.blocked(session, "s")
     assert (blocked["ordering_key"], blocked["letter_id"], blocked["waiting"]) == ("k", letter, 2)
@@ -260,7 +260,7 @@ def test_key_recovers_from_crash_before_waking_successor(lane: Lane) -> None:
     lane.relay()
     lane.all("DELETE FROM core.inbox WHERE job_id = 'a'")  # as committed by a process that was killed right then
     assert lane.relay() == []
-    assert lane.mend() == 1
+    assert lane.repair_order() == 1
     assert lane.relay() == ["b"]
 
 

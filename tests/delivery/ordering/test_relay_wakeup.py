@@ -137,4 +137,4 @@ def test_failed_notification_does_not_fail_the_job(lane: Lane, monkeypatch: pyte
     lane.relay()
     monkeypatch.setattr(lane.store.wake, "_next", "SELECT nonsense")
     assert type(lane.run("a")).__name__ == "Completed"
-    assert (lane.relay(), lane.mend(), lane.relay()) == ([], 1, ["b"])
+    assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 1, ["b"])

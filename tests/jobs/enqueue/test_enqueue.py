@@ -21,7 +21,7 @@ from harness import ConflictingJob, Enqueued, InvalidPayload, UsageError
 from harness.core.text import uuid7_time
 from harness.store import inbox as codec
 from harness.store.fence import FenceState, Key
-from harness.worker.sidecars import relay_of
+from harness.worker.sidecars import build_relay
 from tests.jobs.enqueue.conftest import Shop
 from tests.rigs.publishing import in_turn
 
@@ -279,7 +279,7 @@ def test_the_relay_sends_the_urgent_first(shop: Shop) -> None:
         for n, priority in enumerate([0, 5, 9, 0, 200, 5, 1]):
             shop.harness.enqueue(session, shop.credit.s(), job_id=f"{n}", priority=priority)
         shop.harness.enqueue(session, shop.credit.s(), job_id="later", priority=9, delay=100)
-    relay = relay_of(shop.harness)
+    relay = build_relay(shop.harness)
     sent: list[str] = []
     relay.publish, relay.batch = in_turn(lambda row: sent.append(row.job_id)), 2
     assert relay.highest_first
@@ -298,7 +298,7 @@ def test_a_worker_with_a_redis_protocol_broker_serves_0_first(database: str) -> 
     shop = Shop(database)
     shop.app.conf.broker_url = "redis://127.0.0.1:1/0"
     try:
-        assert not relay_of(shop.harness).highest_first
+        assert not build_relay(shop.harness).highest_first
     finally:
         shop.close()
 

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.core.errors import HarnessError, UsageError
-from harness.jobs.entry import EnqueueOptions, entry_of
+from harness.jobs.entry import EnqueueOptions, build_signature_entry
 from harness.store.enqueue import _row
 
 STRANGE: list[Any] = [
@@ -38,7 +38,7 @@ def call() -> Iterator[Any]:
     def made(name: str, value: object) -> Any:
         signature = job.s(n=1)
         signature.options[name] = value
-        return entry_of(app, signature, EnqueueOptions())
+        return build_signature_entry(app, signature, EnqueueOptions())
 
     yield made
     harness.close()

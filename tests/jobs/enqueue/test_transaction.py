@@ -15,7 +15,7 @@ from kombu import Queue
 from sqlalchemy import text
 
 from harness.brokers.publisher import Publisher
-from harness.worker.sidecars import relay_of
+from harness.worker.sidecars import build_relay
 from tests.jobs.enqueue.conftest import Shop
 from tests.rigs import forked
 from tests.rigs.queues import messages
@@ -158,7 +158,7 @@ def test_three_batches_that_the_broker_lost(
     shop.app.conf.broker_url = broker_url
     with shop.begin() as session:
         shop.harness.enqueue_many(session, [shop.credit.s() for _ in range(LOST)])
-    publisher, relay = Publisher(shop.app), relay_of(shop.harness)
+    publisher, relay = Publisher(shop.app), build_relay(shop.harness)
     relay.publish, relay.lease, relay.batch = publisher, 8.0, BATCH
     wires = Wires(broker_url)
     Queue("jobs", channel=wires.channel, durable=True, routing_key="jobs").declare()
