@@ -1,1 +1,1 @@
-"""How fast the relay is: from a commit to the broker, and to the work; with many rows waiting; with keys."""
+"""Benchmark the relay's latency and throughput, including ordering keys and a large backlog."""

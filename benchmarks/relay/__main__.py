@@ -1,4 +1,4 @@
-"""`python -m benchmarks.relay`, what `make bench-relay` runs."""
+"""The command behind `make bench-relay`."""
 
 import importlib
 import os
@@ -30,33 +30,32 @@ APP = "benchmarks.apps.relayed"
     "brokers",
     type=click.Choice(["redis", "rabbitmq"]),
     multiple=True,
-    help="One or both, one after the other.  [default: redis, and rabbitmq where it is installed]",
+    help="Broker to use. Repeatable.  [default: redis, and rabbitmq where it is installed]",
 )
 @click.option("--rows", type=click.IntRange(200), default=20_000, show_default=True, help="Rows to send.")
-@click.option("--waiting", type=click.IntRange(50_000), default=1_000_000, show_default=True, help="Rows that wait.")
+@click.option("--waiting", type=click.IntRange(50_000), default=1_000_000, show_default=True, help="Backlog size.")
 @click.option("--singles", type=click.IntRange(10), default=200, show_default=True, help="Jobs for each latency.")
-@click.option("--results", type=click.Path(dir_okay=False, path_type=Path), help="Where the page goes, if anywhere.")
+@click.option("--results", type=click.Path(dir_okay=False, path_type=Path), help="Output file.")
 def main(brokers: tuple[str, ...], rows: int, waiting: int, singles: int, results: Path | None) -> None:
-    """Measure the relay: from a commit to the broker and to the work, rows per second, keys, a long backlog.
+    """Measure the relay's latency and throughput.
 
-    Each latency is measured with hints and with polling only, side by side. Starts PostgreSQL and each broker anew;
-    about six minutes for a broker. The last line has the latency from commit to work of an idle worker, and the rows
-    per second; of several brokers, each figure of the slower one.
+    Each latency is measured with NOTIFY and with polling only. Starts its own servers and takes about six minutes per
+    broker. The last line has an idle worker's latency and the rows per second, each for the slower broker.
 
-    Exit status: 0; 2 for wrong options; 3 where a server, a worker or the relay fails.
+    Exit status: 0; 2 for invalid options; 3 if a server, a worker or the relay fails.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     console = Console(stderr=True)
 
-    def told(what: str) -> None:
+    def progress(what: str) -> None:
         console.print(what, highlight=False)
 
     if not brokers:
         brokers = ("redis", "rabbitmq") if find_server() else ("redis",)
         if len(brokers) == 1:
-            told(f"redis only: {HOW_TO_GET}")
+            progress(f"redis only: {HOW_TO_GET}")
     try:
-        found = [_figures(broker, Sizes(rows, waiting, singles), told) for broker in brokers]
+        found = [_figures(broker, Sizes(rows, waiting, singles), progress) for broker in brokers]
     except (ServiceError, RuntimeError) as error:
         console.print(f"bench-relay: {error}", style="red", markup=False)
         sys.exit(3)
@@ -69,7 +68,7 @@ def main(brokers: tuple[str, ...], rows: int, waiting: int, singles: int, result
     click.echo(f"relay: p50_ms={max(p50):.1f} p99_ms={max(p99):.1f} rows_per_s={min(rate):.0f}")
 
 
-def _figures(broker: str, sizes: Sizes, told: Callable[[str], None]) -> Figures:
+def _figures(broker: str, sizes: Sizes, progress: Callable[[str], None]) -> Figures:
     with tempfile.TemporaryDirectory(prefix="harness-bench-") as name:
         folder = Path(name)
         with servers.started(folder, broker) as (postgres, served):
@@ -82,7 +81,7 @@ def _figures(broker: str, sizes: Sizes, told: Callable[[str], None]) -> Figures:
             sys.modules.pop(APP, None)
             module = importlib.import_module(APP)
             try:
-                return figures(Stage(sql, module.harness, module.mark, folder), broker, sizes, told)
+                return figures(Stage(sql, module.harness, module.mark, folder), broker, sizes, progress)
             finally:
                 sql.close()
                 module.harness.close()
@@ -90,7 +89,7 @@ def _figures(broker: str, sizes: Sizes, told: Callable[[str], None]) -> Figures:
 
 def _page(found: list[Figures]) -> str:
     head = f"""\
-# How fast the relay is, measured
+# Relay benchmark results
 
 Written by `make bench-relay`, {datetime.now(UTC):%Y-%m-%d %H:%M} UTC, on {os.cpu_count()} cores, \
 load at the end {os.getloadavg()[0]:.1f}.

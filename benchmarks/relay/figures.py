@@ -1,4 +1,4 @@
-"""All that is measured with one broker, and the part of the page that says it."""
+"""Run all measurements on one broker and format the results."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,19 +10,19 @@ from benchmarks.relay.measure import Backlog, Begun, Times
 from benchmarks.relay.stage import Stage
 
 T = TypeVar("T")
-#: Jobs a second that the page is about, ten in each transaction.
+#: The offered load in jobs per second, and the jobs per transaction.
 OFFERED, EACH = 500, 10
-#: How often the rows per second are measured: one round may have a bad moment.
+#: Rounds of the throughput measurement.
 ROUNDS = 3
 #: Seconds between two jobs of an idle relay.
 IDLE = 0.05
-#: What part of the jobs that a worker can end in a second is sent, to have it busy without a queue before it.
+#: The fraction of a worker's capacity that keeps it busy without building a backlog.
 SUSTAINED = 0.6
 
 
 @dataclass(frozen=True)
 class Sizes:
-    """`rows`: of the backlog that one relay sends. `waiting`: of the long one. `singles`: jobs for each latency."""
+    """The rows per throughput round, the rows in the large backlog, and the jobs per latency measurement."""
 
     rows: int
     waiting: int
@@ -31,9 +31,9 @@ class Sizes:
 
 @dataclass(frozen=True)
 class Figures:
-    """Pairs are: with hints, polling only. `rates`: rows per second, of each round.
+    """One broker's results. Each pair is (with NOTIFY, polling only).
 
-    `keyed`: jobs per second, by number of keys. `worker`: what it can end.
+    `rates` are rows per second. `worker` and `keyed` (by number of ordering keys) are jobs per second.
     """
 
     broker: str
@@ -50,12 +50,12 @@ class Figures:
 
     @property
     def rows_per_second(self) -> float:
-        """Of the round in the middle."""
+        """The median of the rounds."""
         return median(self.rates)
 
     @property
     def last_line(self) -> tuple[float, float, float]:
-        """p50 and p99 in ms from commit to start of work, idle, with hints; rows per second."""
+        """p50 and p99 in ms from commit to start of work, idle, with NOTIFY; rows per second."""
         times = self.begun[0].times
         return times.p50, times.p99, self.rows_per_second
 
@@ -74,7 +74,7 @@ One relay sends a backlog of {self.sizes.rows} rows at **{self.rows_per_second:.
 the median of {len(self.rates)} rounds
 ({", ".join(f"{rate:.0f}" for rate in self.rates)}).
 
-| p50 / p99, ms | with hints | polling only |
+| p50 / p99, ms | with NOTIFY | polling only |
 | --- | --- | --- |
 {_line("commit to published, idle", *self.published)}
 {_line(f"commit to published, {OFFERED} jobs a second", *self.published_busy)}
@@ -82,13 +82,13 @@ the median of {len(self.rates)} rounds
 {_line(f"commit to start of work, {busy[0].offered:.0f} jobs a second", *(one.times for one in busy))}
 {_line(f"commit to start of work, a burst of {burst[0].offered:.0f} a second", *(one.times for one in burst))}
 
-The worker has two processes and shares the machine with all else. A backlog it works off at {self.worker:.0f} jobs \
+The worker has two processes and shares the machine with the servers. It drains a backlog at {self.worker:.0f} jobs \
 a second.
-Of the {busy[0].offered:.0f} a second above it begins {busy[0].kept:.0f}; of the burst, which lasts {seconds:.1f} s, \
+Offered {busy[0].offered:.0f} a second, it starts {busy[0].kept:.0f}. In the {seconds:.1f} s burst it starts \
 {burst[0].kept:.0f} a second.
-Where it begins fewer than are sent, the times are those of a queue that grows.
+If it starts fewer jobs than are sent, the latency includes a growing queue.
 
-| jobs per second, in order | with hints | polling only |
+| jobs per second, in order | with NOTIFY | polling only |
 | --- | --- | --- |
 {keyed}
 
@@ -97,11 +97,11 @@ With {self.backlog.rows} rows waiting a relay sends {self.backlog.per_second:.0f
 """
 
 
-def figures(stage: Stage, broker: str, sizes: Sizes, told: Callable[[str], None]) -> Figures:
-    """Measure all, one after the other; `told` hears what is next."""
+def figures(stage: Stage, broker: str, sizes: Sizes, progress: Callable[[str], None]) -> Figures:
+    """Run each measurement in turn, announcing it through `progress`."""
 
     def both(what: str, run: Callable[[bool], T]) -> tuple[T, T]:
-        told(f"{broker}: {what}, with hints and polling only")
+        progress(f"{broker}: {what}, with NOTIFY and polling only")
         return run(True), run(False)
 
     def published(each: int, interval: float) -> Callable[[bool], Times]:
@@ -114,7 +114,7 @@ def figures(stage: Stage, broker: str, sizes: Sizes, told: Callable[[str], None]
         return lambda on: measure.keyed(stage, jobs, keys, on)
 
     jobs = max(sizes.singles, 20)
-    told(f"{broker}: a backlog of {sizes.rows} rows, and what a worker ends")
+    progress(f"{broker}: a backlog of {sizes.rows} rows, and the worker's capacity")
     rates = tuple(measure.rows_per_second(stage, sizes.rows) for _ in range(ROUNDS))
     worker = measure.capacity(stage, jobs * 5)
     return Figures(

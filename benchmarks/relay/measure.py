@@ -1,4 +1,4 @@
-"""What is measured, each by itself."""
+"""The individual relay measurements."""
 
 import threading
 import time
@@ -32,7 +32,7 @@ class Times:
 
 
 def rows_per_second(stage: Stage, rows: int) -> float:
-    """How fast one relay sends a backlog to a queue from which nobody takes."""
+    """Return the rate at which one relay publishes a backlog to a queue without consumers."""
     stage.fill(rows)
     relay, publisher = build_relay(stage.harness), Publisher(stage.harness.app)
     relay.publish = publisher
@@ -46,7 +46,7 @@ def rows_per_second(stage: Stage, rows: int) -> float:
 
 
 def published(stage: Stage, batches: int, each: int, interval: float, notify: bool) -> Times:
-    """From the answer to the commit until a consumer has the message: `each` jobs at once, every `interval` seconds."""
+    """Time from commit to consumer, sending `each` jobs every `interval` seconds."""
     stage.clear()
     relay = ("harness", "relay")
     environment = {"BENCH_NOTIFY": "on" if notify else "off"}
@@ -59,7 +59,7 @@ def published(stage: Stage, batches: int, each: int, interval: float, notify: bo
 
 
 def capacity(stage: Stage, jobs: int) -> float:
-    """Jobs per second of a backlog that a worker works off, from its first start of work to its last."""
+    """Return the jobs per second at which a worker drains a backlog."""
     stage.clear()
     with stage.worker(notify=True):
         stage.enqueue([-1])
@@ -70,7 +70,7 @@ def capacity(stage: Stage, jobs: int) -> float:
 
 @dataclass(frozen=True)
 class Begun:
-    """From the answer to the commit until the handler runs. `offered`, `kept`: jobs a second, sent and begun."""
+    """The latency from commit to handler, and the jobs per second that were sent (`offered`) and started (`kept`)."""
 
     times: Times
     offered: float
@@ -78,7 +78,7 @@ class Begun:
 
 
 def begun(stage: Stage, batches: int, each: int, interval: float, notify: bool) -> Begun:
-    """From the answer to the commit until the handler runs: `each` jobs at once, every `interval` seconds."""
+    """Time from commit to handler, sending `each` jobs every `interval` seconds."""
     stage.clear()
     with stage.worker(notify):
         stage.enqueue([-1])
@@ -91,7 +91,7 @@ def begun(stage: Stage, batches: int, each: int, interval: float, notify: bool) 
 
 
 def _rate(started: dict[int, float]) -> float:
-    """Jobs per second between the first start of work and the last, the job of the warm-up left out."""
+    """Return the jobs started per second, excluding the warm-up job."""
     moments = [moment for number, moment in started.items() if number >= 0]
     return (len(moments) - 1) / (max(moments) - min(moments))
 
@@ -108,7 +108,7 @@ def keyed(stage: Stage, jobs: int, keys: int, notify: bool) -> float:
 
 @dataclass(frozen=True)
 class Backlog:
-    """With many rows waiting: what a relay sends per second and its most memory, in MiB; a quiet one's beside it."""
+    """A relay's throughput and peak memory with a large backlog, and an idle relay's memory."""
 
     rows: int
     per_second: float
@@ -117,7 +117,7 @@ class Backlog:
 
 
 def backlog(stage: Stage, rows: int, seconds: float) -> Backlog:
-    """Let a relay work for `seconds` on a backlog that it will not see the end of."""
+    """Run a relay for `seconds` on a backlog, which must be too large to finish in that time."""
     stage.clear()
     with stage.running("harness", "relay", ready="relay") as process:
         time.sleep(3)
@@ -152,7 +152,7 @@ def _paced(stage: Stage, batches: int, each: int, interval: float) -> dict[int, 
 
 @contextmanager
 def _arrivals(stage: Stage) -> Iterator[dict[int, float]]:
-    """When each job's message has come to a consumer in this process, by the job's number."""
+    """Consume in a thread, recording each message's arrival time by job number."""
     arrived: dict[int, float] = {}
     stop = threading.Event()
 

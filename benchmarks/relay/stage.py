@@ -20,14 +20,14 @@ TABLE = "CREATE TABLE bench.started (number int NOT NULL, at double precision NO
 
 
 class Stage:
-    """One run's place. `harness` is the app's, for this process to enqueue with."""
+    """The database, app and working directory of one run."""
 
     def __init__(self, sql: Sql, harness: Harness, job: Any, folder: Path) -> None:
         self.sql, self.harness, self.job, self.folder = sql, harness, job, folder
         self.queue = harness.app.conf.task_default_queue
 
     def enqueue(self, numbers: list[int], key: Callable[[int], str] | None = None) -> float:
-        """Put jobs in with one transaction; when its commit was answered, in seconds since the epoch."""
+        """Enqueue jobs in one transaction, and return the Unix time of its commit."""
         with Session(self.harness.database.engine) as session:
             calls = []
             for number in numbers:
@@ -38,7 +38,7 @@ class Stage:
         return time.time()
 
     def fill(self, rows: int) -> None:
-        """Have so many rows wait: copies of one, with ids of their own."""
+        """Fill the inbox with copies of one row, each with its own job ID."""
         self.clear()
         self.enqueue([0])
         names = [name for (name,) in self.sql.rows(
@@ -54,7 +54,7 @@ class Stage:
         self.sql.rows("VACUUM ANALYZE core.inbox")
 
     def clear(self) -> None:
-        """No rows, no messages."""
+        """Empty the tables and the queue."""
         self.sql.rows("TRUNCATE core.inbox, core.processed_jobs, bench.started")
         with self.harness.app.connection_for_write() as connection:
             bound = Queue(self.queue, routing_key=self.queue, durable=True)(connection.default_channel)
@@ -63,7 +63,7 @@ class Stage:
 
     @contextmanager
     def running(self, *words: str, ready: str, **environment: str) -> Iterator[ProcessTree]:
-        """`celery -A benchmarks.apps.relayed WORDS` meanwhile."""
+        """Run `celery -A benchmarks.apps.relayed WORDS` during the block."""
         log = self.folder / f"{words[0]}-{time.monotonic_ns()}.log"
         command = [sys.executable, "-m", "celery", "-A", "benchmarks.apps.relayed", *words]
         process = ProcessTree(command, folder=ROOT, log=log, env=os.environ | environment)
@@ -81,7 +81,7 @@ class Stage:
             yield
 
     def started(self, jobs: int, seconds: float = 180.0) -> dict[int, float]:
-        """When each job began, once all have."""
+        """Wait for all jobs to start, and return their start times."""
         deadline = time.monotonic() + seconds
         while (done := self.sql.value("SELECT count(*) FROM bench.started")) < jobs:
             if time.monotonic() > deadline:

@@ -1,1 +1,1 @@
-"""What a job, the relay, prune and the lists cost where the tables are large."""
+"""Benchmark jobs, the relay, pruning and listing on large tables."""

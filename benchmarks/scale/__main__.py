@@ -1,4 +1,4 @@
-"""`python -m benchmarks.scale`, what `make bench-scale` runs."""
+"""The command behind `make bench-scale`."""
 
 import os
 import platform
@@ -24,8 +24,8 @@ from tests.rigs.dead_letters import Place
 RESULTS = Path(__file__).parents[1] / "SCALE.md"
 MILLION = 1_000_000
 SIZES = (1, 10, 50)
-#: The most that a job may cost, as a multiple of its cost beside a million fences; that a statement of prune may take.
-DEARER, LONGEST = 1.25, 1.0
+#: The limits: a job's cost relative to a million fences, and the seconds per prune statement.
+MAX_RATIO, MAX_SECONDS = 1.25, 1.0
 LISTS = (
     "dead-letters list",
     "dead-letters list --status all --limit 1000",
@@ -37,7 +37,7 @@ LISTS = (
 )
 PRUNES = (
     ("with nothing to delete", QUIET),
-    ("beside half of the dead letters", BIG),
+    ("with half of the dead letters", BIG),
     ("of many", BUSY),
     ("of many, again: nothing is left", BUSY),
 )
@@ -45,14 +45,14 @@ SERVER = SETTINGS | {
     "shared_buffers": "1GB",
     "maintenance_work_mem": "512MB",
     "max_wal_size": "4GB",
-    "wal_level": "minimal",  # so that what is filled in goes to the tables alone
+    "wal_level": "minimal",  # bulk loads skip the WAL
     "max_wal_senders": "0",
 }
 
 
 @dataclass(frozen=True)
 class Found:
-    """What was measured beside so many fences."""
+    """The results for one number of fences."""
 
     fences: int
     job: measure.Job
@@ -62,17 +62,17 @@ class Found:
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--rows", type=click.IntRange(1, 200), default=10, show_default=True, help="Most fences, in millions.")
-@click.option("--quick", is_flag=True, help="A thousandth of all rows: does it work? The numbers mean nothing.")
-@click.option("--results", type=click.Path(dir_okay=False, path_type=Path), help="Where the page goes.")
+@click.option("--rows", type=click.IntRange(1, 200), default=10, show_default=True, help="Millions of fences.")
+@click.option("--quick", is_flag=True, help="Run a smoke test with a thousandth of the rows.")
+@click.option("--results", type=click.Path(dir_okay=False, path_type=Path), help="Output file.")
 def main(rows: int, quick: bool, results: Path | None) -> None:
-    """Measure what jobs, relay, prune and lists cost beside 1, 10 and 50 million fences, as many as `--rows` allows.
+    """Measure jobs, the relay, pruning and listing with 1, 10 and 50 million fences, up to `--rows`.
 
     There are a million waiting jobs and a million open dead letters, of 200 services, with 100,000 ordering keys.
     Starts PostgreSQL and a Redis-protocol broker of its own. Five minutes and 5 GB of disk for 10 million fences, a
     quarter of an hour and 20 GB for 50. Writes benchmarks/SCALE.md; with --quick nothing.
 
-    Exit status: 0; 1 where a limit is missed; 2 for wrong options; 3 where a server fails.
+    Exit status: 0; 1 if a limit is exceeded; 2 for invalid options; 3 if a server fails.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     begun, load, unit = time.monotonic(), os.getloadavg()[0], MILLION // 1000 if quick else MILLION
@@ -88,27 +88,27 @@ def main(rows: int, quick: bool, results: Path | None) -> None:
     if (target := results or (None if quick else RESULTS)) is not None:
         target.write_text(page)
         click.echo(f"written to {os.path.relpath(target)}")
-    dearest = max(each.job.ratio.value for each in found)
+    worst = max(each.job.ratio.value for each in found)
     longest = max(run.longest for each in found for run in each.prunes.values())
-    click.echo(f"scale: fences={found[-1].fences} job={dearest:.2f} prune_longest={longest:.2f}s")
-    sys.exit(0 if quick or (dearest <= DEARER and longest <= LONGEST) else 1)
+    click.echo(f"scale: fences={found[-1].fences} job={worst:.2f} prune_longest={longest:.2f}s")
+    sys.exit(0 if quick or (worst <= MAX_RATIO and longest <= MAX_SECONDS) else 1)
 
 
 def _measure(folder: Path, sizes: list[int], unit: int) -> list[Found]:
     with Postgres(folder / "postgres", settings=SERVER) as postgres, Valkey(folder / "broker") as broker:
         small, large = (_database(postgres, name) for name in ("small", "large"))
-        _tell("a million fences to compare with")
+        _report("a million fences to compare with")
         fill_fences(Sql(small.url), Rows(unit, 0, 0, expired=0))
         rows = Rows(0, unit, unit, expired=unit, keys=unit // 10)
         sql = Sql(large.url)
-        _tell("a million waiting jobs and a million dead letters")
+        _report("a million waiting jobs and a million dead letters")
         fill_jobs(sql, large, rows)
         found: list[Found] = []
         for size in sizes:
-            _tell(f"{size} million fences")
+            _report(f"{size} million fences")
             fill_fences(sql, Rows(size * unit, unit, unit, expired=unit))
             sql.rows("CHECKPOINT")
-            _tell("measuring")
+            _report("measuring")
             found.append(
                 Found(
                     size * unit,
@@ -136,7 +136,7 @@ def _database(postgres: Postgres, name: str) -> Place:
     return Place(url)
 
 
-def _tell(what: str) -> None:
+def _report(what: str) -> None:
     click.echo(f"{time.strftime('%H:%M:%S')} {what}", err=True)
 
 
@@ -153,12 +153,12 @@ def _page(found: list[Found], unit: int, load: float, seconds: float) -> str:
         row("fences", [f"{each.fences:,}" for each in found]),
         row("---", ["---"] * len(found)),
         row("a job's transaction, ms", [f"{each.job.milliseconds:.2f}" for each in found]),
-        row("the same / beside a million fences, in turn", [str(each.job.ratio) for each in found]),
+        row("relative to a million fences", [str(each.job.ratio) for each in found]),
         *(row(f"prune {what}: fences / ms / longest statement, ms", [
             f"{each.prunes[what].fences:,} / {ms(each.prunes[what].seconds)} / {ms(each.prunes[what].longest)}"
             for each in found
         ]) for what, _ in PRUNES),
-        row("a look of a relay that has nothing to send, ms", [ms(each.relay.idle) for each in found]),
+        row("poll of an idle relay, ms", [ms(each.relay.idle) for each in found]),
         row("rows a second that a relay sends", [f"{each.relay.per_second:.0f}" for each in found]),
         *(row(f"`harness {line}`, ms", [ms(each.lists[line]) for each in found]) for line in LISTS),
     ]  # fmt: skip
@@ -168,15 +168,15 @@ def _page(found: list[Found], unit: int, load: float, seconds: float) -> str:
 `make bench-scale` writes this page; `make bench-scale ROWS=50` measures up to 50 million fences.
 {made}; load before: {load:.1f}; took {seconds / 60:.0f} minutes.
 
-Beside the fences there are {unit:,} waiting jobs, half of them with one of {unit // 10:,} ordering keys, and {unit:,}
-dead letters, nearly all open. All are of 200 services in one schema; one has half of the jobs and dead letters,
-and relay and commands are measured for that one. One fence in fifty is kept for ever.
+The tables also hold {unit:,} waiting jobs, half of them with one of {unit // 10:,} ordering keys, and {unit:,}
+dead letters, nearly all open. They belong to 200 services in one schema; one has half of the jobs and dead letters,
+and relay and commands are measured for that one. One fence in fifty is kept forever.
 
 {chr(10).join(table)}
 
-- **A job** is BEGIN with the fence, one insert, COMMIT, on a disk that has it. Limit: {DEARER} times the cost beside a
+- **A job** is BEGIN with the fence, one insert, and a durable COMMIT. Limit: {MAX_RATIO} times the cost with a
   million fences, measured in turn. In brackets: the interval that holds the median at 95 %.
-- **Prune** runs for one service, as it does each hour. Limit: no statement longer than {LONGEST:g} s.
+- **Prune** runs for one service, as it does each hour. Limit: no statement longer than {MAX_SECONDS:g} s.
 - **Commands** are measured without the start of their process.
 """
 

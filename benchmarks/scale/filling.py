@@ -1,4 +1,4 @@
-"""Fills the tables of the harness with millions of rows, by `INSERT … SELECT`, as many services would leave them."""
+"""Fill the harness's tables with millions of rows from many services."""
 
 import time
 from collections.abc import Callable
@@ -8,17 +8,17 @@ from benchmarks.servers import Sql
 from tests.rigs.dead_letters import Place
 
 SERVICE = "'service-' || n % {services}"
-#: QUIET has no old fences, BUSY has `Rows.expired` of them; all others what grows old in an hour.
+#: QUIET has no old fences, BUSY has `Rows.expired` of them; all others have one hour's worth.
 QUIET, BUSY = "service-0", "service-1"
 #: Has half of the waiting jobs, and half of the dead letters.
 BIG = "service-7"
-#: So long fences are kept (`harness_processed_ttl`), in seconds.
+#: The retention of fences (`harness_processed_ttl`), in seconds.
 WEEK = 604_800
 
 
 @dataclass(frozen=True)
 class Rows:
-    """How many there are of each. `keys`: ordering keys, which half of the waiting jobs have."""
+    """The row counts. Half of the waiting jobs have one of `keys` ordering keys."""
 
     fences: int
     waiting: int
@@ -29,7 +29,7 @@ class Rows:
 
 
 def fill_jobs(sql: Sql, place: Place, rows: Rows) -> None:
-    """Jobs that wait, all of them due, and dead letters of the last month. Those of BUSY were closed long ago."""
+    """Insert due jobs and a month of dead letters. Those of BUSY were closed long ago."""
     service = f"CASE WHEN n % 2 = 0 THEN '{BIG}' ELSE {SERVICE.format(services=rows.services)} END"
     who = {"service": service, "consumer": f"{service} || '/pay'", "tenant": "'tenant-' || n / 200 % 10"}
     place.wait("one")
@@ -61,7 +61,7 @@ def fill_jobs(sql: Sql, place: Place, rows: Rows) -> None:
 
 
 def fill_fences(sql: Sql, rows: Rows) -> None:
-    """The fences of a week and an hour, one in fifty to be kept for ever; and those of the dead letters."""
+    """Insert a week and an hour of fences, one in fifty kept forever, plus those of the dead letters."""
     service = SERVICE.format(services=rows.services)
     # As long as UUIDv7, and by time like them: milliseconds first.
     job_id = "'0' || to_hex(at::bigint) || left(md5(n::text), 24)"
@@ -90,7 +90,7 @@ def fill_fences(sql: Sql, rows: Rows) -> None:
 
 
 def _copy(sql: Sql, table: str, rows: int, **columns: str) -> None:
-    """Put `rows` copies of the one row in a table there. `columns`: what differs, by the number `n`."""
+    """Replace a table's only row with copies. `columns` are SQL expressions of the copy's number `n`."""
     names = [name for (name,) in sql.rows(
         "SELECT column_name FROM information_schema.columns WHERE table_schema = 'core' AND table_name = %s"
         " AND is_identity = 'NO' AND column_name <> 'id'", table,
@@ -104,7 +104,7 @@ def _copy(sql: Sql, table: str, rows: int, **columns: str) -> None:
 
 
 def _bulk(sql: Sql, table: str, insert: Callable[[], object]) -> None:
-    """Fill an empty table without its indexes and triggers, which are made anew: that takes a tenth of the time."""
+    """Load a table without indexes and triggers, then rebuild the indexes. This is ten times faster."""
     name = f"core.{table}"
     constraints = sql.rows(
         "SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint"
@@ -118,7 +118,7 @@ def _bulk(sql: Sql, table: str, insert: Callable[[], object]) -> None:
     )
     sql.rows("BEGIN")
     sql.rows("SET LOCAL session_replication_role = replica")
-    sql.rows(f"TRUNCATE {name}")  # in this transaction, so that nothing of the rows goes to the log
+    sql.rows(f"TRUNCATE {name}")  # in this transaction, so that the rows skip the WAL
     for constraint, _ in constraints:
         sql.rows(f"ALTER TABLE {name} DROP CONSTRAINT {constraint}")
     for index, _ in indexes:

@@ -1,4 +1,4 @@
-"""What is measured, each by itself. All times are in seconds."""
+"""The individual measurements. All times are in seconds."""
 
 import io
 import statistics
@@ -81,7 +81,7 @@ def pruned(place: Place, service: str) -> Pruned:
 
 @contextmanager
 def _longest(database: Database) -> Iterator[list[float]]:
-    """The times of the statements that are sent meanwhile."""
+    """Record the duration of each statement in the block."""
     took: list[float] = []
 
     def before(*_: Any) -> None:
@@ -111,14 +111,14 @@ def _harness(place: Place, broker: str, service: str) -> Harness:
 
 @dataclass(frozen=True)
 class Relayed:
-    """How long a relay that has nothing to send needs to see that, and how many rows a second one sends."""
+    """The duration of an idle relay's poll, and a busy relay's rows per second."""
 
     idle: float
     per_second: float
 
 
 def relayed(place: Place, broker: str, service: str) -> Relayed:
-    """A relay of one of the services, while the rows of all are due. It sends `SENT` of them, or what there is."""
+    """Publish up to `SENT` rows of one service while every service has due rows."""
     harness, idle = _harness(place, broker, service), _harness(place, broker, "nobody")
     try:
         waits = _median(build_relay(idle).step)

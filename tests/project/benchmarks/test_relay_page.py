@@ -27,8 +27,8 @@ def test_a_rate_stands_beside_every_latency() -> None:
     assert "| commit to start of work, 186 jobs a second | 5.0 / 20.0 | 300.0 / 550.0 |" in lines
     assert "| commit to start of work, a burst of 500 a second | 800.0 / 1500.0 | 900.0 / 1700.0 |" in lines
     assert any("at **2346 rows per second**" in line for line in lines)
-    assert any("works off at 310 jobs a second" in line for line in lines)
-    assert "Of the 186 a second above it begins 186; of the burst, which lasts 2.0 s, 290 a second." in lines
+    assert any("drains a backlog at 310 jobs a second" in line for line in lines)
+    assert "Offered 186 a second, it starts 186. In the 2.0 s burst it starts 290 a second." in lines
 
 
 def test_the_last_line_is_of_an_idle_worker() -> None:
