@@ -1,7 +1,7 @@
 """SQL that inserts jobs into the inbox in the caller's transaction.
 
-`insert_jobs` yields statements instead of executing them, so that it works on any connection. Multiple rows travel as one
-JSON string, which avoids the drivers' limits on the number of parameters.
+`insert_jobs` yields statements instead of executing them, so that it works on any connection. Multiple rows travel as
+one JSON string, which avoids the drivers' limits on the number of parameters.
 """
 
 import base64
@@ -150,7 +150,7 @@ def get_stored_digest(row: Row[Any], read: Read) -> bytes | None:
 
 def _conflict(key: Key, where: str) -> ConflictingJob:
     return ConflictingJob(
-        f"Job ID {key.job_id!r} of {key.consumer!r} was used {where} with different arguments. "
+        f"Job ID {key.job_id!r} of {key.consumer!r} was used {where} with other arguments. "
         "This job was not enqueued. Enqueue it under another job_id."
     )
 

@@ -69,7 +69,7 @@ def test_unencodable_rows_do_not_block_batch(publisher: Publisher, queue: Any, b
     sent = publisher(rows)
     assert sent.error is None
     assert sent.confirmed == {0, 2, 4}
-    assert {number: "has no form" in str(error) for number, error in sent.refused.items()} == {1: True, 3: True}
+    assert {number: "cannot encode" in str(error) for number, error in sent.refused.items()} == {1: True, 3: True}
     assert ids(queue) == ["job-0", "job-2", "job-4"]
 
 
