@@ -99,12 +99,27 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
         finally:
             tags, self.pending_acks = self.pending_acks, None
             if tags:
-                self._remove(*tags).execute()
+                with self._reconnect_on_error():
+                    self._remove(*tags).execute()
+
+    @contextlib.contextmanager
+    def _reconnect_on_error(self) -> Iterator[None]:
+        """Make the consumer reconnect if an acknowledgement is lost, so that its message is restored.
+
+        kombu only logs the error. The message would keep its prefetch slot, protected by this channel's heartbeats.
+        """
+        try:
+            yield
+        except self.channel.connection_errors as error:
+            if self.channel.fetch is not None and self.channel._active_queues:
+                self.channel.fetch.heartbeat.lost = error
+            raise
 
     def ack(self, delivery_tag: Any) -> None:
         """Acknowledge immediately, or at the end of an `batched_acks` block."""
         if self.pending_acks is None:
-            super().ack(delivery_tag)
+            with self._reconnect_on_error():
+                super().ack(delivery_tag)
         else:
             self.pending_acks.append(delivery_tag)
             virtual.QoS.ack(self, delivery_tag)

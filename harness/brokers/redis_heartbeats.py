@@ -58,7 +58,7 @@ class Heartbeat:
         self._is_known = False
         #: The last error logged.
         self._last_error = ""
-        #: The background thread's last connection error.
+        #: The last connection error of the background thread or of an acknowledgement.
         self.lost: Exception | None = None
 
     def new_tag(self) -> str:
@@ -78,7 +78,7 @@ class Heartbeat:
             threading.Thread(target=self._run, name="harness-heartbeats", daemon=True).start()
 
     def check(self) -> None:
-        """Raise the background thread's error, if any, then call `send_if_due`."""
+        """Raise the pending connection error, if any, then call `send_if_due`."""
         lost, self.lost = self.lost, None
         if lost is not None:
             raise lost
