@@ -112,6 +112,7 @@ OPTIONAL_SERVERS: dict[str, tuple[set[str], str, Callable[[], str | None]]] = {
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    redirect_child_tempdir()
     if getattr(config.option, "dist", "no") == "no":  # otherwise xdist's workers collect
         gc.disable()  # speeds up collection by a fifth
     config.addinivalue_line("markers", "rabbitmq: needs RabbitMQ (marked by the fixtures)")
@@ -157,7 +158,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    redirect_child_tempdir()
     # Rescanning the imported modules would cost the garbage collector a tenth of the run.
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)

@@ -97,7 +97,7 @@ def test_worker_keeps_atomic_fetch_and_late_ack_after_failover(two: Two, databas
             _send_unreadable_properties(two.second)
             until(lambda: state.letters(), 30, "py-amqp's own reader ends the worker over it")
         second.send_task("credit", kwargs={"pause": 60}, task_id=held)
-        until(lambda: state.sql("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"), 60)
+        until(state.running, 60)
         worker.kill()
         until(lambda: messages(two.second) == 1, 30, "what has no outcome is still with the broker")
         assert (state.effects(before), state.effects(after), state.effects(held)) == (1, 1, 0)

@@ -21,7 +21,7 @@ def test_documented_acl_is_sufficient(own_redis: Valkey, database: str, state: S
         sender.send_task("credit", task_id=good, priority=5)
         sender.send_task("fails_until", kwargs={"good": 2}, task_id=again)
         sender.send_task("credit", kwargs={"pause": 2}, task_id=held)
-        until(lambda: state.sql("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"), 60)
+        until(state.running, 60)
         worker.kill()
         worker.start()
         for job_id in (good, again, held):

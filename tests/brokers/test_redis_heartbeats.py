@@ -23,10 +23,6 @@ from tests.rigs.workers import ForkedWorker, State, Worker, client, until
 QUICK = {"visibility_timeout": 3600, "heartbeat_timeout": 2}
 
 
-def count_running(state: State) -> int:
-    return len(state.sql("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"))
-
-
 # Workers
 
 
@@ -36,11 +32,12 @@ def test_killed_worker_gets_its_messages_back_after_restart(
     """The worker restarts under the same node name, as with systemd. Plain tasks are restored too."""
     settings = {"broker_transport_options": QUICK} if broker_url.startswith("redis") else {}
     worker, jobs = start_worker(concurrency=1, worker_prefetch_multiplier=3, **settings), [uuid4().hex, uuid4().hex]
-    for job_id in jobs:
-        sender.send_task("credit", kwargs={"pause": 1}, task_id=job_id)
-    sender.send_task("plain", args=(1,), task_id="plain")
-    until(lambda: count_running(state) and worker.has_logged("[plain] received"), 30)
-    worker.kill()
+    with state.block_handlers():
+        for job_id in jobs:
+            sender.send_task("credit", task_id=job_id)
+        sender.send_task("plain", args=(1,), task_id="plain")
+        until(lambda: state.running() and worker.has_logged("[plain] received"), 30)
+        worker.kill()
     worker.start()
     until(lambda: all(map(state.settled, jobs)) and worker.has_logged("[plain] succeeded"), 20, "all come again")
     assert [state.effects(job_id) for job_id in jobs] == [1, 1]
@@ -54,9 +51,10 @@ def test_running_job_is_deduplicated_after_server_restart(
     worker = ForkedWorker(own_redis.url, database, tmp_path / "log", broker_transport_options=QUICK).start()
     sender, job_id = client(own_redis.url), uuid4().hex
     try:
-        sender.send_task("credit", kwargs={"pause": 2}, task_id=job_id)
-        until(lambda: count_running(state), 30)
-        own_redis.restart()
+        with state.block_handlers():
+            sender.send_task("credit", task_id=job_id)
+            until(state.running, 30)
+            own_redis.restart()
         until(lambda: state.settled(job_id) and messages(own_redis.url) == 0, 30, "it is acknowledged")
         assert state.effects(job_id) == 1
     finally:
@@ -70,9 +68,10 @@ def test_worker_recovers_from_silent_connection(own_redis: Valkey, database: str
     options = QUICK | {"socket_timeout": 1}
     worker = ForkedWorker(proxy.url, database, tmp_path / "log", broker_transport_options=options).start()
     try:
-        sender.send_task("credit", kwargs={"pause": 1}, task_id=job_id)
-        until(lambda: count_running(state), 30)
-        assert proxy.go_silent()
+        with state.block_handlers():
+            sender.send_task("credit", task_id=job_id)
+            until(state.running, 30)
+            assert proxy.go_silent()
         until(lambda: state.settled(job_id) and messages(own_redis.url) == 0, 20, "it is acknowledged")
         assert state.effects(job_id) == 1
     finally:
@@ -94,11 +93,12 @@ def test_stalled_worker_drops_its_prefetched_messages(
     sender, job_id = client(redis_url), uuid4().hex
     try:
         still.start()
-        sender.send_task("credit", kwargs={"pause": 2}, task_id=job_id)
-        sender.send_task("plain", args=(1,), task_id="plain")
-        until(lambda: count_running(state) and still.has_logged("[plain] received"), 30)
-        assert still.process is not None
-        os.killpg(still.process.pid, signal.SIGSTOP)
+        with state.block_handlers():
+            sender.send_task("credit", task_id=job_id)
+            sender.send_task("plain", args=(1,), task_id="plain")
+            until(lambda: state.running() and still.has_logged("[plain] received"), 30)
+            assert still.process is not None
+            os.killpg(still.process.pid, signal.SIGSTOP)
         other.start()
         until(lambda: all(other.has_logged(f"[{one}] received") for one in (job_id, "plain")), 20, "another has them")
         os.killpg(still.process.pid, signal.SIGCONT)
@@ -136,7 +136,7 @@ def test_worker_keeps_its_job_during_warm_shutdown(redis_url: str, database: str
             worker.start()
         for job_id in jobs:
             sender.send_task("credit", kwargs={"pause": 8}, task_id=job_id)
-        until(lambda: count_running(state) == len(jobs), 30, "each has a job")
+        until(lambda: state.running() == len(jobs), 30, "each has a job")
         watcher.start()
         for worker in workers:
             worker.terminate()

@@ -91,7 +91,7 @@ def test_task_states_and_request_match_celery(project: Celery, worker: Worker, s
         with pytest.raises(TaskRevokedError):
             result.get(timeout=20)
         assert (result.state, result.failed()) == ("REVOKED", False)
-        assert state.letter(result.id).reason in ("revoked", "expired")
+        assert until(lambda result=result: state.letter(result.id)).reason in ("revoked", "expired")
     with pytest.raises(TypeError):
         wrong.get(timeout=20)
     until(lambda: state.inbox(killed.id), 20, "the killed one waits")

@@ -6,7 +6,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +74,21 @@ class State:
               AND NOT EXISTS (SELECT FROM core.inbox i WHERE i.job_id = p.job_id)
         """
         return bool(self.sql(ended, id=job_id))
+
+    def running(self) -> int:
+        """Count the handlers that are writing their effect, or have written it and not yet committed."""
+        writers = """
+            SELECT FROM pg_locks JOIN pg_database d ON d.oid = database
+            WHERE d.datname = current_database() AND relation = 'ledger'::regclass AND mode = 'RowExclusiveLock'
+        """
+        return len(self.sql(writers))
+
+    @contextmanager
+    def block_handlers(self) -> Iterator[None]:
+        """Keep handlers waiting at their first effect until the block exits."""
+        with self.engine.connect().execution_options(isolation_level="READ COMMITTED") as connection:
+            connection.execute(text("LOCK TABLE ledger IN SHARE MODE"))
+            yield
 
     def close(self) -> None:
         self.engine.dispose()

@@ -123,7 +123,7 @@ def test_worker_serves_its_metrics_and_health(
     examples = [one.exemplar for one in port.samples("harness_job_handler_seconds_bucket") if one.exemplar]
     assert examples[0].labels["job_id"].startswith("job ")
     assert port.value("harness_pool_processes") == 1
-    page = (ROOT / "docs/reference/metrics.md").read_text().partition("## Worker metrics")[2]
+    page = (ROOT / "docs/reference/metrics.md").read_text().partition("## Worker metrics")[2].partition("\n## ")[0]
     told = {name.removesuffix("_total") for name in re.findall(r"^\| `(\w+)` \|", page, re.M)}
     assert told == {family.name for family in read_openmetrics(port.get("/metrics")[1])}
     assert port.get("/live")[0] == 200

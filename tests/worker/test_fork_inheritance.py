@@ -90,7 +90,7 @@ def test_orphan_process_does_not_hold_dead_workers_messages(start_worker: Start,
     sender.send_task("leaves_process", (120,), task_id="leaves")
     with left(state, "leaves"):
         sender.send_task("credit", kwargs={"pause": 60}, task_id="at work")
-        until(lambda: state.sql("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"), 60)
+        until(state.running, 60)
         parent(worker).kill()
         second = start_worker()
         until(lambda: state.sql("SELECT 1 FROM core.inbox WHERE job_id = 'at work'"), 20, "it is delivered again")

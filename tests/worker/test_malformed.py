@@ -256,7 +256,7 @@ def test_protocol_1(place: Place) -> None:
     dead, dead_raw = message("dead", "echo", kwargs={"x": "a\u0000b"})
     expired, expired_raw = message("expired", expires=past.isoformat())
     waits, waits_raw = message("waits", eta=soon.isoformat())
-    for raw in (runs_raw, runs_raw, retried_raw, dead_raw, expired_raw, waits_raw):
+    for raw in (waits_raw, runs_raw, runs_raw, retried_raw, dead_raw, expired_raw):
         place.wires.send(raw)
     until(lambda: place.state.inbox(waits), 20, "waits in the inbox")
     for job_id in (runs, retried, dead, expired):
@@ -435,7 +435,7 @@ def test_expired_job_becomes_a_dead_letter(place: Place) -> None:
 
 def test_expiry_applies_while_waiting_for_eta(place: Place) -> None:
     now = datetime.now(UTC)
-    eta, expires = now + timedelta(seconds=3), now + timedelta(seconds=2)
+    eta, expires = now + timedelta(seconds=7), now + timedelta(seconds=6)
     raw = addressed("both", Raw(body(), {"eta": eta.isoformat(), "expires": expires.isoformat()}))
     place.wires.send(raw)
     until(lambda: place.state.inbox(raw.headers["id"]), 20, "waits")
@@ -474,10 +474,7 @@ def test_running_job_can_be_terminated(place: Place) -> None:
     raw = addressed("terminated", Raw(body([], {"pause": 4.0})))
     job_id = raw.headers["id"]
     place.wires.send(raw)
-    running = (
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'"
-    )
-    until(lambda: place.state.sql(running)[0][0], 20, "it runs")
+    until(place.state.running)
     place.revoke(job_id, terminate=True)
     letter = until(lambda: place.state.letter(job_id), 20, "letter")
     assert letter.reason == "revoked"

@@ -243,11 +243,12 @@ def test_blocked_duplicate_is_deferred_without_an_attempt(
 ) -> None:
     job_id = uuid4().hex
     started = time.monotonic()
-    for _ in range(2):
-        sender.send_task("credit", kwargs={"pause": 5}, task_id=job_id)
-    row = until(lambda: state.inbox(job_id), 20, "the second copy is put off")
-    assert (row.attempts, row.failures) == (0, [])
-    assert state.effects(job_id) == 0
+    with state.block_handlers():
+        for _ in range(2):
+            sender.send_task("credit", task_id=job_id)
+        row = until(lambda: state.inbox(job_id), 20, "the second copy is put off")
+        assert (row.attempts, row.failures) == (0, [])
+        assert state.effects(job_id) == 0
     assert time.monotonic() - started >= 3, "not before fence_wait"
     until(lambda: state.fence(job_id) == "done" and state.inbox(job_id) is None, 30, "the row is closed")
     until(lambda: messages(broker_url) == 0, 20, "the queue is drained")

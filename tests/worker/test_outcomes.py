@@ -149,7 +149,7 @@ def test_redelivery_after_recorded_failure_does_not_run(sender: Celery, state: S
 @pytest.mark.usefixtures("worker")
 def test_eta_waits_in_the_inbox(sender: Celery, state: State) -> None:
     job_id = uuid4().hex
-    sender.send_task("credit", task_id=job_id, countdown=2)
+    sender.send_task("credit", task_id=job_id, countdown=6)
     row = until(lambda: state.inbox(job_id), 20, "waits in the inbox")
     assert row.attempts == 0
     assert state.effects(job_id) == 0

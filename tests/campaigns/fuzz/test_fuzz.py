@@ -29,13 +29,13 @@ def made(request: pytest.FixtureRequest, servers: Servers, database: str, tmp_pa
         servers.close_rabbitmq_url(url)
 
 
-def test_each_message_is_accounted_for(made: run.Run) -> None:
+def test_each_message_is_accounted_for(made: run.Run, tmp_path: Path) -> None:
     items = run.make(SEED, MESSAGES, made.wires.amqp)
     try:
         made.send(items)
         made.ends_well(items)
     except run.Broken as broken:
-        saved = run.save(broken.items, str(broken))
+        saved = run.save(broken.items, str(broken), tmp_path)
         pytest.fail(f"seed {SEED}, repeat: python -m tests.campaigns.fuzz --replay {saved}\n{broken}")
     print(f"seed {SEED}: {dict(made.ends)}, troubles: {dict(made.troubles())}")
     assert min(made.ends[end] for end in ("done", "letter", "waiting")) > MESSAGES / 50, "messages of every kind"

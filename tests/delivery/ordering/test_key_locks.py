@@ -184,6 +184,7 @@ def pooled(lane: Lane, database: str, servers: Servers) -> Iterator[Lane]:
     servers.discard(bouncer)
 
 
+@pytest.mark.pgbouncer
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])
 def test_nothing_is_committed_before_a_job_that_was_sent(pooled: Lane, isolation: str) -> None:
     """Producers put jobs into two keys, in transactions of all lengths, beside a relay that keeps up with them."""

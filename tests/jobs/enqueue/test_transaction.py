@@ -14,7 +14,6 @@ import pytest
 from kombu import Queue
 from sqlalchemy import text
 
-from harness.brokers.publisher import Publisher
 from harness.worker.sidecars import build_relay
 from tests.jobs.enqueue.conftest import Shop
 from tests.rigs import forked
@@ -104,12 +103,10 @@ def test_one_job_by_two_ways_has_one_effect(
     sender.send_task("first", args=("", 1), task_id=said)
     until(lambda: state.settled(job) and state.settled(said), 60)
     at_work = ids("at work")
-    blocked = "SELECT FROM pg_locks WHERE relation = 'ledger'::regclass AND NOT granted"
-    with shop.begin() as blocker:
-        blocker.execute(text("LOCK TABLE ledger IN SHARE MODE"))
+    with state.block_handlers():
         with shop.begin() as session:
             shop.harness.enqueue(session, shop.slow.s(pause=0.0), job_id=at_work)
-        until(lambda: state.sql(blocked), 30, "the handler is running")
+        until(state.running, 30, "the handler is running")
         with shop.begin() as session:
             session.execute(text("SET LOCAL lock_timeout = '10s'"))  # fails if enqueue waits for the handler
             assert shop.harness.enqueue(session, shop.slow.s(pause=0.0), job_id=at_work).state == "waiting"
@@ -158,13 +155,13 @@ def test_three_batches_that_the_broker_lost(
     shop.app.conf.broker_url = broker_url
     with shop.begin() as session:
         shop.harness.enqueue_many(session, [shop.credit.s() for _ in range(LOST)])
-    publisher, relay = Publisher(shop.app), build_relay(shop.harness)
-    relay.publish, relay.lease, relay.batch = publisher, 8.0, BATCH
+    relay = build_relay(shop.harness)
+    relay.lease, relay.batch = 8.0, BATCH
     wires = Wires(broker_url)
     Queue("jobs", channel=wires.channel, durable=True, routing_key="jobs").declare()
     for _ in range(LOST // BATCH):
         relay.step()
-    publisher.close()
+    relay.publish.close()
     assert messages(broker_url) == LOST
     assert {row.dispatches for row in shop.rows()} == {1}
     wires.channel.queue_purge("jobs")
