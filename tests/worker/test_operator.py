@@ -1,4 +1,4 @@
-"""What an operator is told of jobs that a real worker has, each command in a process of its own."""
+"""CLI commands report the jobs that a real worker holds."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from tests.rigs.forked import celery
 from tests.rigs.workers import ROOT, State, Worker, until
 
 
-def test_jobs_of_a_worker(start_worker: Callable[..., Worker], sender: Celery, state: State) -> None:
-    """One is at work for the first time, one waits behind it, one waits in the inbox until somebody cancels it."""
+def test_cli_reports_running_and_waiting_jobs(
+    start_worker: Callable[..., Worker], sender: Celery, state: State
+) -> None:
+    """One job is running, one is prefetched, and one waits in the inbox until it is cancelled."""
     worker = start_worker(concurrency=1)
 
     def harness(*words: str) -> subprocess.CompletedProcess[str]:

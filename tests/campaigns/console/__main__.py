@@ -1,7 +1,6 @@
 """`make console-e2e`: test every permission, fuzz the API, load a million dead letters and run the browser tests.
 
-Each part says how far it is, has a time limit, and ends what it has started. Exit code 0: nothing failed, and each page
-has a p95 below 300 ms.
+Each part has a time limit. Exits with 0 if nothing failed and every page's p95 is below 300 ms.
 """
 
 from __future__ import annotations

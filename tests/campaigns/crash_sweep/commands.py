@@ -1,6 +1,6 @@
-"""Replay, discard, prune and enqueue, by processes of their own and by the workers' tasks.
+"""Run replay, discard, prune and enqueue as commands and as worker tasks.
 
-A command that a fault has ended is given again, as a person or a schedule does, until there is nothing left to do.
+An interrupted command is repeated until it finishes, as an operator or scheduler would do.
 """
 
 from __future__ import annotations

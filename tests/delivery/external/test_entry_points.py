@@ -1,4 +1,4 @@
-"""How a person, beat and a test meet jobs with external effects."""
+"""Jobs with external effects in the CLI, the replay sweep and the pytest plugin."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def harness(database: str) -> Iterator[Harness]:
         ({"unknown": (OSError,)}, "unknown= is for jobs"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_at_once(harness: Harness, options: dict[str, Any], says: str) -> None:
+def test_invalid_options_are_rejected_at_definition(harness: Harness, options: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
 
         @harness.job(name="wrong", shared=False, **options)
         def wrong() -> None: ...
 
 
-def test_a_class_may_say_it_too(harness: Harness) -> None:
+def test_task_class_can_declare_external_effects(harness: Harness) -> None:
     class Charges(JobTask):
         abstract = True
         effects = "external"
@@ -73,7 +73,7 @@ def test_a_class_may_say_it_too(harness: Harness) -> None:
     assert plain.Request == f"{JobRequest.__module__}:{JobRequest.__name__}"
 
 
-def test_no_machine_replays_an_unknown_outcome(place: Place) -> None:
+def test_unknown_outcome_is_never_replayed_automatically(place: Place) -> None:
     first, second = place.dead("a", reason=Reason.outcome_unknown), place.dead("b")
     counts = sweep(place.database, place.store, job(lambda *_: True), "beat", place.events, decode)
     assert (counts["replayed"], counts["surfaced"]) == (1, 1)
@@ -82,7 +82,7 @@ def test_no_machine_replays_an_unknown_outcome(place: Place) -> None:
     assert place.state("a") is FenceState.DEAD
 
 
-def test_a_filter_does_not_mean_what_may_have_taken_effect(place: Place, shell: Shell) -> None:
+def test_filtered_replay_skips_unknown_outcomes(place: Place, shell: Shell) -> None:
     unknown, other = place.dead("a", reason=Reason.outcome_unknown), place.dead("b")
     late = place.dead("c", reason=Reason.too_old)
     said = shell("dead-letters", "replay", "--task", "pay", "--dry-run")
@@ -98,7 +98,7 @@ def test_a_filter_does_not_mean_what_may_have_taken_effect(place: Place, shell: 
     assert place.state("a") is FenceState.WAITING
 
 
-def test_the_letter_says_what_to_look_for(place: Place, shell: Shell) -> None:
+def test_dead_letter_explains_what_to_verify(place: Place, shell: Shell) -> None:
     unknown, other = place.dead("a", reason=Reason.outcome_unknown), place.dead("b")
     shown = shell("dead-letters", "show", unknown).stdout
     assert idempotency_key("billing/pay", "a") in shown
@@ -106,7 +106,7 @@ def test_the_letter_says_what_to_look_for(place: Place, shell: Shell) -> None:
     assert "idempotency" not in shell("dead-letters", "show", other).stdout
 
 
-def test_the_inbox_shows_what_is_claimed(place: Place, shell: Shell) -> None:
+def test_inbox_shows_claimed_jobs(place: Place, shell: Shell) -> None:
     with place.database.begin() as session:
         place.store.fence.take(session, Key("a", "billing/pay"), FenceState.CLAIMED, relayed=False)
         place.store.inbox.add(session, arrival("a"))
@@ -117,7 +117,7 @@ def test_the_inbox_shows_what_is_claimed(place: Place, shell: Shell) -> None:
     assert "claimed, until " in shell("inbox").stdout
 
 
-def test_the_pytest_plugin_runs_the_whole_life(harness: Harness) -> None:
+def test_pytest_plugin_runs_external_job_lifecycle(harness: Harness) -> None:
     seen: list[Any] = []
 
     @harness.job(name="charge", shared=False, effects="external", time_limit=20)
@@ -140,7 +140,7 @@ def test_the_pytest_plugin_runs_the_whole_life(harness: Harness) -> None:
         connection.rollback()
 
 
-def test_without_a_broker_it_is_one_transaction(harness: Harness) -> None:
+def test_call_without_broker_uses_one_transaction(harness: Harness) -> None:
     @harness.job(name="charge", shared=False, effects="external", time_limit=20)
     def charge(session: Session, job: Job) -> str:
         return job.idempotency_key
@@ -150,7 +150,7 @@ def test_without_a_broker_it_is_one_transaction(harness: Harness) -> None:
     assert charge.apply(task_id="order-1").get() == first, "a duplicate has the first one's result"
 
 
-def test_a_key_fits_into_a_header() -> None:
+def test_idempotency_key_is_a_valid_header_value() -> None:
     keys = {idempotency_key("shop/charge", job_id) for job_id in ("order-1", "ordér-1\r\n", "x" * 10_000)}
     assert all(len(key) == 36 and key.isascii() and key.isprintable() for key in keys)
     assert len(keys) == 3

@@ -1,4 +1,4 @@
-"""What an operator sees: blocked keys, what a job waits for, transactions that hold, a restored dump."""
+"""The CLI reports blocked keys, the transactions that hold them, and jobs restored from a dump."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def blocked(lane: Lane) -> int:
     return outcome.dead_letter_id
 
 
-def test_blocked_keys(lane: Lane) -> None:
+def test_blocked_keys_are_listed(lane: Lane) -> None:
     assert "no key is blocked" in command(lane, "inbox", "--blocked")[1]
     letter = blocked(lane)
     code, text = command(lane, "inbox", "--blocked")
@@ -48,7 +48,7 @@ def test_blocked_keys(lane: Lane) -> None:
     assert "blocks" in command(lane, "dead-letters", "show", str(letter))[1]
 
 
-def test_jobs_of_another_server(lane: Lane) -> None:
+def test_jobs_restored_from_another_server_are_reported(lane: Lane) -> None:
     assert command(lane, "reorder", "--yes")[0] == 3
     blocked(lane)
     for table in ("inbox", "order_places"):
@@ -60,7 +60,7 @@ def test_jobs_of_another_server(lane: Lane) -> None:
     assert looked(lane).positions_ahead == 0
 
 
-def test_a_transaction_that_holds_is_named(lane: Lane) -> None:
+def test_blocking_transaction_is_named(lane: Lane) -> None:
     with lane.transaction() as foreign:
         foreign.exec_driver_sql("SET LOCAL application_name = 'quarterly report'")
         pid = foreign.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
