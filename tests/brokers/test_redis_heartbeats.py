@@ -5,6 +5,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -259,3 +260,17 @@ def test_check_raises_error_from_heartbeat_thread() -> None:
     with pytest.raises(ConnectionResetError, match="given to others"):
         heartbeat.check()
     heartbeat.check()
+
+
+@pytest.mark.parametrize("batched", [False, True])
+def test_lost_acknowledgement_makes_the_consumer_reconnect(redis_url: str, batched: bool) -> None:
+    publish(redis_url, {"n": 1})
+    with closing(Proxy(redis_url)) as proxy, consuming(proxy.url, socket_timeout=2, visibility_timeout=3600) as channel:
+        (message,) = drain(channel)
+        proxy.hold("HDEL")
+        with pytest.raises(channel.connection_errors) as lost, channel.qos.batched_acks() if batched else nullcontext():
+            message.ack()
+        with pytest.raises(channel.connection_errors) as raised:
+            channel.fetch.heartbeat.check()
+        assert raised.value is lost.value
+        proxy.release()
