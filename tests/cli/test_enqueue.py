@@ -31,7 +31,7 @@ def test_enqueue_creates_job(shell: Shell, place: Place) -> None:
         (("pay", "--args", "[" * 100_000), 2, "not valid JSON: maximum recursion depth"),
         (("pay", "--args", "[7]", "--eta", "soon"), 2, "ISO 8601"),
         (("pay", "--args", "[7]", "--eta", "2040-01-31T09:00:00"), 1, "time zone"),
-        (("pay", "--args", "[7]", "--delay", "1h", "--eta", "2040-01-31T09:00:00Z"), 1, "Give one"),
+        (("pay", "--args", "[7]", "--delay", "1h", "--eta", "2040-01-31T09:00:00Z"), 1, "Pass only one"),
         (("pay", "--args", "[8]", "--job-id", "taken"), 1, "other arguments"),
     ],
 )
