@@ -158,6 +158,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
+    os.environ.pop("PYTEST_ADDOPTS", None)  # not meant for the pytest processes that tests start
     # Rescanning the imported modules would cost the garbage collector a tenth of the run.
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)
