@@ -1,7 +1,7 @@
-"""What `harness_metrics_port` costs a worker for each job: `python -m benchmarks.counting`.
+"""Measure the CPU cost of `harness_metrics_port` per job: `python -m benchmarks.counting`.
 
-Processor time of the counting alone: the main process counts a reply, and hands its totals on every two seconds; the
-pool's process writes a longer reply, and reads a clock four times. No job runs.
+No job runs. This covers counting a reply, publishing the totals every two seconds, pickling the longer reply and
+reading the clock four times.
 """
 
 import pickle
@@ -11,12 +11,12 @@ from harness.core.outcome import Times
 from harness.watch.counters import WorkerCounts
 from harness.worker.child import Reply
 
-#: As many jobs as a busy worker has between two hand-overs, of so many kinds.
+#: The jobs that a busy worker runs between two publications, and the number of task types.
 BATCH, KINDS = 1000, 10
 
 
 def microseconds(jobs: int = 100_000) -> float:
-    """Processor time for one job, in µs."""
+    """Return the CPU time per job in µs."""
     counts = WorkerCounts("shop")
     names = [(f"shop/job{number % KINDS}", f"job {number}") for number in range(jobs)]
     began = time.process_time()
@@ -31,7 +31,7 @@ def microseconds(jobs: int = 100_000) -> float:
         reply = pickle.loads(pickle.dumps(Reply("completed", times=tuple(times), delay=0.01)))
         counts.job(consumer, job_id, reply.outcome, reply.cause, reply.times, reply.delay)
         if number % BATCH == 0:
-            counts.pass_on(1, 4)
+            counts.publish(1, 4)
             for _ in counts.outward.read():
                 pass
     return (time.process_time() - began - baseline) / jobs * 1e6

@@ -1,4 +1,4 @@
-"""`pgbench -c 4`: how many transactions a second PostgreSQL commits, of the statements that a job needs."""
+"""Measure how fast PostgreSQL alone commits a job's statements, with `pgbench -c 4`."""
 
 from benchmarks.servers import Stage
 from benchmarks.variants import Contender
@@ -6,7 +6,7 @@ from harness.dev.postgres import find_binaries
 from harness.dev.process import ProcessTree
 
 CLIENTS = 4
-#: A fence and a row of the ledger, in the three messages that a job sends when it goes alone.
+#: A fence and a ledger row, in a job's three round trips.
 SCRIPT = f"""\
 BEGIN \\; INSERT INTO core.processed_jobs (job_id, consumer, state, digest)
   VALUES (uuidv7()::text, 'pgbench/bench.credit', 'done', '\\x{"ab" * 32}') ON CONFLICT DO NOTHING;
@@ -16,7 +16,7 @@ COMMIT;
 
 
 class Pgbench(Contender):
-    """Nobody sends it anything: it has its statements, and a transaction for each job."""
+    """Runs one transaction per job, without a broker."""
 
     def __init__(self, stage: Stage) -> None:
         super().__init__("pgbench", stage)

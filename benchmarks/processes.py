@@ -1,4 +1,4 @@
-"""The processes that are measured: one worker per variant, and how much processor time each has used."""
+"""Start the measured workers, and read their CPU time and memory."""
 
 import os
 import sys
@@ -10,7 +10,7 @@ from typing import NamedTuple
 from harness.dev.process import ProcessTree
 
 ROOT = Path(__file__).parents[1]
-#: The environment of the other projects, which `make bench` and `make bench-peers` set up; and who needs it.
+#: The Python environment of the other projects, and the kinds of worker that run in it.
 PEERS = ROOT / ".venv-peers" / "bin" / "python"
 IN_PEERS = ("batches",)
 
@@ -48,7 +48,7 @@ class Worker:
         self.process = ProcessTree(command, folder=ROOT, log=self.log, env=env)
 
     def await_ready(self, seconds: float = 60.0) -> None:
-        """Wait until it consumes. ServiceError with the end of its log if it does not."""
+        """Wait until the worker is ready. Raises ServiceError with the end of its log."""
         ready = f"the {self.variant} worker is ready"
         self.process.wait_until(lambda: b" ready." in self.log.read_bytes(), seconds, ready)
 
@@ -57,12 +57,12 @@ class Worker:
         self.process.end(15)
 
     def children(self) -> list[int]:
-        """The processes of its pool (and its relay, which is next to idle)."""
+        """Return the IDs of the pool and sidecar processes."""
         return children(self.process.pid)
 
 
 def children(pid: int) -> list[int]:
-    """What the main thread of a process has started; nothing where the system does not say."""
+    """Return the children of a process's main thread, or none where /proc is missing."""
     try:
         return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     except OSError:
@@ -70,7 +70,7 @@ def children(pid: int) -> list[int]:
 
 
 def family(pids: Iterable[int]) -> list[int]:
-    """These processes and all below them."""
+    """Return these processes and all their descendants."""
     return [one for pid in pids for one in (pid, *family(children(pid)))]
 
 
@@ -84,7 +84,7 @@ def memory(pids: Iterable[int]) -> float:
 
 
 def used(pids: Iterable[int]) -> float:
-    """Seconds of processor time that these processes have used up to now; 0 where the system does not say."""
+    """Return the CPU seconds that these processes have used, or 0 where /proc is missing."""
     total = 0
     for pid in pids:
         for entry in Path(f"/proc/{pid}/task").glob("*/schedstat"):

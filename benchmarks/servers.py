@@ -1,4 +1,4 @@
-"""The servers of a run: started for it alone, with the durability of production, and removed afterwards."""
+"""Start temporary servers with production durability settings."""
 
 import os
 import tempfile
@@ -32,14 +32,14 @@ TABLES = """
 
 @contextmanager
 def started(folder: Path, broker: str) -> Iterator[tuple[Postgres, Service]]:
-    """PostgreSQL and the broker, `redis` or `rabbitmq`."""
+    """Start PostgreSQL and the broker, `redis` or `rabbitmq`."""
     with Postgres(folder / "postgres", settings=SETTINGS) as postgres, _broker(broker, folder / "broker") as served:
         yield postgres, served
 
 
 @dataclass(frozen=True)
 class Stage:
-    """Running servers with all tables, and a connection of the benchmark's own."""
+    """Running servers with all tables, and the benchmark's own connection."""
 
     folder: Path
     postgres: Postgres
@@ -49,7 +49,7 @@ class Stage:
 
 @contextmanager
 def prepared(broker: str) -> Iterator[Stage]:
-    """Servers in a folder of their own. The environment names them to whatever is started then."""
+    """Start servers in a temporary directory, and export their URLs to the environment."""
     with (
         tempfile.TemporaryDirectory(prefix="harness-bench-") as name,
         started(Path(name), broker) as (postgres, queue),
@@ -75,7 +75,7 @@ def _broker(name: str, folder: Path) -> Service:
 
 
 class Sql:
-    """A connection of the benchmark's own, which commits each statement."""
+    """An autocommit connection."""
 
     def __init__(self, url: str) -> None:
         self._connection = psycopg2.connect(url, application_name="benchmark")

@@ -1,4 +1,4 @@
-"""Medians of paired ratios, and how sure they are."""
+"""Medians with confidence intervals, and quantiles."""
 
 import math
 import statistics
@@ -30,7 +30,7 @@ def median(values: Sequence[float]) -> Median:
 
 
 def _coverage(n: int, rank: int) -> float:
-    """How probably the true median lies between the rank-th value from below and the one from above."""
+    """Return the probability that the true median lies between the rank-th smallest and largest values."""
     outside: int = sum(math.comb(n, k) for k in range(rank))
     return 1 - 2 * outside / float(2**n)
 

@@ -15,14 +15,14 @@ JOBS = 20
 
 @dataclass(frozen=True)
 class Traffic:
-    """Per job: messages that the client sent and waited for, and the statements in them."""
+    """Round trips and statements per job."""
 
     round_trips: float
     statements: float
 
 
 def count(variants: list[Variant], postgres: Postgres, sql: Sql) -> dict[str, Traffic]:
-    """Let each variant do a few jobs while the server logs every message that it gets."""
+    """Run a few jobs on each variant with statement logging enabled."""
     _log(sql, "all")
     offset = postgres.log.stat().st_size
     for variant in variants:
@@ -32,7 +32,7 @@ def count(variants: list[Variant], postgres: Postgres, sql: Sql) -> dict[str, Tr
     for line in postgres.log.read_bytes()[offset:].decode(errors="replace").splitlines():
         if found := _LINE.match(line):
             said[found[1], found[2]].append(found[3])
-    # A relay has the same application name; the processes at work are those that write the ledger.
+    # The relay has the same application name, so select the backends that write to the ledger.
     work = {key: texts for key, texts in said.items() if any("bench.ledger" in text for text in texts)}
     return {
         variant.name: Traffic(

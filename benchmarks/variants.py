@@ -25,20 +25,20 @@ from harness.runtime import Runtime
 PREFETCHES = (1, 4, 64)
 #: Kinds whose producer uses another kind's tasks. The messages are the same.
 PRODUCERS = {"batches": "unfenced", "django_task": "unfenced", "django_job": "harness"}
-#: At the start and the end of a backlog not all processes are at work: that much of it, at each end, does not count.
+#: The share of a backlog that is ignored at each end, where not all processes are busy.
 EDGE = 0.05
 TIMEOUT = 120.0
-#: How often a worker is told the same, if it doesn't answer.
-ASKED = 12
+#: The number of times to send a control command that gets no reply.
+CONTROL_ATTEMPTS = 12
 #: Threads that send a backlog.
 SENDERS = 8
 
 
 @dataclass(frozen=True)
 class Sample:
-    """One backlog worked off: jobs per second, bytes of WAL and seconds of processor time per job.
+    """One round: jobs per second, and WAL bytes and CPU seconds per job.
 
-    `whole`: of all processes, also the broker's and those of PostgreSQL that are nobody's sessions.
+    `whole` covers all processes, including the broker and PostgreSQL's background processes.
     """
 
     rate: float
@@ -54,33 +54,33 @@ class Sample:
 
 
 class Contender(ABC):
-    """Somebody who works off backlogs of the same job: one row of the ledger each."""
+    """A system under test. Each of its jobs inserts one ledger row."""
 
     def __init__(self, name: str, stage: Stage) -> None:
         self.name, self.stage, self.sql, self.log = name, stage, stage.sql, stage.folder / f"{name}.log"
 
     @abstractmethod
     def send(self, jobs: int) -> None:
-        """Queue so many jobs, while nobody takes them."""
+        """Queue `jobs` jobs while the worker is not consuming."""
 
     @abstractmethod
     def consume(self, on: bool) -> None:
-        """Let the work begin, or stop it when all is done."""
+        """Start or stop consuming."""
 
     @abstractmethod
     def pids(self) -> list[int]:
-        """The processes that were started for it. What these have started counts, too."""
+        """Return the IDs of its top-level processes."""
 
     def usage(self) -> tuple[float, float, float]:
-        """Seconds of processor time until now: of the worker's parent, its children, its sessions at the server."""
+        """Return the CPU seconds used so far by the worker's parent, its children and their PostgreSQL backends."""
         return (0.0, 0.0, 0.0)
 
     def usage_of_all(self) -> float:
-        """The same of all processes that a job needs: workers, PostgreSQL, broker."""
+        """Return the CPU seconds used so far by the worker, PostgreSQL and the broker."""
         return used(family([*self.pids(), self.stage.postgres.pid, self.stage.broker.pid]))
 
     def work_off(self, jobs: int) -> Sample:
-        """Queue `jobs` messages while nobody takes them, then let the worker have them."""
+        """Queue a backlog, then measure how fast the worker drains it."""
         self.sql.rows("TRUNCATE bench.ledger")
         self.send(jobs)
         before, whole = self.usage(), self.usage_of_all()
@@ -93,12 +93,12 @@ class Contender(ABC):
         self.consume(False)
         moments = sorted(row[0] for row in self.commits())
         first, last = int(jobs * EDGE), int(jobs * (1 - EDGE)) - 1
-        # Where a quick run has too few jobs for a second commit, the rate means nothing.
+        # A smoke test may commit all its jobs in one transaction.
         rate = (last - first) / max(moments[last] - moments[first], 1e-3)
         return Sample(rate, float(wal) / jobs, whole, *spent)
 
     def commits(self) -> list[tuple[float, float]]:
-        """When each job was committed, by the server's clock, and when it was sent; seconds since the epoch."""
+        """Return each job's commit time and send time, in seconds since the epoch."""
         return self.sql.rows(
             "SELECT extract(epoch FROM pg_xact_commit_timestamp(xmin))::float8, sent FROM bench.ledger"
         )
@@ -112,7 +112,7 @@ class Contender(ABC):
 
 
 class Variant(Contender):
-    """A Celery worker that waits, and the means to give it work."""
+    """A Celery worker and its producer."""
 
     def __init__(self, spec: Spec, stage: Stage, concurrency: int) -> None:
         super().__init__(spec.name, stage)
@@ -125,7 +125,7 @@ class Variant(Contender):
         self.worker = self._start()
 
     def restart(self) -> None:
-        """A warm shutdown, and a new worker, as at a deploy."""
+        """Replace the worker after a warm shutdown, as a deploy does."""
         self.worker.stop()
         self.worker = self._start()
 
@@ -142,7 +142,7 @@ class Variant(Contender):
             self.app.tasks[name].delay(**values)
 
     def accident(self, kind: str, number: int) -> None:
-        """Send a job that meets an accident: see `benchmarks.apps.accidents`."""
+        """Send a job that fails once. See `benchmarks.apps.accidents`."""
         self.delay("bench.accident", kind=kind, number=number)
 
     def send(self, jobs: int) -> None:
@@ -164,10 +164,10 @@ class Variant(Contender):
             list(threads.map(senders[self.workload], range(0, jobs, 5 if self.workload == "chains" else 1)))
 
     def consume(self, on: bool) -> None:
-        """Have the worker take messages, or stop it."""
+        """Start or stop consuming."""
         verb = self.app.control.add_consumer if on else self.app.control.cancel_consumer
         # A worker that has just started may miss a command: it says "ready" before it listens for them on Redis.
-        for _ in range(ASKED):
+        for _ in range(CONTROL_ATTEMPTS):
             answers = verb(self.app.conf.task_default_queue, destination=[self.worker.node], reply=True, timeout=2)
             if answers and "ok" in answers[0][self.worker.node]:
                 self._outbox.commit()
@@ -193,7 +193,7 @@ def candidates(kind: str, setup: str = "bare", prefetches: Iterable[int] = PREFE
 
 @contextmanager
 def waiting(specs: Iterable[Spec], stage: Stage, concurrency: int) -> Iterator[list[Variant]]:
-    """Workers that have started and take nothing yet; they end with the context."""
+    """Start workers that are not consuming yet, and stop them afterwards."""
     with ExitStack() as stack:
         made = []
         for spec in specs:

@@ -1,4 +1,4 @@
-"""What goes wrong once, in every project alike: who then writes the row once, twice or never?"""
+"""Inject the same one-time failures into every contender, to count lost and duplicated rows."""
 
 import os
 import signal
@@ -31,7 +31,7 @@ def credit_with(session: Session, kind: str, number: int) -> None:
 
 
 def _is_first(number: int) -> bool:
-    """Is this the first attempt? Remembered in a transaction of its own, which outlives the accident."""
+    """Return whether this is the first attempt. A separate transaction records it, so it survives the failure."""
     engine = new_engine()
     with engine.begin() as connection:
         first = connection.execute(TRIED, {"number": number}).rowcount == 1

@@ -1,4 +1,4 @@
-"""The work itself, the same in every project: one row, in one transaction. Knows neither Celery nor the harness."""
+"""The work that all contenders do: insert one row. Imports neither Celery nor the harness."""
 
 import os
 import time

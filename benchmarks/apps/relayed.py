@@ -1,4 +1,4 @@
-"""A job that says when it began; what the relay's benchmark enqueues."""
+"""The relay benchmark's job, which records its start time."""
 
 import os
 

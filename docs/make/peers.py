@@ -1,4 +1,4 @@
-"""The table and the chart of other job queues, from what `make bench-peers` has measured.
+"""Generate the table and chart of other job queues from the results of `make bench-peers`.
 
 `python docs/make/peers.py` writes both: docs/explanation/peers.md, docs/pictures/peers.svg.
 """
@@ -14,7 +14,7 @@ ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "peers" / "results.json"
 PAGE = ROOT / "docs" / "explanation" / "peers.md"
 PLACE = re.compile(r"(<!-- measured: [^\n]*-->\n).*?(<!-- /measured -->)", re.S)
-#: As a reader knows them.
+#: Display names.
 NAMES = {
     "unfenced": "plain Celery",
     "handwritten": "hand-written fence",
@@ -31,7 +31,7 @@ NAMES = {
 
 
 def table(found: dict[str, Any]) -> str:
-    """Markdown: where it was measured, and a line for each."""
+    """Return the conditions and results as Markdown."""
     kinds = ("before", "after", "error")
     lines = [
         f"Measured {found['at']}, {found['rounds']} rounds. {found['machine']}. {found['servers']}.",
@@ -56,7 +56,7 @@ def _ratio(numbers: list[float]) -> str:
 
 
 def chart() -> Drawing:
-    """A bar for each, as long as it is fast."""
+    """Draw a bar chart of the throughputs."""
     found = json.loads(RESULTS.read_text(encoding="utf-8"))
     everybody = _by_speed(found)
     most = max(one["ratio"][0] for _, one in everybody)
@@ -68,14 +68,14 @@ def chart() -> Drawing:
         "Throughput relative to plain Celery",
         f"{said}.",
     )
-    drawing.say(10, 20, "Throughput relative to plain Celery, and the outcome of three injected failures", at="start")
+    drawing.label(10, 20, "Throughput relative to plain Celery, and the outcome of three injected failures", at="start")
     for number, (name, one) in enumerate(everybody):
         top, kind_text = 36 + 38 * number, _promise(one)
         length = max(3.0, 350 * one["ratio"][0] / most)
-        drawing.say(180, top + 19, _plain(name), at="end")
+        drawing.label(180, top + 19, _plain(name), at="end")
         drawing.box(190, top, length, 28, kind=kind_text[0])
-        drawing.say(198 + length, top + 19, f"{one['ratio'][0]:.1f}", at="start")
-        drawing.say(232 + length, top + 19, kind_text[1], at="start", soft=True)
+        drawing.label(198 + length, top + 19, f"{one['ratio'][0]:.1f}", at="start")
+        drawing.label(232 + length, top + 19, kind_text[1], at="start", soft=True)
     return drawing
 
 

@@ -46,9 +46,9 @@ class Drawing:
         self._parts.append(f'<rect{mark} x="{x:g}" y="{y:g}" width="{w:g}" height="{h:g}" rx="5"/>')
         top = y + h / 2 - (len(lines) - 1) * 8.5 + 5
         for number, line in enumerate(lines):
-            self.say(x + w / 2, top + 17 * number, line, soft=number > 0)
+            self.label(x + w / 2, top + 17 * number, line, soft=number > 0)
 
-    def say(self, x: float, y: float, line: str, *, at: str = "middle", soft: bool = False) -> None:
+    def label(self, x: float, y: float, line: str, *, at: str = "middle", soft: bool = False) -> None:
         """A line of text; `at`: start, middle or end."""
         mark = ' class="soft"' if soft else ""
         self._parts.append(f'<text{mark} x="{x:g}" y="{y:g}" text-anchor="{at}">{escape(line)}</text>')

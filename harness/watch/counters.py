@@ -210,7 +210,7 @@ class WorkerCounts(Counts):
         made = self._histograms[consumer] = [self.histograms.setdefault(key, Histogram()) for key in keys]
         return made
 
-    def pass_on(self, busy: int, size: int, *, blocks_event_loop: bool = False) -> None:
+    def publish(self, busy: int, size: int, *, blocks_event_loop: bool = False) -> None:
         """Merge the other processes' counts and send the totals to the watch process.
 
         The event loop calls this every two seconds, which doubles as its liveness signal. A solo worker

@@ -146,7 +146,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if self.harness.counts is not None:
             size = getattr(self.worker.pool, "num_processes", None) or self.worker.concurrency
             blocks_event_loop = isinstance(self.worker.pool, SoloPool)
-            self.harness.counts.pass_on(len(worker_state.active_requests), size, blocks_event_loop=blocks_event_loop)
+            self.harness.counts.publish(len(worker_state.active_requests), size, blocks_event_loop=blocks_event_loop)
         for name, pid in self.pids.items():
             if not is_alive(pid):
                 log.warning("the %s has ended; starting another one", name)

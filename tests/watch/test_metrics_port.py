@@ -39,14 +39,14 @@ def test_totals_survive_a_full_pipe_and_a_restarted_reader() -> None:
     counts = WorkerCounts("tests")
     for number in range(3000):
         counts.job(f"job {number}", "id", "completed", times=Times(0.001, 0.2, 0.003))
-    counts.pass_on(1, 4)
+    counts.publish(1, 4)
     assert counts.unsent, "the pipe is full"
     watch = Counts()
     for _ in range(100):
         if not counts.unsent:
             break
         watch.read(counts.outward)
-        counts.pass_on(1, 4)
+        counts.publish(1, 4)
     watch.read(counts.outward)
     assert sum(value for key, value in watch.numbers.items() if key[0] == JOBS) == 3000
     assert watch.histograms.keys() == counts.histograms.keys()
@@ -63,7 +63,7 @@ def test_counts_from_other_processes_are_summed() -> None:
         process(MessageReceived(service="tests", consumer="c", job_id="j", source="orders", age=7.0))
         process(Swept(1, 5, 0, 0, "tests"))
         assert not process.counts.numbers, "sent, and forgotten"
-    counts.pass_on(0, 1)
+    counts.publish(0, 1)
     watch.read(counts.outward)
     assert watch.numbers[RELAYED, "tests"] == 6
     delays = watch.histograms[RELAY_DELAY, "tests"].counts
