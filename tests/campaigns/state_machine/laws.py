@@ -316,6 +316,7 @@ class Laws:
                             deliveries=2,
                             dispatches=1,
                             failures=int(lost),
+                            lost=lost,
                             leased=world.now + LIMITS.recount_lease,
                         )
                         return ("counted", 2, fresh)
@@ -330,7 +331,8 @@ class Laws:
             if row is None:
                 return self.settle(sent)
             row.deliveries += 1
-            row.failures += lost
+            row.failures += lost and not row.lost
+            row.lost |= lost
             row.dispatches = max(row.dispatches, 1)
             row.leased = max(row.leased or 0.0, world.now + LIMITS.recount_lease)
             return ("counted", row.deliveries, 0)
@@ -449,7 +451,7 @@ class Laws:
         def act() -> Said:
             row = self.own(sent)
             attempt = (row.attempts if row else 0) + 1
-            failures = (row.failures if row else 0) + 1
+            failures = (row.failures - row.lost if row else 0) + 1
             unready = row.unready if row else None
             if kind == "not_ready" and unready is None:
                 unready = world.now
@@ -528,6 +530,7 @@ class Laws:
                     row.content,
                     attempts=row.attempts,
                     failures=row.failures,
+                    lost=row.lost,
                     letter=letter,
                     unready=unready,
                 )

@@ -54,15 +54,16 @@ def test_a_broken_law_is_found(broken: Break, database: str, monkeypatch: pytest
         run(database, examples=60, steps=40, shrink=False, of_seed=SOON)
 
 
-def test_connection_lost_in_the_handler_is_recorded(database):
+@pytest.mark.parametrize("does", ["ok", "transient"])
+def test_connection_lost_in_the_handler_is_recorded(database, does):
     class Scripted(Machine):
         pass
 
-    plans = [Plan("lose", at) for at in range(3)]
+    plans = [Plan("lose", at) for at in (2, 1, 0)]  # the first may strike while the connection is set up
     with connected(database) as Scripted.at:
         for plan in plans:
             machine = Scripted()
             machine.send(which=0, eta=None, expires=None, has_callbacks=True, content=0)
-            machine.deliver_with_a_fault(which=0, does="ok", plan=plan)
+            machine.deliver_with_a_fault(which=0, does=does, plan=plan)
             machine.teardown()
     assert any(plan.at_work for plan in plans)

@@ -122,6 +122,7 @@ class Row:
     letter: int | None = None
     leased: float | None = None
     unready: float | None = None  # when it said first that it is not ready
+    lost: bool = False  # the last failure is a lost connection, which the next failure replaces
 
 
 @dataclass
