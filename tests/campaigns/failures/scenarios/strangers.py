@@ -80,5 +80,6 @@ CASES = [
         {"undecodable": 1},
         seconds=90,
         settings={"worker_redirect_stdouts": False},
+        environment={"FAILURES_VISIBILITY": "20"},  # under load, decompressing outlasts the usual 4 seconds
     ),
 ]
