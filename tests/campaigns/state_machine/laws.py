@@ -645,6 +645,7 @@ class Laws:
                 letter.gone = True
             return (len(old),)
 
+        self.tx(lambda: ())  # reading the retention periods changes nothing
         return (*self.tx(fences), *self.tx(letters))
 
 
