@@ -27,7 +27,6 @@ class OwnConnection(CursorOwner):
     """The behaviour that both drivers' connection classes share."""
 
     cursor: Any
-    autocommit: Any
     #: Reset the database session when the current transaction ends.
     reset_due = False
     #: The SQL that restores the session to its state after the engine's `connect` listeners.
@@ -59,8 +58,7 @@ class OwnConnection(CursorOwner):
     def rollback(self) -> None:
         # Not rejected: SQLAlchemy rolls back by itself after a failed flush.
         self.guard.ended = True
-        if self.reset_due or self.autocommit or get_status(self) != Status.IDLE:
-            self._end("ROLLBACK")
+        self._end("ROLLBACK")
 
     def _end(self, statement: str) -> None:
         statements = [] if get_status(self) == Status.IDLE else [statement]

@@ -157,3 +157,11 @@ def test_lock_option_restores_the_lock_timeout(connect, database):
         session.execute(text("SET LOCAL lock_timeout = '7s'"))
         assert take_lock(DirectSql.of(session), "a", 1)
         assert session.scalar(text("SHOW lock_timeout")) == "7s"
+
+
+def test_commit_sent_as_sql_does_not_leave_the_connection_in_autocommit(connect, database):
+    db = connect(database)
+    with db.engine.connect() as connection:
+        connection.execute(text("COMMIT"))
+    with db.begin() as session:
+        assert len({session.scalar(text("SELECT txid_current()")) for _ in range(2)}) == 1
