@@ -16,6 +16,7 @@ from sqlalchemy.pool import NullPool, PoolProxiedConnection
 from harness.db.cursors import CursorOwner, CursorProxy, guard_cursor_class
 from harness.db.drivers import Status, confirmed_commit, get_status, is_lost, unwrap
 from harness.db.guard import Guard
+from harness.db.session import ignore_class_listeners
 
 _numbers = itertools.count(1)
 #: For each of the application's engines, one with the same dialect and no listeners.
@@ -56,7 +57,7 @@ class BorrowedConnection(CursorOwner):
 
     def connect(self, engine: Engine) -> Connection:
         """Return a SQLAlchemy connection with the engine's dialect, but without its listeners and options."""
-        return Connection(_get_bare_engine(engine), self.checkout(engine))
+        return Connection(_get_bare_engine(engine), self.checkout(engine), _has_events=False)
 
     def cursor(self, *args: Any, **kwargs: Any) -> Any:
         if not isinstance(self.raw, PgConnection):
@@ -143,6 +144,7 @@ class SavepointConnection(BorrowedConnection):
 def _get_bare_engine(engine: Engine) -> Engine:
     if (bare := _bare_engines.get(engine)) is None:
         pool = NullPool(_get_lent, dialect=engine.dialect, reset_on_return=None)
+        ignore_class_listeners(pool)  # a `connect` listener may commit or roll back
         bare = _bare_engines[engine] = Engine(pool, engine.dialect, engine.url)
     return bare
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any, NoReturn
 
 from sqlalchemy import Connection
@@ -45,13 +46,19 @@ class StoreSession(Session):
     """
 
     def __init__(self, bind: Connection, **options: Any) -> None:
-        dispatch: Any = Session.dispatch
-        vars(self)["dispatch"] = dispatch._for_class(_NoListeners)
+        ignore_class_listeners(self)
         super().__init__(bind, **options)
 
 
-class _NoListeners:
-    """An event target that inherits from nothing."""
+def ignore_class_listeners(target: Any) -> None:
+    """Detach a SQLAlchemy object from the listeners that are registered on its class."""
+    vars(target)["dispatch"] = type(target).dispatch._for_class(_get_unrelated_class(type(target)))
+
+
+@cache
+def _get_unrelated_class(cls: type) -> type:
+    """Return an event target that inherits no listeners. SQLAlchemy needs one for each kind of object."""
+    return type(f"Unobserved{cls.__name__}", (), {})
 
 
 @contextmanager

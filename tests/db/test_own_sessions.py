@@ -7,7 +7,7 @@ from uuid import uuid4
 import pytest
 import wrapt
 from celery import Celery, Task
-from sqlalchemy import create_engine, event, make_url, orm, text
+from sqlalchemy import Engine, create_engine, event, make_url, orm, text
 
 from harness import Harness, Job
 from harness.core.errors import TransactionRefused
@@ -271,3 +271,25 @@ def test_connection_may_be_a_tracing_proxy(make_shop):
 
     shop.apply(writes)
     assert shop.take_notes() == ["a"]
+
+
+@pytest.mark.parametrize("name", ["connect", "engine_connect"])
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
+def test_listener_on_the_engine_class_does_not_end_the_transaction(make_shop, name, ending):
+    def set_up(connection, *_):
+        if name == "engine_connect":
+            connection.exec_driver_sql("SELECT 1")
+        getattr(connection, ending)()
+
+    def body(shop):
+        writes(shop)
+        shop.job.checkpoint(1)
+        writes(shop)
+
+    shop = make_shop()
+    event.listen(Engine, name, set_up)
+    try:
+        shop.apply(body)
+    finally:
+        event.remove(Engine, name, set_up)
+    assert shop.take_notes() == ["a", "a"]
