@@ -175,7 +175,7 @@ class Executor:
             try:
                 result = attempt.prepare() or attempt.open().run(partial(self._transact, attempt))
             except (ConfigError, UsageError) as error:  # the application's connection cannot be used
-                return Failed(classify(error), error)
+                return Failed(classify(error), error, claim=self._external.claim.number if self._external else None)
             if not (isinstance(result, Failed) and result.retryable):
                 break
             time.sleep(random.uniform(0, 0.01 * 2**number))

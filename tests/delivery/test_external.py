@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 
 from harness.admin.replay import replay
 from harness.canvas import step
-from harness.core.errors import AlreadyReplayed, NotReady, OutcomeUnknown, Permanent
+from harness.core.errors import AlreadyReplayed, ConfigError, NotReady, OutcomeUnknown, Permanent
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
@@ -499,3 +499,13 @@ def test_a_process_that_outlives_its_parent_ends_itself() -> None:
     _, status = os.waitpid(pid, 0)
     assert os.WIFSIGNALED(status)
     assert os.WTERMSIG(status) == signal.SIGALRM
+
+
+def test_unusable_connection_after_the_claim_is_an_ordinary_failure(db: Database) -> None:
+    def unusable(*_: Any) -> Any:
+        raise ConfigError("sessions is not bound")
+
+    calls = Calls()
+    outcome = run(db, calls, spec=replace(SPEC, transaction=unusable))
+    assert outcome.failure.kind is not Kind.outcome_unknown
+    assert (outcome.failure.message, calls.count) == ("sessions is not bound", 0)
