@@ -31,6 +31,7 @@ from sqlalchemy import (
     text,
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+from sqlalchemy.dialects.postgresql.base import RESERVED_WORDS
 from sqlalchemy.types import UserDefinedType
 
 from harness.core.errors import ConfigError
@@ -780,12 +781,16 @@ class XID8(UserDefinedType[int]):
         return lambda value: None if value is None else int(value)
 
 
+#: SQLAlchemy also lists some words that PostgreSQL accepts as a schema name.
+_RESERVED = RESERVED_WORDS - {"between", "new", "of", "off", "old", "over"}
+
+
 def check_schema_name(schema: str) -> str:
     """Validate and return `schema`, which is used unquoted in SQL. Raises ConfigError for an unsafe name."""
-    if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", schema):
+    if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", schema) or schema in _RESERVED:
         raise ConfigError(
             f"harness_schema = {schema!r} is not a plain PostgreSQL name. "
-            "Use lower-case letters, digits and underscores, for example 'core'."
+            "Use lower-case letters, digits and underscores, and no reserved word. The default is 'core'."
         )
     return schema
 

@@ -60,9 +60,10 @@ def test_an_unknown_setting_is_named_with_the_known_ones() -> None:
         _ = harness(harness_proccessed_ttl=1).settings
 
 
-def test_a_schema_name_that_is_no_name_is_refused() -> None:
+@pytest.mark.parametrize("name", ['x"; DROP', "default", "user"])
+def test_schema_name_that_needs_quotes_is_rejected(name: str) -> None:
     with pytest.raises(ConfigError, match="plain PostgreSQL name"):
-        _ = harness(harness_schema='x"; DROP').store
+        _ = harness(harness_schema=name).store
 
 
 def test_the_default_ttl_exceeds_the_default_window() -> None:
