@@ -160,6 +160,8 @@ class Invocation:
             with contextlib.suppress(Exception):
                 item.close()
         fix = "Await it, for example with asyncio.run()" if isinstance(unfinished[0], Awaitable) else "Iterate over it"
+        if hasattr(wrapper := type(self.task).__call__, "begins_delivery"):
+            fix += f" inside {wrapper.__qualname__}"
         raise UsageError(
             f"Job {self.task.name} returned an unfinished {type(unfinished[0]).__name__}, so its work was not done. "
             f"{fix} before returning."

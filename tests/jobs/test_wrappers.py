@@ -277,6 +277,16 @@ def test_decorator_may_run_coroutine_or_generator(job, notes, lazy, run):
     assert notes() == {"a": "default"}
 
 
+def test_base_class_that_passes_a_coroutine_on_is_named(job):
+    class Tenant(JobTask):
+        def __call__(self, *args, **kwargs):
+            with as_tenant("acme"):
+                return self.run(*args, **kwargs)
+
+    with pytest.raises(UsageError, match=r"asyncio.run\(\) inside \S*Tenant.__call__"):
+        job(base=Tenant)(add_note_async).delay("a")
+
+
 def test_base_class_may_run_coroutine(job, notes):
     class Async(JobTask):
         def __call__(self, *args, **kwargs):
