@@ -40,16 +40,17 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
     published = True
     for result in run_shared(calls, progress, deadline) if shared else ():
         published &= publish(*result)
-    # Loading has no side effects, and is several times faster in one loop than between database calls.
+    # Loading a decoded body has no side effects, and is much faster in one loop than between database calls.
     loading = time.monotonic()
-    jobs = {position: load_job(*call) for position, call in enumerate(calls) if position not in replies}
+    jobs = {position: call[-1] and load_job(*call) for position, call in enumerate(calls) if position not in replies}
     began = time.monotonic()
     load_seconds = (began - loading) / max(1, len(jobs))
     for position in [*jobs]:
         if not published or began > deadline or not progress.claim(position + 1):
             break
         progress.set_running(position)
-        reply = run_job(jobs.pop(position), calls[position][0], calls[position][3])
+        name, _, _, received, _ = call = calls[position]
+        reply = run_job(jobs.pop(position) or load_job(*call), name, received)
         ended = time.monotonic()
         published, began = publish(position, reply, ended - began + load_seconds), ended
     QUOTA.remaining -= max(0, len(replies) - 1)

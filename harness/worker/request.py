@@ -91,8 +91,12 @@ class JobRequest(Request):  # type: ignore[misc]
         """Return the arguments of `trace_job`, with the revocations and pauses known at this moment."""
         received = KNOWN.marked(self.exact_message(self._terminated or _describe_revocation(self.id, self.stamps)))
         self._redelivered = received.redelivered
-        # A process gets a copy of the decoded body. A thread decodes its own, because the handler may modify it.
-        decoded = self._payload if has_slots(self._consumer) else self._decoded_body
+        # A process gets a copy of a plain JSON body. A thread decodes its own, because the handler may modify it, and
+        # custom types are decoded just before the job runs, because their decoders may read the database.
+        is_plain = (
+            self.content_type == "application/json" and isinstance(self.body, str) and "__type__" not in self.body
+        )
+        decoded = self._payload if is_plain and has_slots(self._consumer) else self._decoded_body
         return self.type, self.id, self.request_dict, received, decoded
 
     def _submit(self, pool: Any) -> Any:
