@@ -172,7 +172,7 @@ class DjangoTransaction(JobTransaction):
             func()
         else:  # it runs after the task's base class has reset its context, such as the tenant
             context = copy_context()
-            register(wraps(func)(lambda: context.run(func)), robust)
+            register(wraps(func)(self.wrap_callback(lambda: context.run(func))), robust)
 
     def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
         if not self.guard.active:

@@ -121,6 +121,8 @@ class JobTransaction(ABC):
         self.foreign_sessions: dict[Session, str] = {}
         #: Those of them that had uncommitted changes when the handler's body returned.
         self.uncommitted: set[Session] = set()
+        #: In a shared transaction, binds an after-commit callback to the job that is running.
+        self.wrap_callback: Callable[[Callable[[], object]], Callable[[], object]] = lambda callback: callback
         self.injected = False
         #: The handler's body has returned, so any error comes from flushing or verifying its writes.
         self.finishing = False
@@ -236,7 +238,9 @@ class JobTransaction(ABC):
             return result
 
         try:
-            return self.call(call_and_commit, job)
+            earlier, result = len(self.after_commit), self.call(call_and_commit, job)
+            self.after_commit[earlier:] = map(self.wrap_callback, self.after_commit[earlier:])
+            return result
         finally:
             self._session, self.connection._execution_options = main, options
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import logging
 import math
 import pickle
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
 from typing import Any
 
 from celery import current_app
@@ -21,6 +20,7 @@ from sqlalchemy.orm import Session
 from harness.canvas.step import encode_result
 from harness.core.failure import Failure
 from harness.core.outcome import Completed
+from harness.db.transaction import CURRENT
 from harness.delivery.bundle import BundleCallbacks, BundleResult, Member, SharedAttempt, can_share
 from harness.delivery.context import Handler
 from harness.delivery.types import Batch, Job, build_job
@@ -30,6 +30,7 @@ from harness.worker.child import CurrentDelivery, JobCall, Reply, get_enforced_l
 from harness.worker.hooks import pool_is_ending
 from harness.worker.progress import Progress
 from harness.worker.receivers import find_active_receiver
+from harness.worker.sentry_scope import SavedScope
 
 log = logging.getLogger("harness")
 
@@ -61,10 +62,15 @@ class _SharedJob:
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
     result: Any = None
+    scope: SavedScope = field(default_factory=SavedScope)
 
     def invoke(self, session: Session, job: Job) -> None:
-        with _task_context(self.current.task, self.current.request):
+        with self.scope.record(), _handler_context(self.current.task, self.current.request):
             self.result = self.current.invoke(self.args, self.kwargs, session, job)
+
+    def report(self, attempted: Completed | Failure) -> Reply:
+        with self.scope.restore():
+            return self.current.trace(attempted)
 
     def as_member(self) -> Member:
         keep = (lambda: encode_result(self.result)) if self.current.ask_result else None
@@ -93,12 +99,11 @@ def run_shared(calls: Sequence[JobCall], progress: Progress, deadline: float) ->
     for position, times in result.done.items():
         progress.set_running(position)
         reporting, job = time.monotonic(), jobs[position]
-        reply = job.current.trace(Completed(job.result, times=times))
+        reply = job.report(Completed(job.result, times=times))
         yield position, reply, sum(times) + time.monotonic() - reporting
     for position, failed in result.failed.items():
-        current = jobs[position].current
-        current.error = failed.error
-        yield position, current.trace(failed.failure), time.monotonic() - started
+        jobs[position].current.error = failed.error
+        yield position, jobs[position].report(failed.failure), time.monotonic() - started
 
 
 def _may_share(task: JobTask) -> bool:
@@ -136,8 +141,8 @@ def _attempt(jobs: Mapping[int, _SharedJob], callbacks: BundleCallbacks) -> Bund
     first = next(iter(jobs.values())).current
     context = first.harness.build_context(first.delivery, first.task.spec)
     members = {position: job.as_member() for position, job in jobs.items()}
-    # Without a scope, Sentry tags set by these handlers would stick to every later job in this process.
-    with getattr(sys.modules.get("sentry_sdk"), "isolation_scope", nullcontext)():
+    # Without a scope, Sentry tags set by listeners would stick to every later job in this process.
+    with SavedScope().record():
         return SharedAttempt(context, members, callbacks).run(get_enforced_limit(first.task, first.request))
 
 
@@ -147,12 +152,24 @@ def _bind_batch(jobs: Sequence[_SharedJob]) -> Handler:
     batch = Batch(items, [build_job(job.current.delivery, None) for job in jobs])
 
     def invoke(session: Session, _: Job) -> None:
-        with _task_context(first.task, {"hostname": first.delivery.worker, "delivery_info": {}}):
+        for job in jobs:
+            job.scope = jobs[0].scope
+        with (
+            jobs[0].scope.record(),
+            _handler_context(first.task, {"hostname": first.delivery.worker, "delivery_info": {}}),
+        ):
             result = first.task.invoke_once(batch, session)
         for job in jobs:
             job.result = job.current.prepare_result(result)
 
     return invoke
+
+
+def _handler_context(task: JobTask, request: Mapping[str, Any]) -> AbstractContextManager[None]:
+    """Return the task context for a handler, and arrange for its after-commit callbacks to run in it too."""
+    if transaction := CURRENT.get():
+        transaction.wrap_callback = _task_context(task, request)  # a context manager is also a decorator
+    return _task_context(task, request)
 
 
 @contextmanager

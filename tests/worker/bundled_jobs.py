@@ -4,11 +4,13 @@ import os
 import signal
 import time
 import traceback
-from typing import Annotated
+from typing import Annotated, Any
 
-from celery import signals
+import sentry_sdk
+from celery import current_task, signals
+from kombu.utils.json import register_type
 from pydantic import AfterValidator
-from sqlalchemy import text
+from sqlalchemy import event, text
 from sqlalchemy.orm import Session
 
 from harness import Batch, Job, Permanent
@@ -43,6 +45,30 @@ harness.job(name="batch", policy=once)(work_batch)
 @harness.job(name="validates", policy=once, together=20)
 def validates_slowly(session: Session, job: Job, seconds: Annotated[float, AfterValidator(time.sleep)]) -> None:
     work(session, job, "")
+
+
+@harness.job(name="instrumented", policy=once, together=20)
+def instrumented(session: Session, job: Job, action: str) -> None:
+    sentry_sdk.set_tag(f"own-{action}", "yes")
+    sentry_sdk.add_breadcrumb(category="own", message=action)
+    event.listen(session, "after_commit", lambda _: note(current_task.request.id, "after commit"))
+    work(session, job, action)
+
+
+class Counter:
+    """Decoded by looking up its current value, as in kombu's example for Django models."""
+
+    value = 0
+
+
+register_type(Counter, "counter", repr, lambda _: Counter.value)
+
+
+@harness.job(name="increments", policy=once)
+def increments(session: Session, job: Job, value: Any) -> int:
+    work(session, job, "")
+    Counter.value = value + 1
+    return Counter.value
 
 
 @signals.task_success.connect

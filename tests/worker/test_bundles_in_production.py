@@ -119,6 +119,33 @@ def test_failure_in_shared_transaction_is_reported_like_a_single_one(rig, task):
     assert reports(before) == reports(after) == [what for what in SUCCESS if what != "handler"]
 
 
+def test_after_commit_listener_in_shared_transaction_sees_its_own_task(rig):
+    ids = rig.run(("instrumented", "a"), ("instrumented", "b"))
+    assert len(rig.count(ids, "transaction")) == 1
+    assert [rig.seen(job_id).count("after commit") for job_id in ids] == [1, 1]
+
+
+def test_sentry_gets_each_jobs_own_tags_from_a_shared_transaction(rig):
+    ids = rig.run(("instrumented", "a"), ("instrumented", "b"))
+    assert len(rig.count(ids, "transaction")) == 1
+    for job_id, own in zip(ids, ("own-a", "own-b"), strict=True):
+        [event] = rig.seen(f"sentry {job_id}")
+        assert (event["transaction"], event["contexts"]["trace"]["status"]) == ("instrumented", "ok")
+        assert [tag for tag in event["tags"] if tag.startswith("own")] == [own]
+
+
+def test_sentry_error_from_a_shared_transaction_has_the_jobs_own_breadcrumbs(rig):
+    _, failed = rig.run(("instrumented", "a"), ("instrumented", "fail"))
+    error = next(event for event in rig.seen(f"sentry {failed}") if event.get("level") == "error")
+    assert [crumb["message"] for crumb in error["breadcrumbs"]["values"] if crumb["category"] == "own"] == ["fail"]
+
+
+def test_custom_json_type_is_decoded_just_before_its_job_runs(rig):
+    ids = rig.run(*[("increments", {"__type__": "counter", "__value__": ""})] * 3)
+    assert rig.count(ids, "bundled") == {"True": 3}
+    assert [rig.result(job_id) for job_id in ids] == [1, 2, 3]
+
+
 @pytest.mark.parametrize(("task", "transactions"), [("first", 3), ("together", 1), ("batch", 1)])
 def test_enqueued_jobs_are_bundled(rig, task, transactions):
     with client(rig.sender.conf.broker_url) as app, held(rig.worker, rig.sender) as ids:

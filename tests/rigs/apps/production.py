@@ -22,7 +22,9 @@ def note(job_id, what):
 class JournalTransport(Transport):
     def capture_envelope(self, envelope):
         if event := envelope.get_event() or envelope.get_transaction_event():
-            note(event.get("tags", {}).get("celery_task_id"), f"sentry {event.get('type', 'error')}")
+            job_id = event.get("tags", {}).get("celery_task_id")
+            note(job_id, f"sentry {event.get('type', 'error')}")
+            note(f"sentry {job_id}", event)
 
 
 sentry_sdk.init(
