@@ -14,6 +14,7 @@ import pytest
 import redis
 from celery import Celery
 from hypothesis import settings
+from kombu.transport import memory
 
 from tests.rigs.browser import Browser, chromium_missing
 from tests.rigs.browser import running as browser_running
@@ -367,3 +368,15 @@ def told_to(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 def odd_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make workers register the jobs in `tests.rigs.apps.odd_jobs`."""
     monkeypatch.setenv("ODD_JOBS", "1")
+
+
+@pytest.fixture
+def no_redelivery(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep Redis from delivering a message twice on a slow machine, in tests that never lose a worker."""
+    monkeypatch.setenv("TEST_VISIBILITY_TIMEOUT", "300")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _empty_memory_broker() -> None:
+    """Drop the messages that earlier modules left in kombu's in-memory broker, which all apps share."""
+    memory.Channel.queues.clear()

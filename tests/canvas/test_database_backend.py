@@ -10,6 +10,8 @@ from harness.testing import failpoints
 from tests.canvas.helpers import Desk, new, replay
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 on_one_broker = pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
 
 

@@ -22,6 +22,8 @@ from harness.testing import failpoints
 from tests.canvas.helpers import Desk, new
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 #: An invalid `expires`, which keeps Celery from building the message.
 INVALID_EXPIRES = "whenever"
 EXCHANGE = "nobody-listens"

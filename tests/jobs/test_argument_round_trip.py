@@ -17,6 +17,8 @@ from tests.jobs import declared
 from tests.jobs.declared import GIVEN
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 
 @pytest.fixture
 def here(broker_url: str, database: str, redis_url: str) -> Iterator[Harness]:

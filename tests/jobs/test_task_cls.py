@@ -14,6 +14,8 @@ from harness import RetryLater
 from tests.jobs.classic import Declined, make
 from tests.rigs.workers import ForkedWorker, State, Worker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 
 class ClassicWorker(ForkedWorker):
     app = "tests.jobs.classic"

@@ -7,6 +7,7 @@ import signal
 from pathlib import Path
 
 import psutil
+import pytest
 from celery import Celery
 
 from harness import Harness
@@ -16,6 +17,8 @@ from tests.rigs.raw_messages import Raw
 from tests.rigs.workers import ForkedWorker, Worker, until
 from tests.sources.conftest import Place
 from tests.sources.running import message
+
+pytestmark = pytest.mark.usefixtures("no_redelivery")
 
 
 class WorkerWithSources(ForkedWorker):

@@ -17,6 +17,8 @@ from tests.campaigns.watch.alerts import campaign
 from tests.rigs.alert_receivers import Receiver
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 
 @pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
 def test_dead_letter_opens_an_alert_and_replay_closes_it(

@@ -487,7 +487,7 @@ def test_audit_list_shows_and_filters_rows(place: Place, shell: Shell) -> None:
     assert [row["audit_id"] for row in page["audit"]] == [7, 6]
     rest = shell.json("audit", "list", "--before", page["next"])
     assert ([row["audit_id"] for row in rest["audit"]], rest["next"]) == ([5, 2, 1], None)
-    assert "no row" in shell("audit", "list", "--job-id", "x").stdout
+    assert "no audit entry" in shell("audit", "list", "--job-id", "x").stdout
 
 
 def script_of_the_docs(title: str) -> str:

@@ -4,10 +4,13 @@ from collections.abc import Callable
 from pathlib import Path
 from uuid import uuid4
 
+import pytest
 from celery import Celery
 
 from harness.testing import failpoints
 from tests.rigs.workers import State, Worker, until
+
+pytestmark = pytest.mark.usefixtures("no_redelivery")
 
 
 def test_sweep_reports_dead_letter_of_killed_process(

@@ -4,12 +4,15 @@ import time
 from collections.abc import Callable
 from uuid import uuid4
 
+import pytest
 from celery import Celery
 from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.brokers.messages import is_amqp
 from tests.rigs.workers import State, Worker, client, until
+
+pytestmark = pytest.mark.usefixtures("no_redelivery")
 
 
 def test_job_expired_in_queue_becomes_a_dead_letter(

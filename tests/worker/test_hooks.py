@@ -19,6 +19,8 @@ from tests.rigs.apps.recorded_hooks import told
 from tests.rigs.raw_messages import Raw, Wires, body
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 EXPIRED = (datetime.now(UTC) - timedelta(hours=1)).isoformat()
 #: For each cause: the task, its arguments, the dead letter's reason, and the reported error type and text.
 DEATHS: dict[str, tuple[str, dict[str, Any], str, str, str]] = {

@@ -3,11 +3,14 @@
 from collections.abc import Callable
 from uuid import uuid4
 
+import pytest
 from celery import Celery
 from sqlalchemy.engine import make_url
 
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import State, Worker, on_one_broker, until
+
+pytestmark = pytest.mark.usefixtures("no_redelivery")
 
 
 @on_one_broker

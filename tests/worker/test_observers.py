@@ -17,6 +17,8 @@ from tests.rigs.apps.observed import BACKEND, HOOKS, SIGNALS
 from tests.rigs.raw_messages import Raw, Wires
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 #: Task, arguments, effects, state of the fence.
 WAYS: list[tuple[str, dict[str, Any], int, str]] = [
     ("credit", {}, 1, "done"),

@@ -6,10 +6,13 @@ import re
 import subprocess
 from collections.abc import Callable
 
+import pytest
 from celery import Celery
 
 from tests.rigs.forked import celery
 from tests.rigs.workers import ROOT, State, Worker, until
+
+pytestmark = pytest.mark.usefixtures("no_redelivery")
 
 
 def test_cli_reports_running_and_waiting_jobs(

@@ -19,6 +19,8 @@ from harness.worker.sidecars import build_relay
 from tests.rigs.raw_messages import JSON, Raw, Wires, body
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 EMBED = b', {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
 
 

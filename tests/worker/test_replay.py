@@ -17,6 +17,8 @@ from harness.admin.replay import replay
 from harness.store.bulk import ActState, BulkRequest
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 
 @pytest.fixture
 def console(database: str) -> Iterator[Harness]:

@@ -8,6 +8,8 @@ from celery import Celery
 
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 
 def test_unknown_task_waits_for_an_upgraded_worker(
     start_worker: Callable[..., Worker], sender: Celery, state: State, monkeypatch: pytest.MonkeyPatch

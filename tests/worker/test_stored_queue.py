@@ -10,6 +10,8 @@ from kombu import Exchange
 
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 #: As `task_queues`: by name, how each is bound.
 QUEUES = {
     "jobs": {"exchange": "jobs", "routing_key": "jobs"},

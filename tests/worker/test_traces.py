@@ -14,6 +14,8 @@ from harness.store.store import Store
 from tests.rigs.apps.recorded_hooks import told
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 
 

@@ -21,6 +21,8 @@ from tests.rigs.queues import messages
 from tests.rigs.raw_messages import Wires
 from tests.rigs.workers import ROOT, State, Worker, on_one_broker, until
 
+pytestmark = pytest.mark.usefixtures("no_redelivery")
+
 JOBS = ["-I", "tests.jobs.enqueue.jobs"]
 #: Rows that a relay leases at once, and three times as many.
 BATCH, LOST = 20, 60

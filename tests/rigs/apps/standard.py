@@ -26,7 +26,7 @@ app.conf.update(
     broker_connection_retry_on_startup=True,
     # A worker that is killed while it looks for unacknowledged messages holds kombu's mutex for 300 s by default.
     broker_transport_options={
-        "visibility_timeout": 4,
+        "visibility_timeout": int(os.environ.get("TEST_VISIBILITY_TIMEOUT", "4")),
         "unacked_restore_interval": 1,
         "unacked_restore_throttle": 1,
         "unacked_mutex_expire": 5,
