@@ -52,13 +52,13 @@ class StoreSession(Session):
 
 def ignore_class_listeners(target: Any) -> None:
     """Detach a SQLAlchemy object from the listeners that are registered on its class."""
-    vars(target)["dispatch"] = type(target).dispatch._for_class(_get_unrelated_class(type(target)))
+    vars(target)["dispatch"] = type(target).dispatch._for_class(_get_unrelated_class(type(target).__name__))
 
 
 @cache
-def _get_unrelated_class(cls: type) -> type:
+def _get_unrelated_class(name: str) -> type:
     """Return an event target that inherits no listeners. SQLAlchemy needs one for each kind of object."""
-    return type(f"Unobserved{cls.__name__}", (), {})
+    return type(f"Unobserved{name}", (), {})
 
 
 @contextmanager

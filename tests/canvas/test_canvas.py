@@ -10,8 +10,6 @@ from harness.testing import failpoints
 from tests.canvas.helpers import Desk, new, replay
 from tests.rigs.workers import State, Worker, until
 
-pytestmark = pytest.mark.usefixtures("no_redelivery")
-
 #: Fail points after the commit, and around sending each callback and storing the result.
 POINTS = ("after_commit", "before_send", "after_send", "before_store", "after_store")
 

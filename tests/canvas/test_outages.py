@@ -10,8 +10,6 @@ from tests.canvas.helpers import Desk, new
 from tests.rigs.gate import Gate
 from tests.rigs.workers import State, Worker, until
 
-pytestmark = pytest.mark.usefixtures("no_redelivery")
-
 
 @pytest.fixture
 def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[Desk]:

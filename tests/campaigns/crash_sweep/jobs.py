@@ -7,6 +7,7 @@ from typing import Any
 from celery import chain
 from sqlalchemy.orm import Session
 
+from harness.db.direct import DirectSql
 from harness.store.locks import take_lock
 from tests.campaigns.crash_sweep.lane import DEAD, DONE, DONE_NEXT, KNOWN_OR_NOT, Lane
 from tests.rigs.held import held
@@ -74,7 +75,7 @@ def in_parts(lane: Lane, job: str) -> dict[str, str]:
 def behind_a_lock(lane: Lane, job: str) -> dict[str, str]:
     """The same job while its lock is held."""
     with Session(lane.state.engine.execution_options(isolation_level="READ COMMITTED")) as session:
-        take_lock(session, f"{lane.name}/{job}", 0)
+        take_lock(DirectSql.of(session), f"{lane.name}/{job}", 0)
         ends = in_parts(lane, job)
         lane.until(lambda: not [*lane.points.glob("*.armed")], 60, "it waits for the lock")
     return ends

@@ -15,8 +15,6 @@ from harness.testing import Jobs
 from harness.testing.sent import captured
 from tests.rigs.workers import on_one_broker, until
 
-pytestmark = pytest.mark.usefixtures("no_redelivery")
-
 
 @pytest.fixture
 def harness(request, database):
