@@ -8,6 +8,7 @@ from uuid import uuid4
 from celery import Celery
 
 from harness import Harness
+from harness.jobs.activation import activate
 from harness.testing import failpoints
 from tests.rigs.workers import State, Worker, client, until
 
@@ -18,6 +19,7 @@ class Desk:
     def __init__(self, broker: str, backend: str, state: State, points: Path) -> None:
         self.app: Celery = client(broker)
         self.app.conf.result_backend = backend
+        activate(self.app)  # as defining a job does
         self.state, self.points = state, points
         self.armed: dict[str, failpoints.FailPoint] = {}
 
