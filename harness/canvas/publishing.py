@@ -5,6 +5,7 @@
 
 import contextlib
 import logging
+import re
 import struct
 import time
 from collections.abc import Callable, Iterator
@@ -98,8 +99,8 @@ AMBIGUOUS_ERRORS = (
 _QUEUE_FULL = (MessageNacked,)
 #: Consecutive ambiguous failures after which the broker is probed.
 PROBE_AFTER = 4
-#: A Redis result backend's reply when a key holds the wrong type, which is permanent.
-_WRONG_TYPE = "WRONGTYPE"
+#: A Redis result backend's replies to an invalid value or a key of the wrong type, which no retry can fix.
+_INVALID_VALUE = re.compile(r"WRONGTYPE|is not an? (?:valid )?(?:float|integer|number)|exceeds maximum allowed size")
 
 
 def call_with_retry(operation: Callable[[], T], seconds: float, description: str) -> T:
@@ -143,13 +144,13 @@ def call_with_retry(operation: Callable[[], T], seconds: float, description: str
 
 
 def call_backend(operation: Callable[[], T]) -> T:
-    """Call `operation`, converting Redis's WRONGTYPE reply to a TypeError so that it counts as permanent."""
+    """Call `operation`, converting Redis's rejection of a value to a TypeError so that it counts as permanent."""
     try:
         return operation()
     except ResponseError as error:
-        if not str(error).startswith(_WRONG_TYPE):
+        if not _INVALID_VALUE.search(str(error).rpartition("caused error: ")[2]):  # a pipeline quotes its command first
             raise
-        raise TypeError(f"a result backend key has the wrong type: {error}") from error
+        raise TypeError(f"the result backend rejected a value or a key of the wrong type: {error}") from error
 
 
 class _StopIfRejected(tenacity.stop.stop_base):

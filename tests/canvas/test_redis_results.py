@@ -6,6 +6,7 @@ import pytest
 from celery import Celery, states
 from celery.app.task import Context
 
+from harness.canvas.publishing import call_with_retry
 from harness.canvas.redis_results import store_if_absent
 from tests.rigs.workers import until
 
@@ -67,3 +68,10 @@ def test_server_without_scripts_is_asked_once(app, own_redis):
     client.execute_command("ACL", "SETUSER", "default", "-eval")
     assert [store_if_absent(app.backend, REQUEST, 1) for _ in range(3)] == [False] * 3
     assert client.info("commandstats")["cmdstat_eval"]["rejected_calls"] == 1
+
+
+@pytest.mark.parametrize("index", ["first", "", float("nan")])
+def test_invalid_chord_index_is_not_retried_like_an_outage(app, index):
+    request = Context(id="j", group="g", group_index=index)
+    with pytest.raises(TypeError, match="rejected a value"):
+        call_with_retry(lambda: app.backend.on_chord_part_return(request, states.SUCCESS, 1), 5.0, "a chord member")
