@@ -116,7 +116,7 @@ def test_call_with_retry_retries_only_transient_errors() -> None:
     for error in (AttributeError("shape"), NotFound("exchange"), PreconditionFailed("expiration"), wrapped, unknown):
         with pytest.raises(TypeError, match="a step can't be sent"):
             call_with_retry(lambda error=error: _raise(error), 0.3, "a step")
-    with pytest.raises(TypeError, match="has the wrong type"):
+    with pytest.raises(TypeError, match="of the wrong type"):
         call_with_retry(lambda: _raise(ResponseError("WRONGTYPE Operation against a key")), 60.0, "a step")
     with pytest.raises(Unpublished):
         call_with_retry(lambda: _raise(ResponseError("MISCONF can't save")), 0.3, "a step")
