@@ -17,7 +17,8 @@ def hold_during_outage(step: Callable[[], Outcome], get_timeout: Callable[[], fl
     try:
         return step()
     except DatabaseUnavailable as error:
-        log.warning("database unavailable, holding the message: %s", error)
+        # "database away" is documented, so log alerts may match it.
+        log.warning("database unavailable, holding the message (database away): %s", error)
         first = [error]
 
     def repeat() -> Outcome:
