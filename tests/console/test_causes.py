@@ -58,10 +58,10 @@ def test_computed_causes_match_counters(console: Console, place: Place) -> None:
     place.wait("behind", "mail")
     place.run("UPDATE core.inbox SET ordering_key = 'k', sequence = 2, tenant = 'A'")
     doubt = place.dead("doubt", tenant="B", reason=Reason.outcome_unknown)
-    again = place.dead("again", tenant="B", task="mend")
+    again = place.dead("again", tenant="B", task="refund")
     replay(place.database, place.store, SERVICE, again, "ann", place.events)
     place.run("DELETE FROM core.inbox WHERE job_id = 'again'")
-    place.dead("again", tenant="B", task="mend")
+    place.dead("again", tenant="B", task="refund")
     age(place, *old, blocking, doubt, again)
     replay(place.database, place.store, SERVICE, old[0], "ann", place.events)
     place.dead("now", tenant="B", task="fresh")
@@ -74,7 +74,7 @@ def test_computed_causes_match_counters(console: Console, place: Place) -> None:
     }  # fmt: skip
     assert [plain(cause) for cause in low.find()] == expected
     assert low.names() == high.names()
-    once = [cause for cause in expected if cause.task != "mend"]  # repeat failures count once
+    once = [cause for cause in expected if cause.task != "refund"]  # repeat failures count once
     assert low.bars(once) == high.bars(once)
     for cause in expected:
         assert plain(low.get(cause.id)) == cause

@@ -154,7 +154,7 @@ def test_stalled_event_loop_is_not_live() -> None:
 
     assert live(time.monotonic() - STUCK + 5) == "200 OK"
     assert live(time.monotonic() - STUCK - 1) == "503 Service Unavailable"
-    assert live(MAY_BLOCK) == "200 OK", "a broker that is away is no reason to start the worker again"
+    assert live(MAY_BLOCK) == "200 OK", "a broker outage must not restart the worker"
 
 
 @pytest.mark.parametrize("own_broker", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
