@@ -318,7 +318,7 @@ def _chromium() -> Iterator[Browser]:
 def browser(_chromium: Browser) -> Iterator[Browser]:
     yield _chromium
     _chromium.forget()
-    _chromium.troubles.clear()
+    _chromium.page_errors.clear()
 
 
 @pytest.fixture

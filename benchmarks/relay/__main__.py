@@ -18,7 +18,7 @@ from benchmarks.relay.figures import Figures, Sizes, figures
 from benchmarks.relay.stage import TABLE, Stage
 from harness.dev.process import ServiceError
 from harness.store.migrations import upgrade
-from tests.rigs.rabbitmq import HOW_TO_GET, find_server
+from tests.rigs.rabbitmq import INSTALL_HINT, find_server
 
 RESULTS = Path(__file__).parents[1] / "RELAY.md"
 APP = "benchmarks.apps.relayed"
@@ -53,7 +53,7 @@ def main(brokers: tuple[str, ...], rows: int, waiting: int, singles: int, result
     if not brokers:
         brokers = ("redis", "rabbitmq") if find_server() else ("redis",)
         if len(brokers) == 1:
-            progress(f"redis only: {HOW_TO_GET}")
+            progress(f"redis only: {INSTALL_HINT}")
     try:
         found = [_figures(broker, Sizes(rows, waiting, singles), progress) for broker in brokers]
     except (ServiceError, RuntimeError) as error:

@@ -6,7 +6,7 @@ from statistics import median
 from typing import TypeVar
 
 from benchmarks.relay import measure
-from benchmarks.relay.measure import Backlog, Begun, Times
+from benchmarks.relay.measure import Backlog, Latency, StartLatency
 from benchmarks.relay.stage import Stage
 
 T = TypeVar("T")
@@ -39,12 +39,12 @@ class Figures:
     broker: str
     sizes: Sizes
     rates: tuple[float, ...]
-    published: tuple[Times, Times]
-    published_busy: tuple[Times, Times]
-    begun: tuple[Begun, Begun]
+    published: tuple[Latency, Latency]
+    published_busy: tuple[Latency, Latency]
+    begun: tuple[StartLatency, StartLatency]
     worker: float
-    begun_busy: tuple[Begun, Begun]
-    begun_burst: tuple[Begun, Begun]
+    begun_busy: tuple[StartLatency, StartLatency]
+    begun_burst: tuple[StartLatency, StartLatency]
     keyed: dict[int, tuple[float, float]]
     backlog: Backlog
 
@@ -55,12 +55,12 @@ class Figures:
 
     @property
     def last_line(self) -> tuple[float, float, float]:
-        """p50 and p99 in ms from commit to start of work, idle, with NOTIFY; rows per second."""
+        """The idle p50 and p99 from commit to handler with NOTIFY, in milliseconds, and the rows per second."""
         times = self.begun[0].times
         return times.p50, times.p99, self.rows_per_second
 
     def page(self) -> str:
-        """This broker's part of the page, as Markdown."""
+        """Render this broker's section as Markdown."""
         busy, burst = self.begun_busy, self.begun_burst
         seconds = max(self.sizes.singles, 20) // 2 * EACH / OFFERED
         keyed = "\n".join(
@@ -104,10 +104,10 @@ def figures(stage: Stage, broker: str, sizes: Sizes, progress: Callable[[str], N
         progress(f"{broker}: {what}, with NOTIFY and polling only")
         return run(True), run(False)
 
-    def published(each: int, interval: float) -> Callable[[bool], Times]:
+    def published(each: int, interval: float) -> Callable[[bool], Latency]:
         return lambda on: measure.published(stage, sizes.singles, each, interval, on)
 
-    def begun(batches: int, each: int, interval: float) -> Callable[[bool], Begun]:
+    def begun(batches: int, each: int, interval: float) -> Callable[[bool], StartLatency]:
         return lambda on: measure.begun(stage, batches, each, interval, on)
 
     def keyed(keys: int) -> Callable[[bool], float]:
@@ -132,5 +132,5 @@ def figures(stage: Stage, broker: str, sizes: Sizes, progress: Callable[[str], N
     )
 
 
-def _line(what: str, on: Times, off: Times) -> str:
+def _line(what: str, on: Latency, off: Latency) -> str:
     return f"| {what} | {on} | {off} |"

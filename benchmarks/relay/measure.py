@@ -17,14 +17,14 @@ from harness.worker.sidecars import build_relay
 
 
 @dataclass(frozen=True)
-class Times:
-    """Milliseconds."""
+class Latency:
+    """Latency percentiles in milliseconds."""
 
     p50: float
     p99: float
 
     @classmethod
-    def of(cls, seconds: list[float]) -> "Times":
+    def of(cls, seconds: list[float]) -> "Latency":
         return cls(quantile(seconds, 0.5) * 1000, quantile(seconds, 0.99) * 1000)
 
     def __str__(self) -> str:
@@ -45,7 +45,7 @@ def rows_per_second(stage: Stage, rows: int) -> float:
     return sent / took
 
 
-def published(stage: Stage, batches: int, each: int, interval: float, notify: bool) -> Times:
+def published(stage: Stage, batches: int, each: int, interval: float, notify: bool) -> Latency:
     """Time from commit to consumer, sending `each` jobs every `interval` seconds."""
     stage.clear()
     relay = ("harness", "relay")
@@ -55,7 +55,7 @@ def published(stage: Stage, batches: int, each: int, interval: float, notify: bo
         _await(lambda: -1 in arrived, "the first message")
         committed = _paced(stage, batches, each, interval)
         _await(lambda: len(arrived) > len(committed), "all messages")
-    return Times.of([arrived[number] - moment for number, moment in committed.items()])
+    return Latency.of([arrived[number] - moment for number, moment in committed.items()])
 
 
 def capacity(stage: Stage, jobs: int) -> float:
@@ -69,15 +69,15 @@ def capacity(stage: Stage, jobs: int) -> float:
 
 
 @dataclass(frozen=True)
-class Begun:
+class StartLatency:
     """The latency from commit to handler, and the jobs per second that were sent (`offered`) and started (`kept`)."""
 
-    times: Times
+    times: Latency
     offered: float
     kept: float
 
 
-def begun(stage: Stage, batches: int, each: int, interval: float, notify: bool) -> Begun:
+def begun(stage: Stage, batches: int, each: int, interval: float, notify: bool) -> StartLatency:
     """Time from commit to handler, sending `each` jobs every `interval` seconds."""
     stage.clear()
     with stage.worker(notify):
@@ -85,9 +85,9 @@ def begun(stage: Stage, batches: int, each: int, interval: float, notify: bool) 
         stage.started(1)
         committed = _paced(stage, batches, each, interval)
         started = stage.started(batches * each + 1)
-    times = Times.of([max(0.0, started[number] - moment) for number, moment in committed.items()])
+    times = Latency.of([max(0.0, started[number] - moment) for number, moment in committed.items()])
     took = max(committed.values()) - min(committed.values())
-    return Begun(times, (len(committed) - each) / took, _rate(started))
+    return StartLatency(times, (len(committed) - each) / took, _rate(started))
 
 
 def _rate(started: dict[int, float]) -> float:
@@ -97,7 +97,7 @@ def _rate(started: dict[int, float]) -> float:
 
 
 def keyed(stage: Stage, jobs: int, keys: int, notify: bool) -> float:
-    """Jobs per second of a backlog whose jobs run one after another within each of `keys`."""
+    """Return the jobs per second for a backlog spread over `keys` ordering keys."""
     stage.clear()
     with stage.worker(notify):
         stage.enqueue([-1])

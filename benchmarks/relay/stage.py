@@ -1,4 +1,4 @@
-"""Servers, the inbox, and the processes that work on it."""
+"""The database, inbox and processes of a benchmark run."""
 
 import os
 import sys
@@ -75,7 +75,7 @@ class Stage:
 
     @contextmanager
     def worker(self, notify: bool) -> Iterator[None]:
-        """A worker of two processes with its relay."""
+        """Run a two-process worker with its relay."""
         words = ("worker", "--loglevel=INFO", "--concurrency=2", "--without-gossip", "--without-mingle")
         with self.running(*words, ready=" ready.", BENCH_RELAY="worker", BENCH_NOTIFY="on" if notify else "off"):
             yield

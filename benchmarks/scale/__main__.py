@@ -51,13 +51,13 @@ SERVER = SETTINGS | {
 
 
 @dataclass(frozen=True)
-class Found:
+class SizeResults:
     """The results for one number of fences."""
 
     fences: int
     job: measure.Job
-    prunes: dict[str, measure.Pruned]
-    relay: measure.Relayed
+    prunes: dict[str, measure.PruneTiming]
+    relay: measure.RelayTiming
     lists: dict[str, float]
 
 
@@ -94,7 +94,7 @@ def main(rows: int, quick: bool, results: Path | None) -> None:
     sys.exit(0 if quick or (worst <= MAX_RATIO and longest <= MAX_SECONDS) else 1)
 
 
-def _measure(folder: Path, sizes: list[int], unit: int) -> list[Found]:
+def _measure(folder: Path, sizes: list[int], unit: int) -> list[SizeResults]:
     with Postgres(folder / "postgres", settings=SERVER) as postgres, Valkey(folder / "broker") as broker:
         small, large = (_database(postgres, name) for name in ("small", "large"))
         _report("a million fences to compare with")
@@ -103,19 +103,19 @@ def _measure(folder: Path, sizes: list[int], unit: int) -> list[Found]:
         sql = Sql(large.url)
         _report("a million waiting jobs and a million dead letters")
         fill_jobs(sql, large, rows)
-        found: list[Found] = []
+        found: list[SizeResults] = []
         for size in sizes:
             _report(f"{size} million fences")
             fill_fences(sql, Rows(size * unit, unit, unit, expired=unit))
             sql.rows("CHECKPOINT")
             _report("measuring")
             found.append(
-                Found(
+                SizeResults(
                     size * unit,
                     measure.job(small, large, rows.services, 1 if unit < MILLION else measure.BATCHES),
                     {what: measure.pruned(large, service) for what, service in PRUNES},
                     measure.relayed(large, broker.url, BIG),
-                    measure.commanded(large, broker.url, BIG, LISTS),
+                    measure.time_commands(large, broker.url, BIG, LISTS),
                 )
             )
         sql.close()
@@ -140,8 +140,8 @@ def _report(what: str) -> None:
     click.echo(f"{time.strftime('%H:%M:%S')} {what}", err=True)
 
 
-def _page(found: list[Found], unit: int, load: float, seconds: float) -> str:
-    """The page, with a column for each size."""
+def _page(found: list[SizeResults], unit: int, load: float, seconds: float) -> str:
+    """Render the results page, with one column per size."""
 
     def row(what: str, cells: list[str]) -> str:
         return f"| {what} | {' | '.join(cells)} |"

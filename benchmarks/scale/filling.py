@@ -10,7 +10,7 @@ from tests.rigs.dead_letters import Place
 SERVICE = "'service-' || n % {services}"
 #: QUIET has no old fences, BUSY has `Rows.expired` of them; all others have one hour's worth.
 QUIET, BUSY = "service-0", "service-1"
-#: Has half of the waiting jobs, and half of the dead letters.
+#: The service that owns half of the waiting jobs and dead letters.
 BIG = "service-7"
 #: The retention of fences (`harness_processed_ttl`), in seconds.
 WEEK = 604_800
@@ -63,7 +63,7 @@ def fill_jobs(sql: Sql, place: Place, rows: Rows) -> None:
 def fill_fences(sql: Sql, rows: Rows) -> None:
     """Insert a week and an hour of fences, one in fifty kept forever, plus those of the dead letters."""
     service = SERVICE.format(services=rows.services)
-    # As long as UUIDv7, and by time like them: milliseconds first.
+    # Mimic the length and time ordering of UUIDv7.
     job_id = "'0' || to_hex(at::bigint) || left(md5(n::text), 24)"
     columns = "job_id, consumer, state, processed_at, digest, remember"
     digest, remember = "decode(repeat('5a', 32), 'hex')", "CASE WHEN n % 49 = 0 THEN 'infinity'::float8 ELSE 0 END"

@@ -32,15 +32,15 @@ SENT = 5000
 
 @dataclass(frozen=True)
 class Job:
-    """A job's transaction: milliseconds, and the median of its paired ratios to the same in the small table."""
+    """The duration of a job's transaction, and its median ratio to the same transaction on the small table."""
 
     milliseconds: float
     ratio: Median
 
 
 @dataclass(frozen=True)
-class Pruned:
-    """One run of prune: how many fences it deleted, its time, and that of its longest statement."""
+class PruneTiming:
+    """The fences deleted by one prune, its duration and the duration of its longest statement."""
 
     fences: int
     seconds: float
@@ -48,7 +48,7 @@ class Pruned:
 
 
 def job(small: Place, large: Place, services: int, batches: int = BATCHES) -> Job:
-    """BEGIN with the fence, one insert, COMMIT, as a worker sends them: in turn on both databases."""
+    """Time a worker's transaction (BEGIN with the fence, one insert, COMMIT), alternating between the databases."""
     for place in (small, large):
         _jobs(place, services)
     pairs = []
@@ -69,14 +69,14 @@ def _jobs(place: Place, services: int) -> float:
     return time.monotonic() - begun
 
 
-def pruned(place: Place, service: str) -> Pruned:
-    """Prune as beat does it each hour."""
+def pruned(place: Place, service: str) -> PruneTiming:
+    """Time the hourly prune of one service."""
     with _longest(place.database) as statements:
         begun = time.monotonic()
         counts = prune(place.database, place.store, service, WEEK, 90 * 86_400, Events())
         took = time.monotonic() - begun
     assert not counts["failed"], counts
-    return Pruned(counts["fences"], took, max(statements))
+    return PruneTiming(counts["fences"], took, max(statements))
 
 
 @contextmanager
@@ -110,14 +110,14 @@ def _harness(place: Place, broker: str, service: str) -> Harness:
 
 
 @dataclass(frozen=True)
-class Relayed:
+class RelayTiming:
     """The duration of an idle relay's poll, and a busy relay's rows per second."""
 
     idle: float
     per_second: float
 
 
-def relayed(place: Place, broker: str, service: str) -> Relayed:
+def relayed(place: Place, broker: str, service: str) -> RelayTiming:
     """Publish up to `SENT` rows of one service while every service has due rows."""
     harness, idle = _harness(place, broker, service), _harness(place, broker, "nobody")
     try:
@@ -127,14 +127,14 @@ def relayed(place: Place, broker: str, service: str) -> Relayed:
         begun, sent = time.monotonic(), 0
         while sent < SENT and (found := relay.step()):
             sent += found
-        return Relayed(waits, sent / (time.monotonic() - begun))
+        return RelayTiming(waits, sent / (time.monotonic() - begun))
     finally:
         harness.close()
         idle.close()
 
 
-def commanded(place: Place, broker: str, service: str, lines: tuple[str, ...]) -> dict[str, float]:
-    """The time of each command, without the start of its process."""
+def time_commands(place: Place, broker: str, service: str, lines: tuple[str, ...]) -> dict[str, float]:
+    """Time each command, excluding process startup."""
     harness = _harness(place, broker, service)
     try:
         return {line: _median(partial(_command, harness, line)) for line in lines}

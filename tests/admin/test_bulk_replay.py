@@ -15,7 +15,7 @@ MANY = 60
 
 
 def fill(place: Place, count: int = MANY) -> list[int]:
-    """`count` dead jobs, in three statements; every second one has already succeeded."""
+    """Insert `count` dead letters. Every second job has since succeeded."""
     first = place.dead("j0")
     columns = (
         "service, consumer, task, body, content_type, content_encoding, headers, properties, queue, reason, attempts,"
@@ -56,7 +56,7 @@ def test_replay_many_resolves_completed_jobs(place: Place) -> None:
         "replayed": MANY // 2,
         "resolved": MANY // 2,
     }
-    assert sum(isinstance(event, Replayed) for event in place.told) == MANY // 2
+    assert sum(isinstance(event, Replayed) for event in place.emitted) == MANY // 2
 
     assert replay_many(place.database, place.store, SERVICE, ids, "ann", place.events)["refused"] == MANY
     assert place.one("SELECT count(*) FROM core.inbox") == MANY // 2
@@ -82,7 +82,7 @@ def test_concurrent_bulk_replays_send_each_job_once(place: Place) -> None:
     assert place.one("SELECT max(replays) FROM core.dead_letters") == 1
 
 
-def test_one_that_fails_does_not_stop_the_others(place: Place) -> None:
+def test_one_failure_does_not_stop_the_others(place: Place) -> None:
     ids = [place.dead("a"), place.dead("b"), place.dead("c"), 10**12]
     place.run("ALTER TABLE core.inbox ADD CONSTRAINT no_b CHECK (job_id <> 'b')")
     found: dict[int, Result | Exception] = {}
@@ -117,4 +117,4 @@ def test_discard_many(place: Place) -> None:
         discard_many(place.database, place.store, SERVICE, ids, "ann", place.events, " ")
     counts = discard_many(place.database, place.store, SERVICE, ids, "ann", place.events, "paid by hand")
     assert counts == {"discarded": 2, "resolved": 1, "refused": 0, "failed": 0}
-    assert place.told == [Discarded(ids[0], "ann", SERVICE), Discarded(ids[2], "ann", SERVICE)]
+    assert place.emitted == [Discarded(ids[0], "ann", SERVICE), Discarded(ids[2], "ann", SERVICE)]

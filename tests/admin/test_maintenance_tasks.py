@@ -17,7 +17,7 @@ from harness.core.message import Message
 from tests.rigs.dead_letters import SERVICE, Place
 
 
-def app_of(url: str, **settings: Any) -> tuple[Celery, Harness]:
+def build_app(url: str, **settings: Any) -> tuple[Celery, Harness]:
     app = Celery(SERVICE, broker="memory://", set_as_current=False)
     harness = Harness(app, database_url=url, sentry=False, **settings)
 
@@ -32,7 +32,7 @@ def app_of(url: str, **settings: Any) -> tuple[Celery, Harness]:
 
 @pytest.fixture
 def app(place: Place) -> Iterator[Celery]:
-    app, harness = app_of(place.url)
+    app, harness = build_app(place.url)
     yield app
     harness.close()
 
@@ -73,14 +73,14 @@ def test_discard_task_takes_ids(place: Place, app: Celery) -> None:
 
 
 def test_maintenance_tasks_use_acks_late() -> None:
-    app, _ = app_of("postgresql://nowhere/none")
+    app, _ = build_app("postgresql://nowhere/none")
     for name in ("harness.prune", "harness.replay", "harness.discard", "harness.alert", "harness.seal"):
         assert app.tasks[name].acks_late
         assert not getattr(app.tasks[name], "is_job", False)
 
 
 def test_default_schedule() -> None:
-    app, _ = app_of("postgresql://nowhere/none")
+    app, _ = build_app("postgresql://nowhere/none")
     schedule = app.conf.beat_schedule
     assert {name: entry["schedule"] for name, entry in schedule.items()} == {
         "harness.prune": 3600.0,
@@ -92,7 +92,7 @@ def test_default_schedule() -> None:
 
 
 def test_schedule_can_be_changed_and_switched_off() -> None:
-    app, _ = app_of("postgresql://nowhere/none", prune_every=None, replay_every=5, alert_every=None, seal_every=None)
+    app, _ = build_app("postgresql://nowhere/none", prune_every=None, replay_every=5, alert_every=None, seal_every=None)
     assert {name: entry["schedule"] for name, entry in app.conf.beat_schedule.items()} == {"harness.replay": 5.0}
 
     app = Celery("other", broker="memory://", set_as_current=False)

@@ -68,7 +68,7 @@ def test_resume_is_rate_limited(place: Place) -> None:
     assert send(place) == []
     assert end(place, What.job, "pay", rate=2.0)
     assert len(send(place)) == 2
-    assert send(place) == []  # half a second is not over
+    assert send(place) == []  # less than half a second has passed
     for many in (10, 8):  # the burst is capped at five seconds' worth
         place.run("UPDATE core.pauses SET released_at = now() - interval '1 hour'")
         assert len(send(place)) == many
@@ -93,7 +93,7 @@ def test_throttled_job_runs_at_its_rate(place: Place) -> None:
 
 
 def test_expired_claim_is_settled_during_pause(place: Place) -> None:
-    """Its handler has run: a pause comes too late."""
+    """The handler has already run, so the pause does not apply."""
     put(place, "a")
     place.fence("a", FenceState.CLAIMED)
     pause(place, What.job, "pay")

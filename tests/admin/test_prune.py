@@ -45,9 +45,9 @@ def test_prune_deletes_only_expired_fences(place: Place) -> None:
     age(place, old=7.001, older=400, young=6.999)
     assert run(place) == {"fences": 2, "dead_letters": 0, "failed": 0}
     assert fences(place) == {"young"}
-    assert place.told == [Pruned("processed_jobs", 2, SERVICE)]
+    assert place.emitted == [Pruned("processed_jobs", 2, SERVICE)]
     assert run(place) == {"fences": 0, "dead_letters": 0, "failed": 0}
-    assert len(place.told) == 1
+    assert len(place.emitted) == 1
 
 
 def test_fence_with_an_inbox_row_or_an_open_dead_letter_stays(place: Place) -> None:
@@ -127,7 +127,7 @@ def test_prune_deletes_only_expired_closed_dead_letters(place: Place) -> None:
     assert run(place) == {"fences": 0, "dead_letters": 2, "failed": 0}
     left = {row.id for row in place.run("SELECT id FROM core.dead_letters")}
     assert left == {numbers["pending"], numbers["replayed"], numbers["young"]}
-    assert {event.tenant: event for event in place.told} == {  # type: ignore[attr-defined]
+    assert {event.tenant: event for event in place.emitted} == {  # type: ignore[attr-defined]
         tenant: Pruned("dead_letters", 1, SERVICE, tenant) for tenant in ("t", None)
     }
 
@@ -287,7 +287,7 @@ def test_prune_works_on_oldest_schema(place: Place) -> None:
     assert fences(place) == {"young"}
 
 
-def refuse_deletes(place: Place, table: str, condition: str) -> None:
+def reject_deletes(place: Place, table: str, condition: str) -> None:
     place.run(
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS"
         " $$ BEGIN RAISE 'this one is kept'; END $$;"
@@ -301,7 +301,7 @@ def test_one_consumers_failure_does_not_stop_the_others(place: Place, caplog: py
         for n in range(3):
             place.done(f"j{n}", task=task)
     place.run("UPDATE core.processed_jobs SET processed_at = now() - interval '99 days'")
-    refuse_deletes(place, "processed_jobs", "OLD.consumer = 'billing/bad'")
+    reject_deletes(place, "processed_jobs", "OLD.consumer = 'billing/bad'")
     assert run(place) == {"fences": 6, "dead_letters": 0, "failed": 1}
     assert {row.consumer for row in place.run("SELECT consumer FROM core.processed_jobs")} == {"billing/bad"}
     assert "the fences of billing/bad" in caplog.text
@@ -314,7 +314,7 @@ def test_one_tenants_failure_does_not_stop_the_others(place: Place, caplog: pyte
             place.database, place.store, SERVICE, place.dead(f"of {tenant}", tenant=tenant), "ann", Events(), "no need"
         )
     place.run("UPDATE core.dead_letters SET resolved_at = now() - interval '99 days'")
-    refuse_deletes(place, "dead_letters", "OLD.tenant = 'bad'")
+    reject_deletes(place, "dead_letters", "OLD.tenant = 'bad'")
     assert run(place) == {"fences": 0, "dead_letters": 3, "failed": 1}
     assert [row.tenant for row in place.run("SELECT tenant FROM core.dead_letters")] == ["bad"]
     assert "tenant 'bad'" in caplog.text

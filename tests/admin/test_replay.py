@@ -45,7 +45,7 @@ def test_dead_job_goes_back_to_the_inbox_with_its_message(place: Place) -> None:
     assert (letter.status, letter.replays, letter.reviewer, letter.resolved_at) == ("replayed", 1, "ann", None)
     assert [(e["event"], e["actor"], e["replay"]) for e in letter.lineage] == [("replayed", "ann", 1)]
     assert place.audit(letter_id) == [("replayed", "ann", "provider is back")]
-    assert place.told == [Replayed(letter_id, "ann", SERVICE)]
+    assert place.emitted == [Replayed(letter_id, "ann", SERVICE)]
 
 
 def test_job_that_has_succeeded_is_resolved_and_not_sent(place: Place) -> None:
@@ -60,7 +60,7 @@ def test_job_that_has_succeeded_is_resolved_and_not_sent(place: Place) -> None:
     assert letter.resolved_at is not None
     assert (letter.status, letter.replays) == ("replayed", 0)
     assert place.audit(letter_id) == [("resolved", "ann", None)]
-    assert place.told == []
+    assert place.emitted == []
 
 
 def test_replay_recreates_missing_fence(place: Place) -> None:
@@ -159,7 +159,7 @@ def test_discard(place: Place) -> None:
     assert letter.resolved_at is not None
     assert place.state("a") is FenceState.DEAD
     assert place.audit(letter_id) == [("discarded", "ann", "paid by hand")]
-    assert place.told == [Discarded(letter_id, "ann", SERVICE)]
+    assert place.emitted == [Discarded(letter_id, "ann", SERVICE)]
 
 
 @pytest.mark.parametrize("reason", ["", " ", "\n\t", "\u00a0"])
@@ -192,13 +192,13 @@ def test_audit_failure_rolls_back(place: Place) -> None:
     assert place.state("a") is FenceState.DEAD
     assert place.waiting("a") is None
     assert place.letter(letter_id).replays == 0
-    assert place.told == []
+    assert place.emitted == []
 
 
 WAITING = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
 
 
-class AtWork:
+class RunningJob:
     """A work transaction in another thread, stopped inside the handler."""
 
     def __init__(self, place: Place, job_id: str, generation: int | None) -> None:
@@ -216,7 +216,7 @@ class AtWork:
         if self.fail:
             raise RuntimeError("boom")
 
-    def __enter__(self) -> "AtWork":
+    def __enter__(self) -> "RunningJob":
         self.thread.start()
         assert self.inside.wait(20)
         return self
@@ -248,7 +248,7 @@ def test_replay_waits_for_running_job_outcome(place: Place, fails: bool) -> None
         except Refused as error:
             found.append(type(error))
 
-    at_work = AtWork(place, "a", place.waiting("a").generation)
+    at_work = RunningJob(place, "a", place.waiting("a").generation)
     at_work.fail = fails
     with at_work:
         thread = threading.Thread(target=attempt)
@@ -268,7 +268,7 @@ def test_replay_waits_for_running_job_outcome(place: Place, fails: bool) -> None
 def test_replay_times_out_on_running_job(place: Place) -> None:
     letter_id = place.dead("a")
     again(place, letter_id)
-    with AtWork(place, "a", place.waiting("a").generation), pytest.raises(JobBusy, match="is running"):
+    with RunningJob(place, "a", place.waiting("a").generation), pytest.raises(JobBusy, match="is running"):
         again(place, letter_id, wait_ms=50)
     assert place.letter(letter_id).resolved_at is not None
 
@@ -277,7 +277,7 @@ def test_replay_without_fence_waits_for_running_delivery(place: Place) -> None:
     """The replay waits for the uncommitted insert of the fence."""
     letter_id = place.dead("a")
     place.run("DELETE FROM core.processed_jobs")
-    with AtWork(place, "a", None), pytest.raises(JobBusy):
+    with RunningJob(place, "a", None), pytest.raises(JobBusy):
         again(place, letter_id, wait_ms=50)
     assert again(place, letter_id) is Result.resolved
     assert place.waiting("a") is None

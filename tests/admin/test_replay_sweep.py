@@ -132,18 +132,18 @@ def commits(session: Session, arguments: Mapping[str, Any]) -> bool:
     return True
 
 
-def commits_below(session: Session, arguments: Mapping[str, Any]) -> bool:
+def commits_on_driver(session: Session, arguments: Mapping[str, Any]) -> bool:
     session.connection().connection.dbapi_connection.commit()  # type: ignore[union-attr]
     session.execute(text("INSERT INTO looked VALUES (1)"))
     return True
 
 
-def says_commit(session: Session, arguments: Mapping[str, Any]) -> bool:
+def executes_commit(session: Session, arguments: Mapping[str, Any]) -> bool:
     session.execute(text("COMMIT"))
     return True
 
 
-@pytest.mark.parametrize("gate", [writes, raises, swallows, commits, commits_below, says_commit])
+@pytest.mark.parametrize("gate", [writes, raises, swallows, commits, commits_on_driver, executes_commit])
 def test_faulty_gate_is_logged_and_changes_nothing(place: Place, gate: Any, caplog: pytest.LogCaptureFixture) -> None:
     place.run("CREATE TABLE looked (n int)")
     bad, good = place.dead("a"), place.dead("b", task="other")
@@ -196,7 +196,7 @@ def test_concurrent_sweeps_replay_once(place: Place) -> None:
 
 
 def test_gate_runs_without_row_lock(place: Place) -> None:
-    """A person may replay the letter meanwhile; the sweep finds it replayed, and does not do it again."""
+    """If an operator replays the dead letter meanwhile, the sweep does not replay it again."""
     letter_id = place.dead("a")
 
     def gate(session: Session, arguments: Mapping[str, Any]) -> bool:

@@ -69,7 +69,7 @@ def calls(server: Valkey, command: str) -> int:
     return int(server.client().info("commandstats").get(f"cmdstat_{command}", {"calls": 0})["calls"])
 
 
-def looks(server: Valkey) -> int:
+def count_empty_fetches(server: Valkey) -> int:
     """Return the number of fetches that found nothing."""
     return calls(server, "exists")
 

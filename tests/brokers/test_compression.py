@@ -92,8 +92,8 @@ def test_unknown_format_raises() -> None:
 
 @pytest.mark.process
 @pytest.mark.parametrize("name", FORMATS)
-def test_a_bomb_takes_no_more_memory_than_the_bound(name: str, tmp_path: Path) -> None:
-    """In a process of its own, whose memory is measured."""
+def test_decompression_bomb_uses_bounded_memory(name: str, tmp_path: Path) -> None:
+    """Decompress in a separate process and measure its memory."""
     bound = 32 << 20
     code = f"""
 import bz2, lzma, resource, zlib
@@ -114,7 +114,7 @@ except TooLarge:
     (tmp_path / "bomb.py").write_text(code)
     run = celery(["bomb.py"], os.environ, tmp_path)
     assert run.returncode == 0, run.stderr
-    assert int(run.stdout) < bound * 4  # all of it takes six times the bound
+    assert int(run.stdout) < bound * 4  # full decompression would take six times the limit
 
 
 @pytest.mark.parametrize(

@@ -18,13 +18,13 @@ from tests.brokers.fetching import calls, notes
 from tests.conftest import BROKERS
 from tests.rigs.proxy import Proxy
 from tests.rigs.queues import messages
-from tests.rigs.raw_messages import Raw, Wires, body
+from tests.rigs.raw_messages import Raw, RawBroker, body
 from tests.rigs.servers import Servers
 from tests.rigs.workers import ForkedWorker, State, client, until
 
 
 @dataclass
-class Two:
+class BrokerPair:
     """Two broker URLs. `end` kills the first, and `server` is the second if it is Redis."""
 
     first: str
@@ -38,22 +38,22 @@ class Two:
 
 
 @pytest.fixture(params=BROKERS)
-def two(request: pytest.FixtureRequest, servers: Servers) -> Iterator[Two]:
+def two(request: pytest.FixtureRequest, servers: Servers) -> Iterator[BrokerPair]:
     if request.param == "redis":
         first, second = servers.own_redis(), servers.own_redis()
-        yield Two(first.url, second.url, first.kill, second)
+        yield BrokerPair(first.url, second.url, first.kill, second)
         servers.discard(first)
         servers.discard(second)
         return
     # A second RabbitMQ takes half a minute to start, so kill a proxy to the same server instead.
     url = servers.rabbitmq_url()
     proxy = Proxy(url)
-    yield Two(proxy.url, url, lambda: (proxy.cut_all(), proxy.close())[1])
+    yield BrokerPair(proxy.url, url, lambda: (proxy.cut_all(), proxy.close())[1])
     proxy.close()
     servers.close_rabbitmq_url(url)
 
 
-def test_connection_keeps_transport_after_failover(two: Two) -> None:
+def test_connection_keeps_transport_after_failover(two: BrokerPair) -> None:
     with Connection(two.url) as connection:
         queue = Queue("jobs", routing_key="jobs")
         before = type(connection.ensure_connection().default_channel)
@@ -78,7 +78,7 @@ def test_connection_keeps_transport_after_failover(two: Two) -> None:
         found[0].ack()
 
 
-def test_worker_keeps_atomic_fetch_and_late_ack_after_failover(two: Two, database: str, tmp_path: Path) -> None:
+def test_worker_keeps_atomic_fetch_and_late_ack_after_failover(two: BrokerPair, database: str, tmp_path: Path) -> None:
     state = State(database)
     worker = ForkedWorker(two.url, database, tmp_path / "worker.log", concurrency=1, harness_relay="off")
     first, second = client(two.first), client(two.second)
@@ -109,6 +109,6 @@ def test_worker_keeps_atomic_fetch_and_late_ack_after_failover(two: Two, databas
 
 
 def _send_unreadable_properties(url: str) -> None:
-    wires = Wires(url)
-    wires.send(Raw(body(), properties={"correlation_id": b"\xc3"}))
-    wires.close()
+    raw_broker = RawBroker(url)
+    raw_broker.send(Raw(body(), properties={"correlation_id": b"\xc3"}))
+    raw_broker.close()

@@ -13,7 +13,17 @@ from kombu.utils.json import dumps
 
 from harness.brokers import redis_fetch
 from harness.dev.valkey import Valkey
-from tests.brokers.fetching import breaks, calls, consuming, drain, drained, looks, notes, publish, restricted
+from tests.brokers.fetching import (
+    breaks,
+    calls,
+    consuming,
+    count_empty_fetches,
+    drain,
+    drained,
+    notes,
+    publish,
+    restricted,
+)
 from tests.rigs.proxy import Proxy
 from tests.rigs.workers import ForkedWorker, State, client, until
 
@@ -137,11 +147,11 @@ def test_message_published_during_empty_fetch_wakes_consumer(
 def test_idle_consumer_polls_once_a_second(own_redis: Valkey) -> None:
     with consuming(own_redis.url) as channel:
         drained(channel, 1)
-        begin = looks(own_redis)
+        begin = count_empty_fetches(own_redis)
         end = time.monotonic() + 3
         while time.monotonic() < end:
             drained(channel, 1)
-        assert 1 <= looks(own_redis) - begin <= 5
+        assert 1 <= count_empty_fetches(own_redis) - begin <= 5
 
 
 @pytest.mark.parametrize("refused", ["-client", "-client -brpop"])
@@ -156,11 +166,11 @@ def test_consumer_polls_without_client_tracking(
                 drained(channel, n)
             publish(own_redis.url, {"n": n}, queue)
             assert drain(channel, n)[-1].payload == {"n": n}
-        begin = looks(own_redis)
+        begin = count_empty_fetches(own_redis)
         end = time.monotonic() + 2
         while time.monotonic() < end:
             drained(channel, 4)
-        assert 1 <= looks(own_redis) - begin <= (8 if "brpop" in refused else 60)
+        assert 1 <= count_empty_fetches(own_redis) - begin <= (8 if "brpop" in refused else 60)
     assert ("rejected BRPOP" in caplog.text) == ("brpop" in refused)
 
 

@@ -11,7 +11,7 @@ from redis.exceptions import RedisError, ResponseError
 
 from harness.brokers import redis_fetch
 from harness.dev.valkey import Valkey
-from tests.brokers.fetching import calls, consuming, drain, drained, looks, notes, publish, restricted
+from tests.brokers.fetching import calls, consuming, count_empty_fetches, drain, drained, notes, publish, restricted
 from tests.rigs.proxy import Proxy
 from tests.rigs.workers import until
 
@@ -36,7 +36,7 @@ def test_reply_truncated_at_any_offset_loses_nothing(own_redis: Valkey) -> None:
 
 def test_reply_can_arrive_byte_by_byte(own_redis: Valkey) -> None:
     proxy = Proxy(own_redis.url)
-    proxy.in_crumbs = True
+    proxy.byte_by_byte = True
     try:
         with consuming(proxy.url, visibility_timeout=3600) as channel:
             for n in range(1, 4):
@@ -152,11 +152,11 @@ def test_small_tracking_table_causes_no_busy_loop(own_redis: Valkey) -> None:
     own_redis.client().config_set("tracking-table-max-keys", 1)
     with consuming(own_redis.url, "one", "two") as channel:
         drained(channel, 1)
-        before = looks(own_redis)
+        before = count_empty_fetches(own_redis)
         end = time.monotonic() + 1.5
         while time.monotonic() < end:
             drained(channel, 1)
-        assert looks(own_redis) - before < 30
+        assert count_empty_fetches(own_redis) - before < 30
         publish(own_redis.url, {"n": 1}, "two")
         assert drain(channel)[0].payload == {"n": 1}
 

@@ -34,14 +34,14 @@ LEASED = "SELECT count(*) FROM core.inbox WHERE leased_until > now() AND relay_e
 __all__ = ["lane"]
 
 
-class HalfWay(Proxy):
+class TruncatingProxy(Proxy):
     """A proxy that disconnects midway through the message after the next `left`.
 
-    With `deaf`, it forwards exactly `left` messages and disconnects before the reply.
+    With `drop_reply`, it forwards exactly `left` messages and disconnects before the reply.
     """
 
     left: int | None = None
-    deaf = False
+    drop_reply = False
 
     def _requests(self, client: socket.socket, server: socket.socket) -> None:
         held = b""
@@ -49,7 +49,7 @@ class HalfWay(Proxy):
             if self.left is None or LPUSH not in data:
                 server.sendall(data)
                 continue
-            if self.deaf:
+            if self.drop_reply:
                 held += data
                 if held.count(LPUSH) == self.left and held.endswith(b"\r\n"):
                     client.shutdown(socket.SHUT_RDWR)
@@ -81,8 +81,8 @@ def publish() -> Iterator[Callable[..., Publisher]]:
 
 
 @pytest.fixture
-def half_way(redis_url: str) -> Iterator[HalfWay]:
-    proxy = HalfWay(redis_url)
+def half_way(redis_url: str) -> Iterator[TruncatingProxy]:
+    proxy = TruncatingProxy(redis_url)
     yield proxy
     proxy.cut_all()
     proxy.close()
@@ -99,7 +99,7 @@ def length(url: str, queue: str = QUEUE) -> int:
         return int(client.llen(queue))
 
 
-def of_inbox(url: str) -> list[str]:
+def drain_job_ids(url: str) -> list[str]:
     """Drain the lane's queue and return the job IDs from the relay's header."""
     found = []
     with Connection(url) as connection:
@@ -124,7 +124,7 @@ def names(*numbers: int) -> list[str]:
 @pytest.mark.parametrize("passes", [0, 7, 25, 49])
 def test_disconnect_mid_batch_confirms_only_answered_rows(
     publish: Callable[..., Publisher],
-    half_way: HalfWay,
+    half_way: TruncatingProxy,
     redis_url: str,
     passes: int,
     limit: tuple[str, int],
@@ -148,22 +148,22 @@ def test_disconnect_mid_batch_confirms_only_answered_rows(
 
 
 def test_rows_without_reply_are_not_confirmed(
-    publish: Callable[..., Publisher], half_way: HalfWay, redis_url: str
+    publish: Callable[..., Publisher], half_way: TruncatingProxy, redis_url: str
 ) -> None:
     publisher = publish(half_way.url)
     assert publisher([row(1000)]).confirmed == {1000}
-    half_way.left, half_way.deaf = 50, True
+    half_way.left, half_way.drop_reply = 50, True
     sent = publisher([row(number) for number in range(50)])
     assert (sent.confirmed, sent.refused) == (set(), {})
     assert sent.error is not None
     until(lambda: length(redis_url) == 51, 60, "the server has all of them")
-    half_way.left, half_way.deaf = None, False
+    half_way.left, half_way.drop_reply = None, False
     assert publisher([row(0)]).confirmed == {0}, "the next batch uses a new connection"
     assert waiting(redis_url) == names(1000, *range(50), 0)
 
 
 def test_relay_loses_no_rows_after_disconnect(
-    publish: Callable[..., Publisher], half_way: HalfWay, redis_url: str, lane: Lane
+    publish: Callable[..., Publisher], half_way: TruncatingProxy, redis_url: str, lane: Lane
 ) -> None:
     """Unconfirmed rows are released immediately and resent in order."""
     jobs = [f"job {number:02}" for number in range(30)]
@@ -177,7 +177,7 @@ def test_relay_loses_no_rows_after_disconnect(
     until(lambda: length(redis_url, "q") == 12, 60, "what has passed is there")
     half_way.left = None
     assert relay.step() == 30
-    assert of_inbox(redis_url) == jobs[:12] + jobs
+    assert drain_job_ids(redis_url) == jobs[:12] + jobs
     assert lane.one("SELECT count(*) FROM core.inbox WHERE leased_until > now() AND dispatches = 1") == 30
 
 
@@ -194,7 +194,7 @@ def test_failing_queue_does_not_block_other_rows(publish: Callable[..., Publishe
     for _ in range(4):
         with contextlib.suppress(redis.exceptions.ResponseError):
             relay.step()
-    assert Counter(of_inbox(redis_url)) == {"one": 1, "two": 1, "three": 1, "four": 1}
+    assert Counter(drain_job_ids(redis_url)) == {"one": 1, "two": 1, "three": 1, "four": 1}
     said = lane.error("bad") or ""
     assert "WRONGTYPE" in said
     assert "LPUSH" not in said, "the error must not quote the message"
@@ -251,7 +251,7 @@ def test_relay_loses_no_rows_when_server_is_killed(
     finally:
         stop.set()
         runs.join()
-    assert set(of_inbox(own_redis.url)) == set(jobs)
+    assert set(drain_job_ids(own_redis.url)) == set(jobs)
 
 
 def test_pipeline_honours_priorities_and_global_keyprefix(publish: Callable[..., Publisher], redis_url: str) -> None:

@@ -13,7 +13,7 @@ from harness.testing import failpoints
 from tests.rigs.workers import State, Worker, client, until
 
 
-class Desk:
+class CanvasClient:
     """A producer with a result backend that builds signatures by name and reads their effects."""
 
     def __init__(self, broker: str, backend: str, state: State, points: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 from celery import chain, chord, group
 
 from harness.testing import failpoints
-from tests.canvas.helpers import Desk, new, replay
+from tests.canvas.helpers import CanvasClient, new, replay
 from tests.rigs.workers import State, Worker, until
 
 #: Fail points after the commit, and around sending each callback and storing the result.
@@ -18,15 +18,15 @@ on_one_broker = pytest.mark.parametrize("broker_url", [pytest.param("redis", mar
 
 
 @pytest.fixture
-def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[Desk]:
+def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
     (tmp_path / "points").mkdir()
-    made = Desk(broker_url, redis_url, state, tmp_path / "points")
+    made = CanvasClient(broker_url, redis_url, state, tmp_path / "points")
     yield made
     made.close()
 
 
 @pytest.fixture
-def worker(start_worker: Callable[..., Worker], redis_url: str, desk: Desk) -> Worker:
+def worker(start_worker: Callable[..., Worker], redis_url: str, desk: CanvasClient) -> Worker:
     return start_worker(
         result_backend=redis_url,
         broker_connection_timeout=1,  # Celery's claim on a chord body lasts a multiple of this
@@ -35,7 +35,7 @@ def worker(start_worker: Callable[..., Worker], redis_url: str, desk: Desk) -> W
     )
 
 
-def test_canvas_propagates_results_and_failures(desk: Desk, worker: Worker) -> None:
+def test_canvas_propagates_results_and_failures(desk: CanvasClient, worker: Worker) -> None:
     check_success(desk)
     check_resent_canvas(desk)
     check_duplicate_chord_members(desk, worker)
@@ -43,19 +43,21 @@ def test_canvas_propagates_results_and_failures(desk: Desk, worker: Worker) -> N
     check_failures_outside_handler(desk)
 
 
-def test_callbacks_run_once_after_crash(desk: Desk, worker: Worker) -> None:
+def test_callbacks_run_once_after_crash(desk: CanvasClient, worker: Worker) -> None:
     check_crash_after_commit(desk, worker)
     check_crash_sending_chord_body(desk)
     check_crash_before_errbacks(desk, worker)
 
 
 @on_one_broker
-def test_replay_resumes_chain_but_not_failed_chord(desk: Desk, worker: Worker, database: str, tmp_path: Path) -> None:
+def test_replay_resumes_chain_but_not_failed_chord(
+    desk: CanvasClient, worker: Worker, database: str, tmp_path: Path
+) -> None:
     check_replay_in_chain(desk, worker, database, tmp_path / "chain")
     check_replay_in_chord(desk, database, tmp_path / "header")
 
 
-def check_success(desk: Desk) -> None:
+def check_success(desk: CanvasClient) -> None:
     """Run each kind of canvas with both jobs and plain tasks. The correlation ID reaches every step."""
     s, carried = desk.s, {"headers": {"harness_correlation_id": "c-chain"}}
     in_chain = chain(s("step"), s("plain_step"), s("step", add=10)).apply_async(**carried)
@@ -88,7 +90,7 @@ def check_success(desk: Desk) -> None:
     assert len(desk.of("c-upgraded")) == 6, "the failed attempt is rolled back"
 
 
-def check_resent_canvas(desk: Desk) -> None:
+def check_resent_canvas(desk: CanvasClient) -> None:
     """Each send of the same canvas, from a producer or a worker, is a separate run."""
     s = desk.s
     single, line, upgraded = (
@@ -108,7 +110,7 @@ def check_resent_canvas(desk: Desk) -> None:
         assert len(desk.runs("step", last)) == 1
 
 
-def check_crash_after_commit(desk: Desk, worker: Worker) -> None:
+def check_crash_after_commit(desk: CanvasClient, worker: Worker) -> None:
     """Kill the process or the worker of a job that has a chain, links and a chord."""
     s = desk.s
     cases = [(point, "process") for point in POINTS] + [("after_commit", "worker"), ("after_send", "worker")]
@@ -134,7 +136,7 @@ def check_crash_after_commit(desk: Desk, worker: Worker) -> None:
     until(lambda: not desk.state.sql("SELECT 1 FROM core.inbox"), 60, "rows go when all is sent")
 
 
-def check_crash_sending_chord_body(desk: Desk) -> None:
+def check_crash_sending_chord_body(desk: CanvasClient) -> None:
     """Kill the process that claimed the chord body. The next delivery waits for the claim to expire and sends it."""
     results = []
     for point in ("before_send", "after_send"):
@@ -148,7 +150,7 @@ def check_crash_sending_chord_body(desk: Desk) -> None:
         assert len(desk.runs("total", result.id)) == 1
 
 
-def check_duplicate_chord_members(desk: Desk, worker: Worker) -> None:
+def check_duplicate_chord_members(desk: CanvasClient, worker: Worker) -> None:
     """Duplicate members are counted once, so the body still waits for the last member."""
     first, slow = new(), new()
     header = [desk.s("step", 1, task_id=first), desk.s("credit", pause=4.0, task_id=slow), desk.s("plain_step", 2)]
@@ -166,7 +168,7 @@ def check_duplicate_chord_members(desk: Desk, worker: Worker) -> None:
     assert desk.app.AsyncResult(first).get(timeout=5) == 2
 
 
-def check_replay_in_chain(desk: Desk, worker: Worker, database: str, switch: Path) -> None:
+def check_replay_in_chain(desk: CanvasClient, worker: Worker, database: str, switch: Path) -> None:
     s, dead = desk.s, new()
     steps = [s("step"), s("step", how="dead", switch=str(switch), task_id=dead), s("plain_step"), s("step", add=10)]
     line = chain(*steps)
@@ -188,7 +190,7 @@ def check_replay_in_chain(desk: Desk, worker: Worker, database: str, switch: Pat
     assert [one for one in desk.of("c-dead") if one[0] == "step"] == [("step", None), ("step", 1), ("step", 3)]
 
 
-def check_crash_before_errbacks(desk: Desk, worker: Worker) -> None:
+def check_crash_before_errbacks(desk: CanvasClient, worker: Worker) -> None:
     s = desk.s
     for point, who in [
         ("verdict_after_commit", "process"),
@@ -209,11 +211,11 @@ def check_crash_before_errbacks(desk: Desk, worker: Worker) -> None:
         assert desk.runs("total", result.id) == []
 
 
-def errbacks(desk: Desk, *failed: str) -> list[str]:
+def errbacks(desk: CanvasClient, *failed: str) -> list[str]:
     return sorted(run["got"] for run in desk.runs("errback") if run["got"] in failed)
 
 
-def check_failures_outside_handler(desk: Desk) -> None:
+def check_failures_outside_handler(desk: CanvasClient) -> None:
     """Errbacks run after a killed process, invalid arguments, expiry and a time limit."""
     s = desk.s
     ways = {
@@ -236,7 +238,7 @@ def check_failures_outside_handler(desk: Desk) -> None:
         assert desk.runs("step", after[reason]) == []
 
 
-def check_replay_in_chord(desk: Desk, database: str, switch: Path) -> None:
+def check_replay_in_chord(desk: CanvasClient, database: str, switch: Path) -> None:
     s, dead = desk.s, new()
     body = s("total")
     body.options.update(link_error=[s("errback")])
@@ -257,7 +259,7 @@ def check_replay_in_chord(desk: Desk, database: str, switch: Path) -> None:
     assert until(lambda: desk.runs("total", result.id), 30, "the body, by hand")[0]["got"] == parts
 
 
-def check_unserializable_result(desk: Desk) -> None:
+def check_unserializable_result(desk: CanvasClient) -> None:
     s, odd, odd_in_chain = desk.s, new(), new()
     alone = s("step", how="unserialisable", task_id=odd).apply_async()
     lead = s("step", how="unserialisable", task_id=odd_in_chain)

@@ -7,7 +7,7 @@ import pytest
 from celery import chain, chord, group
 
 from harness.testing import failpoints
-from tests.canvas.helpers import Desk, new, replay
+from tests.canvas.helpers import CanvasClient, new, replay
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -21,16 +21,16 @@ def backend(database: str) -> str:
 
 
 @pytest.fixture
-def desk(broker_url: str, backend: str, state: State, tmp_path: Path) -> Iterator[Desk]:
+def desk(broker_url: str, backend: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
     (tmp_path / "points").mkdir()
-    made = Desk(broker_url, backend, state, tmp_path / "points")
+    made = CanvasClient(broker_url, backend, state, tmp_path / "points")
     yield made
     made.close()
 
 
 @on_one_broker
 def test_chords_and_results_work_with_database_backend(
-    desk: Desk, start_worker: Callable[..., Worker], backend: str, database: str, tmp_path: Path
+    desk: CanvasClient, start_worker: Callable[..., Worker], backend: str, database: str, tmp_path: Path
 ) -> None:
     worker = start_worker(
         result_backend=backend,

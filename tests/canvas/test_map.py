@@ -7,26 +7,26 @@ import pytest
 from celery import chord, chunks, group, xmap, xstarmap
 
 from harness.testing import failpoints
-from tests.canvas.helpers import Desk, new, replay
+from tests.canvas.helpers import CanvasClient, new, replay
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
 
 @pytest.fixture
-def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[Desk]:
+def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
     (tmp_path / "points").mkdir()
-    made = Desk(broker_url, redis_url, state, tmp_path / "points")
+    made = CanvasClient(broker_url, redis_url, state, tmp_path / "points")
     yield made
     made.close()
 
 
 @pytest.fixture
-def worker(start_worker: Callable[..., Worker], redis_url: str, desk: Desk) -> Worker:
+def worker(start_worker: Callable[..., Worker], redis_url: str, desk: CanvasClient) -> Worker:
     environment = {"CANVAS": "1", failpoints.VARIABLE: str(desk.points)}
     return start_worker(result_backend=redis_url, concurrency=3, environment=environment)
 
 
 @on_one_broker
-def test_each_item_is_a_job(desk: Desk, worker: Worker) -> None:
+def test_each_item_is_a_job(desk: CanvasClient, worker: Worker) -> None:
     check_results(desk)
     check_inside_canvas(desk)
     check_failed_item(desk)
@@ -43,7 +43,7 @@ def test_each_item_is_a_job(desk: Desk, worker: Worker) -> None:
     until(lambda: desk.state.sql(waiting)[0][0] == 2, 30, "both items wait for a worker that knows the job")
 
 
-def check_results(desk: Desk) -> None:
+def check_results(desk: CanvasClient) -> None:
     step, app = desk.s("step"), desk.app
     assert xmap(step, [1, 2, 3], app=app).apply_async().get(timeout=60) == [2, 3, 4]
     assert xstarmap(step, [(1, 10), (2, 20)], app=app).apply_async().get(timeout=60) == [11, 22]
@@ -52,7 +52,7 @@ def check_results(desk: Desk) -> None:
     assert len(desk.runs("step")) == 10
 
 
-def check_inside_canvas(desk: Desk) -> None:
+def check_inside_canvas(desk: CanvasClient) -> None:
     mapped = xmap(desk.s("step"), [1, 2], app=desk.app)
     line = desk.s("step") | mapped | desk.s("total") | desk.s("plain_step")
     assert line.apply_async().get(timeout=60) == 6
@@ -60,7 +60,7 @@ def check_inside_canvas(desk: Desk) -> None:
     assert (group(mapped, desk.s("step")) | desk.s("plain_total", [7], si=True)).apply_async().get(timeout=60) == 7
 
 
-def check_failed_item(desk: Desk) -> None:
+def check_failed_item(desk: CanvasClient) -> None:
     items, outer = [(1,), (2, 1, "dead"), (3, 1, "retry")], new()
     mapped = xstarmap(desk.s("step"), items, app=desk.app)
     headers = {"harness_correlation_id": outer, "harness_tenant": "acme"}
@@ -73,7 +73,7 @@ def check_failed_item(desk: Desk) -> None:
     assert (letter.correlation_id, letter.tenant) == (outer, "acme")
 
 
-def check_duplicate_id(desk: Desk) -> None:
+def check_duplicate_id(desk: CanvasClient) -> None:
     mapped, outer = xmap(desk.s("step"), [1, 2, 3], app=desk.app), new()
     for _ in range(2):
         result = mapped.apply_async(task_id=outer, headers={"harness_correlation_id": outer})
@@ -82,7 +82,7 @@ def check_duplicate_id(desk: Desk) -> None:
     assert len(desk.of(outer)) == 3
 
 
-def check_ignored_results(desk: Desk) -> None:
+def check_ignored_results(desk: CanvasClient) -> None:
     carried = new()
     xmap(desk.s("step"), range(4), app=desk.app).apply_async(
         ignore_result=True, headers={"harness_correlation_id": carried}
@@ -90,7 +90,7 @@ def check_ignored_results(desk: Desk) -> None:
     until(lambda: len(desk.of(carried)) == 4, 30, "all items")
 
 
-def check_expired_message(desk: Desk) -> None:
+def check_expired_message(desk: CanvasClient) -> None:
     outer = new()
     # Set only the header. With `expires=`, a producer without the harness makes RabbitMQ drop the message.
     late = xmap(desk.s("step"), [1], app=desk.app).set(headers={"expires": "2020-01-01T00:00:00+00:00"})
@@ -102,7 +102,7 @@ def check_expired_message(desk: Desk) -> None:
     assert desk.state.letter(outer).reason == "expired"
 
 
-def check_protocol_1(desk: Desk) -> None:
+def check_protocol_1(desk: CanvasClient) -> None:
     desk.app.conf.task_protocol = 1
     desk.app.amqp.__dict__.pop("create_task_message", None)
     try:
@@ -112,7 +112,7 @@ def check_protocol_1(desk: Desk) -> None:
         desk.app.amqp.__dict__.pop("create_task_message", None)
 
 
-def check_crashes(desk: Desk, worker: Worker) -> None:
+def check_crashes(desk: CanvasClient, worker: Worker) -> None:
     """Kill the process after the commit and while it sends the items."""
     for point, who in (("after_commit", "process"), ("before_send", "worker"), ("after_send", "process")):
         outer = new()
@@ -127,7 +127,7 @@ def check_crashes(desk: Desk, worker: Worker) -> None:
 
 @on_one_broker
 def test_map_needs_result_backend_only_for_later_steps(
-    start_worker: Callable[..., Worker], desk: Desk, database: str, redis_url: str
+    start_worker: Callable[..., Worker], desk: CanvasClient, database: str, redis_url: str
 ) -> None:
     """If a later step needs the results, the map is dead-lettered before any item runs."""
     worker = start_worker(environment={"CANVAS": "1"})

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 from celery import chain, chord, group
 
-from tests.canvas.helpers import Desk, new
+from tests.canvas.helpers import CanvasClient, new
 from tests.rigs.gate import Gate
 from tests.rigs.workers import State, Worker, until
 
 
 @pytest.fixture
-def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[Desk]:
-    made = Desk(broker_url, redis_url, state, tmp_path)
+def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
+    made = CanvasClient(broker_url, redis_url, state, tmp_path)
     yield made
     made.close()
 
@@ -26,7 +26,7 @@ def gate(broker_url: str) -> Iterator[Gate]:
 
 
 def test_callbacks_are_sent_after_broker_outage(
-    desk: Desk, gate: Gate, start_worker: Callable[..., Worker], redis_url: str, broker_url: str
+    desk: CanvasClient, gate: Gate, start_worker: Callable[..., Worker], redis_url: str, broker_url: str
 ) -> None:
     """Publishing is retried. After `outage_hold` the message is requeued, and its redelivery sends the callback."""
     gate.open()

@@ -19,7 +19,7 @@ from harness.core.errors import NoMessage
 from harness.core.message import Message
 from harness.core.outcome import Completed
 from harness.testing import failpoints
-from tests.canvas.helpers import Desk, new
+from tests.canvas.helpers import CanvasClient, new
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -30,14 +30,14 @@ EXCHANGE = "nobody-listens"
 
 
 @pytest.fixture
-def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[Desk]:
-    made = Desk(broker_url, redis_url, state, tmp_path)
+def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
+    made = CanvasClient(broker_url, redis_url, state, tmp_path)
     yield made
     made.close()
 
 
 @pytest.fixture
-def worker(start_worker: Callable[..., Worker], redis_url: str, desk: Desk) -> Worker:
+def worker(start_worker: Callable[..., Worker], redis_url: str, desk: CanvasClient) -> Worker:
     return start_worker(result_backend=redis_url, concurrency=3, environment={"CANVAS": "1"})
 
 
@@ -49,7 +49,7 @@ def operator(database: str) -> Iterator[Harness]:
     made.close()
 
 
-def letters(desk: Desk, parent: str, count: int) -> list[Any]:
+def letters(desk: CanvasClient, parent: str, count: int) -> list[Any]:
     """Wait for exactly `count` dead letters of the callbacks of job `parent`, and return them."""
 
     def found() -> list[Any]:
@@ -65,7 +65,9 @@ def replay(operator: Harness, letter: Any) -> None:
     replay_letter(operator.database, operator.store, "tests", letter.id, "operator", operator.events)
 
 
-def test_each_kind_of_unsendable_callback_is_dead_lettered(desk: Desk, worker: Worker, operator: Harness) -> None:
+def test_each_kind_of_unsendable_callback_is_dead_lettered(
+    desk: CanvasClient, worker: Worker, operator: Harness
+) -> None:
     check_link(desk, operator)
     check_chain_resumes(desk, operator)
     check_unserializable_result(desk, operator)
@@ -79,7 +81,7 @@ def test_each_kind_of_unsendable_callback_is_dead_lettered(desk: Desk, worker: W
     until(lambda: not desk.state.sql("SELECT 1 FROM core.inbox"), 60, "nothing is sent for ever")
 
 
-def check_link(desk: Desk, operator: Harness) -> None:
+def check_link(desk: CanvasClient, operator: Harness) -> None:
     s, lead = desk.s, new()
     bad = s("step", 5).set(expires=INVALID_EXPIRES)
     one = s("step", task_id=lead).set(link=[s("step", add=1), bad, s("plain_step")])
@@ -110,7 +112,7 @@ def check_link(desk: Desk, operator: Harness) -> None:
     assert letters(desk, lead, 1)[0].resolved_at
 
 
-def check_chain_resumes(desk: Desk, operator: Harness) -> None:
+def check_chain_resumes(desk: CanvasClient, operator: Harness) -> None:
     s, lead = desk.s, new()
     line = chain(s("step", task_id=lead), s("step").set(expires=INVALID_EXPIRES), s("step", add=10)).apply_async()
     [letter] = letters(desk, lead, 1)
@@ -123,7 +125,7 @@ def check_chain_resumes(desk: Desk, operator: Harness) -> None:
     assert letters(desk, lead, 1)[0].resolved_at
 
 
-def check_unserializable_result(desk: Desk, operator: Harness) -> None:
+def check_unserializable_result(desk: CanvasClient, operator: Harness) -> None:
     s, lead = desk.s, new()
     odd = s("step", how="unserialisable", task_id=lead).set(link=[s("step"), s("step", 7, si=True)])
     chain(odd, s("plain_step")).apply_async()
@@ -139,7 +141,7 @@ def check_unserializable_result(desk: Desk, operator: Harness) -> None:
             replay(operator, letter)
 
 
-def check_group_member(desk: Desk) -> None:
+def check_group_member(desk: CanvasClient) -> None:
     s, lead = desk.s, new()
     members = group(s("step", 1), s("step", 2).set(serializer="no such"), s("step", 3))
     s("step", task_id=lead).set(link=[members]).apply_async(headers={"harness_correlation_id": lead})
@@ -149,7 +151,7 @@ def check_group_member(desk: Desk) -> None:
     assert len(desk.of(lead)) == 3
 
 
-def check_chord_body(desk: Desk, operator: Harness) -> None:
+def check_chord_body(desk: CanvasClient, operator: Harness) -> None:
     s, first, second = desk.s, new(), new()
     body = s("total").set(expires=INVALID_EXPIRES, link_error=[s("errback")])
     result = chord([s("step", 1, task_id=first), s("step", 2, task_id=second)], body).apply_async()
@@ -168,7 +170,7 @@ def check_chord_body(desk: Desk, operator: Harness) -> None:
     assert [run["got"] for run in desk.runs("total", result.id)] == [[2, 3]]
 
 
-def check_unserializable_chord_member(desk: Desk) -> None:
+def check_unserializable_chord_member(desk: CanvasClient) -> None:
     s, odd = desk.s, new()
     result = chord([s("step", how="unserialisable", task_id=odd), s("step", 2)], s("total")).apply_async()
     desk.fails(result)
@@ -178,7 +180,7 @@ def check_unserializable_chord_member(desk: Desk) -> None:
     assert desk.runs("total", result.id) == []
 
 
-def check_errback(desk: Desk) -> None:
+def check_errback(desk: CanvasClient) -> None:
     s, dead = desk.s, new()
     bad = s("plain_errback").set(expires=INVALID_EXPIRES)
     s("step", how="dead", task_id=dead).set(link_error=[bad, s("errback")]).apply_async()
@@ -188,7 +190,7 @@ def check_errback(desk: Desk) -> None:
     assert desk.state.letter(dead).reason == "permanent"
 
 
-def check_plain_task(desk: Desk, operator: Harness) -> None:
+def check_plain_task(desk: CanvasClient, operator: Harness) -> None:
     s, lead = desk.s, new()
     s("step", task_id=lead).set(link=[s("plain_step", 5).set(expires=INVALID_EXPIRES)]).apply_async()
     [letter] = letters(desk, lead, 1)
@@ -201,7 +203,7 @@ def check_plain_task(desk: Desk, operator: Harness) -> None:
     assert len(desk.runs("plain_step", letter.job_id)) == 1
 
 
-def check_conflicting_id(desk: Desk) -> None:
+def check_conflicting_id(desk: CanvasClient) -> None:
     """A callback that reuses the ID of a finished or waiting job becomes a conflict and leaves that job alone."""
     s, lead, report = desk.s, new(), new()
     assert s("step", 7, task_id=report).apply_async().get(timeout=60) == 8
@@ -226,7 +228,7 @@ def check_conflicting_id(desk: Desk) -> None:
     assert [run["got"] for run in desk.runs("step", waiting)] == [7]
 
 
-def check_outside_prefix(desk: Desk, operator: Harness) -> None:
+def check_outside_prefix(desk: CanvasClient, operator: Harness) -> None:
     """The replay of an unknown task whose name starts with `outside:` must not be closed as sent."""
     odd = new()
     desk.s("outside:plain_step", task_id=odd).apply_async()
@@ -248,7 +250,7 @@ def test_unroutable_callback_on_redis_is_recorded_once_despite_crashes(
     start_worker: Callable[..., Worker], broker_url: str, redis_url: str, state: State, tmp_path: Path
 ) -> None:
     """kombu drops unroutable messages. The process dies between writing the dead letter and acknowledging."""
-    desk = Desk(broker_url, redis_url, state, tmp_path)
+    desk = CanvasClient(broker_url, redis_url, state, tmp_path)
     environment = {"CANVAS": "1", failpoints.VARIABLE: str(desk.points)}
     worker = start_worker(result_backend=redis_url, harness_relay="off", environment=environment)
     s, lead = desk.s, new()
@@ -279,7 +281,7 @@ def test_callback_rejected_by_rabbitmq_is_dead_lettered(
     start_worker: Callable[..., Worker], broker_url: str, redis_url: str, state: State, tmp_path: Path
 ) -> None:
     """Covers a missing exchange, a missing binding, an invalid priority, a full queue and a mismatched declaration."""
-    desk = Desk(broker_url, redis_url, state, tmp_path)
+    desk = CanvasClient(broker_url, redis_url, state, tmp_path)
     with Connection(broker_url) as connection:
         channel = connection.default_channel
         limit = {"x-max-length": 1, "x-overflow": "reject-publish"}

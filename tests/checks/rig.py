@@ -19,7 +19,7 @@ from harness.checks.run import at_start
 from harness.cli.main import harness as group
 from harness.core.errors import ConfigError
 
-#: With these no check has anything to say but that the servers of the tests do not fsync.
+#: Settings that pass every check except fsync, which the test servers disable.
 SOUND = {
     "task_default_queue": "billing",
     "task_time_limit": 300,

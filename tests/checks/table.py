@@ -1,4 +1,4 @@
-"""The table of checks in docs/reference/checks.md, made of the checks. `python -m tests.checks.table` writes it."""
+"""Generate the table in docs/reference/checks.md: `python -m tests.checks.table`."""
 
 import re
 from pathlib import Path
@@ -33,7 +33,7 @@ def _cell(text: str) -> str:
 
 
 def written() -> str:
-    """The table as the page has it now."""
+    """Return the table that is currently on the page."""
     found = PLACE.search(PAGE.read_text(encoding="utf-8"))
     assert found is not None, "the page has lost the place of its table"
     return found[0].removeprefix(found[1]).removesuffix(found[2])

@@ -58,7 +58,7 @@ class OwnRequest(JobRequest):
 
 
 DAYS = Policy(wait=tenacity.wait_fixed(3 * 86_400), reason="test")
-#: name of the check, verdict, broker, settings, jobs, a part of what is said
+#: The check's name, its result, the broker, settings, jobs and a fragment of the message.
 CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, str]] = [
     ("celery-settings", "warning", "memory", {"task_time_limt": 5}, None, "mean task_time_limit?"),
     ("job-options", "broken", "memory", {}, refused, "Job other: the soft time limit (40 s"),

@@ -15,13 +15,13 @@ from harness.store.heartbeats import HeartbeatSender
 from harness.store.migrations import downgrade, upgrade
 from tests.checks.rig import checked_app
 from tests.rigs.dead_letters import Place
-from tests.rigs.publishing import in_turn
+from tests.rigs.publishing import row_by_row
 
 
 def relay(place: Place, seconds: float, service: str = "billing") -> None:
     """Run a relay for the given number of seconds."""
     stop = threading.Event()
-    made = Relay(place.database, place.store, service, in_turn(lambda row: None), place.events, poll=0.01)
+    made = Relay(place.database, place.store, service, row_by_row(lambda row: None), place.events, poll=0.01)
     runs = threading.Thread(target=made.run, args=(stop,))
     runs.start()
     time.sleep(seconds)
@@ -124,7 +124,7 @@ def test_receiver_sends_one_throttled_heartbeat_per_source(place: Place, monkeyp
         sign.send([])
         assert place.run(signs) == []
         sign.send(["orders"])
-        sign.send(["orders", "github"])  # a queue that was missing is there now: it says so at once
+        sign.send(["orders", "github"])  # a missing queue now exists, which is reported immediately
         found = [tuple(row) for row in place.run(signs)]
         assert found == [("billing", "receiver", "github"), ("billing", "receiver", "orders")]
         age(place, 300)

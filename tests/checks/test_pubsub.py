@@ -28,7 +28,7 @@ def declare(harness: Any) -> None:
 
 
 def test_subscription_settings_and_roles_are_checked(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    from google.pubsub_v1 import types  # gRPC: not for each process that collects the tests
+    from google.pubsub_v1 import types  # imported late to keep gRPC out of test collection
 
     from tests.campaigns.sources.fake_pubsub import FakePubSub
 

@@ -278,7 +278,7 @@ class Pooler(socketserver.ThreadingTCPServer):
 
 
 class Pooled(socketserver.BaseRequestHandler):
-    KEY = b"K\x00\x00\x00\x0c"  # BackendKeyData: number and secret of the connection
+    KEY = b"K\x00\x00\x00\x0c"  # BackendKeyData: the backend's PID and secret key
 
     def handle(self) -> None:
         assert isinstance(self.server, Pooler)
@@ -348,7 +348,7 @@ def test_redis_eviction_and_persistence_are_checked(redis_patient: tuple[Redis, 
     client.execute_command("ACL", "SETUSER", "default", "-config")
     assert look("redis-persistence") == ("unknown", look("redis-persistence")[1])
     assert "CONFIG failed" in look("redis-persistence")[1]
-    assert look("redis-eviction")[0] == "ok"  # INFO says as much
+    assert look("redis-eviction")[0] == "ok"  # INFO has the same information
     client.execute_command("ACL", "SETUSER", "default", "-info")
     assert look("redis-eviction")[0] == "unknown"
 
@@ -382,7 +382,7 @@ def test_running_workers_queues_override_the_configuration(redis_url: str, sound
         worker.end()
 
 
-#: The line of docs/howto/deploy.md, for the queue of these apps, `billing`.
+#: The ACL from docs/howto/deploy.md, for the queue `billing`.
 RIGHTS = (
     "resetkeys ~billing* ~unacked* ~_kombu.* ~*.celery.pidbox* ~celeryev.* &* "
     "-@all +@read +@write +@blocking +@connection +@transaction +@pubsub +@scripting -@dangerous +info +time"
@@ -465,7 +465,7 @@ def test_rabbitmq_quorum_queue_with_a_delivery_limit(rabbitmq_url: str, servers:
         assert found["queue-policies"]["verdict"] == "ok"
         assert checked.report("--management", api)["code"] == 1
 
-    # The fault is a real one: what goes back to the queue too often is gone.
+    # Confirm the risk: RabbitMQ drops a message that is requeued too often.
     with Connection(rabbitmq_url) as connection:
         connection.Producer().publish("job", routing_key="billing", exchange="billing")
         channel = connection.default_channel
@@ -519,7 +519,7 @@ def test_rabbitmq_consumer_timeout_is_assumed(rabbitmq_url: str, sound_database:
         assert "actual value cannot be read" in found["consumer-timeout"]["what"]
         assert found["queue-policies"]["verdict"] == "unknown"
         assert "no management API at http://127.0.0.1:1" in found["queue-policies"]["what"]
-        # Another program's port, and a login of the API's own: the broker is there all the same.
+        # A wrong management port or separate API login must not make the broker appear unavailable.
         port = urlsplit(rabbitmq_url).port
         found = checked.findings("--management", f"http://ann:s3cret@127.0.0.1:{port}")
         assert found["broker"]["verdict"] == "ok"

@@ -241,7 +241,7 @@ def celery(url: str, *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
 
 
-def celery_again(url: str, *words: str, app: bool = True) -> subprocess.CompletedProcess[str]:
+def celery_forked(url: str, *words: str, app: bool = True) -> subprocess.CompletedProcess[str]:
     """Run the command in a forked process, which skips the imports."""
     command = [*(["-A", "tests.cli.app"] if app else []), "harness", *words]
     return forked.celery(command, os.environ | {"HARNESS_DATABASE_URL": url}, ROOT)
@@ -253,18 +253,18 @@ def test_commands_run_as_subprocess(empty_database: str) -> None:
     assert "celery -A tests.cli.app harness migrate" in refused.stderr
     assert "Traceback" not in refused.stderr
 
-    migrated = celery_again(empty_database, "migrate")
+    migrated = celery_forked(empty_database, "migrate")
     assert (migrated.returncode, migrated.stderr) == (0, "")
     assert f"nothing → {newest_revision()}" in " ".join(migrated.stdout.split())
 
     place = Place(empty_database)
     letter_id = place.dead("a")
-    listed = celery_again(empty_database, "dead-letters", "list", "--task", "pay")
+    listed = celery_forked(empty_database, "dead-letters", "list", "--task", "pay")
     assert (listed.returncode, listed.stdout.splitlines()[-1]) == (0, "1 dead letter")
-    guarded = celery_again(empty_database, "dead-letters", "replay", "--task", "pay")
+    guarded = celery_forked(empty_database, "dead-letters", "replay", "--task", "pay")
     assert guarded.returncode == 1
     assert "--expect 1" in guarded.stderr
-    replayed = celery_again(empty_database, "dead-letters", "replay", "--task", "pay", "--expect", "1")
+    replayed = celery_forked(empty_database, "dead-letters", "replay", "--task", "pay", "--expect", "1")
     assert (replayed.returncode, replayed.stdout[:22]) == (0, "1 dead letter replayed")
     assert place.letter(letter_id).status == "replayed"
     place.database.dispose()
@@ -275,8 +275,8 @@ def test_relay_runs_until_signalled(database: str, tmp_path: Path) -> None:
     relay = forked.Forked(["-A", "tests.cli.app", "harness", "relay"], ROOT, env, log)
     try:
         until(lambda: re.search(r"relaying .*service 'billing'", log.read_text()), 60, "the relay says what it does")
-        # The line is written just before the handlers of the signals are set.
-        until(lambda: not _default(relay.pid), 30, "it waits for a signal")
+        # The line is logged just before the signal handlers are installed.
+        until(lambda: not _has_default_sigterm(relay.pid), 30, "it waits for a signal")
         assert relay.poll() is None
         relay.send_signal(signal.SIGTERM)
         assert relay.wait(20) == 0
@@ -284,7 +284,7 @@ def test_relay_runs_until_signalled(database: str, tmp_path: Path) -> None:
         relay.kill()
 
 
-def _default(pid: int) -> bool:
+def _has_default_sigterm(pid: int) -> bool:
     """Return whether the process has no SIGTERM handler."""
     status = Path(f"/proc/{pid}/status").read_text()
     caught = int(next(line for line in status.splitlines() if line.startswith("SigCgt:")).split()[1], 16)
@@ -292,6 +292,6 @@ def _default(pid: int) -> bool:
 
 
 def test_missing_app_is_a_usage_error(empty_database: str) -> None:
-    result = celery_again(empty_database, "inbox", app=False)
+    result = celery_forked(empty_database, "inbox", app=False)
     assert result.returncode == 2
     assert "celery -A yourapp" in result.stderr

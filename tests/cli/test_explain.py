@@ -10,7 +10,7 @@ from tests.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 
 
-def said(shell: Shell, letter_id: int) -> str:
+def get_advice(shell: Shell, letter_id: int) -> str:
     """Return the "what to do" section of `show`, or an empty string."""
     return shell("dead-letters", "show", letter_id).stdout.partition("\nwhat to do\n")[2]
 
@@ -18,7 +18,7 @@ def said(shell: Shell, letter_id: int) -> str:
 @pytest.mark.parametrize("reason", list(Reason))
 def test_every_reason_has_advice_and_complete_commands(place: Place, shell: Shell, reason: Reason) -> None:
     letter_id = place.dead("order-1", reason=reason)
-    told = said(shell, letter_id)
+    told = get_advice(shell, letter_id)
     assert ADVICE[reason].do in told
     assert f"celery -A yourapp harness dead-letters replay {letter_id}\n" in told
     assert f"celery -A yourapp harness dead-letters discard {letter_id} --note" in told
@@ -31,12 +31,12 @@ def test_every_reason_has_advice_and_complete_commands(place: Place, shell: Shel
 def test_advice_follows_dead_letter_state(place: Place, shell: Shell) -> None:
     letter_id = place.dead("order-1")
     shell("dead-letters", "replay", letter_id)
-    assert "It is being replayed.\n      celery -A yourapp harness job order-1" in said(shell, letter_id)
+    assert "It is being replayed.\n      celery -A yourapp harness job order-1" in get_advice(shell, letter_id)
     place.run("DELETE FROM core.inbox")
     place.done("order-1")
-    assert "It has already succeeded. A replay only closes the dead letter" in said(shell, letter_id)
+    assert "It has already succeeded. A replay only closes the dead letter" in get_advice(shell, letter_id)
     shell("dead-letters", "replay", letter_id)
     other = place.dead("order-2", ordering_key="7")
     assert "ordering key   7\n" in shell("dead-letters", "show", other).stdout
     shell("dead-letters", "discard", other, "--note", "no need")
-    assert said(shell, other) == ""
+    assert get_advice(shell, other) == ""

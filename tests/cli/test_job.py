@@ -224,7 +224,7 @@ def test_error_names_database_driver() -> None:
         assert "postgresql://user:password@host:5432/database" in said, "the example is not masked"
         assert "secret" not in said
         shell.close()
-    # In the second one the driver's port would be a part of the password.
+    # In the second URL, the driver would parse part of the password as the port.
     for url in ("mysql://ann:secret@127.0.0.1:1/none", "postgresql://ann:x@y:secret@127.0.0.1:1/none"):
         shell = Shell(url)
         said = shell("inbox", code=1).stderr
@@ -237,7 +237,7 @@ def test_password_in_the_query_of_the_url_is_not_shown(place: Place) -> None:
     user, password = place.database.url.username, place.database.url.password
     url = place.database.url.set(username=None, password=None).update_query_dict({"user": user, "password": password})
     shell = Shell(url.render_as_string(hide_password=False))
-    said = shell("migrate", "--check").stdout.replace("\n", "")  # a long line is broken anywhere
+    said = shell("migrate", "--check").stdout.replace("\n", "")  # long lines may wrap anywhere
     assert "password=***" in said
     assert str(password) not in said
     shell.close()

@@ -21,17 +21,17 @@ CHECKED = [
 ]
 
 
-def fuzz(console: Console, examples: int, told: Callable[[str], None] = bool) -> tuple[int, list[str]]:
+def fuzz(console: Console, examples: int, on_operation: Callable[[str], None] = bool) -> tuple[int, list[str]]:
     """Fuzz every operation. Return the number of requests, and each failure with a reproducing request.
 
-    `told` is called with the name of each operation before it begins.
+    `on_operation` is called with the name of each operation before it begins.
     """
     schema = schemathesis.openapi.from_asgi("/api/v1/openapi.json", console.app)
     headers = {"Authorization": f"Bearer {console.token(*EVERYTHING)}"}
     sent, faults = 0, []
     for found in schema.get_all_operations():
         operation = found.ok()
-        told(operation.label)
+        on_operation(operation.label)
 
         @settings(
             max_examples=examples,
@@ -47,7 +47,7 @@ def fuzz(console: Console, examples: int, told: Callable[[str], None] = bool) ->
             case.call_and_validate(headers=headers, checks=CHECKED)
 
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # of the library
+            warnings.simplefilter("ignore")  # raised by the library
             try:
                 send()
             except Exception as error:

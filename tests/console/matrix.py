@@ -1,6 +1,6 @@
 """The permission matrix: every identity × route × tenant × level.
 
-The rules are written down here a second time, and not read from the code.
+The expected rules are stated here independently of the implementation.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Matrix:
     letters: dict[int, tuple[str | None, int]]
     now: list[Identity | None]
     asked: int = 0
-    #: Answers that are not what the rules say.
+    #: Responses that violate the rules.
     wrong: list[str] = field(default_factory=list)
 
     def sees(self, who: Identity, letter: int) -> bool:
@@ -105,8 +105,8 @@ class Matrix:
     def check(self, who: Identity | None, every: bool = True) -> None:
         """Check every route with this identity.
 
-        `every`: also where a route is refused whatever it is about, it is asked about every dead letter, not about the
-        one that most may see and the one that hardly anybody may.
+        A route that the identity may never use is tried on only the most and least visible dead letters, unless `every`
+        is set.
         """
         for (method, path), (needed, body) in ONE.items():
             letters = list(self.letters)
@@ -130,7 +130,7 @@ class Matrix:
             if expected == 200 and path.startswith(("/jobs/", "/bulk/")):
                 expected = 404  # there is none
             if expected == 200 and method == "POST" and who is not None:
-                expected = 409  # there is no such thing, or fewer are left than were seen
+                expected = 409  # the object does not exist, or the selection has shrunk
                 if path.startswith("/inbox/") and not (PLATFORM in who.permissions and who.clearance == 3):
                     expected = 404  # scoped callers cannot distinguish hidden from missing
                 if path == "/inbox/run-now" and expected == 409:

@@ -115,7 +115,7 @@ def test_bulk_skips_dead_letters_handled_elsewhere(console: Console, place: Plac
     client = console.client(*MAY, name="eve")
     assert client.post(f"{API}/dead-letters/{ids[1]}/replay").status_code == 202
     place.run("DELETE FROM core.inbox")
-    place.dead("j1", tenant="A")  # and has failed again: not what kim has seen
+    place.dead("j1", tenant="A")  # it failed again after kim saw it
     assert work(place) == 3
     assert [place.letter(each).status for each in ids] == ["discarded", "pending_review", "discarded"]
     assert (state(console, act)["discarded"], state(console, act)["refused"]) == (2, 1)

@@ -70,7 +70,7 @@ def test_edit_rejects_unknown_outcome(console: Console, place: Place, reason: Re
 
 def test_replay_redirects_removed_task(console: Console, place: Place) -> None:
     letter, taken = (place.dead(job_id, tenant="A", task="old.pay") for job_id in ("a", "b"))
-    place.done("b")  # `pay` has had a job b of its own
+    place.done("b")  # `pay` already has a job with the ID b
     body = place.letter(letter).message.body
     mere, client = console.client(Permission.view, Permission.replay), console.client(*EVERYTHING, name="kim")
     where = {"to_task": "pay", "to_queue": "new"}
@@ -118,7 +118,7 @@ def test_on_begin_comes_before_handler_and_levels(start: Any, place: Place) -> N
 def test_handlers_search_path_does_not_reach_the_harness(console: Console, place: Place) -> None:
     letter = place.dead("a", tenant="A")
     with place.database.begin() as session:
-        session.execute(text("SET LOCAL search_path = nowhere"))  # as `on_begin` may have it
+        session.execute(text("SET LOCAL search_path = nowhere"))  # as `on_begin` might set it
         place.store.dead_letters.resolve(session, place.letter(letter).key, "worker")
         place.store.dead_letters.audit_action(session, place.letter(letter), "kim", Action.viewed)
     assert place.letter(letter).resolved_at is not None

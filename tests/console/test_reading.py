@@ -99,7 +99,7 @@ def test_user_content_requires_view_payload(console: Console, place: Place) -> N
         console.reader().dead_letters(Filter())
 
 
-def test_pages_go_both_ways_and_the_total_is_exact_up_to_its_limit(
+def test_pagination_is_bidirectional_with_bounded_total(
     console: Console, place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reading, "MAX_COUNT", 5)

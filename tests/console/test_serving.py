@@ -24,7 +24,7 @@ harness = Harness(app, sentry=False)
 
 
 @pytest.mark.process
-def test_console_prints_a_link_that_signs_in_and_ends_on_a_signal(
+def test_console_prints_login_link_and_stops_on_signal(
     database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "shop.py").write_text(APP)

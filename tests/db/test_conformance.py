@@ -1,4 +1,4 @@
-"""Every `JobTransaction` adapter keeps the same promises, on a real worker."""
+"""Every `JobTransaction` adapter provides the same guarantees on a real worker."""
 
 import re
 from dataclasses import replace

@@ -47,20 +47,20 @@ def run(db: Database, store: Store) -> Run:
     return run
 
 
-def relay_copy(db: Database, store: Store) -> Delivery:
+def relayed_delivery(db: Database, store: Store) -> Delivery:
     """Return the delivery that the relay would send now."""
     with db.begin() as session:
         [row] = store.inbox.lease_due(session, "s", limit=10, lease=0.0, longest=0.0)
     return replace(PLAIN, generation=row.generation, dispatches=row.dispatches)
 
 
-def row_of(db: Database, store: Store) -> InboxRow | None:
+def get_row(db: Database, store: Store) -> InboxRow | None:
     with db.begin() as session:
         return store.inbox.find(session, PLAIN.key)
 
 
-def while_at_work(run: Run, then: Callable[[], None], fails: bool = False) -> Outcome:
-    """Deliver a plain copy; `then` happens while its handler runs."""
+def while_running(run: Run, then: Callable[[], None], fails: bool = False) -> Outcome:
+    """Run a direct delivery and call `then` inside its handler."""
 
     def call(args: Any, kwargs: Any, session: Session, job: Job) -> None:
         then()
@@ -76,44 +76,44 @@ def test_blocked_duplicate_is_stored_and_original_completes(db: Database, store:
     def second() -> None:
         assert isinstance(run(PLAIN), Deferred)
 
-    assert isinstance(while_at_work(run, second), Completed)
-    row = row_of(db, store)
+    assert isinstance(while_running(run, second), Completed)
+    row = get_row(db, store)
     assert row is not None
     assert row.attempts == 0
-    assert isinstance(run(relay_copy(db, store)), Duplicate)
-    assert row_of(db, store) is None
+    assert isinstance(run(relayed_delivery(db, store)), Duplicate)
+    assert get_row(db, store) is None
 
 
 def test_inbox_row_of_dead_job_is_removed(db: Database, store: Store, run: Run) -> None:
     def second() -> None:
         assert isinstance(run(PLAIN), Deferred)
 
-    assert isinstance(while_at_work(run, second, fails=True), Dead)
+    assert isinstance(while_running(run, second, fails=True), Dead)
     with db.begin() as session:
         # A duplicate read the fence before the failure was recorded, and wrote its row afterwards.
         store.inbox.add(session, ARRIVAL)
-    assert isinstance(run(relay_copy(db, store)), Stale)
-    assert row_of(db, store) is None
+    assert isinstance(run(relayed_delivery(db, store)), Stale)
+    assert get_row(db, store) is None
 
 
 def test_waiting_for_fence_does_not_count_as_crash(db: Database, store: Store, run: Run) -> None:
     def waiting() -> None:
         assert isinstance(run(PLAIN), Deferred)
         for _ in range(LIMITS.max_deliveries + 2):
-            outcome = run(relay_copy(db, store))
+            outcome = run(relayed_delivery(db, store))
             assert isinstance(outcome, Deferred)
             assert not outcome.spends_attempt
 
-    assert isinstance(while_at_work(run, waiting), Completed)
-    assert isinstance(run(relay_copy(db, store)), Duplicate)
+    assert isinstance(while_running(run, waiting), Completed)
+    assert isinstance(run(relayed_delivery(db, store)), Duplicate)
 
 
 def test_relayed_delivery_does_not_recreate_its_row(db: Database, store: Store, run: Run) -> None:
     def late() -> None:
         assert isinstance(run(replace(PLAIN, generation=7)), Stale)
 
-    assert isinstance(while_at_work(run, late), Completed)
-    assert row_of(db, store) is None
+    assert isinstance(while_running(run, late), Completed)
+    assert get_row(db, store) is None
 
 
 def test_false_marks_of_the_relay_do_not_lose_a_job(db: Database, store: Store, run: Run) -> None:
@@ -134,7 +134,7 @@ def test_replay_replaces_late_row(db: Database, store: Store, run: Run) -> None:
         store.inbox.add(session, ARRIVAL)
         store.fence.set_state(session, PLAIN.key, FenceState.WAITING)
         assert store.inbox.add(session, ARRIVAL, fresh=True, replace=True, letter_id=dead.dead_letter_id)
-    row = row_of(db, store)
+    row = get_row(db, store)
     assert row is not None
     assert row.generation > 0
     assert row.letter_id == dead.dead_letter_id

@@ -48,7 +48,7 @@ def copy(a: int, *, job_id: str = "j1", known: bool = True, **more: Any) -> Deli
     return Delivery(Arrival("s", "s/own", "t", job_id, message, content), **more)
 
 
-class Place:
+class DeliveryRig:
     def __init__(self, url: str) -> None:
         self.db, self.store = Database(url), Store.of("core")
         self.ran: list[tuple[str, int]] = []
@@ -97,8 +97,8 @@ class Place:
 
 
 @pytest.fixture
-def place(database: str) -> Iterator[Place]:
-    made = Place(database)
+def place(database: str) -> Iterator[DeliveryRig]:
+    made = DeliveryRig(database)
     yield made
     made.db.dispose()
 
@@ -107,7 +107,7 @@ def own_id(a: int) -> str:
     return conflict_id("j1", digest([], {"a": a}))
 
 
-def is_conflict(place: Place, outcome: Outcome, a: int) -> None:
+def is_conflict(place: DeliveryRig, outcome: Outcome, a: int) -> None:
     assert isinstance(outcome, Dead), outcome
     assert (outcome.reason, outcome.job_id) == (Reason.conflict, own_id(a))
     letter = next(one for one in place.letters() if one.id == outcome.dead_letter_id)
@@ -116,7 +116,7 @@ def is_conflict(place: Place, outcome: Outcome, a: int) -> None:
     assert place.fence(own_id(a)) is FenceState.DEAD
 
 
-def test_conflict_with_completed_job(place: Place) -> None:
+def test_conflict_with_completed_job(place: DeliveryRig) -> None:
     assert isinstance(place.run(copy(1), 1), Completed)
     is_conflict(place, place.run(copy(2), 2), 2)
     assert isinstance(place.run(copy(1), 1), Duplicate)
@@ -127,7 +127,7 @@ def test_conflict_with_completed_job(place: Place) -> None:
     assert [row["details"]["conflicts_with"] for row in place.audit()] == ["j1", "j1"]
 
 
-def test_conflict_with_waiting_job(place: Place) -> None:
+def test_conflict_with_waiting_job(place: DeliveryRig) -> None:
     assert isinstance(place.run(copy(1), 1, ValueError("once more")), Deferred)
     is_conflict(place, place.run(copy(2), 2), 2)
     assert place.run(copy(1), 1) == Stale()
@@ -135,14 +135,14 @@ def test_conflict_with_waiting_job(place: Place) -> None:
     assert isinstance(place.run(place.relayed(copy(1)), 1), Completed)
 
 
-def test_conflict_with_dead_job(place: Place) -> None:
+def test_conflict_with_dead_job(place: DeliveryRig) -> None:
     assert isinstance(place.run(copy(1), 1, Permanent("no")), Dead)
     is_conflict(place, place.run(copy(2), 2), 2)
     assert [letter.job_id for letter in place.letters()] == ["j1", own_id(2)]
     assert place.run(copy(1), 1) == Stale(dead=True)
 
 
-def test_conflict_takes_precedence_over_other_outcomes(place: Place) -> None:
+def test_conflict_takes_precedence_over_other_outcomes(place: DeliveryRig) -> None:
     """The delivery may also be redelivered, revoked, crashed or late."""
     place.run(copy(1), 1)
     is_conflict(place, place.run(copy(2, redelivered=True), 2), 2)
@@ -152,7 +152,7 @@ def test_conflict_takes_precedence_over_other_outcomes(place: Place) -> None:
     assert place.ran == [("j1", 1)]
 
 
-def test_overtaken_inbox_row_becomes_a_dead_letter(place: Place) -> None:
+def test_overtaken_inbox_row_becomes_a_dead_letter(place: DeliveryRig) -> None:
     """Completing the message that overtook the row must not delete the row silently."""
     place.enqueue(copy(2))
     assert isinstance(place.run(copy(1), 1), Completed)
@@ -164,7 +164,7 @@ def test_overtaken_inbox_row_becomes_a_dead_letter(place: Place) -> None:
 
 @pytest.mark.parametrize("known", [True, False])
 @pytest.mark.parametrize("fails", [ValueError("once more"), Permanent("no")])
-def test_conflicting_row_when_recording_failure(place: Place, fails: Exception, known: bool) -> None:
+def test_conflicting_row_when_recording_failure(place: DeliveryRig, fails: Exception, known: bool) -> None:
     place.enqueue(copy(2, known=known))
     outcome = place.run(copy(1), 1, fails)
     assert isinstance(outcome, Deferred if isinstance(fails, ValueError) else Dead)
@@ -174,24 +174,24 @@ def test_conflicting_row_when_recording_failure(place: Place, fails: Exception, 
     assert message is None if isinstance(fails, Permanent) else message is not None and message.body == body(1)
 
 
-def test_conflicting_row_when_counting_redelivery(place: Place) -> None:
+def test_conflicting_row_when_counting_redelivery(place: DeliveryRig) -> None:
     place.enqueue(copy(2))
     assert isinstance(place.run(copy(1, redelivered=True), 1), Completed)
     assert [letter.job_id for letter in place.letters()] == [own_id(2)]
     assert (place.ran, place.row()) == ([("j1", 1)], None)
 
 
-def test_equivalent_arguments_do_not_conflict(place: Place) -> None:
+def test_equivalent_arguments_do_not_conflict(place: DeliveryRig) -> None:
     """Covers positional arguments, explicit defaults and arguments that cannot be compared."""
     assert isinstance(place.run(copy(1), 1), Completed)
-    said: list[tuple[list[Any], dict[str, Any]]] = [
+    build_delivery: list[tuple[list[Any], dict[str, Any]]] = [
         ([1], {}),
         ([1, 5], {}),
         ([1], {"b": 5}),
         ([], {"a": 1, "b": 5}),
         ([], {"b": 5, "a": 1}),
     ]
-    for args, kwargs in said:
+    for args, kwargs in build_delivery:
         other = copy(1)
         other = replace(other, arrival=replace(other.arrival, digest=digest(args, kwargs)))
         assert isinstance(place.run(other, 1, args=args, kwargs=kwargs), Duplicate), (args, kwargs)
@@ -212,16 +212,16 @@ def test_equivalent_arguments_do_not_conflict(place: Place) -> None:
 OTHERWISE: list[tuple[list[Any], dict[str, Any]]] = [([1], {}), ([1, 5], {}), ([], {"a": 1, "b": 5})]
 
 
-def said(args: list[Any], kwargs: dict[str, Any], known: bool = True, **more: Any) -> Delivery:
-    """A message as Celery writes it, with these arguments."""
+def build_delivery(args: list[Any], kwargs: dict[str, Any], known: bool = True, **more: Any) -> Delivery:
+    """Build a delivery with these arguments in Celery's format."""
     one = copy(1, **more)
     message = replace(one.arrival.message, body=json.dumps([args, kwargs, {}]).encode())
     content = digest(args, kwargs) if known else None
     return replace(one, arrival=replace(one.arrival, message=message, digest=content))
 
 
-def knowing(place: Place) -> Place:
-    """With a store that knows the handlers, as that of an app does."""
+def with_signatures(place: DeliveryRig) -> DeliveryRig:
+    """Use a store that knows the handlers' signatures, as an app's store does."""
 
     def read(message: Message) -> tuple[list[Any], dict[str, Any]]:
         args, kwargs, _ = json.loads(message.body)
@@ -233,41 +233,43 @@ def knowing(place: Place) -> Place:
 
 @pytest.mark.parametrize("known", [True, False])
 @pytest.mark.parametrize("fails", [ValueError("once more"), Permanent("no")])
-def test_equivalent_inbox_row_does_not_conflict(place: Place, fails: Exception, known: bool) -> None:
+def test_equivalent_inbox_row_does_not_conflict(place: DeliveryRig, fails: Exception, known: bool) -> None:
     """The same job is enqueued with keyword arguments and sent with positional ones."""
-    knowing(place).enqueue(copy(1, known=known))
-    outcome = place.run(said([1], {}), 1, fails, kwargs={}, args=[1])
+    with_signatures(place).enqueue(copy(1, known=known))
+    outcome = place.run(build_delivery([1], {}), 1, fails, kwargs={}, args=[1])
     assert isinstance(outcome, Deferred if isinstance(fails, ValueError) else Dead)
     assert [letter.reason for letter in place.letters()] == ([Reason.permanent] if isinstance(fails, Permanent) else [])
     assert (place.row() is None) == isinstance(fails, Permanent)
 
 
 @pytest.mark.parametrize(("args", "kwargs"), OTHERWISE)
-def test_equivalent_arguments_match_on_every_path(place: Place, args: list[Any], kwargs: dict[str, Any]) -> None:
-    """Counted, claimed, waiting for another copy, and when its process has died."""
-    knowing(place).enqueue(copy(1))
+def test_equivalent_arguments_match_on_every_path(place: DeliveryRig, args: list[Any], kwargs: dict[str, Any]) -> None:
+    """Covers redelivery, claiming, waiting for a duplicate and recording a crash."""
+    with_signatures(place).enqueue(copy(1))
     crashed = Failure(Kind.crashed, "WorkerLost", "died")
-    assert isinstance(defer_as_busy(Context(place.db, place.store, said(args, kwargs), LIMITS)), Deferred)
-    assert isinstance(count_delivery(Context(place.db, place.store, said(args, kwargs, redelivered=True), LIMITS)), int)
-    assert place.run(said(args, kwargs), 1, kwargs=kwargs, args=args) == Stale()
+    assert isinstance(defer_as_busy(Context(place.db, place.store, build_delivery(args, kwargs), LIMITS)), Deferred)
+    assert isinstance(
+        count_delivery(Context(place.db, place.store, build_delivery(args, kwargs, redelivered=True), LIMITS)), int
+    )
+    assert place.run(build_delivery(args, kwargs), 1, kwargs=kwargs, args=args) == Stale()
     assert isinstance(place.run(place.relayed(copy(1)), 1), Completed)
-    again = record_failure(place.db, place.store, said(args, kwargs, known=False), crashed, POLICY, LIMITS)
+    again = record_failure(place.db, place.store, build_delivery(args, kwargs, known=False), crashed, POLICY, LIMITS)
     assert isinstance(again, Duplicate)
     assert (place.ran, place.letters(), place.row()) == ([("j1", 1)], [], None)
 
 
-def test_claim_keeps_equivalent_row(place: Place) -> None:
-    knowing(place).enqueue(copy(1))
+def test_claim_keeps_equivalent_row(place: DeliveryRig) -> None:
+    with_signatures(place).enqueue(copy(1))
     external = replace(SPEC, external=External(limit=20.0))
-    outcome = deliver(place.db, place.store, said([1], {}), external, (1,), {}, lambda *_: None, LIMITS)
+    outcome = deliver(place.db, place.store, build_delivery([1], {}), external, (1,), {}, lambda *_: None, LIMITS)
     assert (type(outcome), place.letters(), place.row()) == (Completed, [], None)
 
 
 @pytest.mark.parametrize("does", ["replay", "discard"])
-def test_equivalent_row_does_not_block_replay(place: Place, does: str) -> None:
-    dead = knowing(place).run(copy(1), 1, Permanent("no"))
+def test_equivalent_row_does_not_block_replay(place: DeliveryRig, does: str) -> None:
+    dead = with_signatures(place).run(copy(1), 1, Permanent("no"))
     assert isinstance(dead, Dead)
-    place.enqueue(said([1], {}))
+    place.enqueue(build_delivery([1], {}))
     if does == "replay":
         replay(place.db, place.store, "s", dead.dead_letter_id, "op", Events())
         assert isinstance(place.run(place.relayed(copy(1)), 1), Completed)
@@ -277,18 +279,22 @@ def test_equivalent_row_does_not_block_replay(place: Place, does: str) -> None:
     assert place.row() is None
 
 
-def test_equivalent_conflicts_share_one_dead_letter(place: Place) -> None:
-    knowing(place)
+def test_equivalent_conflicts_share_one_dead_letter(place: DeliveryRig) -> None:
+    with_signatures(place)
     crashed = Failure(Kind.crashed, "WorkerLost", "died")
     assert isinstance(place.run(copy(1), 1), Completed)
-    assert isinstance(place.run(said([2], {}), 2, kwargs={}, args=[2]), Dead)
-    assert record_failure(place.db, place.store, said([2, 5], {}), crashed, POLICY, LIMITS) == Stale(conflict=True)
-    assert isinstance(record_failure(place.db, place.store, said([1, 6], {}), crashed, POLICY, LIMITS), Dead)
-    assert isinstance(record_failure(place.db, place.store, said([1, "x", 3], {}), crashed, POLICY, LIMITS), Dead)
+    assert isinstance(place.run(build_delivery([2], {}), 2, kwargs={}, args=[2]), Dead)
+    assert record_failure(place.db, place.store, build_delivery([2, 5], {}), crashed, POLICY, LIMITS) == Stale(
+        conflict=True
+    )
+    assert isinstance(record_failure(place.db, place.store, build_delivery([1, 6], {}), crashed, POLICY, LIMITS), Dead)
+    assert isinstance(
+        record_failure(place.db, place.store, build_delivery([1, "x", 3], {}), crashed, POLICY, LIMITS), Dead
+    )
     assert len(place.letters()) == 3
 
 
-def test_replay_runs_under_its_own_id(place: Place) -> None:
+def test_replay_runs_under_its_own_id(place: DeliveryRig) -> None:
     place.run(copy(1), 1)
     dead = place.run(copy(2), 2)
     assert isinstance(dead, Dead)
@@ -303,7 +309,7 @@ def test_replay_runs_under_its_own_id(place: Place) -> None:
 # Concurrently inserted rows
 
 
-def test_conflicting_redelivery_is_not_mistaken_for_waiting_job(place: Place) -> None:
+def test_conflicting_redelivery_is_not_mistaken_for_waiting_job(place: DeliveryRig) -> None:
     """The first delivery was counted and its worker died. Then different arguments are redelivered."""
     assert count_delivery(Context(place.db, place.store, copy(1, redelivered=True), LIMITS)) == 2
     is_conflict(place, place.run(copy(2, redelivered=True), 2), 2)
@@ -314,7 +320,7 @@ def test_conflicting_redelivery_is_not_mistaken_for_waiting_job(place: Place) ->
     assert place.ran == [("j1", 1)]
 
 
-def test_late_copy_of_an_evicted_row_does_not_take_its_successor(place: Place) -> None:
+def test_late_copy_of_an_evicted_row_does_not_take_its_successor(place: DeliveryRig) -> None:
     place.enqueue(copy(2))
     late = place.relayed(copy(2))
     counted = Context(place.db, place.store, copy(1, redelivered=True), LIMITS)
@@ -326,7 +332,7 @@ def test_late_copy_of_an_evicted_row_does_not_take_its_successor(place: Place) -
 
 @pytest.mark.parametrize("fails", [None, Permanent("no")])
 @pytest.mark.parametrize("other", [1, 3])
-def test_late_duplicate_keeps_conflicting_row(place: Place, fails: Exception | None, other: int) -> None:
+def test_late_duplicate_keeps_conflicting_row(place: DeliveryRig, fails: Exception | None, other: int) -> None:
     """A delivery that timed out inserted the row without reading the fence."""
     place.run(copy(1), 1, fails)
     place.enqueue(copy(2))
@@ -339,7 +345,7 @@ def test_late_duplicate_keeps_conflicting_row(place: Place, fails: Exception | N
 
 
 @pytest.mark.parametrize("does", ["replay", "discard"])
-def test_row_conflicting_with_replay_becomes_a_dead_letter(place: Place, does: str) -> None:
+def test_row_conflicting_with_replay_becomes_a_dead_letter(place: DeliveryRig, does: str) -> None:
     dead = place.run(copy(1), 1, Permanent("no"))
     assert isinstance(dead, Dead)
     place.enqueue(copy(2))
@@ -355,7 +361,7 @@ def test_row_conflicting_with_replay_becomes_a_dead_letter(place: Place, does: s
 
 
 @pytest.mark.parametrize("replayed", [False, True])
-def test_row_conflicting_with_rekey_becomes_a_dead_letter(place: Place, replayed: bool) -> None:
+def test_row_conflicting_with_rekey_becomes_a_dead_letter(place: DeliveryRig, replayed: bool) -> None:
     """The job's ID already exists under its new consumer name, with different arguments."""
     moving = copy(1)
     moving = replace(moving, arrival=replace(moving.arrival, consumer="s/t"))
@@ -381,7 +387,7 @@ def test_row_conflicting_with_rekey_becomes_a_dead_letter(place: Place, replayed
     assert all(letter.resolved_at for letter in others)
 
 
-def test_conflicting_row_when_claiming(place: Place) -> None:
+def test_conflicting_row_when_claiming(place: DeliveryRig) -> None:
     """The inbox must hold the claimed job's own message."""
     place.enqueue(copy(2))
     external = replace(SPEC, external=External(limit=20.0))

@@ -1,4 +1,4 @@
-"""External effects: whatever comes in between, the handler is called once, and nobody's word but its own ends it."""
+"""Jobs with external effects: no crash, duplicate or outage calls the handler twice or guesses its outcome."""
 
 import logging
 import os
@@ -46,13 +46,13 @@ CRASHED = Failure(Kind.crashed, "WorkerLostError", "exited with signal 9")
 Call = Callable[..., Any]
 
 
-class Gone(BaseException):
-    """The process dies here: nothing of the product may run after it."""
+class SimulatedCrash(BaseException):
+    """Simulates the death of the process. No harness code may run after it."""
 
 
 @pytest.fixture(autouse=True)
-def nothing_called() -> None:
-    """All tests claim by the same number, which no two deliveries have."""
+def reset_handler_calls() -> None:
+    """Reset the record of handler calls, because all tests reuse one claim number."""
     vars(external._called).clear()
 
 
@@ -65,8 +65,8 @@ def db(database: str) -> Iterator[Database]:
     made.dispose()
 
 
-class Calls:
-    """A handler that counts its calls; `then` is what it does after it."""
+class CountingHandler:
+    """A handler that counts its calls and then delegates to `then`."""
 
     def __init__(self, then: Call = lambda session, job: None) -> None:
         self.count, self.keys, self.then = 0, set[str](), then
@@ -77,21 +77,21 @@ class Calls:
         return self.then(session, job)
 
 
-def run(db: Database, call: Call, copy: Delivery = FRESH, spec: JobSpec = SPEC) -> Outcome:
-    return deliver(db, STORE, copy, spec, [], {}, call, LIMITS)
+def run(db: Database, call: Call, delivery: Delivery = FRESH, spec: JobSpec = SPEC) -> Outcome:
+    return deliver(db, STORE, delivery, spec, [], {}, call, LIMITS)
 
 
-def note(session: Session, job: Job | None = None) -> None:
+def write_effect(session: Session, job: Job | None = None) -> None:
     session.execute(text("INSERT INTO effects VALUES ('j1')"))
 
 
-def one(db: Database, statement: str) -> Any:
+def query_value(db: Database, statement: str) -> Any:
     with db.begin() as session:
         return session.execute(text(statement)).scalar()
 
 
 def state(db: Database) -> tuple[Any, int, int, int]:
-    """Fence, effects, inbox rows, open letters."""
+    """Return the fence state and the numbers of effects, inbox rows and open dead letters."""
     with db.begin() as session:
         row = session.execute(
             text(
@@ -110,45 +110,47 @@ def row(db: Database) -> InboxRow:
     return found
 
 
-def die_in(db: Database, calls: Calls, copy: Delivery) -> None:
-    """Claim the job, call the handler, and die there."""
+def crash_in_handler(db: Database, calls: CountingHandler, delivery: Delivery) -> None:
+    """Claim the job and crash inside its handler."""
 
     def die(*_: Any) -> None:
-        raise Gone
+        raise SimulatedCrash
 
     calls.then = die
-    with pytest.raises(Gone):
-        deliver(db, STORE, copy, SPEC, [], {}, calls, LIMITS, interrupts=lambda error: isinstance(error, Gone))
+    with pytest.raises(SimulatedCrash):
+        deliver(
+            db, STORE, delivery, SPEC, [], {}, calls, LIMITS, interrupts=lambda error: isinstance(error, SimulatedCrash)
+        )
 
 
-def leave_claimed(db: Database) -> Delivery:
-    """Claim the job, die in the handler, and let the time pass; the copy that the relay sends then."""
-    die_in(db, Calls(), FRESH)
+def abandon_claim(db: Database) -> Delivery:
+    """Crash in the handler and expire the claim. Return the delivery that the relay would send next."""
+    crash_in_handler(db, CountingHandler(), FRESH)
     return expire(db)
 
 
 def expire(db: Database) -> Delivery:
-    one(db, "UPDATE core.inbox SET available_at = now() - interval '1 s' RETURNING 1")
+    query_value(db, "UPDATE core.inbox SET available_at = now() - interval '1 s' RETURNING 1")
     return Delivery(ARRIVAL, generation=row(db).generation, dispatches=1)
 
 
-def test_the_claim_is_committed_with_the_message_before_the_handler_is_called(db: Database) -> None:
+def test_claim_and_message_commit_before_handler_runs(db: Database) -> None:
     seen: list[Any] = []
 
-    def look(session: Session, job: Job) -> str:
-        seen.append((state(db), row(db).message, one(db, "SELECT available_at - now() FROM core.inbox")))
-        seen.append(one(db, "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction'"))
-        note(session)
+    def inspect_claim(session: Session, job: Job) -> str:
+        seen.append((state(db), row(db).message, query_value(db, "SELECT available_at - now() FROM core.inbox")))
+        seen.append(query_value(db, "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction'"))
+        write_effect(session)
         return "answer"
 
-    assert run(db, Calls(look)) == Completed("answer")
+    assert run(db, CountingHandler(inspect_claim)) == Completed("answer")
     (claimed, message, left), idle = seen
     assert claimed == ("claimed", 0, 1, 0)
     assert message == ARRIVAL.message
     assert timedelta(seconds=25) < left <= timedelta(seconds=30)
-    assert idle == 0, "no transaction is open while the other side is called"
+    assert idle == 0, "no transaction is open during the external call"
     assert state(db) == ("done", 1, 0, 0)
-    assert run(db, Calls()) == Duplicate()
+    assert run(db, CountingHandler()) == Duplicate()
 
 
 @pytest.mark.parametrize(
@@ -161,16 +163,16 @@ def test_the_claim_is_committed_with_the_message_before_the_handler_is_called(db
         (ConnectionResetError("no answer"), Reason.outcome_unknown),
     ],
 )
-def test_a_failure_takes_the_claim_back_with_its_outcome(db: Database, error: Exception, reason: Reason | None) -> None:
+def test_recording_failure_releases_claim(db: Database, error: Exception, reason: Reason | None) -> None:
     def fail(session: Session, job: Job) -> None:
-        note(session)
+        write_effect(session)
         raise error
 
-    outcome = run(db, Calls(fail))
+    outcome = run(db, CountingHandler(fail))
     if reason is None:
         assert isinstance(outcome, Deferred)
         assert state(db) == ("waiting", 0, 1, 0)
-        again = Calls()
+        again = CountingHandler()
         assert isinstance(run(db, again, Delivery(ARRIVAL, generation=row(db).generation)), Completed)
         assert (again.count, state(db)) == (1, ("done", 0, 0, 0))
     else:
@@ -178,8 +180,8 @@ def test_a_failure_takes_the_claim_back_with_its_outcome(db: Database, error: Ex
         assert (outcome.reason, state(db)) == (reason, ("dead", 0, 0, 1))
 
 
-def test_other_copies_stand_back_from_a_claim(db: Database) -> None:
-    others = Calls()
+def test_duplicates_of_claimed_job_are_stale(db: Database) -> None:
+    others = CountingHandler()
     seen: list[Outcome] = []
 
     def meanwhile(*_: Any) -> None:
@@ -188,14 +190,14 @@ def test_other_copies_stand_back_from_a_claim(db: Database) -> None:
         seen.append(run(db, others, Delivery(ARRIVAL, redelivered=True)))
         seen.append(run(db, others, Delivery(ARRIVAL, generation=3)))
         seen.append(run(db, others, Delivery(ARRIVAL, generation=3, dispatches=2)))
-        seen.append(run(db, others, Delivery(ARRIVAL, generation=claim, dispatches=1)))  # not before its time
+        seen.append(run(db, others, Delivery(ARRIVAL, generation=claim, dispatches=1)))  # the claim has not expired
         seen.append(run(db, others, Delivery(ARRIVAL), PLAIN))
         seen.append(record_failure(db, STORE, Delivery(ARRIVAL), CRASHED, Policy(), LIMITS))
         seen.append(
             record_failure(db, STORE, Delivery(ARRIVAL, claim="100000000000000008 20"), CRASHED, Policy(), LIMITS)
         )
 
-    assert isinstance(run(db, Calls(meanwhile)), Completed)
+    assert isinstance(run(db, CountingHandler(meanwhile)), Completed)
     assert seen == [Stale()] * 8
     assert others.count == 0
     assert state(db) == ("done", 0, 0, 0)
@@ -203,10 +205,10 @@ def test_other_copies_stand_back_from_a_claim(db: Database) -> None:
 
 @pytest.mark.parametrize("times", [1, 6])
 @pytest.mark.parametrize("spec", [SPEC, PLAIN])
-def test_a_claim_whose_time_is_over_is_neither_run_nor_done(db: Database, spec: JobSpec, times: int) -> None:
-    late = replace(leave_claimed(db), dispatches=times)
-    one(db, f"UPDATE core.inbox SET deliveries = {times} RETURNING 1")
-    again = Calls()
+def test_expired_claim_becomes_a_dead_letter_without_running(db: Database, spec: JobSpec, times: int) -> None:
+    late = replace(abandon_claim(db), dispatches=times)
+    query_value(db, f"UPDATE core.inbox SET deliveries = {times} RETURNING 1")
+    again = CountingHandler()
     outcome = run(db, again, late, spec)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, again.count, state(db)) == (Reason.outcome_unknown, 0, ("dead", 0, 0, 1))
@@ -215,66 +217,66 @@ def test_a_claim_whose_time_is_over_is_neither_run_nor_done(db: Database, spec: 
     assert again.count == 0
 
 
-def test_a_worker_that_does_not_know_the_task_finds_an_abandoned_claim(db: Database) -> None:
-    late = leave_claimed(db)
+def test_expired_claim_takes_precedence_over_unknown_task(db: Database) -> None:
+    late = abandon_claim(db)
     unknown = Failure(Kind.unknown_task, "LookupError", "?")
     outcome = record_failure(db, STORE, late, unknown, Policy(), LIMITS)
     assert isinstance(outcome, Dead)
     assert outcome.reason is Reason.outcome_unknown
 
 
-def test_a_claim_under_an_old_name_is_not_run_under_the_new_one(db: Database) -> None:
-    late, again = leave_claimed(db), Calls()
+def test_claimed_job_does_not_rerun_under_new_consumer_name(db: Database) -> None:
+    late, again = abandon_claim(db), CountingHandler()
     outcome = run(db, again, late, replace(SPEC, consumer="s/stable"))
     assert isinstance(outcome, Dead)
     assert (outcome.reason, again.count) == (Reason.outcome_unknown, 0)
 
 
-def test_two_who_find_it_at_once_write_one_letter(db: Database) -> None:
-    late, again = leave_claimed(db), Calls()
+def test_concurrent_deliveries_of_expired_claim_write_one_dead_letter(db: Database) -> None:
+    late, again = abandon_claim(db), CountingHandler()
     with ThreadPoolExecutor(4) as threads:
         outcomes = list(threads.map(lambda _: run(db, again, late), range(8)))
     assert sorted(type(outcome).__name__ for outcome in outcomes) == ["Dead"] + ["Stale"] * 7
-    assert one(db, "SELECT count(*) FROM core.dead_letters") == 1
-    assert one(db, "SELECT count(*) FROM core.audit_log") == 1
+    assert query_value(db, "SELECT count(*) FROM core.dead_letters") == 1
+    assert query_value(db, "SELECT count(*) FROM core.audit_log") == 1
     assert again.count == 0
 
 
 @pytest.mark.parametrize("redelivered", [False, True])
-def test_the_parent_whose_child_is_dead_need_not_wait(db: Database, redelivered: bool) -> None:
-    copy = replace(FRESH, redelivered=redelivered)
-    die_in(db, Calls(), copy)
-    outcome = record_failure(db, STORE, copy, FAILED, Policy(), LIMITS)
+def test_parent_dead_letters_claim_of_dead_child_immediately(db: Database, redelivered: bool) -> None:
+    delivery = replace(FRESH, redelivered=redelivered)
+    crash_in_handler(db, CountingHandler(), delivery)
+    outcome = record_failure(db, STORE, delivery, FAILED, Policy(), LIMITS)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, outcome.failure.error_type) == (Reason.outcome_unknown, "TimeLimitExceeded")
     assert "hard time limit" in outcome.failure.message
     assert state(db) == ("dead", 0, 0, 1)
 
 
-def test_a_child_that_died_before_its_claim_is_a_failed_try(db: Database) -> None:
+def test_crash_before_claim_is_a_failed_attempt(db: Database) -> None:
     outcome = record_failure(db, STORE, FRESH, CRASHED, Policy(), LIMITS)
     assert isinstance(outcome, Deferred)
-    assert isinstance(run(db, Calls(), Delivery(ARRIVAL, generation=row(db).generation)), Completed)
+    assert isinstance(run(db, CountingHandler(), Delivery(ARRIVAL, generation=row(db).generation)), Completed)
 
 
 @pytest.mark.parametrize("how", ["returns", "raises"])
-def test_who_comes_back_after_its_claim_was_given_up_changes_nothing(
+def test_handler_that_outlives_its_claim_cannot_commit(
     db: Database, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     found: list[Outcome] = []
 
     def late(session: Session, job: Job) -> None:
-        note(session)
-        found.append(run(db, Calls(), expire(db)))
+        write_effect(session)
+        found.append(run(db, CountingHandler(), expire(db)))
         if how == "raises":
             raise ValueError("too late")
 
     with caplog.at_level(logging.ERROR, "harness"):
-        assert run(db, Calls(late)) == Stale(dead=True)
+        assert run(db, CountingHandler(late)) == Stale(dead=True)
     assert isinstance(found[0], Dead)
     assert state(db) == ("dead", 0, 0, 1)
     assert "after its claim had been given up" in caplog.text
-    [event] = one(db, "SELECT lineage FROM core.dead_letters")
+    [event] = query_value(db, "SELECT lineage FROM core.dead_letters")
     assert event["event"] == "came_late"
     assert (
         event["handler"] == ("returned" if how == "returns" else "ended with builtins.ValueError")
@@ -282,65 +284,63 @@ def test_who_comes_back_after_its_claim_was_given_up_changes_nothing(
     )
 
 
-def test_who_comes_back_beside_a_replay_that_is_at_work_changes_nothing(db: Database) -> None:
-    inner = Calls()
+def test_late_handler_does_not_affect_running_replay(db: Database) -> None:
+    inner = CountingHandler()
 
     def replayed(session: Session, job: Job) -> None:
-        found = run(db, Calls(), expire(db))
+        found = run(db, CountingHandler(), expire(db))
         assert isinstance(found, Dead)
         replay(db, STORE, "s", found.dead_letter_id, "ann", Events())
-        copy = Delivery(ARRIVAL, generation=row(db).generation, dispatches=1)
-        die_in(db, inner, copy)
+        delivery = Delivery(ARRIVAL, generation=row(db).generation, dispatches=1)
+        crash_in_handler(db, inner, delivery)
         with pytest.raises(AlreadyReplayed):
             replay(db, STORE, "s", found.dead_letter_id, "bob", Events())
-        note(session)
+        write_effect(session)
 
-    outer = Calls(replayed)
+    outer = CountingHandler(replayed)
     assert run(db, outer) == Stale()
-    assert state(db)[:3] == ("claimed", 0, 1), "the claim of the replay stands"
+    assert state(db)[:3] == ("claimed", 0, 1), "the replay keeps its claim"
     assert outer.keys == inner.keys
 
 
-def test_a_person_may_replay_it_with_the_same_key(db: Database) -> None:
-    first = leave_claimed(db)
-    letter = run(db, Calls(), first)
+def test_unknown_outcome_can_be_replayed_manually(db: Database) -> None:
+    first = abandon_claim(db)
+    letter = run(db, CountingHandler(), first)
     assert isinstance(letter, Dead)
     replay(db, STORE, "s", letter.dead_letter_id, "ann", Events())
-    calls = Calls(note)
+    calls = CountingHandler(write_effect)
     assert isinstance(run(db, calls, Delivery(ARRIVAL, generation=row(db).generation, dispatches=1)), Completed)
     assert (calls.count, state(db)) == (1, ("done", 1, 0, 0))
-    assert one(db, "SELECT status FROM core.dead_letters") == "replayed"
+    assert query_value(db, "SELECT status FROM core.dead_letters") == "replayed"
 
 
-# -- answers that are lost -----------------------------------------------------------------------------------------
+# Lost responses and database errors
 
 
 @pytest.mark.parametrize("committed", [True, False])
-def test_a_lost_answer_to_the_claim_is_settled_by_the_claim(
-    db: Database, monkeypatch: pytest.MonkeyPatch, committed: bool
-) -> None:
+def test_lost_claim_response_calls_handler_once(db: Database, monkeypatch: pytest.MonkeyPatch, committed: bool) -> None:
     claim, lost = ExternalAttempt._claim, []
 
-    def losing(self: ExternalAttempt) -> Any:
+    def disconnecting(self: ExternalAttempt) -> Any:
         if not lost:
             lost.append(claim(self) if committed else None)
             raise DatabaseUnavailable("lost")
         return claim(self)
 
-    monkeypatch.setattr(ExternalAttempt, "_claim", losing)
-    calls = Calls(note)
+    monkeypatch.setattr(ExternalAttempt, "_claim", disconnecting)
+    calls = CountingHandler(write_effect)
     assert isinstance(run(db, calls), Completed)
     assert (calls.count, state(db)) == (1, ("done", 1, 0, 0))
 
 
 @pytest.mark.parametrize("wrote", [True, False])
 @pytest.mark.parametrize("committed", [True, False])
-def test_a_lost_answer_to_done_is_settled_by_the_fence(
+def test_lost_commit_response_is_resolved_from_fence(
     db: Database, monkeypatch: pytest.MonkeyPatch, committed: bool, wrote: bool
 ) -> None:
     commit, lost = Session.commit, []
 
-    def losing(session: Session) -> None:
+    def disconnecting(session: Session) -> None:
         if session.get_bind().__class__.__name__ == "Connection" and type(session).__name__ == "WorkSession":
             raw: Any = session.connection().connection.dbapi_connection
             if committed:
@@ -350,9 +350,9 @@ def test_a_lost_answer_to_done_is_settled_by_the_fence(
             raise OperationalError("COMMIT", {}, Exception("server closed the connection"))
         commit(session)
 
-    calls = Calls(note if wrote else lambda *_: None)
+    calls = CountingHandler(write_effect if wrote else lambda *_: None)
     with monkeypatch.context() as patched:
-        patched.setattr(Session, "commit", losing)
+        patched.setattr(Session, "commit", disconnecting)
         outcome = run(db, calls)
     assert lost == [1]
     assert calls.count == 1
@@ -368,118 +368,126 @@ def test_a_lost_answer_to_done_is_settled_by_the_fence(
         assert state(db) == ("dead", 0, 0, 1)
 
 
-def test_a_record_that_postgresql_refuses_after_the_call_is_unknown_not_tried_again(db: Database) -> None:
-    one(db, "INSERT INTO effects VALUES ('j1') RETURNING 1")  # the constraint is looked at by COMMIT alone
-    calls = Calls(note)
+def test_commit_failure_after_call_is_an_unknown_outcome(db: Database) -> None:
+    query_value(db, "INSERT INTO effects VALUES ('j1') RETURNING 1")  # the constraint is deferred until COMMIT
+    calls = CountingHandler(write_effect)
     outcome = run(db, calls)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, calls.count) == (Reason.outcome_unknown, 1)
     assert "the handler returned" in outcome.failure.message
 
 
-def test_a_deadlock_in_the_handler_is_not_run_again_at_once(db: Database) -> None:
+def test_deadlock_in_handler_is_not_retried_immediately(db: Database) -> None:
     def deadlock(session: Session, job: Job) -> None:
         session.execute(text("DO $$ BEGIN RAISE EXCEPTION 'no' USING ERRCODE = '40P01'; END $$"))
 
-    calls = Calls(deadlock)
+    calls = CountingHandler(deadlock)
     assert isinstance(run(db, calls), Deferred)
     assert calls.count == 1
 
 
-def test_an_error_of_another_server_is_not_the_loss_of_our_connection(db: Database) -> None:
-    def asks(session: Session, job: Job) -> None:
+def test_remote_server_error_is_not_a_lost_connection(db: Database) -> None:
+    def query_remote(session: Session, job: Job) -> None:
         words = "server closed the connection unexpectedly"
         session.execute(text(f"DO $$ BEGIN RAISE EXCEPTION '{words}' USING ERRCODE = '08006'; END $$"))
 
-    outcome = run(db, Calls(asks))
+    outcome = run(db, CountingHandler(query_remote))
     assert isinstance(outcome, Deferred)
     assert outcome.failure.kind is Kind.transient
 
 
 @pytest.mark.parametrize("code", ["53100", "53200", "58030", "25006"])
-def test_a_server_that_can_not_write_leaves_the_call_in_doubt(db: Database, code: str) -> None:
-    """The handler may have made its call before its own SQL failed: nobody may make it again."""
+def test_unwritable_database_is_an_unknown_outcome(db: Database, code: str) -> None:
+    """The handler may have made its external call before its SQL failed, so it must not be retried."""
 
     def charges_then_writes(session: Session, job: Job) -> None:
         session.execute(text(f"DO $$ BEGIN RAISE EXCEPTION 'no space left' USING ERRCODE = '{code}'; END $$"))
 
-    calls = Calls(charges_then_writes)
+    calls = CountingHandler(charges_then_writes)
     outcome = run(db, calls)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, calls.count) == (Reason.outcome_unknown, 1)
 
 
-def test_a_delivery_that_begins_again_in_its_process_does_not_call_again(db: Database) -> None:
-    """As where a soft time limit strikes between the handler and the verdict, and Celery's tracer has it run again."""
-    calls = Calls()
-    leave_claimed(db)
+def test_delivery_restarted_in_same_process_does_not_repeat_call(db: Database) -> None:
+    """This happens when a soft time limit fires after the handler returns but before the outcome is recorded."""
+    calls = CountingHandler()
+    abandon_claim(db)
     outcome = run(db, calls, FRESH)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, calls.count) == (Reason.outcome_unknown, 0)
 
 
-def test_the_database_goes_away_before_the_verdict(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_is_recorded_after_database_outage(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     module = sys.modules["harness.delivery.executor"]
-    verdict, lost = module.record_failure, []
+    original, lost = module.record_failure, []
 
-    def losing(*args: Any, **kwargs: Any) -> Any:
+    def disconnecting(*args: Any, **kwargs: Any) -> Any:
         if not lost:
             lost.append(1)
             raise DatabaseUnavailable("lost")
-        return verdict(*args, **kwargs)
+        return original(*args, **kwargs)
 
-    monkeypatch.setattr(module, "record_failure", losing)
+    monkeypatch.setattr(module, "record_failure", disconnecting)
 
     def fail(session: Session, job: Job) -> None:
         raise Permanent("no")
 
-    calls = Calls(fail)
+    calls = CountingHandler(fail)
     outcome = run(db, calls)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, calls.count, lost) == (Reason.permanent, 1, [1])
 
 
-# -- what else may be said of it -----------------------------------------------------------------------------------
+# Interaction with other job options
 
 
 @pytest.mark.parametrize(
-    ("copy", "reason"),
+    ("delivery", "reason"),
     [
         (replace(FRESH, expires=datetime.now(UTC) - timedelta(hours=1)), Reason.expired),
         (replace(FRESH, revoked="revoked"), Reason.revoked),
         (replace(FRESH, sent_at=datetime.now(UTC) - timedelta(days=9)), Reason.too_old),
     ],
 )
-def test_what_may_not_run_is_not_claimed(db: Database, copy: Delivery, reason: Reason) -> None:
-    calls = Calls()
-    outcome = run(db, calls, copy)
+def test_expired_revoked_or_too_old_job_is_not_claimed(db: Database, delivery: Delivery, reason: Reason) -> None:
+    calls = CountingHandler()
+    outcome = run(db, calls, delivery)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, calls.count, state(db)) == (reason, 0, ("dead", 0, 0, 1))
 
 
-def test_an_eta_is_waited_for_first(db: Database) -> None:
-    calls = Calls()
+def test_job_is_deferred_until_eta(db: Database) -> None:
+    calls = CountingHandler()
     assert isinstance(run(db, calls, replace(FRESH, eta=datetime.now(UTC) + timedelta(hours=1))), Deferred)
     assert calls.count == 0
     assert isinstance(run(db, calls, Delivery(ARRIVAL, generation=row(db).generation, dispatches=1)), Completed)
 
 
-def test_a_row_that_was_enqueued_under_the_same_id_is_taken_over(db: Database) -> None:
+def test_claim_reuses_enqueued_row_with_same_id(db: Database) -> None:
     with db.begin() as session:
         STORE.inbox.add(session, ARRIVAL)
-    calls = Calls(note)
+    calls = CountingHandler(write_effect)
     assert isinstance(run(db, calls, FRESH), Completed)
     assert isinstance(run(db, calls, Delivery(ARRIVAL, generation=0, dispatches=1)), Duplicate)
     assert (calls.count, state(db)) == (1, ("done", 1, 0, 0))
 
 
-def test_what_comes_after_it_is_remembered_by_its_row(db: Database) -> None:
-    copy = replace(FRESH, has_callbacks=True)
-    outcome = deliver(db, STORE, copy, SPEC, [], {}, Calls(lambda *_: 7), LIMITS, keep=step.encode_result)
+def test_inbox_row_remains_until_callbacks_are_sent(db: Database) -> None:
+    delivery = replace(FRESH, has_callbacks=True)
+    outcome = deliver(db, STORE, delivery, SPEC, [], {}, CountingHandler(lambda *_: 7), LIMITS, keep=step.encode_result)
     assert outcome == Completed(7)
     assert state(db) == ("done", 0, 1, 0)
     again = deliver(
-        db, STORE, replace(expire(db), has_callbacks=True), SPEC, [], {}, Calls(), LIMITS, keep=step.encode_result
+        db,
+        STORE,
+        replace(expire(db), has_callbacks=True),
+        SPEC,
+        [],
+        {},
+        CountingHandler(),
+        LIMITS,
+        keep=step.encode_result,
     )
     assert isinstance(again, Duplicate)
     assert step.decode_result(again.result) == 7
@@ -487,7 +495,7 @@ def test_what_comes_after_it_is_remembered_by_its_row(db: Database) -> None:
     assert state(db) == ("done", 0, 0, 0)
 
 
-def test_a_process_that_outlives_its_parent_ends_itself() -> None:
+def test_kill_self_after_terminates_process_at_deadline() -> None:
     pid = os.fork()
     if pid == 0:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
@@ -505,7 +513,7 @@ def test_unusable_connection_after_the_claim_is_an_ordinary_failure(db: Database
     def unusable(*_: Any) -> Any:
         raise ConfigError("sessions is not bound")
 
-    calls = Calls()
+    calls = CountingHandler()
     outcome = run(db, calls, spec=replace(SPEC, transaction=unusable))
     assert outcome.failure.kind is not Kind.outcome_unknown
     assert (outcome.failure.message, calls.count) == ("sessions is not bound", 0)

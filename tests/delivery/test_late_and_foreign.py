@@ -19,7 +19,7 @@ from harness.relay import Relay
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver
-from tests.rigs.publishing import in_turn
+from tests.rigs.publishing import row_by_row
 
 LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
@@ -126,7 +126,7 @@ def test_unpublishable_row_does_not_block_others(db: Database, store: Store) -> 
     with db.begin() as session:
         for job_id in ("bad", "good1", "good2"):
             store.inbox.add(session, replace(ARRIVAL, job_id=job_id))
-    relay = Relay(db, store, "s", in_turn(publish), Events())
+    relay = Relay(db, store, "s", row_by_row(publish), Events())
     for _ in range(2):  # the batch fails, then row-by-row publishing finds the bad row
         with pytest.raises(ValueError, match="refused"):
             relay.step()
@@ -140,7 +140,7 @@ def test_unpublishable_row_does_not_block_others(db: Database, store: Store) -> 
 
 
 class Killed(BaseException):
-    """The process dies here."""
+    """Simulates the death of the process."""
 
 
 def test_relay_that_dies_while_it_connects_holds_up_no_job(db: Database, store: Store) -> None:
@@ -150,7 +150,7 @@ def test_relay_that_dies_while_it_connects_holds_up_no_job(db: Database, store: 
     sent: list[str] = []
     with db.begin() as session:
         store.inbox.add(session, ARRIVAL)
-    publish = in_turn(lambda row: sent.append(row.job_id))
+    publish = row_by_row(lambda row: sent.append(row.job_id))
     with pytest.raises(Killed):
         Relay(db, store, "s", publish, Events(), connect=dies).step()
     assert Relay(db, store, "s", publish, Events()).step() == 1
@@ -167,7 +167,7 @@ def test_relay_connection_error_is_recorded_on_rows(
         if away:
             raise away.pop()
 
-    relay = Relay(db, store, "s", in_turn(lambda row: sent.append(row.job_id)), Events(), connect=connect)
+    relay = Relay(db, store, "s", row_by_row(lambda row: sent.append(row.job_id)), Events(), connect=connect)
     assert relay.step() == 0
     assert len(away) == 3, "it connects when there is something to send"
     with db.begin() as session:

@@ -69,7 +69,7 @@ def trigger_at_commit(db: Database, code: str) -> None:
 
 
 def raising(code: str, message: str = "no server there") -> Callable[[Session], Any]:
-    """Raise an error as a function that asks another server would."""
+    """Raise an error as a function that queries a remote server would."""
     statement = f"DO $$ BEGIN RAISE EXCEPTION '{message}' USING ERRCODE = '{code}'; END $$"
     return lambda session: session.execute(text(statement))
 

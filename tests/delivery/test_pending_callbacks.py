@@ -28,7 +28,7 @@ FRESH = Delivery(ARRIVAL, has_callbacks=True)
 
 
 class Once:
-    """A handler that fails its first try."""
+    """A handler that fails its first attempt."""
 
     def __init__(self) -> None:
         self.runs = 0

@@ -30,7 +30,7 @@ SPEC = JobSpec("s", "t", "s/own", Signature.of(lambda: None, {}), POLICY)
 UNKNOWN, KNOWN = Delivery(replace(HERE, consumer="s/t")), Delivery(HERE)
 
 
-class Place:
+class DeliveryRig:
     def __init__(self, url: str) -> None:
         self.db, self.store = Database(url), Store.of("core")
 
@@ -48,7 +48,7 @@ class Place:
         return replace(copy, generation=row.generation, dispatches=1)
 
     def letters(self) -> list[DeadLetter]:
-        """Oldest first."""
+        """Return the dead letters, oldest first."""
         with self.db.begin() as session:
             return self.store.dead_letters.find(session, "s", Filter())[::-1]
 
@@ -63,8 +63,8 @@ class Place:
 
 
 @pytest.fixture
-def place(database: str) -> Iterator[Place]:
-    made = Place(database)
+def place(database: str) -> Iterator[DeliveryRig]:
+    made = DeliveryRig(database)
     yield made
     made.db.dispose()
 
@@ -77,7 +77,7 @@ def once_more(*_: Any) -> None:
     raise ValueError("once more")
 
 
-def test_dead_letter_moves_with_its_job(place: Place) -> None:
+def test_dead_letter_moves_with_its_job(place: DeliveryRig) -> None:
     place.dead_and_replayed()
     assert isinstance(place.run(place.again(UNKNOWN)), Deferred)
     assert isinstance(place.run(place.again(KNOWN)), Completed)
@@ -85,7 +85,7 @@ def test_dead_letter_moves_with_its_job(place: Place) -> None:
     assert (letter.consumer, letter.resolved_at is not None) == ("s/own", True)
 
 
-def test_existing_row_is_linked_to_dead_letter(place: Place) -> None:
+def test_existing_row_is_linked_to_dead_letter(place: DeliveryRig) -> None:
     """A duplicate is already awaiting a retry."""
     place.dead_and_replayed()
     assert isinstance(place.run(KNOWN, once_more), Deferred)
@@ -96,8 +96,8 @@ def test_existing_row_is_linked_to_dead_letter(place: Place) -> None:
     assert letter.resolved_at is not None
 
 
-def test_attempt_of_duplicate_keeps_dead_letter_link(place: Place) -> None:
-    """It takes the place of the row that has just been moved."""
+def test_attempt_of_duplicate_keeps_dead_letter_link(place: DeliveryRig) -> None:
+    """The duplicate's attempt replaces the row that was just moved."""
     place.dead_and_replayed()
     assert isinstance(place.run(place.again(UNKNOWN)), Deferred)
     assert isinstance(place.run(KNOWN, once_more), Deferred)
@@ -106,7 +106,7 @@ def test_attempt_of_duplicate_keeps_dead_letter_link(place: Place) -> None:
     assert letter.resolved_at is not None
 
 
-def test_only_one_of_two_dead_letters_stays_open(place: Place) -> None:
+def test_only_one_of_two_dead_letters_stays_open(place: DeliveryRig) -> None:
     """Otherwise the moved dead letter would remain `replayed` forever."""
     first = place.dead_and_replayed()
     dead = place.run(KNOWN, permanent)
@@ -123,7 +123,7 @@ def test_only_one_of_two_dead_letters_stays_open(place: Place) -> None:
     assert isinstance(place.run(KNOWN), Duplicate)
 
 
-def test_callback_only_row_does_not_run_handler(place: Place) -> None:
+def test_callback_only_row_does_not_run_handler(place: DeliveryRig) -> None:
     """The job completed, and its task's consumer name changed before its callbacks were sent."""
     old = replace(UNKNOWN, has_callbacks=True)
     failure = Failure(Kind.unknown_task, "LookupError", "no such task")

@@ -33,7 +33,7 @@ GONE = {"HARNESS_DATABASE_URL": "postgresql"} | dict.fromkeys(
 
 
 class Dev:
-    """A running ``harness dev`` with what it has printed."""
+    """A running `harness dev` and its output."""
 
     def __init__(self, process: Forked, output: Path, data: Path) -> None:
         self.process = process
@@ -115,7 +115,7 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
         database = environment["HARNESS_DATABASE_URL"].replace("+psycopg2", "")
         run_sql(database, "CREATE TABLE kept (value text)")
 
-        # What is configured is left alone.
+        # The configured servers are not used.
         assert environment["HARNESS_DATABASE_URL"].startswith("postgresql+psycopg2://harness:")
         assert environment["CELERY_RESULT_BACKEND"] == environment["CELERY_BROKER_URL"].removesuffix("/0") + "/1"
         said = "not used  postgresql://127.0.0.1:1/0, redis://127.0.0.1:1/0  (pass --configured"
@@ -126,7 +126,7 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
         until(lambda: run_sql(database, "SELECT 1 FROM core.processed_jobs"), 60, "the job is done")
         assert run_sql(database, "SELECT value FROM kept") == [("one",)]
 
-        # So does a message of others: the worker has brought a receiver along, which `harness check` sees.
+        # So does an external message: the worker has started a receiver, which `harness check` reports.
         with Connection(environment["CELERY_BROKER_URL"]) as connection, connection.SimpleQueue("letters") as queue:
             queue.put({"value": "from outside"}, serializer="json", message_id="letter-1")
         until(lambda: ("from outside",) in run_sql(database, "SELECT value FROM kept"), 60, "the message is taken in")
@@ -154,12 +154,12 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
 
 
 def test_dev_exits_with_1_when_components_die(tmp_path: Path) -> None:
-    """Both are named. The worker is stopped although its database is gone."""
+    """Both failures are reported, and the worker stops although its database is gone."""
     with running(tmp_path, programs=2) as dev:  # beat is found by its command line
         dev.wait_for(r"worker \|.* ready\.")
         supervisor, parts = psutil.Process(dev.process.pid), ("postgres", "beat")
         killed = [dev.child(lambda line, part=part: part in line or part in line[0]) for part in parts]
-        supervisor.suspend()  # it finds both at once
+        supervisor.suspend()  # it notices both together
         for part in killed:
             part.kill()
         until(lambda: all(part.status() == psutil.STATUS_ZOMBIE for part in killed), what="both are dead")

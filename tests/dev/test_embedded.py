@@ -1,4 +1,4 @@
-"""The embedded servers: data survives every way to die, one run per folder, no privileges, no orphans."""
+"""Embedded servers keep their data across crashes, lock their folder, run unprivileged and leave no orphans."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_dies_with_its_parent_and_comes_back(make: Make) -> None:
     with parent_of(service) as (parent, pid):
         parent.kill()
         parent.wait()
-        with service:  # at once, while the old server may still be ending
+        with service:  # immediately, while the old server may still be exiting
             write(service, "one")
             assert gone(pid)
     with parent_of(service) as (parent, pid):
@@ -171,7 +171,7 @@ def test_reused_pid_does_not_stop_the_next_start(tmp_path: Path) -> None:
     with Postgres(tmp_path / "data") as service:
         write(service, "one")
         service.kill()
-        # After a crash, the number belongs to another process of the same user.
+        # After a crash, another process of the same user may reuse the PID.
         pid_file = service.data / "postmaster.pid"
         owner = service.data.stat()
         with subprocess.Popen(["sleep", "60"], user=owner.st_uid if os.geteuid() == 0 else None) as other:

@@ -1,4 +1,4 @@
-"""The fixtures give what they say."""
+"""The shared fixtures, and the handling of missing servers."""
 
 import os
 import subprocess
@@ -43,7 +43,7 @@ NO_BROWSER = "not run: 1 browser tests: chromium is not installed (apt-get insta
 
 
 @pytest.mark.process
-def test_without_rabbitmq_or_a_browser_their_tests_are_left_out_aloud() -> None:
+def test_missing_rabbitmq_or_browser_deselects_tests_and_is_reported() -> None:
     result = collect_without_programs(HERE, A_PAGE)
     assert result.returncode == 0, result.stdout
     assert [line for line in result.stdout.splitlines() if line.startswith("not run: ")] == [NOT_RUN, NO_BROWSER]
@@ -53,7 +53,7 @@ def test_without_rabbitmq_or_a_browser_their_tests_are_left_out_aloud() -> None:
 
 
 @pytest.mark.process
-def test_in_ci_each_of_them_that_is_missing_is_an_error() -> None:
+def test_missing_server_is_an_error_in_ci() -> None:
     result = collect_without_programs(HERE, A_PAGE, CI="true")
     assert result.returncode == 4
     assert NOT_RUN in result.stdout + result.stderr

@@ -8,12 +8,12 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 TEXT = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
-#: A link, with the name that it is about where it stands in code: [`Relay.step`](harness/relay.py).
+#: A link, whose text may name a definition: [`Relay.step`](harness/relay.py).
 LINKS = sorted(set(re.findall(r"\[(?:`([^`]+)`|[^\]`]+)\]\(([^)#]+)(?:#[^)]*)?\)", TEXT)))
 
 
 @pytest.mark.parametrize(("name", "path"), LINKS)
-def test_a_link_leads_to_what_it_names(name: str, path: str) -> None:
+def test_links_point_to_named_definitions(name: str, path: str) -> None:
     file = ROOT / path
     assert file.exists()
     if name and name != file.name:

@@ -1,7 +1,7 @@
-"""Every text that names a command either gives the whole of it, to be pasted, or only its name.
+"""Messages mention a command either in full, ready to paste, or by name only.
 
-Whole: `celery -A yourapp harness job 7`, in backquotes or at the end of its line, so that one sees where it ends.
-`with_app` puts the name of the app in. Only its name: one word in backquotes, "the `replay` command".
+A full command, such as `celery -A yourapp harness job 7`, is in backticks or ends its line. `with_app` substitutes the
+app's name. A name is one word in backticks: "the `replay` command".
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from click.shell_completion import split_arg_string
 from harness.cli.main import harness as commands
 
 PACKAGE = Path(__file__).resolve().parents[2] / "harness"
-#: Stands for what is only known when the text is made.
+#: The placeholder for an interpolated value.
 FILLED = "{}"
 WHOLE = re.compile(r"`celery -A yourapp ([^`]+)`|celery -A yourapp ([^\n]+)")
 #: Not commands: a PostgreSQL application name, and the prefix that `with_app` replaces.
 NAMES = ("harness migrate", "celery -A yourapp harness")
 GROUPS = {name: command for name, command in commands.commands.items() if isinstance(command, click.Group)}
 SUBCOMMANDS = [f"{group} {name}" for group, command in GROUPS.items() for name in command.commands]
-#: The beginning of a command that is not whole.
+#: The start of an incomplete command.
 PART = re.compile(
     rf"\bharness ({'|'.join(commands.commands)})\b(?! ?=)"
     rf"|\b({'|'.join(SUBCOMMANDS)})\b"
@@ -35,7 +35,7 @@ PART = re.compile(
 
 
 def texts_of(source: str) -> Iterator[tuple[int, str]]:
-    """The line and the text of each string, but for docstrings; those of commands are their --help."""
+    """Find each string and its line. Docstrings are skipped unless they are a command's help."""
     tree = ast.parse(source)
     left_out: set[ast.AST] = set()
     for node in ast.walk(tree):
@@ -58,7 +58,7 @@ def is_command(decorator: ast.expr) -> bool:
 
 
 def faults(text: str) -> list[str]:
-    """The commands in a text that nobody can paste."""
+    """Find the commands in a string that cannot be pasted."""
     if text in NAMES:
         return []
     found = [why for each in WHOLE.finditer(text) if (why := fault(each[1] or each[2]))]
@@ -67,7 +67,7 @@ def faults(text: str) -> list[str]:
 
 
 def fault(line: str) -> str | None:
-    """Why the words behind `celery -A yourapp` are no command."""
+    """Explain why the words after `celery -A yourapp` are not a valid command."""
     command: click.Command = celery
     words = split_arg_string(line)
     while isinstance(command, click.Group) and words and words[0][0] not in "-{":
@@ -75,7 +75,7 @@ def fault(line: str) -> str | None:
         if name not in command.commands:
             return f"no command, or it does not end with its line: {line}"
         command = command.commands[name]
-    if FILLED in line or line.split()[0] != "harness":  # what is filled in may be several words
+    if FILLED in line or line.split()[0] != "harness":  # an interpolated value may be several words
         return f"more than a command: {line}" if re.search(r"[.,;:]( |$)", line) else None
     try:
         command.make_context(command.name, words)
@@ -84,7 +84,7 @@ def fault(line: str) -> str | None:
     return None
 
 
-def test_each_command_in_a_text_can_be_pasted() -> None:
+def test_mentioned_commands_are_complete() -> None:
     found = []
     for path in sorted(PACKAGE.rglob("*.py")):
         for number, text in texts_of(path.read_text(encoding="utf-8")):
@@ -110,7 +110,7 @@ def test_each_command_in_a_text_can_be_pasted() -> None:
         "See celery -A {} harness check",
     ],
 )
-def test_what_cannot_be_pasted_is_found(text: str) -> None:
+def test_incomplete_command_is_detected(text: str) -> None:
     assert faults(text)
 
 
@@ -123,5 +123,5 @@ def test_what_cannot_be_pasted_is_found(text: str) -> None:
         "celery -A yourapp harness dead-letters {}",
     ],
 )
-def test_what_can_be_pasted_is_not(text: str) -> None:
+def test_complete_command_is_accepted(text: str) -> None:
     assert not faults(text)

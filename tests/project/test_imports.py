@@ -7,8 +7,8 @@ import grimp
 import pytest
 
 
-def test_no_module_is_imported_by_what_it_imports() -> None:
-    """Type-only imports and those inside of functions count, too: they would only hide a circle."""
+def test_no_import_cycles() -> None:
+    """Type-only and function-level imports count too, because they would only hide a cycle."""
     graph = grimp.build_graph("harness", cache_dir=None)
     circles = {
         " → ".join((module, *back))
@@ -20,8 +20,8 @@ def test_no_module_is_imported_by_what_it_imports() -> None:
 
 
 @pytest.mark.process
-def test_a_command_loads_no_library_that_its_app_has_not_loaded() -> None:
-    """So it takes as long as `celery report`, about. Alembic alone would add a third of a second."""
+def test_command_imports_no_extra_libraries() -> None:
+    """This keeps startup close to that of `celery report`. Alembic alone would add a third of a second."""
     code = """if True:
         import sys
         import celery.bin.celery, harness.app

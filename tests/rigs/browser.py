@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from playwright.sync_api import Browser as Chromium
     from playwright.sync_api import BrowserContext, Locator, Page, Request, Response
 
-HOW_TO_GET = "chromium is not installed (apt-get install chromium)"
+INSTALL_HINT = "chromium is not installed (apt-get install chromium)"
 #: The environment variable that names a directory for screenshots. If it is unset, none are taken.
 SCREENSHOTS = "HARNESS_SCREENSHOTS"
 #: Page timeout in milliseconds.
@@ -54,17 +54,17 @@ def find_chromium() -> str | None:
 def chromium_missing() -> str | None:
     """Return how to install the browser, or None if it is installed."""
     if find_chromium() is None:
-        return HOW_TO_GET
+        return INSTALL_HINT
     return None if util.find_spec("playwright") else "playwright is not installed (make setup)"
 
 
 class Browser:
-    """A running browser. `troubles` collects the errors of its pages."""
+    """A running browser. `page_errors` collects the errors of its pages."""
 
     def __init__(self, chromium: Chromium) -> None:
         self._chromium = chromium
         self._contexts: list[BrowserContext] = []
-        self.troubles: list[str] = []
+        self.page_errors: list[str] = []
 
     def open(self, url: str, *, login: tuple[str, str] | None = None, width: int = 1200, height: int = 800) -> Page:
         """Open `url` in a new context. `login` is a user name and password for basic authentication."""
@@ -77,15 +77,15 @@ class Browser:
         page = context.new_page()
         # Observe requests only: intercepting them would disable the cache.
         page.on("request", self._on_loopback)
-        page.on("pageerror", lambda error: self.troubles.append(f"{page.url}: script: {error}"))
+        page.on("pageerror", lambda error: self.page_errors.append(f"{page.url}: script: {error}"))
         page.on("response", self._check_response)
         page.goto(url)
         return page
 
     def assert_quiet(self) -> None:
         """Assert that there was no script error, HTTP error or external request since the last call."""
-        troubles, self.troubles = self.troubles, []
-        assert troubles == []
+        page_errors, self.page_errors = self.page_errors, []
+        assert page_errors == []
 
     def shot(self, part: Page | Locator, name: str) -> None:
         """Save `name`.png if screenshots are enabled."""
@@ -101,11 +101,11 @@ class Browser:
 
     def _on_loopback(self, request: Request) -> None:
         if urlsplit(request.url).hostname not in ("127.0.0.1", "localhost", None):
-            self.troubles.append(f"asks for {request.url}")
+            self.page_errors.append(f"external request: {request.url}")
 
     def _check_response(self, response: Response) -> None:
         if response.status >= 400:
-            self.troubles.append(f"{response.status} {response.url}")
+            self.page_errors.append(f"{response.status} {response.url}")
 
 
 @contextmanager

@@ -40,13 +40,13 @@ class Place:
     """A migrated database, with helpers to seed and inspect it."""
 
     url: str
-    told: list[Event] = field(default_factory=list)
+    emitted: list[Event] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.database = Database(self.url, pool_size=4)
         self.store = Store.of("core")
         self.events = Events()
-        self.events.subscribe(self.told.append)
+        self.events.subscribe(self.emitted.append)
 
     def fence(self, job_id: str, state: FenceState, task: str = "pay", service: str = SERVICE) -> None:
         """Insert or update a job's fence."""
@@ -90,7 +90,7 @@ class Place:
             return list(result) if result.returns_rows else []
 
     def one(self, statement: str, **values: Any) -> Any:
-        """The single value of a query."""
+        """Return the single value of a query."""
         [[value]] = self.run(statement, **values)
         return value
 
@@ -100,13 +100,13 @@ class Place:
             return self.store.dead_letters.get(session, service, letter_id)
 
     def state(self, job_id: str, task: str = "pay", service: str = SERVICE) -> FenceState | None:
-        """The state of the job's fence."""
+        """Return the state of the job's fence, or None."""
         with self.database.begin() as session:
             row = self.store.fence.get(session, Key(job_id, f"{service}/{task}"))
             return row.state if row else None
 
     def waiting(self, job_id: str, task: str = "pay", service: str = SERVICE) -> Any:
-        """The job's inbox row."""
+        """Return the job's inbox row, or None."""
         with self.database.begin() as session:
             return self.store.inbox.find(session, Key(job_id, f"{service}/{task}"))
 
@@ -126,7 +126,7 @@ def decode(sent: Message) -> tuple[list[Any], dict[str, Any]]:
 def job(
     gate: Callable[[Session, Mapping[str, Any]], bool] | None, task: str = "pay", **more: Any
 ) -> dict[str, JobSpec]:
-    """A registry of one job: `pay(session, account, points=1)`."""
+    """Build a registry with one job, `pay(session, account, points=1)`."""
 
     def pay(session: Session, account: int, points: int = 1) -> None: ...
 

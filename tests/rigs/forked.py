@@ -60,7 +60,7 @@ class Forked:
         return self.poll()
 
     def poll(self) -> int | None:
-        """The exit code, negative for a signal; None while it runs."""
+        """Return the exit code (negative for a signal), or None if the process is running."""
         return self._process.exitcode
 
     def wait(self, timeout: float | None = None) -> int:

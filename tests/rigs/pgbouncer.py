@@ -15,7 +15,7 @@ import psycopg2
 from harness.dev.process import ProcessTree, ServiceError
 from harness.dev.server import Service
 
-HOW_TO_GET = "pgbouncer is not installed (apt-get install pgbouncer)"
+INSTALL_HINT = "pgbouncer is not installed (apt-get install pgbouncer)"
 
 #: All clients share three server connections.
 _CONFIG = """\
@@ -35,7 +35,7 @@ admin_users = harness
 
 
 def find_pgbouncer() -> str | None:
-    """The program, or None where it is not installed."""
+    """Return the path of PgBouncer, or None if it is not installed."""
     return shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
 
 
@@ -70,7 +70,7 @@ class PgBouncer(Service):
     def _launch(self) -> ProcessTree:
         program = find_pgbouncer()
         if program is None:
-            raise ServiceError(HOW_TO_GET)
+            raise ServiceError(INSTALL_HINT)
         config, user = self.folder / "pgbouncer.ini", None
         config.touch(mode=0o600)
         config.write_text(

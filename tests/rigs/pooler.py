@@ -17,12 +17,11 @@ from urllib.parse import urlsplit, urlunsplit
 
 _SSL, _GSS, _CANCEL = 80877103, 80877104, 80877102
 #: Seconds to wait for a free connection.
-_PATIENCE = 60.0
+_POOL_TIMEOUT = 60.0
 
 
 class Pooler(socketserver.ThreadingTCPServer):
-    """`url` is where clients connect. `switched` counts the transactions that began on another connection than the
-    client's last one."""
+    """Clients connect to `url`. `switched` counts the transactions that moved to a different server connection."""
 
     daemon_threads = True
     allow_reuse_address = True
@@ -72,7 +71,7 @@ class Server:
         while True:
             data = self.socket.recv(65536)
             if not data:
-                raise ConnectionError("the server refuses the login")
+                raise ConnectionError("the server rejected the login")
             client.sendall(data)
             if self._state(data) is not None:
                 return
@@ -81,7 +80,7 @@ class Server:
 
 
 class Client(socketserver.BaseRequestHandler):
-    """One client; holds a connection as long as its transaction is open."""
+    """A client, which holds a server connection while its transaction is open."""
 
     server: Pooler
 
@@ -113,7 +112,7 @@ class Client(socketserver.BaseRequestHandler):
         try:
             while (data := self.request.recv(65536)) and data[:1] != b"X":
                 if held is None:
-                    held = self.server.free.get(timeout=_PATIENCE)
+                    held = self.server.free.get(timeout=_POOL_TIMEOUT)
                     self.server.transactions += 1
                     self.server.switched += held is not last
                 held.socket.sendall(data)
@@ -128,7 +127,7 @@ class Client(socketserver.BaseRequestHandler):
 
 @contextmanager
 def pooled(url: str) -> Iterator[Pooler]:
-    """A pooler in front of `url`."""
+    """Run a pooler in front of `url`."""
     with Pooler(url) as made:
         serving = threading.Thread(target=made.serve_forever, kwargs={"poll_interval": 0.05})
         serving.start()

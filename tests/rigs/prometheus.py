@@ -39,7 +39,7 @@ class Prometheus(Service):
         file = self.folder / "prometheus.yml"
         file.write_text(json.dumps(config))  # JSON is YAML
         program = shutil.which("prometheus")
-        assert program is not None, "Debian's package prometheus has it"
+        assert program is not None, "prometheus is not installed (apt-get install prometheus)"
         options = [f"--config.file={file}", f"--storage.tsdb.path={self.folder / 'data'}"]
         options += [f"--web.listen-address=127.0.0.1:{self.port}", "--log.level=warn"]
         return ProcessTree([program, *options], folder=self.folder, log=self.folder / "log")

@@ -40,7 +40,7 @@ class Proxy:
         self._held: bytes | None = None
         self._release = threading.Event()
         self._silent: set[socket.socket] = set()
-        self.in_crumbs = False
+        self.byte_by_byte = False
         self._accepting = threading.Thread(target=self._accept)
         self._accepting.start()
 
@@ -132,11 +132,11 @@ class Proxy:
                 self._open.discard(server)
 
     def _requests(self, client: socket.socket, server: socket.socket) -> None:
-        said = b""
+        buffered = b""
         while data := client.recv(1 << 20):
             if self._cut is not None:
-                said += data
-            if COMMIT.match(data) and (cut := self._take(said)):
+                buffered += data
+            if COMMIT.match(data) and (cut := self._take(buffered)):
                 # Close the client's side first, so that the response cannot slip through.
                 client.shutdown(socket.SHUT_RDWR)
                 if cut.forward:
@@ -144,7 +144,7 @@ class Proxy:
                 cut.done.set()
                 return
             if COMMIT.match(data) or ROLLBACK.match(data):
-                said = b""
+                buffered = b""
             if self._held is not None and self._held in data:
                 self._held = None
                 self._release.wait(60)
@@ -153,24 +153,24 @@ class Proxy:
 
     def _pump(self, server: socket.socket, client: socket.socket) -> None:
         with contextlib.suppress(OSError):
-            deaf = False
+            dropping = False
             while data := server.recv(1 << 20):
                 if self._swallowed is not None and self._swallowed in data:
-                    deaf, self._swallowed = True, None
+                    dropping, self._swallowed = True, None
                     self._gone.set()
                 if self._broken is not None and self._broken[0] in data:
                     at, self._broken = self._broken[1], None
                     client.sendall(data[:at])
                     break
-                if not deaf and server not in self._silent:
-                    for piece in (data[n : n + 1] for n in range(len(data))) if self.in_crumbs else (data,):
+                if not dropping and server not in self._silent:
+                    for piece in (data[n : n + 1] for n in range(len(data))) if self.byte_by_byte else (data,):
                         client.sendall(piece)
         _end(client)
 
-    def _take(self, said: bytes) -> Cut | None:
+    def _take(self, buffered: bytes) -> Cut | None:
         with self._lock:
             cut = self._cut
-            if cut is None or not all(word in said for word in cut.words):
+            if cut is None or not all(word in buffered for word in cut.words):
                 return None
             self._cut = None
             return cut

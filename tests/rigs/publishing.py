@@ -6,7 +6,7 @@ from harness.relay import Publish, Sent, Unroutable
 from harness.store.inbox import InboxRow
 
 
-def in_turn(send: Callable[[InboxRow], object]) -> Publish:
+def row_by_row(send: Callable[[InboxRow], object]) -> Publish:
     """Build a `Publish` from a function that publishes one row or raises a broker error."""
 
     def publish(rows: Sequence[InboxRow]) -> Sent:

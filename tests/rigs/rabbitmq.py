@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 from harness.dev.process import ProcessTree, ServiceError, format_log_tail, free_port
 from harness.dev.server import Service
 
-HOW_TO_GET = "rabbitmq-server is not installed (apt-get install rabbitmq-server)"
+INSTALL_HINT = "rabbitmq-server is not installed (apt-get install rabbitmq-server)"
 
 # Avoid Debian's wrapper on the PATH, which switches to the system broker's user and files.
 _SCRIPTS = ("/usr/lib/rabbitmq/bin/rabbitmq-server", "/opt/homebrew/sbin/rabbitmq-server")
@@ -44,7 +44,7 @@ _ERL_ARGS = "+S 1:1 +SDio 1 +A 4 -kernel inet_dist_use_interface {127,0,0,1}"
 
 
 def find_server() -> str | None:
-    """The server's start script, or None where RabbitMQ is not installed."""
+    """Return the server's start script, or None if RabbitMQ is not installed."""
     if shutil.which("erl") is None or shutil.which("epmd") is None:
         return None
     return next((script for script in _SCRIPTS if os.access(script, os.X_OK)), None)
@@ -92,13 +92,13 @@ class RabbitMQ(Service):
         return f"amqp://harness:{self.password}@127.0.0.1:{self.port}/{vhost}"
 
     def add_vhost(self, name: str) -> str:
-        """Make a virtual host; returns its URL."""
+        """Create a virtual host and return its URL."""
         self.api("PUT", f"vhosts/{name}")
         self.api("PUT", f"permissions/{name}/harness", {"configure": ".*", "write": ".*", "read": ".*"})
         return self.vhost_url(name)
 
     def remove_vhost(self, name: str) -> None:
-        """Remove a virtual host with its queues; closes its connections."""
+        """Delete a virtual host and its queues, closing its connections."""
         self.api("DELETE", f"vhosts/{name}")
 
     def api(self, method: str, path: str, body: object = None) -> Any:
@@ -116,7 +116,7 @@ class RabbitMQ(Service):
         return json.loads(text) if text else None
 
     def stop(self, timeout: float = 30.0) -> None:
-        """See Service.stop; also ends the epmd that belongs to this node."""
+        """Stop the node and its epmd."""
         super().stop(timeout)
         if self._epmd is not None:
             self._epmd.kill()
@@ -126,7 +126,7 @@ class RabbitMQ(Service):
     def _launch(self) -> ProcessTree:
         script = self.script
         if script is None:
-            raise ServiceError(HOW_TO_GET)
+            raise ServiceError(INSTALL_HINT)
         self.http_port = self.http_port or free_port()
         config = self.folder / "rabbitmq.config"
         config.touch(mode=0o600)
@@ -184,7 +184,7 @@ class RabbitMQ(Service):
             except OSError:
                 continue
             return port
-        raise ServiceError(f"epmd has ended, with status {self._epmd.returncode}{format_log_tail(self.log)}")
+        raise ServiceError(f"epmd exited with status {self._epmd.returncode}{format_log_tail(self.log)}")
 
     def _is_ready(self) -> bool:
         try:

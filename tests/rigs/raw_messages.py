@@ -32,11 +32,11 @@ class Raw:
 
 
 def body(args: Any = (), kwargs: Any = None) -> bytes:
-    """The JSON body of Celery's protocol 2."""
+    """Build a JSON body in Celery's protocol 2."""
     return json.dumps([args, {} if kwargs is None else kwargs, {"callbacks": None, "errbacks": None}]).encode()
 
 
-class Wires:
+class RawBroker:
     """A direct connection to the broker."""
 
     def __init__(self, url: str, queue: str = "jobs") -> None:
@@ -97,7 +97,7 @@ class Wires:
 
     @staticmethod
     def lists(queue: str) -> list[str]:
-        """The lists of a queue on a Redis-protocol broker: one per priority step."""
+        """Return the names of a queue's Redis lists, one per priority step."""
         return [queue, *(f"{queue}\x06\x16{step}" for step in (3, 6, 9))]
 
     def empty(self, seconds: float = 20.0) -> None:

@@ -31,7 +31,7 @@ from harness.dev.server import Service, lock_folder, write_secret
 from harness.dev.valkey import Valkey
 from harness.store.migrations import upgrade
 from tests.rigs import pgbouncer
-from tests.rigs.rabbitmq import HOW_TO_GET, RabbitMQ, find_server
+from tests.rigs.rabbitmq import INSTALL_HINT, RabbitMQ, find_server
 from tests.rigs.tempdir import redirect_child_tempdir
 
 __all__ = ["Databases", "Postgres", "RabbitMQ", "Servers", "Service", "Valkey", "run_sql"]
@@ -49,12 +49,12 @@ S = TypeVar("S", bound=Service)
 
 def rabbitmq_missing() -> str | None:
     """Return how to install RabbitMQ, or None if it is available."""
-    return None if os.environ.get("RABBITMQ_URL") or find_server() else HOW_TO_GET
+    return None if os.environ.get("RABBITMQ_URL") or find_server() else INSTALL_HINT
 
 
 def pgbouncer_missing() -> str | None:
     """Return how to install PgBouncer, or None if it is installed."""
-    return None if pgbouncer.find_pgbouncer() else pgbouncer.HOW_TO_GET
+    return None if pgbouncer.find_pgbouncer() else pgbouncer.INSTALL_HINT
 
 
 def prometheus_missing() -> str | None:
@@ -70,7 +70,7 @@ def skip_if_missing(reason: str | None) -> None:
 
 
 def with_database(url: str, name: str) -> str:
-    """The same server's URL for another database (or virtual host)."""
+    """Return `url` with another database or virtual host."""
     return urlunsplit(urlsplit(url)._replace(path=f"/{name}"))
 
 
@@ -108,7 +108,7 @@ class Databases:
         self._connection: psycopg2.extensions.connection | None = None
 
     def make(self) -> str:
-        """A new, migrated database's URL."""
+        """Create a migrated database and return its URL."""
         if self._template is None:
             there = run_sql(self._url, "SELECT 1 FROM pg_database WHERE datname = %s", TEMPLATE)
             self._template = TEMPLATE if there else self._migrated()
@@ -122,7 +122,7 @@ class Databases:
         return name
 
     def make_empty(self) -> str:
-        """A new database without a schema."""
+        """Create a database without the schema and return its URL."""
         return with_database(self._url, self._create("template0"))
 
     def drop(self, url: str) -> None:
@@ -247,7 +247,7 @@ class Servers:
 
     def own_rabbitmq(self, settings: str = "") -> RabbitMQ:
         """Start a private RabbitMQ. `settings` holds extra configuration as Erlang terms."""
-        skip_if_missing(None if find_server() else HOW_TO_GET)
+        skip_if_missing(None if find_server() else INSTALL_HINT)
         return self._start(lambda folder: RabbitMQ(folder, settings))
 
     def own_pgbouncer(self, url: str) -> pgbouncer.PgBouncer:
@@ -264,11 +264,11 @@ class Servers:
         shutil.rmtree(service.folder)
 
     def postgres_url(self) -> str:
-        """A superuser's URL of the shared server."""
+        """Return a superuser URL for the shared server."""
         return os.environ.get("HARNESS_TEST_DATABASE_URL") or self._share("postgres", self.own_postgres).url
 
     def databases(self) -> Databases:
-        """Fresh databases on the shared server."""
+        """Return the database factory of the shared server."""
         if self._databases is None:
             self._databases = Databases(self.postgres_url())
         return self._databases
@@ -292,7 +292,7 @@ class Servers:
     def rabbitmq(self) -> RabbitMQ:
         """The shared RabbitMQ. Only its virtual hosts may be changed: other sessions use it as well."""
         if self._rabbitmq is None:
-            skip_if_missing(None if find_server() else HOW_TO_GET)
+            skip_if_missing(None if find_server() else INSTALL_HINT)
             self._rabbitmq = SharedRabbitMQ(self._shared_folder, self.own_rabbitmq)
         return self._rabbitmq.server
 

@@ -68,7 +68,7 @@ class State:
         return rows[0] if rows else None
 
     def settled(self, job_id: str) -> bool:
-        """Done or dead, with nothing left in the inbox."""
+        """Return whether the job is done or dead and has no inbox row."""
         ended = """
             SELECT FROM core.processed_jobs p WHERE job_id = :id AND state IN ('done', 'dead')
               AND NOT EXISTS (SELECT FROM core.inbox i WHERE i.job_id = p.job_id)
@@ -98,7 +98,7 @@ class Worker:
     """`celery worker` of `tests.rigs.apps.standard`, with its relay, in a process group of its own."""
 
     app = "tests.rigs.apps.standard"
-    patience = 120.0
+    start_timeout = 120.0
 
     def __init__(self, broker: str, database: str, log: Path, *, concurrency: int = 2, **settings: Any) -> None:
         self.service = settings.pop("service", "tests")
@@ -119,9 +119,9 @@ class Worker:
         """Start the worker and wait until it is ready."""
         process = self.launch()
         ready = f"worker ready, see {self.log}"
-        patience = max(seconds, self.patience)
+        start_timeout = max(seconds, self.start_timeout)
         try:
-            until(lambda: self.has_logged(" ready.") or process.poll() is not None, patience, ready)
+            until(lambda: self.has_logged(" ready.") or process.poll() is not None, start_timeout, ready)
         except AssertionError:
             self.kill()
             raise
@@ -159,7 +159,7 @@ class Worker:
         return self.process is not None and self.process.poll() is None
 
     def kill(self) -> None:
-        """SIGKILL to the whole worker: parent, children, relay."""
+        """Send SIGKILL to the worker, its pool processes and its relay."""
         assert self.process is not None
         try:
             os.killpg(self.process.pid, signal.SIGKILL)
@@ -173,7 +173,7 @@ class Worker:
             self.process.terminate()
 
     def stop(self) -> None:
-        """Warm shutdown; SIGKILL after 15 s."""
+        """Request a warm shutdown, and kill the worker after 15 seconds."""
         if self.process is None:
             return
         if self.process.poll() is None:

@@ -71,7 +71,7 @@ if os.environ.get("TEST_ODD_QUEUES"):
     harness.source("stream", job=order, queue="stream")
     harness.source("given_stream", job=order, queue="given_stream", declare=False)
 
-if os.environ.get("TEST_SMALL_LIMITS"):  # a message of some hundred megabytes takes its time
+if os.environ.get("TEST_SMALL_LIMITS"):  # a message of hundreds of megabytes is slow to process
     from harness.sources import intake, subscription
 
     vars(subscription)["LARGEST"], vars(intake)["MAX_STORED_BYTES"] = 1_500_000, 2_000_000

@@ -10,7 +10,7 @@ import pytest
 
 from tests.conftest import BROKERS
 from tests.jobs.enqueue.conftest import Shop, shop
-from tests.rigs.raw_messages import Wires
+from tests.rigs.raw_messages import RawBroker
 from tests.rigs.servers import Servers
 from tests.rigs.workers import State
 from tests.sources.running import Receiver
@@ -19,13 +19,13 @@ __all__ = ["Shop", "shop"]
 
 
 @dataclass
-class Place:
-    """A broker, a database and a receiver of all sources between them."""
+class ReceiverRig:
+    """A broker, a database and a receiver for all sources."""
 
     broker: str
     database: str
     folder: Path
-    wires: Wires
+    raw_broker: RawBroker
     state: State
     receiver: Receiver
 
@@ -38,15 +38,15 @@ class Place:
 @pytest.fixture(scope="module", params=BROKERS)
 def place(
     request: pytest.FixtureRequest, servers: Servers, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Place]:
+) -> Iterator[ReceiverRig]:
     amqp = request.param == "rabbitmq"
     broker = servers.rabbitmq_url() if amqp else servers.redis_url()
     database, folder = servers.databases().make(), tmp_path_factory.mktemp("receive")
-    state, wires = State(database), Wires(broker, "orders")
+    state, raw_broker = State(database), RawBroker(broker, "orders")
     receiver = Receiver(broker, database, folder / "receiver.log").start()
-    yield Place(broker, database, folder, wires, state, receiver)
+    yield ReceiverRig(broker, database, folder, raw_broker, state, receiver)
     receiver.kill()
-    wires.close()
+    raw_broker.close()
     state.close()
     servers.databases().drop(database)
     if amqp:

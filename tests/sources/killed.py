@@ -1,7 +1,7 @@
-"""Receivers that die between store and acknowledgement: `python -m tests.sources.killed <times>`.
+"""Kill receivers between storing and acknowledging a message: `python -m tests.sources.killed TIMES`.
 
-Each is a process of its own, forked from this one so that it need not import everything again; it dies by SIGKILL
-as soon as it has stored a message that was new. Prints how many died.
+Each receiver is forked from this process to skip the imports, and gets SIGKILL once it has stored a new message. Prints
+the number of receivers killed.
 """
 
 import gc
@@ -22,7 +22,7 @@ from tests.sources.app import harness, order
 
 
 class Dying(QueueSubscription):
-    """Dies before it acknowledges a message that was new."""
+    """Kills the process before it acknowledges a new message."""
 
     is_new = False
 

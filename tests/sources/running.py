@@ -41,7 +41,7 @@ class Receiver:
         return self.process
 
     def start(self) -> Receiver:
-        """Start it and wait until it takes messages."""
+        """Start the receiver and wait until it is consuming."""
         process = self.launch()
         until(lambda: self.says("receive: ready") or process.poll() is not None, 60, f"ready, see {self.log}")
         assert process.poll() is None, self.text()[-3000:]

@@ -11,14 +11,14 @@ import pytest
 from sqlalchemy.engine import make_url
 
 from harness.store.migrations import grants
-from tests.rigs.raw_messages import Raw, Wires
+from tests.rigs.raw_messages import Raw, RawBroker
 from tests.rigs.workers import State, until
 from tests.sources.running import Receiver, message
 
 
 @pytest.fixture
 def role(database: str) -> Iterator[str]:
-    """A role that may connect, and no more."""
+    """A role that can only connect."""
     state, name = State(database), f"receiver_{uuid4().hex[:12]}"
     state.sql(f"CREATE ROLE {name} LOGIN PASSWORD 'x'")
     yield name
@@ -28,17 +28,17 @@ def role(database: str) -> Iterator[str]:
 
 
 def test_missing_privileges_are_reported(broker_url: str, database: str, role: str, tmp_path: Path) -> None:
-    state, wires = State(database), Wires(broker_url, "orders")
+    state, raw_broker = State(database), RawBroker(broker_url, "orders")
     url = make_url(database).set(username=role, password="x").render_as_string(hide_password=False)
     receiver = Receiver(broker_url, url, tmp_path / "log", "orders")
-    wires.send(message("o1"))
-    wires.send(Raw(b"garbage"))
+    raw_broker.send(message("o1"))
+    raw_broker.send(Raw(b"garbage"))
     try:
-        # Not even a look at the tables.
+        # The role cannot read the tables.
         assert receiver.launch().wait(60) == 1
         assert "permission denied for schema core" in receiver.text()
         assert f"harness migrate --grants {role}" in receiver.text()
-        # It may look, and not write: the messages stay in its hand.
+        # The role can read but not write, so the messages stay unacknowledged.
         state.sql(f"GRANT USAGE ON SCHEMA core TO {role}")
         state.sql(f"GRANT SELECT ON ALL TABLES IN SCHEMA core TO {role}")
         receiver.launch()
@@ -53,12 +53,12 @@ def test_missing_privileges_are_reported(broker_url: str, database: str, role: s
         for statement in grants("core", role):
             state.sql(statement)
         until(lambda: (_count(state, "inbox"), _count(state, "dead_letters")) == (1, 1), 60, "it goes on by itself")
-        wires.empty(60)
+        raw_broker.empty(60)
         assert receiver.stop() == 0
         assert "Traceback" not in receiver.text()
     finally:
         receiver.kill()
-        wires.close()
+        raw_broker.close()
         state.close()
 
 

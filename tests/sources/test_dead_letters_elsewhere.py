@@ -25,7 +25,7 @@ ORDERS = "projects/test/subscriptions/orders"
 
 @contextmanager
 def service(database: str, *origins: Origin) -> Iterator[tuple[Harness, list[Any], State]]:
-    """An app with a source for each origin, called `source0`, `source1`, ….."""
+    """Create an app with one source per origin, named `source0`, `source1` and so on."""
     harness = Harness(Celery("s", broker="memory://", set_as_current=False), service="s", database_url=database)
 
     @harness.job(name="pay", shared=False)
@@ -64,7 +64,7 @@ def test_dead_letter_topic_is_drained(database: str, monkeypatch: pytest.MonkeyP
             "CloudPubSubDeadLetterSourceSubscriptionProject": "test",
             "CloudPubSubDeadLetterSourceTopicPublishTime": "2026-05-04T03:12:40Z",
         }
-        # Pub/Sub may give a message up twice; each time it has a new id.
+        # Pub/Sub may dead-letter a message twice, with a new ID each time.
         server.publish([known, given_up, given_up, b"<garbage/>"], own="kept", task="theirs", **added)
         server.publish([b'{"id": "b"}'])
         intake = receiver(harness, sources[1])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.rigs.forked import celery
 from tests.rigs.proxy import Proxy
-from tests.rigs.raw_messages import Wires
+from tests.rigs.raw_messages import RawBroker
 from tests.rigs.workers import ROOT, State, until
 from tests.sources.running import Receiver, environment, message
 
@@ -14,33 +14,33 @@ TIMES = 100
 
 
 def test_each_message_is_in_the_inbox_once(broker_url: str, database: str, tmp_path: Path) -> None:
-    wires, state = Wires(broker_url, "orders"), State(database)
+    raw_broker, state = RawBroker(broker_url, "orders"), State(database)
     for number in range(TIMES):
-        wires.send(message(f"o{number}"))
+        raw_broker.send(message(f"o{number}"))
     command = ["tests/sources/killed.py", str(TIMES)]
     done = celery(command, environment(broker_url, database), ROOT, timeout=500)
     assert done.stdout == f"died={TIMES}\n", done.stdout + done.stderr[-3000:]
     stored = {row.job_id: row.count for row in state.sql("SELECT job_id, count(*) FROM core.inbox GROUP BY job_id")}
     assert stored == {f"o{number}": 1 for number in range(TIMES)}
-    # Who comes next finds the rest a duplicate, and acknowledges it.
+    # The next receiver acknowledges the remaining messages as duplicates.
     receiver = Receiver(broker_url, database, tmp_path / "log", "orders").start()
     try:
-        wires.empty(60)
+        raw_broker.empty(60)
     finally:
         receiver.kill()
     assert state.sql("SELECT count(*) FROM core.inbox")[0][0] == TIMES
     assert not receiver.says("received job_id=")
-    wires.close()
+    raw_broker.close()
     state.close()
 
 
 def test_message_survives_a_receiver_killed_during_fetch(broker_url: str, database: str, tmp_path: Path) -> None:
-    wires, state, proxy = Wires(broker_url, "orders"), State(database), Proxy(broker_url)
+    raw_broker, state, proxy = RawBroker(broker_url, "orders"), State(database), Proxy(broker_url)
     first = Receiver(proxy.url, database, tmp_path / "first", "orders").start()
     second = Receiver(broker_url, database, tmp_path / "second", "orders")
     try:
         handed = proxy.swallow("o-handed")
-        wires.send(message("o-handed"))
+        raw_broker.send(message("o-handed"))
         assert handed.wait(60)
         first.kill()
         assert state.sql("SELECT count(*) FROM core.inbox")[0][0] == 0
@@ -50,5 +50,5 @@ def test_message_survives_a_receiver_killed_during_fetch(broker_url: str, databa
         first.kill()
         second.kill()
         proxy.close()
-        wires.close()
+        raw_broker.close()
         state.close()

@@ -11,12 +11,12 @@ from kombu import Connection
 
 from harness.brokers.messages import LARGEST
 from harness.sources.subscription import MAX_HELD_BYTES
-from tests.rigs.raw_messages import Wires
+from tests.rigs.raw_messages import RawBroker
 from tests.rigs.workers import State, until
 from tests.sources.running import Receiver
 
 MB = 1024 * 1024
-#: Bytes that a receiver may use for each byte in its hand: the message, its text, the row, the statement.
+#: The memory allowed per byte of held messages. It covers the message, its text, the row and the statement.
 EACH = 15
 
 
@@ -41,7 +41,7 @@ def peak(receiver: Receiver) -> int:
 
 def test_large_messages_use_bounded_memory(rabbitmq_url: str, database: str, tmp_path: Path) -> None:
     """Limits and messages are scaled down to an eighth."""
-    state, wires = State(database), Wires(rabbitmq_url, "orders")
+    state, raw_broker = State(database), RawBroker(rabbitmq_url, "orders")
     receiver = Receiver(rabbitmq_url, database, tmp_path / "log", "orders")
     receiver.environment["TEST_LOWER_LIMITS"] = "1"
     receiver.start()
@@ -60,17 +60,17 @@ def test_large_messages_use_bounded_memory(rabbitmq_url: str, database: str, tmp
         )
         assert (letter.reason, letter.size, letter.same) == ("undecodable", len(too_large), True)
         assert f"the limit is {LARGEST // 8:,}" in letter.error_message
-        wires.empty(60)
+        raw_broker.empty(60)
         assert receiver.alive
     finally:
         receiver.kill()
-        wires.close()
+        raw_broker.close()
         state.close()
 
 
 def test_oversized_message_is_truncated(broker_url: str, database: str, tmp_path: Path) -> None:
     """The dead letter keeps its first bytes, full length and digest."""
-    state, wires = State(database), Wires(broker_url, "orders")
+    state, raw_broker = State(database), RawBroker(broker_url, "orders")
     receiver = Receiver(broker_url, database, tmp_path / "log", "orders")
     receiver.environment["TEST_SMALL_LIMITS"] = "1"
     receiver.start()
@@ -84,9 +84,9 @@ def test_oversized_message_is_truncated(broker_url: str, database: str, tmp_path
         assert (bytes(beginning.body), beginning.reason) == (cut[:1_000_000], "undecodable")
         told = json.loads(bytes(beginning.headers))["harness_cut"]
         assert told == {"bytes": len(cut), "sha256": hashlib.sha256(cut).hexdigest()}
-        wires.empty(60)
+        raw_broker.empty(60)
         assert receiver.alive
     finally:
         receiver.kill()
-        wires.close()
+        raw_broker.close()
         state.close()

@@ -1,4 +1,4 @@
-"""Queues of brokers that are not the app's. What such a source stands is in `tests.campaigns.sources`."""
+"""Sources on a different broker than the app's. `tests.campaigns.sources` tests them under faults."""
 
 from __future__ import annotations
 

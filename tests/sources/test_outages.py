@@ -9,7 +9,7 @@ import psutil
 
 from tests.campaigns.crash_sweep.left import Broker
 from tests.rigs.proxy import Proxy
-from tests.rigs.raw_messages import Raw, Wires
+from tests.rigs.raw_messages import Raw, RawBroker
 from tests.rigs.servers import Postgres, Servers
 from tests.rigs.workers import State, until
 from tests.sources.running import Receiver, message
@@ -22,37 +22,37 @@ def _rows(state: State) -> int:
 def test_receiver_survives_database_and_broker_outages(
     servers: Servers, broker_url: str, own_postgres: Postgres, own_database: str, tmp_path: Path
 ) -> None:
-    """PostgreSQL is killed. The broker can't be reached; `tests.campaigns.restarts` kills it under receivers."""
-    state, wires, proxy = State(own_database), Wires(broker_url, "orders"), Proxy(broker_url)
+    """PostgreSQL is killed and the broker is made unreachable. `tests.campaigns.restarts` kills the broker."""
+    state, raw_broker, proxy = State(own_database), RawBroker(broker_url, "orders"), Proxy(broker_url)
     receiver = Receiver(proxy.url, own_database, tmp_path / "log", "orders", "own", harness_receive_batch=5)
     receiver.start()
     try:
-        wires.send(message("first"))
+        raw_broker.send(message("first"))
         until(lambda: _rows(state) == 1, 60)
         own_postgres.kill()
         for number in range(20):
-            wires.send(message(f"o{number}"))
-        wires.send(Raw(b"garbage"), "own")
+            raw_broker.send(message(f"o{number}"))
+        raw_broker.send(Raw(b"garbage"), "own")
         until(lambda: receiver.says("the database is unavailable, holding"), 60)
         spent = _cpu(receiver)
         until(lambda: receiver.says("the database is unavailable") >= 1 and not own_postgres.running, 5)
         time.sleep(5)
         assert _cpu(receiver) - spent < 1.5
         assert receiver.says("the database is unavailable") < 6
-        if wires.amqp:
+        if raw_broker.amqp:
             assert not _redelivered(servers, broker_url)
         own_postgres.start()
         until(lambda: _rows(state) == 21 and len(state.letters()) == 1, 90, "it goes on by itself")
 
-        proxy.aim("tcp://127.0.0.1:1")  # nobody answers there
+        proxy.aim("tcp://127.0.0.1:1")  # nothing listens there
         proxy.cut_all()
         until(lambda: receiver.says("the broker is unavailable") >= 2, 60, "it has tried in vain")
         proxy.aim(broker_url)
         until(lambda: receiver.says("receive: ready") >= 2, 90, "it has connected again")
-        wires.send(message("o1"))
-        wires.send(message("last"))
+        raw_broker.send(message("o1"))
+        raw_broker.send(message("last"))
         until(lambda: state.inbox("last"), 60)
-        wires.empty(60)
+        raw_broker.empty(60)
         assert _rows(state) == 22
         assert receiver.alive
         assert receiver.stop() == 0
@@ -60,7 +60,7 @@ def test_receiver_survives_database_and_broker_outages(
         receiver.kill()
         proxy.close()
         state.close()
-        wires.close()
+        raw_broker.close()
 
 
 def _cpu(receiver: Receiver) -> float:

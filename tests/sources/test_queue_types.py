@@ -11,14 +11,14 @@ import pytest
 from kombu import Connection, Queue
 
 from harness.core.errors import UsageError
-from tests.rigs.raw_messages import Wires
+from tests.rigs.raw_messages import RawBroker
 from tests.rigs.workers import State, until
 from tests.sources.running import Receiver, message
 
 
 @pytest.fixture
 def receiving(rabbitmq_url: str, database: str, tmp_path: Path) -> Iterator[Callable[..., Receiver]]:
-    """Starts a receiver of some sources."""
+    """Provide a function that starts a receiver for the given sources."""
     started: list[Receiver] = []
 
     def start(*sources: str) -> Receiver:
@@ -60,9 +60,9 @@ def test_quorum_queue_is_ingested_once(
     second = receiving("quorum")
     until(lambda: len(_ids(state)) >= len(names), 60)
     assert _ids(state) == names
-    wires = Wires(rabbitmq_url, "quorum")
-    wires.empty(60)
-    wires.close()
+    raw_broker = RawBroker(rabbitmq_url, "quorum")
+    raw_broker.empty(60)
+    raw_broker.close()
     assert "ERROR" not in second.text()
     state.close()
 
@@ -74,7 +74,7 @@ def test_stream_is_rejected(receiving: Callable[..., Receiver], rabbitmq_url: st
     make(rabbitmq_url, source, "stream")
     receiver = receiving(source, "orders")
     until(lambda: receiver.says("receive: ready"), 60)
-    # One after the other: each comes while the broker is asked about the one before it.
+    # Each message arrives while the receiver is still querying the broker about the previous one.
     send(rabbitmq_url, source, [f"s{number}" for number in range(100)], pause=0.001)
     said = f"source {source} cannot consume from queue {source}: a RabbitMQ stream does not track"
     until(lambda: receiver.says(said), 60)
@@ -89,17 +89,17 @@ def test_stream_is_rejected(receiving: Callable[..., Receiver], rabbitmq_url: st
 def test_receiver_ignores_stream_header_on_classic_queue(
     receiving: Callable[..., Receiver], rabbitmq_url: str, database: str
 ) -> None:
-    state, wires = State(database), Wires(rabbitmq_url, "orders")
+    state, raw_broker = State(database), RawBroker(rabbitmq_url, "orders")
     receiver = receiving("orders")
     until(lambda: receiver.says("receive: ready"), 60)
     names = [f"o{number:02}" for number in range(50)]
     for name in names:
         raw = message(name)
         raw.headers["x-stream-offset"] = 7
-        wires.send(raw)
+        raw_broker.send(raw)
     until(lambda: _ids(state) == names, 60)
-    wires.empty()
-    wires.close()
+    raw_broker.empty()
+    raw_broker.close()
     state.close()
 
 

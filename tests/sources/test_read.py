@@ -78,7 +78,7 @@ def test_structured_events(data: Any) -> None:
     read = reader(delivered(event, content_type="application/cloudevents+json"))
     arguments = {"data": data, "subject": "s"} if data is not None else {"subject": "s"}
     assert read == Incoming(id="/s|1", ordering_key="k", correlation_id="c", arguments=arguments)
-    assert reader(delivered(event, content_type="application/json")) == read  # by what it says of itself
+    assert reader(delivered(event, content_type="application/json")) == read  # detected from the message itself
 
 
 def test_data_as_base64() -> None:

@@ -58,7 +58,7 @@ def test_received_messages_show_their_outcomes(harness: Harness, state: State, d
 
     assert shown() == {"a": "done", "b": "waiting", conflict: "dead"}
     assert b"tea" in bytes(state.sql("SELECT body FROM core.received WHERE job_id = 'a'")[0].body)
-    # The fence is pruned, and what it knew is not.
+    # The outcome survives pruning of the fence.
     state.sql("UPDATE core.processed_jobs SET processed_at = now() - interval '20 days' WHERE job_id = 'a'")
     run_prune(harness)
     assert (state.fence("a"), shown()) == (None, {"a": "done", "b": "waiting", conflict: "dead"})

@@ -9,20 +9,20 @@ from uuid import uuid4
 
 from tests.rigs.raw_messages import JSON, Raw
 from tests.rigs.workers import ROOT, until
-from tests.sources.conftest import Place
+from tests.sources.conftest import ReceiverRig
 from tests.sources.running import Receiver, message
 
 
-def test_message_is_ingested_once(place: Place) -> None:
+def test_message_is_ingested_once(place: ReceiverRig) -> None:
     for name in ("a1", "a2", "a1", "a3", "a1"):
-        place.wires.send(message(name))
+        place.raw_broker.send(message(name))
     until(lambda: place.receiver.says("received_before job_id=a1") == 2, 60)
     until(lambda: place.ids("a") == ["a1", "a2", "a3"], 60)
     assert place.receiver.says("received job_id=a") == 3
-    place.wires.empty()
+    place.raw_broker.empty()
 
 
-#: What is wrong → the message, its source and the reason of its letter.
+#: Maps each defect to the message, its source and the dead letter's reason.
 GARBAGE: dict[str, tuple[Raw, str, str]] = {
     "no JSON": (Raw(b"<order/>"), "orders", "undecodable"),
     "empty": (Raw(b""), "orders", "undecodable"),
@@ -70,17 +70,17 @@ GARBAGE: dict[str, tuple[Raw, str, str]] = {
 }
 
 
-def test_garbage_becomes_dead_letters_and_the_receiver_continues(place: Place) -> None:
-    state, wires = place.state, place.wires
+def test_garbage_becomes_dead_letters_and_the_receiver_continues(place: ReceiverRig) -> None:
+    state, raw_broker = place.state, place.raw_broker
     for raw, source, _ in GARBAGE.values():
-        wires.send(raw, source)
-        wires.send(raw, source)  # the same again is the same
-    # Anybody can push anything onto a list: what reads as a message is one, with the digest of its bytes as its id.
-    plain = [] if wires.amqp else [b"no envelope", b"[1]", b"\xff\xfe\x00"]
+        raw_broker.send(raw, source)
+        raw_broker.send(raw, source)  # duplicates are deduplicated
+    # Any client can push to the list. A readable item is ingested with the digest of its bytes as its ID.
+    plain = [] if raw_broker.amqp else [b"no envelope", b"[1]", b"\xff\xfe\x00"]
     good = b'{"item": "pushed"}'
     for item in (*plain, good) if plain else ():
-        wires.channel.client.lpush("orders", item)
-    wires.send(message("good"))
+        raw_broker.channel.client.lpush("orders", item)
+    raw_broker.send(message("good"))
     until(lambda: state.inbox("good"), 60)
     expected = len(GARBAGE) + len(plain)
     until(lambda: len(state.letters()) >= expected, 60)
@@ -93,7 +93,7 @@ def test_garbage_becomes_dead_letters_and_the_receiver_continues(place: Place) -
     assert len(state.letters()) == expected
     assert (state.inbox(f"sha256:{sha256(good).hexdigest()}") is not None) == bool(plain)
     assert "x-big" in bytes(letters[b"oops"].headers).decode()
-    wires.empty()
+    raw_broker.empty()
     assert place.receiver.alive
     assert "Traceback" not in place.receiver.text()
 
@@ -102,21 +102,21 @@ def cloud(event_id: str, source: str = "/shop", **more: Any) -> bytes:
     return json.dumps({"specversion": "1.0", "id": event_id, "source": source, "type": "sold", **more}).encode()
 
 
-def test_formats_and_bindings(place: Place) -> None:
+def test_formats_and_bindings(place: ReceiverRig) -> None:
     """CloudEvents in both modes, a function, an exchange with several keys, and webhooks."""
-    wires, state = place.wires, place.state
+    raw_broker, state = place.raw_broker, place.state
     structured = "application/cloudevents+json; charset=utf-8"
-    wires.send(Raw(cloud("1", data={"n": 1}, partitionkey="k7"), content_type=structured), "events")
-    wires.send(Raw(cloud("1", "/other", data={"n": 1}), content_type=structured), "events")
+    raw_broker.send(Raw(cloud("1", data={"n": 1}, partitionkey="k7"), content_type=structured), "events")
+    raw_broker.send(Raw(cloud("1", "/other", data={"n": 1}), content_type=structured), "events")
     attributes = {"id": "2", "source": "/shop", "specversion": "1.0", "type": "sold", "partitionkey": "k8"}
     for number, prefix in enumerate(("cloudEvents:", "cloudEvents_", "ce-", "CE_")):
         headers = {f"{prefix}{name}": value for name, value in attributes.items()}
-        wires.send(Raw(b'{"n": 2}', headers | {f"{prefix}id": f"b{number}"}), "events")
-    wires.send(Raw(b"o-5 tea 4", content_type="text/plain"), "own")
+        raw_broker.send(Raw(b'{"n": 2}', headers | {f"{prefix}id": f"b{number}"}), "events")
+    raw_broker.send(Raw(b"o-5 tea 4", content_type="text/plain"), "own")
     for key in ("order.eu.paid", "order.us.new", "order.us.old", "other"):
         from kombu import Exchange, Producer
 
-        Producer(wires.channel, exchange=Exchange("shop", type="topic", durable=True)).publish(
+        Producer(raw_broker.channel, exchange=Exchange("shop", type="topic", durable=True)).publish(
             json.dumps({"item": key}).encode(),
             routing_key=key,
             message_id=key,
@@ -142,12 +142,12 @@ def test_formats_and_bindings(place: Place) -> None:
     assert json.loads(bytes(row.body))[1] == {"kind": "sold", "data": {"n": 2}}
 
 
-def test_reused_id_becomes_a_conflict(place: Place) -> None:
-    wires, state = place.wires, place.state
-    wires.send(message("x", "tea"))
-    wires.send(message("x", "coffee"))
-    wires.send(message("x", "tea", count=1))  # the default, written out
-    wires.send(message("x", "coffee"))
+def test_reused_id_becomes_a_conflict(place: ReceiverRig) -> None:
+    raw_broker, state = place.raw_broker, place.state
+    raw_broker.send(message("x", "tea"))
+    raw_broker.send(message("x", "coffee"))
+    raw_broker.send(message("x", "tea", count=1))  # the default, passed explicitly
+    raw_broker.send(message("x", "coffee"))
     until(lambda: place.receiver.says("received_before job_id=x") == 2, 60)
     [letter] = state.sql("SELECT * FROM core.dead_letters WHERE reason = 'conflict'")
     assert letter.job_id.startswith("x#")
@@ -159,17 +159,17 @@ def test_reused_id_becomes_a_conflict(place: Place) -> None:
     assert place.receiver.says("reason=conflict") == 1
 
 
-def test_unreadable_messages_with_one_id_get_separate_dead_letters(place: Place) -> None:
+def test_unreadable_messages_with_one_id_get_separate_dead_letters(place: ReceiverRig) -> None:
     for body in (b"<a/>", b"<b/>", b"<a/>"):
-        place.wires.send(Raw(body, properties={"message_id": "u1"}))
+        place.raw_broker.send(Raw(body, properties={"message_id": "u1"}))
     sql = "SELECT job_id FROM core.dead_letters WHERE starts_with(job_id, 'u1') ORDER BY id"
     until(lambda: len(place.state.sql(sql)) == 2, 60)
-    place.wires.empty()
+    place.raw_broker.empty()
     first, other = (row.job_id for row in place.state.sql(sql))
     assert (first, other.startswith("u1#")) == ("u1", True)
 
 
-def test_concurrent_receivers_ingest_each_message_once(place: Place) -> None:
+def test_concurrent_receivers_ingest_each_message_once(place: ReceiverRig) -> None:
     more = [
         Receiver(place.broker, place.database, place.folder / f"{n}.log", *names)
         for n, names in enumerate((["orders", "own"], ["orders"]))
@@ -181,12 +181,12 @@ def test_concurrent_receivers_ingest_each_message_once(place: Place) -> None:
     try:
         names = [f"m{uuid4().hex}" for _ in range(300)]
         for number, name in enumerate(names):
-            place.wires.send(message(name))
+            place.raw_broker.send(message(name))
             if number % 3 == 0:
-                place.wires.send(message(name))
-                place.wires.send(Raw(f"m-own-{name} tea 1".encode()), "own")
+                place.raw_broker.send(message(name))
+                place.raw_broker.send(Raw(f"m-own-{name} tea 1".encode()), "own")
         until(lambda: len(place.ids("m")) >= 400, 60)
-        place.wires.empty()
+        place.raw_broker.empty()
         assert len(place.ids("m")) == len(set(place.ids("m"))) == 400
         everybody = (place.receiver, *more)
         until(lambda: sum(receiver.says("received job_id=m") for receiver in everybody) >= 400, 30)
@@ -197,13 +197,13 @@ def test_concurrent_receivers_ingest_each_message_once(place: Place) -> None:
             receiver.kill()
 
 
-def test_github_deliveries_are_deduplicated(place: Place) -> None:
+def test_github_deliveries_are_deduplicated(place: ReceiverRig) -> None:
     """Fifty deliveries as GitHub sends them, each of them twice."""
     lines = (ROOT / "examples/github_ledger/deliveries.ndjson").read_bytes().splitlines()
     deliveries = [json.loads(line) for line in lines]
     for delivery in deliveries * 2:
         headers = {"x-github-delivery": delivery["id"], "X-GitHub-Event": delivery["event"]}
-        place.wires.send(Raw(json.dumps(delivery["payload"]).encode(), headers), "github")
+        place.raw_broker.send(Raw(json.dumps(delivery["payload"]).encode(), headers), "github")
     sql = "SELECT * FROM core.inbox WHERE task = 'webhook'"
     until(lambda: len(place.state.sql(sql)) >= len(deliveries), 60)
     until(lambda: place.receiver.says("source=github state=waiting") >= len(deliveries), 60)
@@ -215,17 +215,17 @@ def test_github_deliveries_are_deduplicated(place: Place) -> None:
         assert row.ordering_key == delivery["payload"]["repository"]["full_name"]
 
 
-def test_unknown_source_name_exits_with_1(place: Place) -> None:
+def test_unknown_source_name_exits_with_1(place: ReceiverRig) -> None:
     receiver = Receiver(place.broker, place.database, place.folder / "wrong.log", "order")
     assert receiver.launch().wait(60) == 1
     assert "The app has no source 'order'. Its sources: orders, strict" in receiver.text()
 
 
-def test_sigterm_stores_held_messages(place: Place) -> None:
+def test_sigterm_stores_held_messages(place: ReceiverRig) -> None:
     """This must run last, because it stops the module's receiver."""
     for number in range(50):
-        place.wires.send(message(f"z{number}"))
+        place.raw_broker.send(message(f"z{number}"))
     assert place.receiver.stop() == 0
     stored = set(place.ids("z"))
-    left = place.wires.left()
+    left = place.raw_broker.left()
     assert len(stored) + left == 50

@@ -74,7 +74,7 @@ class Stream:
 @pytest.fixture
 def stream(redis_url: str, database: str) -> Iterator[Stream]:
     made = Stream(redis_url, database)
-    made.client.delete("orders", "dead")  # a server that was given is not emptied
+    made.client.delete("orders", "dead")  # an external server is not flushed
     yield made
     made.close()
 
@@ -125,7 +125,7 @@ def test_dead_consumers_entries_are_reclaimed(stream: Stream) -> None:
     assert (held.handle.deliveries, held.handle.consumer) == (1, dead.subscription.consumer)  # type: ignore[attr-defined]
     assert alive.settle()
     assert stream.pending() == 0
-    # The dead one was only slow: it stores nothing a second time.
+    # The consumer was only slow, and does not store the entry again.
     assert dead.settle()
     assert stream.state.sql("SELECT count(*) FROM core.inbox")[0][0] == 1
     stream.step(alive, min_idle=0)
@@ -146,7 +146,7 @@ def test_held_entry_is_not_reclaimed_and_requeueing_is_not_a_delivery(stream: St
     [row] = stream.client.xpending_range("orders", GROUP, "-", "+", 10)
     assert (row["message_id"], row["times_delivered"]) == (name, 0)
     assert row["time_since_delivered"] >= 60_000, "the next sweep takes it"
-    # By now it is another one's: who held it before can't have it back.
+    # Another consumer now owns the entry, so its previous owner cannot take it back.
     other = stream.receiver()
     [held] = stream.step(other, min_idle=30)
     subscription.group.keep([held.handle.id])
@@ -200,7 +200,7 @@ def test_unwritable_dead_letter_stays_pending_without_blocking_others(
 
 
 def test_replay_adds_nothing_to_the_stream(stream: Stream) -> None:
-    """Twenty-two groups read it: none of them sees the entry again."""
+    """None of the stream's 22 consumer groups receives the entry again."""
     stream.client.xadd("orders", {"thing": "no item"})
     for number in range(21):
         stream.client.xgroup_create("orders", f"g{number}", "$")

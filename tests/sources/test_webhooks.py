@@ -64,7 +64,7 @@ async def living(app: Webhooks) -> AsyncIterator[Webhooks]:
 async def post(
     app: Webhooks, chunks: Sequence[bytes], headers: dict[str, str], path: str = "/github", method: str = "POST"
 ) -> Answer:
-    """One request, as a server would hand it over."""
+    """Pass one request to the app, as a server would."""
     left, sent = list(chunks), list[Any]()
 
     async def receive() -> dict[str, Any]:

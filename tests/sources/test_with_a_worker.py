@@ -15,7 +15,7 @@ from harness.admin.replay import replay_many
 from harness.store.store import Store
 from tests.rigs.raw_messages import Raw
 from tests.rigs.workers import ForkedWorker, Worker, until
-from tests.sources.conftest import Place
+from tests.sources.conftest import ReceiverRig
 from tests.sources.running import message
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -25,13 +25,13 @@ class WorkerWithSources(ForkedWorker):
     app = "tests.sources.app"
 
 
-def test_message_is_ingested_run_and_replayed(place: Place, tmp_path: Path) -> None:
-    state, wires = place.state, place.wires
+def test_message_is_ingested_run_and_replayed(place: ReceiverRig, tmp_path: Path) -> None:
+    state, raw_broker = place.state, place.raw_broker
     worker = WorkerWithSources(place.broker, place.database, tmp_path / "log", harness_receive="worker")
     bad = Raw(b'{"id": {"no": "text"}, "order": {"lines": [{"item": "tea"}]}}')
-    wires.send(message("a"))
-    wires.send(bad, "strict")
-    wires.send(message("p", count="many"))
+    raw_broker.send(message("a"))
+    raw_broker.send(bad, "strict")
+    raw_broker.send(message("p", count="many"))
     until(lambda: state.inbox("a") and state.letters(), 60)
     assert place.receiver.stop() == 0
     worker.start()
@@ -44,17 +44,17 @@ def test_message_is_ingested_run_and_replayed(place: Place, tmp_path: Path) -> N
         until(lambda: worker.has_logged("receive: ready"), 60)
         until(lambda: state.settled("a") and state.settled("p"), 60)
         assert (state.effects("a"), state.letter("p").reason) == (1, "invalid_payload")
-        wires.send(message("a"))  # done: not put in again
-        wires.send(message("b"))
+        raw_broker.send(message("a"))  # already done, so not enqueued again
+        raw_broker.send(message("b"))
         until(lambda: state.settled("b") and worker.has_logged("state=done"), 60)
         assert (state.effects("a"), state.effects("b"), state.inbox("a")) == (1, 1, None)
-        _conflict(here, state, wires)
+        _conflict(here, state, raw_broker)
         _replay(here, state)
         receiver = next(p for p in psutil.Process(worker.process.pid).children() if _has_queues(p, worker))
         os.kill(receiver.pid, signal.SIGKILL)
-        # Not before: a Redis-protocol server may still hand a message to the connection of who is dead.
+        # Any earlier, Redis could still deliver the message to the dead process's connection.
         until(lambda: worker.text().count("receive: ready") >= 2, 60, "another receiver was started")
-        wires.send(message("c"))
+        raw_broker.send(message("c"))
         until(lambda: state.settled("c"), 60)
     finally:
         here.close()
@@ -65,12 +65,12 @@ def _has_queues(process: psutil.Process, worker: Worker) -> bool:
     return f"receiver pid={process.pid}" in worker.text()
 
 
-def _conflict(here: Harness, state, wires) -> None:  # type: ignore[no-untyped-def]
+def _conflict(here: Harness, state, raw_broker) -> None:  # type: ignore[no-untyped-def]
     """Reuse a completed job's ID with different arguments, through the source and directly."""
-    wires.send(message("a", "coffee"))
+    raw_broker.send(message("a", "coffee"))
     until(lambda: len(_conflicts(state)) == 1, 60)
-    straight = Celery("client", broker=wires.connection.as_uri(include_password=True), set_as_current=False)
-    straight.send_task("order", args=["tea"], task_id="a", queue="jobs")  # the same, by position
+    straight = Celery("client", broker=raw_broker.connection.as_uri(include_password=True), set_as_current=False)
+    straight.send_task("order", args=["tea"], task_id="a", queue="jobs")  # the same arguments, positionally
     straight.send_task("order", args=["coffee"], task_id="a", queue="jobs")  # the same conflict
     straight.send_task("order", args=["milk"], task_id="a", queue="jobs")
     until(lambda: len(_conflicts(state)) >= 2, 60)

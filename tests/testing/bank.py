@@ -1,4 +1,4 @@
-"""Jobs for these tests; `jobs_of(harness)` makes them anew for an app (not shared: Celery gives those to all apps)."""
+"""Jobs for these tests. `register_jobs` registers them on one app only, without sharing them."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -21,7 +21,7 @@ def notes(session: Session) -> list[tuple[str, str]]:
     return [(row.job_id, row.note) for row in session.execute(text("SELECT job_id, note FROM ledger ORDER BY id"))]
 
 
-def jobs_of(harness: Harness) -> Any:
+def register_jobs(harness: Harness) -> Any:
     def may_replay(session: Session, arguments: Any) -> bool:
         return bool(session.execute(text("SELECT count(*) FROM parents WHERE id = :id"), arguments).scalar())
 

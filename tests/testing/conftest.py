@@ -1,4 +1,4 @@
-"""An app of its own in the test's process, on a fresh database."""
+"""An in-process app on a fresh database."""
 
 import itertools
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ _numbers = itertools.count(1)
 
 @pytest.fixture
 def harness_database_url(database: str) -> str:
-    """The plugin's fixtures on the suite's own server."""
+    """Point the plugin's fixtures at the suite's server."""
     engine = create_engine(with_driver(database), poolclass=NullPool)
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE ledger (id bigserial PRIMARY KEY, job_id text, note text)"))

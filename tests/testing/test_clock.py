@@ -5,7 +5,7 @@ import tenacity
 
 from harness import Harness, NotReady, Permanent, Policy, RetryLater, backoff
 from harness.testing.clock import delays, steady_jitter
-from tests.testing.bank import jobs_of
+from tests.testing.bank import register_jobs
 
 
 def test_delays_of_a_policy() -> None:
@@ -22,7 +22,7 @@ def test_delays_of_a_policy() -> None:
 
 
 def test_delays_of_a_job_and_its_queue(harness: Harness, database: str) -> None:
-    job = jobs_of(harness).credit
+    job = register_jobs(harness).credit
     with steady_jitter(0):
         assert delays(job) == [10]
     slow = Policy(wait=backoff(base=100, cap=1000), reason="tests")

@@ -21,12 +21,12 @@ from harness.testing import jobs
 from harness.testing.clock import steady_jitter
 from harness.testing.jobs import Jobs
 from harness.testing.sent import decode_sent, dispatched
-from tests.testing.bank import jobs_of, notes
+from tests.testing.bank import notes, register_jobs
 
 
 @pytest.fixture
 def bank(harness: Harness) -> Any:
-    return jobs_of(harness)
+    return register_jobs(harness)
 
 
 def counts(session: Session) -> list[int]:
@@ -44,7 +44,7 @@ def test_nothing_is_committed(harness_jobs: Jobs, bank: Any, harness_session: Se
 
 
 def test_each_outcome_of_one_job(harness_jobs: Jobs, bank: Any) -> None:
-    """A second copy from the broker is stale while the job waits or is dead, and a duplicate when it is done."""
+    """A redelivery is stale while the job is waiting or dead, and a duplicate once it is done."""
     assert isinstance(harness_jobs.run(bank.fails, job_id="a", good=2), Deferred)
     assert harness_jobs.run(bank.fails, job_id="a", good=2) == Stale()
     assert [ran.outcome for ran in harness_jobs.drain()] == [Completed(None, 2)]
@@ -90,10 +90,10 @@ def test_deferred_constraint_fails_the_attempt(harness_jobs: Jobs, bank: Any, ha
     harness_session.execute(text("INSERT INTO parents VALUES (5)"))
     [ran] = harness_jobs.drain()
     assert ran.outcome == Completed(None, 2)
-    harness_session.execute(text("INSERT INTO children VALUES (6)"))  # still put off for the test itself
+    harness_session.execute(text("INSERT INTO children VALUES (6)"))  # still deferred in the test's transaction
 
 
-def test_request_is_that_of_a_worker(harness_jobs: Jobs, bank: Any) -> None:
+def test_request_matches_worker_request(harness_jobs: Jobs, bank: Any) -> None:
     assert isinstance(harness_jobs.run(bank.bound.s().set(queue="special"), job_id="b"), Deferred)
     harness_jobs.assert_deferred(bank.bound, delay=3)
     [ran] = harness_jobs.drain()
@@ -281,7 +281,7 @@ def test_broken_connection_fails_immediately(harness: Harness, bank: Any, harnes
 
 
 def test_raw_driver_access_joins_the_transaction(harness_jobs: Jobs, harness: Harness, elsewhere: Session) -> None:
-    """psycopg2 itself, many rows at once, and the harness's own connection are all in the test's transaction."""
+    """Raw psycopg2 calls, bulk inserts and the harness's own connection all join the test's transaction."""
 
     @harness.job(name="many", shared=False)
     def many(session: Session) -> int:

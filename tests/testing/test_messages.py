@@ -9,12 +9,12 @@ from harness import Harness
 from harness.testing.clock import steady_jitter
 from harness.testing.failpoints import POINTS
 from harness.testing.jobs import Jobs
-from tests.testing.bank import jobs_of
+from tests.testing.bank import register_jobs
 
 
 @pytest.fixture
 def bank(harness: Harness) -> Any:
-    return jobs_of(harness)
+    return register_jobs(harness)
 
 
 def test_assert_enqueued_lists_sent_messages(harness_jobs: Jobs, bank: Any) -> None:
@@ -69,6 +69,6 @@ def test_assert_deferred_and_assert_dead_list_stored_jobs(harness_jobs: Jobs, ba
         assert rows in str(told.value)
 
 
-def test_every_fail_point_is_on_the_page() -> None:
+def test_every_fail_point_is_documented() -> None:
     page = (Path(__file__).parents[2] / "docs" / "howto" / "testing.md").read_text()
     assert [point for point in POINTS if f"`{point}`" not in page] == []

@@ -1,4 +1,4 @@
-"""The plugin in a project of its own, as pytest finds it when it is installed."""
+"""The installed pytest plugin, run from a separate project."""
 
 import os
 import subprocess

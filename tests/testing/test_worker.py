@@ -75,7 +75,7 @@ def test_worker_recovers_from_injected_faults(worker: Worker, sender: Celery, st
     with pytest.raises(WorkerFailed, match=r"(?s)no stored rows.*timed out after 0\.2 s"):
         worker.wait("nobody's", seconds=0.2)
 
-    # The whole worker, at whichever job comes first.
+    # Kill the whole worker during the first job.
     job_id = uuid4().hex
     killed = worker.fail("before_commit", "kill_worker")
     sender.send_task("credit", task_id=job_id)
@@ -83,7 +83,7 @@ def test_worker_recovers_from_injected_faults(worker: Worker, sender: Celery, st
     assert killed.fired == 1
     assert state.effects(job_id) == 0
     if not broker_url.startswith("redis"):
-        return  # that a new worker gets the message from this broker, too, is shown by tests/worker/test_kills.py
+        return  # tests/worker/test_kills.py covers redelivery to a new worker on this broker
     worker.start()
     worker.wait(job_id, "done", 60)
     assert state.effects(job_id) == 1

@@ -34,7 +34,7 @@ Make = Callable[..., Harness]
 
 @pytest.fixture
 def make(place: Place, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
-    """Makes the harness of a service with these channels."""
+    """Provide a factory for harnesses with the given channels."""
     monkeypatch.setenv("SECRET", SECRET)
     monkeypatch.setenv("OLD_SECRET", OLD_SECRET)
     monkeypatch.setenv("TOKEN", "the-token")
@@ -151,7 +151,7 @@ def test_storm_is_one_alert_that_is_updated_and_closed(place: Place, make: Make)
         assert len({request.json["data"]["alert"] for request in hook.requests}) == 2
 
 
-def test_signatures_are_those_of_standard_webhooks(place: Place, make: Make) -> None:
+def test_signatures_follow_standard_webhooks(place: Place, make: Make) -> None:
     with Receiver() as hook:
         harness = make(webhook(hook))
         place.dead("a")
@@ -226,7 +226,7 @@ STEPS = [
 
 @pytest.mark.process
 @pytest.mark.parametrize("point", STEPS)
-def test_process_that_dies_at_any_step_loses_and_doubles_nothing(place: Place, make: Make, point: str) -> None:
+def test_crash_at_any_step_neither_loses_nor_duplicates_alerts(place: Place, make: Make, point: str) -> None:
     with Receiver() as hook, BetterStack() as stack:
         place.dead("a")
         if (child := os.fork()) == 0:
@@ -259,7 +259,7 @@ def test_better_stack_is_searched_before_a_post_is_repeated(place: Place, make: 
 
         def lose(request: Any) -> Answer:
             act(request)
-            return "nothing"  # the incident is there, the answer is lost
+            return "nothing"  # the incident is created but the response is lost
 
         stack.answer = lose
         assert run(harness) == {"sent": 0, "failed": 1}
@@ -390,11 +390,11 @@ def test_concurrent_processes_notify_once(place: Place, make: Make) -> None:
         assert len(hook.requests) == 5
 
 
-@pytest.mark.filterwarnings("ignore:'imghdr'")  # of Apprise's own modules
+@pytest.mark.filterwarnings("ignore:'imghdr'")  # raised by Apprise's modules
 def test_apprise_delivers_and_masks_secrets(place: Place, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     with Receiver() as hook:
         harness = make({"type": "apprise", "url": "$CHAT", "name": "chat"})
-        place.dead("a", task="a\r\nBcc: all@example.com" + 300 * "x")  # nobody knows this task
+        place.dead("a", task="a\r\nBcc: all@example.com" + 300 * "x")  # an unregistered task
         assert run(harness) == {"sent": 0, "failed": 1}
         assert "CHAT is not set" in place.one("SELECT error FROM core.alert_deliveries")
         monkeypatch.setenv("CHAT", hook.url.replace("http://", "json://user:hidden-word@"))

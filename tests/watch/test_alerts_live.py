@@ -46,6 +46,6 @@ def test_dead_letter_opens_an_alert_and_replay_closes_it(
 
 @pytest.mark.process
 def test_short_campaign(database: str) -> None:
-    """`make watch-e2e` takes longer."""
+    """A short sample of `make watch-e2e`."""
     result = campaign(database, seconds=4, seed=7)
     assert result.is_good, result

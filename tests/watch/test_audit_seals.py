@@ -85,10 +85,10 @@ def verify(place: Place, *heads: str) -> audit_seals.Findings:
 
 
 def fill(place: Place) -> str:
-    """Rows 1 to 7, sealed, without a row 4; the head of their chain."""
+    """Write and seal rows 1 to 7, skipping 4. Return the head of the chain."""
     act(place, "a", "b", details={"weight": 1.10, "größe": ["\u2028", None]})
     act(place, "c", service="shop", reason='it is "paid" \\ ✓')
-    place.run("SELECT nextval(pg_get_serial_sequence('core.audit_log', 'id'))")  # as a transaction that is rolled back
+    place.run("SELECT nextval(pg_get_serial_sequence('core.audit_log', 'id'))")  # like a rolled-back transaction
     act(place, "e", "f", "g")
     assert seal(place) == 6
     found = verify(place)
@@ -97,7 +97,7 @@ def fill(place: Place) -> str:
     return found.head
 
 
-#: What was done to the tables by hand, and what `verify` says first. None: only a head that was kept elsewhere tells.
+#: Each modification and the first error that `verify` reports. None means that only a saved head detects it.
 TAMPERING = {
     "change": ("UPDATE core.audit_log SET actor = 'bob' WHERE id = 3", "row 3: the row or its seal was changed"),
     "change a time": ("UPDATE core.audit_log SET at = at + interval '1 microsecond' WHERE id = 3", "row 3: the row"),
@@ -152,7 +152,7 @@ TAMPERING = {
 }
 
 
-#: The same for what the log keeps of dead letters. Rows 8 and 9 are dead letters; 10 has erased the message of 9.
+#: The same for retained messages. Rows 8 and 9 record dead letters, and row 10 erased the message of 9.
 TAMPERING_WITH_MESSAGES = {
     "change a body": (
         "UPDATE core.audit_messages SET body = body || 'x' WHERE audit_id = 8",
@@ -189,9 +189,9 @@ KINDS_OF_TAMPERING = len(TAMPERING | TAMPERING_WITH_MESSAGES)
 
 
 def tamper(place: Place) -> dict[str, object]:
-    """Change the log in each way, as the owner of the tables can; returns the ways that were missed.
+    """Apply each modification as the table owner, and return those that went undetected.
 
-    Sealing goes on after each, and hides nothing.
+    Sealing continues after each one and must not conceal it.
     """
     place.run("ALTER TABLE core.audit_log DISABLE TRIGGER audit_log_append_only")
     place.run("ALTER TABLE core.audit_messages DISABLE TRIGGER USER")
@@ -238,7 +238,7 @@ def test_head_stays_in_the_chain(place: Place) -> None:
 
 
 def test_late_commit_is_sealed_in_its_place(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its id is smaller than those of rows that were committed long before."""
+    """The late row has a lower ID than rows committed long before it."""
     monkeypatch.setattr(audit_seals, "WRITER_TIMEOUT", 0.05)
     act(place, "a")
     with place.database.begin() as late:
@@ -253,7 +253,7 @@ def test_late_commit_is_sealed_in_its_place(place: Place, monkeypatch: pytest.Mo
 
 
 def test_sealing_waits_for_a_short_transaction(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Workers write all the time: there may never be a moment without a writer. Later ones are not waited for."""
+    """A busy system always has a writer, so sealing waits only for transactions that are already open."""
     monkeypatch.setattr(audit_seals, "WRITER_TIMEOUT", 60.0)
     waiting = threading.Event()
     monkeypatch.setattr(audit_seals, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: waiting.set()))
@@ -443,7 +443,7 @@ def test_heads_are_published_to_the_configured_destination(
     assert sealer(to_server.harness) == 1
     assert "will retry" in caplog.text
     assert "secret" not in caplog.text
-    for _ in range(2):  # again, since it was refused; then there is nothing new
+    for _ in range(2):  # resent after the rejection, and then nothing is new
         assert sealer(to_server.harness) == 0
     server.shutdown()
     server.server_close()
@@ -451,7 +451,7 @@ def test_heads_are_published_to_the_configured_destination(
     assert [(head["row"], head["head"]) for head in Heads.got] == [(2, verify(place).head)] * 2
 
 
-# -- the commands ------------------------------------------------------------------------------------------------------
+# Commands
 
 
 def test_verify_shows_progress_on_a_terminal(place: Place, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

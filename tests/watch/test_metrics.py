@@ -1,4 +1,4 @@
-"""The metrics of the tables and queues, as a scrape has them."""
+"""Scraped metrics of the tables and queues."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ from tests.rigs.forked import Forked
 from tests.rigs.workers import until
 
 ROOT = Path(__file__).resolve().parents[2]
-#: A server that nobody runs.
+#: An unreachable server.
 AWAY = "127.0.0.1:1"
-#: What every scrape has.
+#: The metrics that every scrape includes.
 SCRAPE = ("harness_scrape_success", "harness_scrape_failures_total")
 Make = Callable[..., ServiceMetrics]
 
 
 @pytest.fixture
 def make(monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
-    """Makes the metrics of a service with one job and two sources, which are read anew at each scrape."""
+    """Provide a factory for the uncached metrics of a service with one job and two sources."""
     monkeypatch.setattr(metrics, "CACHE_TTL", 0.0)
     made: list[Harness] = []
 
     def service(url: str, broker: str = "memory://") -> ServiceMetrics:
         app = Celery(SERVICE, broker=broker, set_as_current=False)
-        # A queue that no other test uses: all that say memory:// in this process share one broker.
+        # Use a unique queue, because all memory:// apps in this process share one broker.
         app.conf.task_routes = {"pay": {"queue": "scraped"}}
         to = {"type": "webhook", "url": "http://127.0.0.1:1"}
         harness = Harness(app, database_url=url, sentry=False, alerts=[to])

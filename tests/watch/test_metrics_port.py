@@ -35,7 +35,7 @@ from tests.rigs.workers import ROOT, ForkedWorker, State, Worker, until
 
 
 def test_totals_survive_a_full_pipe_and_a_restarted_reader() -> None:
-    """The pipe holds a part of the lines. What did not fit goes later, and a new reader gets all."""
+    """Lines that do not fit in the pipe are sent later, and a new reader gets all totals."""
     counts = WorkerCounts("tests")
     for number in range(3000):
         counts.job(f"job {number}", "id", "completed", times=Times(0.001, 0.2, 0.003))
@@ -73,7 +73,7 @@ def test_counts_from_other_processes_are_summed() -> None:
 
 
 class WorkerPort:
-    """The port of a worker, which its log names."""
+    """A worker's metrics port, read from its log."""
 
     def __init__(self, worker: Worker) -> None:
         until(lambda: worker.has_logged("/ready of this worker at"), 60)
@@ -88,7 +88,7 @@ class WorkerPort:
             return error.code, error.read().decode()
 
     def samples(self, name: str, **labels: str) -> list[Any]:
-        # To read all of it takes a twentieth of a second, and this is asked again and again.
+        # Parsing the whole response takes 50 ms, and this is polled.
         family = re.sub("_(total|bucket|count|sum)$", "", name)
         lines = [line for line in self.get("/metrics")[1].splitlines() if family in line or line == "# EOF"]
         families = read_openmetrics("\n".join([*lines, ""]))
@@ -130,7 +130,7 @@ def test_worker_serves_its_metrics_and_health(
     until(lambda: port.get("/ready")[0] == 200, 60, "the relay beats")
     assert json.loads(port.get("/ready")[1])["broker"] == "reachable"
 
-    # Another watch process knows all that the first one did.
+    # A restarted watch process reports the same totals.
     assert worker.process is not None
     children = psutil.Process(worker.process.pid).children()
     watch = next(child for child in children if any(one.status == "LISTEN" for one in child.net_connections("inet")))

@@ -19,7 +19,7 @@ FILE = Path(__file__).resolve().parents[2] / "deploy" / "prometheus" / "rules.ym
 RULES: list[dict[str, Any]] = YAML(typ="safe").load(FILE)["groups"][0]["rules"]
 LABELS = {figure.name: figure.labels for figure in METRICS}
 VALUES = {"status": OPEN_STATUSES, "state": INBOX_STATES, "role": (RELAY, RECEIVER, BEAT), "kind": KINDS}
-#: Of each rule: a series, its value while all is well, and one that must alert.
+#: For each rule: a series, a healthy value and a value that must alert.
 CASES = {
     "HarnessDeadLetters": ('harness_dead_letters{consumer="s/pay",reason="exhausted",status="pending_review"}', 0, 3),
     "HarnessNewReason": ('harness_dead_letters{consumer="s/pay",reason="exhausted",status="pending_review"}', 0, 3),
@@ -44,7 +44,7 @@ CASES = {
 @pytest.mark.process
 @pytest.mark.prometheus
 def test_each_rule_fires_and_clears(tmp_path: Path) -> None:
-    """With promtool: all is well for ten minutes, then it is not for twenty, then it is well again."""
+    """promtool simulates ten healthy minutes, twenty unhealthy ones and a recovery."""
     assert [rule["alert"] for rule in RULES] == list(CASES)
     tests = []
     for name, (series, well, ill) in CASES.items():
@@ -93,4 +93,4 @@ def test_rule_uses_existing_metrics_and_labels(rule: dict[str, Any]) -> None:
             words = split_arg_string(line)
             while isinstance(command, click.Group) and words and words[0] in command.commands:
                 command = command.commands[words.pop(0)]
-            command.make_context(command.name, words)  # raises UsageError for what it does not know
+            command.make_context(command.name, words)  # raises UsageError for unknown arguments

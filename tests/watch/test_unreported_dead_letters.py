@@ -1,4 +1,4 @@
-"""A dead letter whose process could not report it is reported by a sweep: at least once, never for ever."""
+"""A sweep reports the dead letters that their own process could not: at least once, but not repeatedly."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ def sweep(place: Place) -> int:
     return report_forgotten(place.database, place.store, SERVICE, place.events)
 
 
-def test_forgotten_letter_is_reported_once(place: Place) -> None:
+def test_unreported_dead_letter_is_reported_once(place: Place) -> None:
     letter_id = place.dead("a", tenant="t1", correlation_id="corr")
-    assert (sweep(place), place.told) == (0, []), "its own process still has the time to"
+    assert (sweep(place), place.emitted) == (0, []), "its own process still has the time to"
     place.run(LATER)
     assert sweep(place) == 1
-    [event] = place.told
+    [event] = place.emitted
     assert isinstance(event, JobDead)
     assert (event.dead_letter_id, event.job_id, event.correlation_id) == (letter_id, "a", "corr")
     assert (event.reason, event.attempt, event.error_type, event.fingerprint) == ("exhausted", 5, "Timeout", "f1f2f3f4")
@@ -26,7 +26,7 @@ def test_forgotten_letter_is_reported_once(place: Place) -> None:
     assert sweep(place) == 0
 
 
-def test_one_that_was_told_is_not_told_again_until_it_fails_again(place: Place) -> None:
+def test_dead_letter_is_reported_again_only_after_new_failure(place: Place) -> None:
     letter_id = place.dead("a")
     event = JobDead(
         service=SERVICE, consumer="c", job_id="a", reason=place.letter(letter_id).reason, dead_letter_id=letter_id,
@@ -34,14 +34,14 @@ def test_one_that_was_told_is_not_told_again_until_it_fails_again(place: Place) 
     )  # fmt: skip
     report(place.database, place.store, place.events, event)
     place.run(LATER)
-    assert (place.told, sweep(place)) == ([event], 0)
+    assert (place.emitted, sweep(place)) == ([event], 0)
 
     assert place.dead("a") == letter_id
     place.run(LATER)
     assert sweep(place) == 1
 
 
-def test_what_is_settled_old_or_another_services_is_left_alone(place: Place) -> None:
+def test_closed_old_and_other_services_dead_letters_are_skipped(place: Place) -> None:
     place.dead("other", service="shop")
     old = place.dead("old")
     discarded = place.dead("discarded")
@@ -53,7 +53,7 @@ def test_what_is_settled_old_or_another_services_is_left_alone(place: Place) -> 
     assert sweep(place) == 0
 
 
-def test_second_sweep_at_the_same_time_leaves_it_to_the_first(place: Place) -> None:
+def test_concurrent_sweeps_report_once(place: Place) -> None:
     place.dead("a")
     place.run(LATER)
     inner: list[int] = []

@@ -1,4 +1,4 @@
-"""PostgreSQL behind a pooler in transaction mode (pgbouncer): one effect, no setting left on a connection."""
+"""Behind a transaction-mode pooler, each job has one effect and leaves no session state."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -25,11 +25,11 @@ def test_jobs_run_behind_a_transaction_pooler(
         worker = ForkedWorker(broker_url, pooler.url, tmp_path / "worker.log", concurrency=3)
         worker.start()
         try:
-            jobs_of_every_kind(pooler.url, state, sender, tmp_path)
+            check_job_outcomes(pooler.url, state, sender, tmp_path)
         finally:
             worker.stop()
         assert pooler.switched > 20, "transactions go to other connections"
-        nothing_stays(pooler.url, pooler.free.qsize())
+        assert_no_session_state(pooler.url, pooler.free.qsize())
 
 
 @REDIS
@@ -40,10 +40,10 @@ def test_jobs_run_behind_pgbouncer(
     worker = ForkedWorker(broker_url, pgbouncer.url, tmp_path / "worker.log", concurrency=5)
     worker.start()
     try:
-        jobs_of_every_kind(pgbouncer.url, state, sender, tmp_path)
+        check_job_outcomes(pgbouncer.url, state, sender, tmp_path)
         served = {row["database"]: row for row in pgbouncer.show("stats")}[pgbouncer.database]
         assert served["total_xact_count"] > 40, "each run of a job is at least one"
-        nothing_stays(pgbouncer.url, 3)
+        assert_no_session_state(pgbouncer.url, 3)
         pgbouncer.restart()
         last = new()
         sender.send_task("credit", task_id=last)
@@ -52,7 +52,7 @@ def test_jobs_run_behind_pgbouncer(
         worker.stop()
 
 
-def jobs_of_every_kind(url: str, state: State, sender: Celery, folder: Path) -> None:
+def check_job_outcomes(url: str, state: State, sender: Celery, folder: Path) -> None:
     """Assert that each kind of job leaves one effect or a dead letter. `url` is the pooler's."""
     ids = {name: new() for name in ("good", "twice", "until", "dead", "killed", "due", "replayed")}
     sender.send_task("credit", kwargs={"pause": 0.3}, task_id=ids["good"])
@@ -76,7 +76,7 @@ def jobs_of_every_kind(url: str, state: State, sender: Celery, folder: Path) -> 
     assert [letter.job_id for letter in state.letters() if letter.resolved_at is None] == [ids["dead"]]
 
 
-def nothing_stays(url: str, connections: int) -> None:
+def assert_no_session_state(url: str, connections: int) -> None:
     """Assert that no pooled connection retains session state."""
     engine = create_engine(with_driver(url), poolclass=NullPool)
     query = text("SELECT pg_backend_pid() AS pid, array(SELECT name FROM pg_settings WHERE source = 'session') AS set")

@@ -17,13 +17,13 @@ pytestmark = pytest.mark.usefixtures("odd_jobs")
 
 @contextmanager
 def supervised(worker: Worker) -> Iterator[None]:
-    """Start the worker again whenever it has died."""
+    """Restart the worker whenever it dies."""
     over = threading.Event()
 
     def supervise() -> None:
         while not over.wait(0.1):
             if not worker.alive:
-                worker.kill()  # what it left behind
+                worker.kill()  # its orphaned processes
                 worker.launch()
 
     thread = threading.Thread(target=supervise)

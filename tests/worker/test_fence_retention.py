@@ -13,8 +13,8 @@ from tests.rigs.workers import State, Worker, until
 pytestmark = pytest.mark.usefixtures("odd_jobs")
 
 
-def prune_as_stranger(database: str) -> None:
-    """With an app that knows none of the jobs."""
+def prune_from_other_app(database: str) -> None:
+    """Prune from an app that has none of the jobs registered."""
     stranger = Harness(Celery("stranger", set_as_current=False), service="tests", database_url=database)
     run_prune(stranger)
     stranger.close()
@@ -38,7 +38,7 @@ def test_pruning_honours_remember_option(
         state.sql("UPDATE core.processed_jobs SET processed_at = now() - :days * interval '1 day'", days=days)
         before = {job_id: state.effects(job_id) for job_id in jobs}
         seen = worker.text()
-        prune_as_stranger(database)
+        prune_from_other_app(database)
         for job_id, task in jobs.items():
             send(job_id, task)
         for job_id in jobs:

@@ -41,7 +41,7 @@ def publisher(worker: Worker, database: str) -> psutil.Process | None:
 
 
 def replace_pool(sender: Celery, state: State, worker: Worker) -> None:
-    """Each process of the pool ends after one job, and another one is forked."""
+    """Replace every pool process by making it run one job and exit."""
     before = {child.pid for child in parent(worker).children()}
     for n in range(4):
         sender.send_task("credit", task_id=f"first {n}")

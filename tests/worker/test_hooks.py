@@ -15,8 +15,8 @@ from harness import Harness
 from harness.brokers.messages import BrokerMessage
 from harness.core.message import Message
 from harness.worker import child
-from tests.rigs.apps.recorded_hooks import told
-from tests.rigs.raw_messages import Raw, Wires, body
+from tests.rigs.apps.recorded_hooks import read_hook_calls
+from tests.rigs.raw_messages import Raw, RawBroker, body
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -43,7 +43,7 @@ DEATHS: dict[str, tuple[str, dict[str, Any], str, str, str]] = {
 
 
 def names(told_to: Path, job_id: str) -> Counter[str]:
-    return Counter(line["what"] for line in told(told_to, job_id))
+    return Counter(line["what"] for line in read_hook_calls(told_to, job_id))
 
 
 @pytest.mark.usefixtures("odd_jobs")
@@ -52,7 +52,7 @@ def test_final_failure_is_reported_once(
     start_worker: Callable[..., Worker], sender: Celery, state: State, broker_url: str, told_to: Path
 ) -> None:
     worker = start_worker(harness_max_deliveries=2, concurrency=3)
-    wires = Wires(broker_url)
+    raw_broker = RawBroker(broker_url)
     jobs = {f"{name}-{uuid4().hex}": death for name, death in DEATHS.items()}
     # A hook that exits its process changes neither the outcome nor the number of reports.
     jobs |= {
@@ -60,8 +60,8 @@ def test_final_failure_is_reported_once(
     }
     for job_id, (task, kwargs, *_) in jobs.items():
         sender.send_task(task, kwargs=kwargs, task_id=job_id)
-    wires.send(Raw(b"[]", {"task": "credit", "id": "unreadable"}))
-    wires.send(Raw(body(), {"task": "credit", "id": "expired", "expires": EXPIRED}))
+    raw_broker.send(Raw(b"[]", {"task": "credit", "id": "unreadable"}))
+    raw_broker.send(Raw(body(), {"task": "credit", "id": "expired", "expires": EXPIRED}))
     jobs["unreadable"] = ("credit", {}, "undecodable", "DeadLettered", "undecodable: ")
     jobs["expired"] = ("credit", {}, "expired", "TaskRevokedError", "expired at ")
     sender.control.revoke("revoked", reply=True)
@@ -79,7 +79,7 @@ def test_final_failure_is_reported_once(
     for job_id in jobs:
         if job_id.startswith("dies-"):
             until(lambda job_id=job_id: worker.has_logged(f"stale job_id={job_id}"), 20, "another process looks again")
-    wires.empty()
+    raw_broker.empty()
 
     for job_id, (_, kwargs, reason, kind, text) in jobs.items():
         assert state.letter(job_id).reason == reason
@@ -92,7 +92,7 @@ def test_final_failure_is_reported_once(
         got = names(told_to, job_id)
         got.pop("on_retry", None), got.pop("task_retry", None)
         assert got == expected, job_id
-        for line in told(told_to, job_id):
+        for line in read_hook_calls(told_to, job_id):
             if line["what"] in ("on_failure", "task_failure"):
                 assert kind in line["types"], (job_id, line)
                 assert line["text"].startswith(text), (job_id, line)
@@ -102,8 +102,8 @@ def test_final_failure_is_reported_once(
                 assert line["state"] == "FAILURE"
     assert worker.alive
     worker.stop()
-    assert wires.left() == 0
-    wires.close()
+    assert raw_broker.left() == 0
+    raw_broker.close()
 
 
 @on_one_broker
@@ -133,13 +133,13 @@ def test_failed_attempt_reports_retry_but_wait_does_not(
     assert {job_id: names(told_to, job_id) for job_id in jobs} == {
         job_id: expected for job_id, (*_, expected) in jobs.items()
     }
-    killed = next(line for line in told(told_to, "killed") if line["what"] == "on_retry")
+    killed = next(line for line in read_hook_calls(told_to, "killed") if line["what"] == "on_retry")
     assert (killed["kwargs"], killed["own"]) == ({"times": 1}, "killed")
     assert "WorkerLostError" in killed["types"]
 
 
 def test_database_outage_is_not_reported_as_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The message is held and comes again. Celery would call `on_failure` each time."""
+    """The message is held and redelivered. Plain Celery would call `on_failure` each time."""
     app = Celery("outage", broker="memory://", set_as_current=False)
     harness = Harness(app, database_url="postgresql://nobody@127.0.0.1:1/x", outage_hold=0.01)
     calls: list[str] = []

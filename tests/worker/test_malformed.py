@@ -20,7 +20,7 @@ from harness.admin.replay import replay_many
 from harness.store import inbox as codec
 from harness.store.store import Store
 from tests.conftest import BROKERS
-from tests.rigs.raw_messages import JSON, Raw, Wires, body
+from tests.rigs.raw_messages import JSON, Raw, RawBroker, body
 from tests.rigs.servers import Servers
 from tests.rigs.workers import ForkedWorker, State, Worker, client, until
 
@@ -87,11 +87,11 @@ ODD_HEADERS: dict[str, Any] = {
 
 
 @dataclass
-class Place:
+class WorkerRig:
     """One worker that must survive all of this module's tests."""
 
     worker: Worker
-    wires: Wires
+    raw_broker: RawBroker
     sender: Celery
     state: State
     here: Harness
@@ -103,11 +103,11 @@ class Place:
         assert counts["replayed"] == len(ids)
 
     def revoke(self, job_id: str, **how: Any) -> None:
-        """Revoke, and wait for the worker's answer."""
+        """Revoke the job and wait for the worker's reply."""
         assert self.sender.control.revoke(job_id, reply=True, limit=1, timeout=20, **how)
 
     def assert_still_consuming(self) -> None:
-        """The same worker runs the next jobs, on each of its slots, and nothing is left with the broker."""
+        """Assert that the worker still runs jobs on every slot and leaves nothing in the broker."""
         markers = [uuid4().hex for _ in range(4)]
         for marker in markers:
             self.sender.send_task("credit", task_id=marker)
@@ -115,30 +115,30 @@ class Place:
             until(lambda marker=marker: self.state.fence(marker) == "done", 20, "the next job runs")
         assert self.worker.alive
         assert self.worker.text().count(" ready.") == 1
-        self.wires.empty()
+        self.raw_broker.empty()
 
 
 @pytest.fixture(scope="module", params=BROKERS)
 def place(
     request: pytest.FixtureRequest, servers: Servers, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Place]:
+) -> Iterator[WorkerRig]:
     amqp = request.param == "rabbitmq"
     broker = servers.rabbitmq_url() if amqp else servers.redis_url()
     database = servers.databases().make()
-    state, wires, sender = State(database), Wires(broker), client(broker)
+    state, raw_broker, sender = State(database), RawBroker(broker), client(broker)
     harness = Harness(Celery("here", broker=broker, set_as_current=False), service="tests", database_url=database)
     worker = ForkedWorker(broker, database, tmp_path_factory.mktemp("malformed") / "worker.log").start()
     try:
-        yield Place(worker, wires, sender, state, harness)
+        yield WorkerRig(worker, raw_broker, sender, state, harness)
         assert worker.alive
         worker.stop()
-        assert wires.left() == 0, "what was unacknowledged has come back"
+        assert raw_broker.left() == 0, "what was unacknowledged has come back"
     finally:
         worker.stop()
         sender.close()
         harness.close()
         harness.app.close()
-        wires.close()
+        raw_broker.close()
         state.close()
         servers.databases().drop(database)
         if amqp:
@@ -146,8 +146,8 @@ def place(
 
 
 @pytest.fixture
-def wires(broker_url: str) -> Iterator[Wires]:
-    made = Wires(broker_url)
+def raw_broker(broker_url: str) -> Iterator[RawBroker]:
+    made = RawBroker(broker_url)
     yield made
     made.close()
 
@@ -162,10 +162,10 @@ def assert_exact(letter: Any, raw: Raw) -> None:
     assert codec.loads(bytes(letter.headers)) == raw.headers
 
 
-def test_every_malformed_message_becomes_a_dead_letter(place: Place) -> None:
+def test_every_malformed_message_becomes_a_dead_letter(place: WorkerRig) -> None:
     sent = {name: (addressed(name, raw), reason) for name, (raw, reason) in LETTERS.items()}
     for raw, _ in sent.values():
-        place.wires.send(raw)
+        place.raw_broker.send(raw)
     letters = {}
     for name, (raw, reason) in sent.items():
         job_id = raw.headers["id"]
@@ -189,7 +189,7 @@ def test_every_malformed_message_becomes_a_dead_letter(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_anonymous_message_is_identified_by_its_bytes(place: Place) -> None:
+def test_anonymous_message_is_identified_by_its_bytes(place: WorkerRig) -> None:
     marks = iter(range(100))
 
     def unique() -> bytes:
@@ -206,7 +206,7 @@ def test_anonymous_message_is_identified_by_its_bytes(place: Place) -> None:
         "nothing at all": Raw(b""),
     }
     for raw in cases.values():
-        place.wires.send(raw)
+        place.raw_broker.send(raw)
     for name, raw in cases.items():
         job_id = "sha256:" + sha256(raw.body).hexdigest()
         letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
@@ -220,7 +220,7 @@ def test_anonymous_message_is_identified_by_its_bytes(place: Place) -> None:
         "task null": ({"task": None, "id": "task-null"}, "task-null"),
     }
     for headers, _ in odd.values():
-        place.wires.send(Raw(body(), headers))
+        place.raw_broker.send(Raw(body(), headers))
     for name, (headers, job_id) in odd.items():
         letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
         assert letter.reason == UNDECODABLE, name
@@ -228,10 +228,10 @@ def test_anonymous_message_is_identified_by_its_bytes(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_unusual_headers_do_not_stop_the_worker(place: Place) -> None:
+def test_unusual_headers_do_not_stop_the_worker(place: WorkerRig) -> None:
     sent = {name: addressed(f"odd-{name}", Raw(body(), {name: value})) for name, value in ODD_HEADERS.items()}
     for raw in sent.values():
-        place.wires.send(raw)
+        place.raw_broker.send(raw)
     for name, raw in sent.items():
         job_id = raw.headers["id"]
         until(lambda job_id=job_id: place.state.settled(job_id), 30, f"{name} settled")
@@ -244,7 +244,7 @@ def test_unusual_headers_do_not_stop_the_worker(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_protocol_1(place: Place) -> None:
+def test_protocol_1(place: WorkerRig) -> None:
     def message(name: str, task: str = "credit", **more: Any) -> tuple[str, Raw]:
         job_id = f"{name}-{uuid4().hex}"
         values = {"id": job_id, "task": task, "args": [], "kwargs": {}, "retries": 0, "eta": None, "expires": None}
@@ -257,7 +257,7 @@ def test_protocol_1(place: Place) -> None:
     expired, expired_raw = message("expired", expires=past.isoformat())
     waits, waits_raw = message("waits", eta=soon.isoformat())
     for raw in (waits_raw, runs_raw, runs_raw, retried_raw, dead_raw, expired_raw):
-        place.wires.send(raw)
+        place.raw_broker.send(raw)
     until(lambda: place.state.inbox(waits), 20, "waits in the inbox")
     for job_id in (runs, retried, dead, expired):
         until(lambda job_id=job_id: place.state.settled(job_id), 30, f"{job_id} settled")
@@ -275,11 +275,11 @@ def test_protocol_1(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_distant_eta_waits_in_the_inbox(place: Place) -> None:
+def test_distant_eta_waits_in_the_inbox(place: WorkerRig) -> None:
     etas = ["9999-12-31T23:59:59+00:00", "9999-12-31T23:59:59.999999-12:00", "9999-01-01T00:00:00"]
     sent = [addressed(f"far{n}", Raw(body(), {"eta": eta})) for n, eta in enumerate(etas)]
     for raw in sent:
-        place.wires.send(raw)
+        place.raw_broker.send(raw)
     for raw in sent:
         row = until(lambda raw=raw: place.state.inbox(raw.headers["id"]), 20, "waits")
         assert row.available_at.year >= 9990
@@ -289,9 +289,9 @@ def test_distant_eta_waits_in_the_inbox(place: Place) -> None:
     assert all(place.state.inbox(raw.headers["id"]) for raw in sent)
 
 
-def test_worker_survives_garbage_in_redis_list(place: Place) -> None:
+def test_worker_survives_garbage_in_redis_list(place: WorkerRig) -> None:
     """Any Redis client can push arbitrary bytes onto a queue's list."""
-    if place.wires.amqp:
+    if place.raw_broker.amqp:
         return  # AMQP prevents this
     tag = iter(range(1, 100))
 
@@ -328,7 +328,7 @@ def test_worker_survives_garbage_in_redis_list(place: Place) -> None:
         "content type a list": envelope(**{"content-type": ["a"]}),
     }
     for item in items.values():
-        place.wires.channel.client.lpush("jobs", item)
+        place.raw_broker.channel.client.lpush("jobs", item)
     for name, item in items.items():
         job_id = "sha256:" + sha256(item).hexdigest()
         letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
@@ -336,9 +336,9 @@ def test_worker_survives_garbage_in_redis_list(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_worker_survives_undecodable_amqp_properties(place: Place) -> None:
+def test_worker_survives_undecodable_amqp_properties(place: WorkerRig) -> None:
     """A property that is not UTF-8 could otherwise crash every worker that receives the message."""
-    if not place.wires.amqp:
+    if not place.raw_broker.amqp:
         return  # there the envelope is JSON
     sent = {
         "content type": Raw(body([], {"mark": 1}), {"task": "credit", "id": "unreadable"}, content_type=b"\xff\xfe"),
@@ -347,7 +347,7 @@ def test_worker_survives_undecodable_amqp_properties(place: Place) -> None:
         "the body is empty": Raw(b"", {"x": "unreadable"}, properties={"reply_to": b"\xa0\xa1"}),
     }
     for raw in sent.values():
-        place.wires.send(raw)
+        place.raw_broker.send(raw)
     for name, raw in sent.items():
         job_id = "sha256:" + sha256(raw.body).hexdigest()
         letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
@@ -359,25 +359,25 @@ def test_worker_survives_undecodable_amqp_properties(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def come_due(state: State, job_id: str) -> None:
+def make_due(state: State, job_id: str) -> None:
     """Make the job's retry due immediately."""
     state.sql("UPDATE core.inbox SET available_at = now() WHERE job_id = :id AND leased_until IS NULL", id=job_id)
 
 
-def test_unknown_task_is_retried_then_dead_lettered(place: Place) -> None:
+def test_unknown_task_is_retried_then_dead_lettered(place: WorkerRig) -> None:
     raw = addressed("unknown", Raw(body([], {"n": 1})), task="nobody.knows")
     job_id = raw.headers["id"]
-    place.wires.send(raw)
+    place.raw_broker.send(raw)
     row = until(lambda: place.state.inbox(job_id), 20, "waits in the inbox")
     assert (row.attempts, place.state.fence(job_id)) == (1, "waiting")
     wait = place.state.sql(
         "SELECT extract(epoch FROM available_at - now()) FROM core.inbox WHERE job_id = :id", id=job_id
     )
     assert 1 < wait[0][0] <= 10
-    place.wires.empty()
+    place.raw_broker.empty()
 
     def dead() -> Any:
-        come_due(place.state, job_id)
+        make_due(place.state, job_id)
         return place.state.letter(job_id)
 
     letter = until(dead, 30, "dead letter")
@@ -388,7 +388,7 @@ def test_unknown_task_is_retried_then_dead_lettered(place: Place) -> None:
 
 
 def test_nothing_is_acknowledged_before_it_is_recorded(
-    start_worker: Callable[..., Worker], wires: Wires, state: State, database: str
+    start_worker: Callable[..., Worker], raw_broker: RawBroker, state: State, database: str
 ) -> None:
     cases = ["body null", "not JSON", "pickle", "timelimit a text", "kwargs a list"]
     sent = [addressed(name, LETTERS[name][0]) for name in cases]
@@ -397,19 +397,19 @@ def test_nothing_is_acknowledged_before_it_is_recorded(
         blocker.cursor().execute("LOCK TABLE core.dead_letters IN SHARE MODE")
         worker = start_worker(harness_relay="off")
         for raw in sent:
-            wires.send(raw)
+            raw_broker.send(raw)
         blocked = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 'core.dead_letters'::regclass"
         until(lambda: state.sql(blocked)[0][0] == 2, 20, "both children are about to record")
         worker.kill()
-    until(lambda: wires.left() == len(sent), 20, "every message is still there")
+    until(lambda: raw_broker.left() == len(sent), 20, "every message is still there")
     worker = start_worker()
     for raw in sent:
         letter = until(lambda raw=raw: state.letter(raw.headers["id"]), 30, raw.headers["id"])
         assert_exact(letter, raw)
-    wires.empty()
+    raw_broker.empty()
 
 
-def test_expired_job_becomes_a_dead_letter(place: Place) -> None:
+def test_expired_job_becomes_a_dead_letter(place: WorkerRig) -> None:
     now = datetime.now(UTC)
     past = addressed("past", Raw(body(), {"expires": (now - timedelta(hours=1)).isoformat()}))
     # The producer's clock is five minutes behind, so a one-minute expiry has already passed.
@@ -418,7 +418,7 @@ def test_expired_job_becomes_a_dead_letter(place: Place) -> None:
     retried = addressed("retried", Raw(body([], {"good": 3}), {"expires": (now + timedelta(seconds=60)).isoformat()}))
     retried.headers["task"] = "fails_until"
     for raw in (past, behind, good, retried):
-        place.wires.send(raw)
+        place.raw_broker.send(raw)
     letters = []
     for raw in (past, behind):
         letters.append(until(lambda raw=raw: place.state.letter(raw.headers["id"]), 20, "letter"))
@@ -433,21 +433,21 @@ def test_expired_job_becomes_a_dead_letter(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_expiry_applies_while_waiting_for_eta(place: Place) -> None:
+def test_expiry_applies_while_waiting_for_eta(place: WorkerRig) -> None:
     now = datetime.now(UTC)
     eta, expires = now + timedelta(seconds=7), now + timedelta(seconds=6)
     raw = addressed("both", Raw(body(), {"eta": eta.isoformat(), "expires": expires.isoformat()}))
-    place.wires.send(raw)
+    place.raw_broker.send(raw)
     until(lambda: place.state.inbox(raw.headers["id"]), 20, "waits")
     assert until(lambda: place.state.letter(raw.headers["id"]), 20, "letter").reason == "expired"
     place.assert_still_consuming()
 
 
-def test_revoked_job_becomes_a_dead_letter(place: Place) -> None:
+def test_revoked_job_becomes_a_dead_letter(place: WorkerRig) -> None:
     raw = addressed("revoked", Raw(body()))
     job_id = raw.headers["id"]
     place.revoke(job_id)
-    place.wires.send(raw)
+    place.raw_broker.send(raw)
     letter = until(lambda: place.state.letter(job_id), 20, "letter")
     assert letter.reason == "revoked"
     assert_exact(letter, raw)
@@ -458,22 +458,22 @@ def test_revoked_job_becomes_a_dead_letter(place: Place) -> None:
     place.assert_still_consuming()
 
 
-def test_job_can_be_revoked_while_awaiting_retry(place: Place) -> None:
+def test_job_can_be_revoked_while_awaiting_retry(place: WorkerRig) -> None:
     raw = addressed("waits", Raw(body(), {"eta": (datetime.now(UTC) + timedelta(hours=1)).isoformat()}))
     job_id = raw.headers["id"]
-    place.wires.send(raw)
+    place.raw_broker.send(raw)
     until(lambda: place.state.inbox(job_id), 20, "waits")
     place.revoke(job_id)
-    come_due(place.state, job_id)
+    make_due(place.state, job_id)
     assert until(lambda: place.state.letter(job_id), 20, "letter").reason == "revoked"
     assert place.state.effects(job_id) == 0
     place.assert_still_consuming()
 
 
-def test_running_job_can_be_terminated(place: Place) -> None:
+def test_running_job_can_be_terminated(place: WorkerRig) -> None:
     raw = addressed("terminated", Raw(body([], {"pause": 4.0})))
     job_id = raw.headers["id"]
-    place.wires.send(raw)
+    place.raw_broker.send(raw)
     until(place.state.running)
     place.revoke(job_id, terminate=True)
     letter = until(lambda: place.state.letter(job_id), 20, "letter")

@@ -14,7 +14,7 @@ import pytest
 from celery import Celery
 
 from tests.rigs.apps.observed import BACKEND, HOOKS, SIGNALS
-from tests.rigs.raw_messages import Raw, Wires
+from tests.rigs.raw_messages import Raw, RawBroker
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -29,8 +29,8 @@ WAYS: list[tuple[str, dict[str, Any], int, str]] = [
 
 
 @pytest.fixture
-def wires(broker_url: str) -> Iterator[Wires]:
-    made = Wires(broker_url)
+def raw_broker(broker_url: str) -> Iterator[RawBroker]:
+    made = RawBroker(broker_url)
     yield made
     made.close()
 
@@ -68,18 +68,18 @@ def assert_outcomes(state: State, sent: dict[str, tuple[str, dict[str, Any], int
 @pytest.mark.usefixtures("observed")
 @on_one_broker
 def test_failing_observers_do_not_change_outcomes(
-    start_worker: Callable[..., Worker], sender: Celery, state: State, wires: Wires
+    start_worker: Callable[..., Worker], sender: Celery, state: State, raw_broker: RawBroker
 ) -> None:
     worker = start_worker(result_backend="tests.rigs.apps.observed:Failing", task_track_started=True)
     sent = {}
     for point in (*HOOKS, *SIGNALS, *BACKEND):
         sent |= send_each_way(sender, point)
     assert_outcomes(state, sent)
-    wires.empty()
+    raw_broker.empty()
     assert worker.alive
     assert worker.has_logged("mark_as_done fails"), "the backend did fail"
     worker.stop()
-    assert wires.left() == 0
+    assert raw_broker.left() == 0
 
 
 def events_in(file: Path) -> list[dict[str, Any]]:
@@ -89,7 +89,7 @@ def events_in(file: Path) -> list[dict[str, Any]]:
 @pytest.mark.usefixtures("odd_jobs")
 @on_one_broker
 def test_sentry_has_one_event_per_dead_letter(
-    start_worker: Callable[..., Worker], sender: Celery, state: State, wires: Wires, sentry: Path
+    start_worker: Callable[..., Worker], sender: Celery, state: State, raw_broker: RawBroker, sentry: Path
 ) -> None:
     start_worker()
     ends: dict[str, tuple[str, dict[str, Any]]] = {
@@ -116,7 +116,7 @@ def test_sentry_has_one_event_per_dead_letter(
     for job_id, (task, kwargs) in ends.items():
         sender.send_task(task, kwargs=kwargs, task_id=job_id)
     undecodable = uuid4().hex
-    wires.send(Raw(b"[]", {"task": "credit", "id": undecodable}))
+    raw_broker.send(Raw(b"[]", {"task": "credit", "id": undecodable}))
     for job_id in (*ends, undecodable):
         until(lambda job_id=job_id: state.settled(job_id), 60, f"{job_id} settled")
     letters = {letter.job_id: letter for letter in state.letters()}
@@ -144,7 +144,7 @@ def test_jobs_finish_when_sentry_and_backend_are_unavailable(
     start_worker: Callable[..., Worker],
     sender: Celery,
     state: State,
-    wires: Wires,
+    raw_broker: RawBroker,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Sentry accepts connections but never responds, and the result backend's port is closed."""
@@ -161,17 +161,17 @@ def test_jobs_finish_when_sentry_and_backend_are_unavailable(
         for number in range(5):
             sent |= send_each_way(sender, f"watched{number}")
         assert_outcomes(state, sent)
-        wires.empty()
+        raw_broker.empty()
         assert worker.alive
         server.settimeout(20)
-        server.accept()[0].close()  # it was asked
+        server.accept()[0].close()  # it was contacted
         worker.stop()
 
 
 @pytest.mark.usefixtures("observed")
 @on_one_broker
 def test_log_has_one_line_per_event_and_no_payload(
-    start_worker: Callable[..., Worker], sender: Celery, state: State, wires: Wires
+    start_worker: Callable[..., Worker], sender: Celery, state: State, raw_broker: RawBroker
 ) -> None:
     worker = start_worker()
     secret = f"hunter2{uuid4().hex}"
@@ -198,7 +198,7 @@ def test_log_has_one_line_per_event_and_no_payload(
         Raw(secret.encode() + b"\xff", {"task": "credit", "id": "bytes"}),
     ]
     for raw in malformed:
-        wires.send(raw)
+        raw_broker.send(raw)
     until(lambda: len(state.letters()) == 4 + len(malformed), 30, "letters")
     for name in ("returns", "retried", "eta"):
         until(lambda name=name: state.fence(ids[name]) == "done", 30, name)
@@ -206,7 +206,7 @@ def test_log_has_one_line_per_event_and_no_payload(
     again = {"harness_correlation_id": "corr-returns"}
     sender.send_task("returns", kwargs={"secret": secret}, task_id=ids["returns"], headers=again)
     until(lambda: worker.has_logged("duplicate job_id="), 20, "the duplicate's line")
-    wires.empty()
+    raw_broker.empty()
     worker.stop()
     text = worker.text()
 

@@ -21,7 +21,7 @@ Start = Callable[[str, str], Worker]
 
 @pytest.fixture
 def start_on(tmp_path: Path) -> Iterator[Start]:
-    """Starts a worker on a broker and a database that the test names."""
+    """Provide a function that starts a worker on a given broker and database."""
     started: list[Worker] = []
 
     def start(broker: str, database: str) -> Worker:

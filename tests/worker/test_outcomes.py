@@ -55,7 +55,7 @@ DONE = [
 
 
 @pytest.mark.usefixtures("odd_jobs", "worker")
-def test_every_way_to_end(sender: Celery, state: State) -> None:
+def test_every_outcome_is_recorded(sender: Celery, state: State) -> None:
     dead = [(uuid4().hex, *case) for case in DEAD]
     done = [(uuid4().hex, *case) for case in DONE]
     for job_id, task, kwargs, *_ in [*dead, *done]:

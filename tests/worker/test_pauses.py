@@ -38,7 +38,7 @@ def harness(database: str) -> Iterator[Harness]:
 def test_paused_jobs_wait_and_run_once(
     harness: Harness, start_worker: Callable[..., Worker], sender: Celery, state: State, tmp_path: Path
 ) -> None:
-    """A job, then a queue; processes, the worker and its relay are killed in between."""
+    """Pause a job and then a queue, while killing pool processes, the worker and its relay."""
     pause(harness, What.job, "credit", reason="the bank is down", actor="ann")
     points = tmp_path / "points"
     points.mkdir()
@@ -74,7 +74,7 @@ def test_paused_jobs_wait_and_run_once(
     children = psutil.Process(worker.process.pid).children()  # type: ignore[union-attr]
     os.kill(min(children, key=lambda child: (child.create_time(), child.pid)).pid, signal.SIGKILL)
     until(lambda: worker.has_logged("the relay has ended; starting another one"), 60, "its relay is there again")
-    time.sleep(1.5)  # if it were consumed, they would be taken now
+    time.sleep(1.5)  # long enough for a consumer to have taken them
     assert [(state.fence(each), state.inbox(each)) for each in left] == [(None, None)] * 5
     fresh = start_worker()
     time.sleep(1.0)

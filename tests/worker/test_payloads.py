@@ -16,7 +16,7 @@ from harness.core.message import Message
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from harness.worker.sidecars import build_relay
-from tests.rigs.raw_messages import JSON, Raw, Wires, body
+from tests.rigs.raw_messages import JSON, Raw, RawBroker, body
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -25,7 +25,7 @@ EMBED = b', {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]
 
 
 def kwargs(text: bytes) -> bytes:
-    """A body whose keyword arguments are this JSON text, to the byte."""
+    """Build a body whose keyword arguments are exactly this JSON text."""
     return b"[[], " + text + EMBED
 
 
@@ -90,8 +90,8 @@ def exact(letter: Any) -> tuple[Any, ...]:
 
 
 @pytest.fixture
-def wires(broker_url: str) -> Iterator[Wires]:
-    made = Wires(broker_url)
+def raw_broker(broker_url: str) -> Iterator[RawBroker]:
+    made = RawBroker(broker_url)
     yield made
     made.close()
 
@@ -107,17 +107,17 @@ def here(broker_url: str, database: str) -> Iterator[Harness]:
 
 
 def test_dead_letter_and_replay_preserve_bytes(
-    start_worker: Callable[..., Worker], wires: Wires, state: State, here: Harness
+    start_worker: Callable[..., Worker], raw_broker: RawBroker, state: State, here: Harness
 ) -> None:
     worker = start_worker(accept_content=["json", "application/x-msgpack"])
     sent: dict[str, tuple[Raw, str]] = {}
     for name, (raw, reason) in CASES.items():
         job_id, whole = ready(name, raw)
         sent[job_id] = whole, reason
-        wires.send(whole)
+        raw_broker.send(whole)
     for job_id in sent:
         until(lambda job_id=job_id: state.letter(job_id), 60, f"letter of {job_id}")
-    wires.empty()
+    raw_broker.empty()
     assert worker.alive
     worker.stop()
 
@@ -137,7 +137,7 @@ def test_dead_letter_and_replay_preserve_bytes(
     assert relay.step() == len(sent)
     relay.publish.close()
     again = {}
-    while (raw := wires.take()) is not None:
+    while (raw := raw_broker.take()) is not None:
         again[raw.headers["id"]] = raw
     assert again.keys() == sent.keys()
     for job_id, (raw, _) in sent.items():
@@ -150,11 +150,11 @@ def test_dead_letter_and_replay_preserve_bytes(
 
 
 @pytest.mark.usefixtures("worker")
-def test_second_dead_letter_preserves_bytes(wires: Wires, state: State, here: Harness) -> None:
+def test_second_dead_letter_preserves_bytes(raw_broker: RawBroker, state: State, here: Harness) -> None:
     names = ["lone surrogates", "big integers", "not UTF-8", "compressed", "no body", "bytes in headers"]
     sent = dict(ready(name, CASES[name][0]) for name in names)
     for raw in sent.values():
-        wires.send(raw)
+        raw_broker.send(raw)
     first = {job_id: until(lambda job_id=job_id: state.letter(job_id), 30, job_id) for job_id in sent}
     numbers = [letter.id for letter in first.values()]
     replay_many(here.database, Store.of("core"), "tests", numbers, "tester", here.events)
@@ -168,14 +168,14 @@ def test_second_dead_letter_preserves_bytes(wires: Wires, state: State, here: Ha
         assert letter.id == first[job_id].id
         assert exact(letter) == (raw.body, raw.content_type, raw.content_encoding, raw.headers), job_id
         assert state.inbox(job_id) is None
-    wires.empty()
+    raw_broker.empty()
 
 
 @pytest.mark.rabbitmq
 @pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True)
-def test_unpublishable_message_does_not_block_others(wires: Wires, here: Harness, state: State) -> None:
+def test_unpublishable_message_does_not_block_others(raw_broker: RawBroker, here: Harness, state: State) -> None:
     """An enqueued row, or one from another broker, may have a header that AMQP cannot encode."""
-    wires.send(Raw(b"declares the queue"))
+    raw_broker.send(Raw(b"declares the queue"))
     store = Store.of("core")
     for job_id, header in (("first", 1), ("poison", 2**70), ("last", 2)):
         message = Message(body(), JSON, "utf-8", {"task": "echo", "id": job_id, "x": header}, {}, "jobs")
@@ -184,18 +184,20 @@ def test_unpublishable_message_does_not_block_others(wires: Wires, here: Harness
     relay = build_relay(here)
     relay.step()
     relay.publish.close()
-    taken = [raw.headers["id"] for _ in range(3) if (raw := wires.take()) and "id" in raw.headers]
+    taken = [raw.headers["id"] for _ in range(3) if (raw := raw_broker.take()) and "id" in raw.headers]
     assert taken == ["first", "last"]
     assert "cannot encode" in state.letter("poison").error_message
     assert state.inbox("poison") is None
 
 
 def test_payload_view_is_readable(
-    start_worker: Callable[..., Worker], wires: Wires, state: State, sender: Celery
+    start_worker: Callable[..., Worker], raw_broker: RawBroker, state: State, sender: Celery
 ) -> None:
     start_worker()
     job_id = uuid4().hex
-    wires.send(Raw(kwargs(rb'{"x": "a\u0000b", "n": NaN, "y": [1, {"z": 2}]}'), {"task": "echo", "id": job_id}, JSON))
+    raw_broker.send(
+        Raw(kwargs(rb'{"x": "a\u0000b", "n": NaN, "y": [1, {"z": 2}]}'), {"task": "echo", "id": job_id}, JSON)
+    )
     letter = until(lambda: state.letter(job_id), 30, "letter")
     assert letter.payload["kwargs"]["y"] == [1, {"z": 2}]
     assert json.dumps(letter.payload, allow_nan=False)

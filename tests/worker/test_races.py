@@ -29,8 +29,8 @@ def send_twice(sender: Celery, job_ids: list[str], folder: Path | None = None) -
                 sender.send_task("race", kwargs={"pause": PAUSE} | switch, task_id=job_id, producer=producer)
 
 
-def both_copies_ended(workers: tuple[Worker, Worker], copies: int) -> bool:
-    """Each copy writes one line when it has its outcome."""
+def both_deliveries_finished(workers: tuple[Worker, Worker], copies: int) -> bool:
+    """Count outcomes in the logs, where each delivery writes one line."""
     text = "".join(worker.text() for worker in workers)
     return sum(text.count(f" {name} job_id=") for name in ("completed", "duplicate", "stale", "dead")) >= copies
 
@@ -45,12 +45,12 @@ FROM core.processed_jobs f WHERE f.job_id = ANY(:ids)
 
 
 def race(sender: Celery, workers: tuple[Worker, Worker], state: State, folder: Path | None = None) -> list[Any]:
-    """Send each of RACES new jobs twice; returns how they ended."""
+    """Send RACES new jobs twice each, and return their outcomes."""
     for worker in workers:
         worker.log.write_bytes(b"")
     job_ids = [uuid4().hex for _ in range(RACES)]
     send_twice(sender, job_ids, folder)
-    until(lambda: both_copies_ended(workers, 2 * RACES), 120 + RACES, "both copies of each job ended")
+    until(lambda: both_deliveries_finished(workers, 2 * RACES), 120 + RACES, "both copies of each job ended")
     for worker in workers:
         assert " completed job_id=" in worker.text(), "both workers took part"
     rows = state.sql(ENDS, ids=job_ids)

@@ -22,7 +22,7 @@ def test_unknown_task_waits_for_an_upgraded_worker(
     old.stop()
     monkeypatch.setenv("TEST_NEW_RELEASE", "1")
     start_worker(concurrency=1)
-    # A second copy comes straight to the new release, under the task's own consumer name.
+    # A duplicate goes directly to the new release, under the task's own consumer name.
     sender.send_task("new", task_id=job_id)
     until(lambda: state.effects(job_id) == 1, 20)
     state.sql("UPDATE core.inbox SET available_at = now()")

@@ -1,4 +1,4 @@
-"""What a worker reads from its configuration, and what it refuses to start with."""
+"""Reading and validating settings at worker startup."""
 
 import os
 from datetime import timedelta
@@ -24,16 +24,16 @@ def harness(**conf: object) -> Harness:
     return Harness(app)
 
 
-def test_the_service_is_the_apps_name_by_default() -> None:
+def test_service_defaults_to_app_name() -> None:
     assert harness().settings.service == "shop"
 
 
-def test_the_environment_wins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_overrides_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HARNESS_DATABASE_URL", "postgresql://other/db")
     assert harness().settings.database_url == "postgresql://other/db"
 
 
-def test_without_a_database_it_says_what_to_set(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_database_error_names_the_setting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("HARNESS_DATABASE_URL", raising=False)
     made = Harness(Celery("shop", broker="memory://", set_as_current=False))
     with pytest.raises(ConfigError, match="set harness_database_url"):
@@ -50,12 +50,12 @@ def test_without_a_database_it_says_what_to_set(monkeypatch: pytest.MonkeyPatch)
         ("harness_service", "a/b"),
     ],
 )
-def test_a_wrong_setting_is_named(name: str, value: object) -> None:
+def test_invalid_value_error_names_the_setting(name: str, value: object) -> None:
     with pytest.raises(ConfigError, match=name):
         _ = harness(**{name: value}).settings
 
 
-def test_an_unknown_setting_is_named_with_the_known_ones() -> None:
+def test_unknown_setting_error_lists_valid_settings() -> None:
     with pytest.raises(ConfigError, match=r"harness_proccessed_ttl.*Valid settings.*harness_processed_ttl"):
         _ = harness(harness_proccessed_ttl=1).settings
 
@@ -66,11 +66,11 @@ def test_schema_name_that_needs_quotes_is_rejected(name: str) -> None:
         _ = harness(harness_schema=name).store
 
 
-def test_the_default_ttl_exceeds_the_default_window() -> None:
+def test_default_ttl_exceeds_default_retry_window() -> None:
     at_start(harness())
 
 
-def test_a_ttl_below_the_retry_window_is_refused_with_the_figures() -> None:
+def test_ttl_below_retry_window_is_rejected() -> None:
     made = harness(harness_processed_ttl=2 * DAY)
 
     @made.job(name="slow", shared=False, policy=Policy(wait=tenacity.wait_fixed(DAY), reason="test"))
@@ -80,8 +80,8 @@ def test_a_ttl_below_the_retry_window_is_refused_with_the_figures() -> None:
         at_start(made)
 
 
-def test_a_job_that_is_remembered_for_longer_may_be_tried_for_longer(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Without the shared tasks of other tests, which have the policy of the queue, too, and are not remembered.
+def test_remember_allows_longer_retry_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Exclude other tests' shared tasks, which would get the queue's policy without `remember`.
     monkeypatch.setattr("celery._state._on_app_finalizers", set())
     long = Policy(wait=tenacity.wait_fixed(DAY), reason="test")
     made = harness(harness_processed_ttl=2 * DAY, harness_policies={"q": long})
@@ -95,14 +95,14 @@ def test_a_job_that_is_remembered_for_longer_may_be_tried_for_longer(monkeypatch
     at_start(made)
 
 
-def test_a_policy_without_an_end_is_refused() -> None:
+def test_unbounded_policy_is_rejected() -> None:
     made = harness(harness_policies={"q": Policy(stop=tenacity.stop_never, reason="test")})
     with pytest.raises(ConfigError, match="queue q are unbounded"):
         at_start(made)
 
 
 @pytest.mark.process
-def test_a_worker_refuses_to_start(tmp_path: Path) -> None:
+def test_worker_exits_if_ttl_is_too_short(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(
         "from celery import Celery\nfrom harness import Harness, Policy\nimport tenacity\n"
         "app = Celery('shop', broker='memory://')\n"
@@ -115,20 +115,20 @@ def test_a_worker_refuses_to_start(tmp_path: Path) -> None:
     assert "Raise harness_processed_ttl" in ended.stderr + ended.stdout
 
 
-def test_a_second_harness_on_one_app_is_refused() -> None:
+def test_second_harness_on_one_app_is_rejected() -> None:
     made = harness()
     with pytest.raises(ConfigError, match=r"Harness\.of"):
         Harness(made.app)
     assert Harness.of(made.app) is made
 
 
-def test_beat_has_our_tasks_unless_switched_off() -> None:
+def test_maintenance_tasks_are_scheduled_unless_disabled() -> None:
     assert {"harness.prune", "harness.replay"} <= harness().app.conf.beat_schedule.keys()
     off = harness(harness_prune_every=None, harness_replay_every=None)
     assert not {"harness.prune", "harness.replay"} & off.app.conf.beat_schedule.keys()
 
 
-def test_the_projects_own_schedule_stays() -> None:
+def test_existing_beat_schedule_is_preserved() -> None:
     own = {"nightly": {"task": "x", "schedule": 5.0}, "harness.prune": {"task": "harness.prune", "schedule": 7.0}}
     schedule = harness(beat_schedule=own).app.conf.beat_schedule
     assert schedule["nightly"] == own["nightly"]
@@ -136,23 +136,23 @@ def test_the_projects_own_schedule_stays() -> None:
     assert "harness.replay" in schedule
 
 
-def test_a_database_without_tables_is_refused(empty_database: str) -> None:
+def test_unmigrated_database_is_rejected(empty_database: str) -> None:
     with pytest.raises(ConfigError, match="harness migrate"):
         at_start(harness(harness_database_url=empty_database))
 
 
-def test_a_migrated_database_is_fine(database: str) -> None:
+def test_migrated_database_is_accepted(database: str) -> None:
     at_start(harness(harness_database_url=database))
 
 
 @pytest.mark.parametrize("url", ["sqlite:///x.db", "mysql://a@b/c", "postgresql+asyncpg://a@b/c", "nonsense"])
-def test_a_url_that_is_not_postgresqls_is_refused(url: str) -> None:
+def test_unsupported_database_url_is_rejected(url: str) -> None:
     with pytest.raises(ConfigError, match="harness_database_url"):
         _ = harness(harness_database_url=url).settings
 
 
-def test_a_killed_worker_keeps_nobody_from_redelivering_for_long() -> None:
-    """What kombu's channel is told; its own default for the mutex is five minutes. The project's word counts."""
+def test_redis_restore_mutex_expires_quickly() -> None:
+    """With kombu's default, a killed worker blocks redelivery for five minutes. The app's own options still win."""
     app = Celery("shop", broker="redis://127.0.0.1:1/0", set_as_current=False)
     app.conf.update(harness_database_url=URL, broker_transport_options={"unacked_restore_interval": 7})
     Harness(app)

@@ -12,7 +12,7 @@ from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
 
-#: As `task_queues`: by name, how each is bound.
+#: The binding of each queue in `task_queues`, by name.
 QUEUES = {
     "jobs": {"exchange": "jobs", "routing_key": "jobs"},
     "plainly": {"exchange": "orders", "exchange_type": "direct", "routing_key": "new"},

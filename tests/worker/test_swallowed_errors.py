@@ -57,13 +57,13 @@ def swallows_sql_error(session: Session) -> None:
     session.execute(text("INSERT INTO effects VALUES (1)"))
 
 
-def goes_on_twice(session: Session) -> None:
+def swallows_twice(session: Session) -> None:
     ignore(session, "SELECT 1/0")
     ignore(session, "SELECT 2")
     session.execute(text("INSERT INTO effects VALUES (1)"))
 
 
-def writes_it_down(session: Session) -> None:
+def records_the_error(session: Session) -> None:
     try:
         session.execute(text("SELECT 1/0"))
     except DBAPIError:
@@ -92,7 +92,7 @@ def in_bulk(session: Session) -> None:
 
 
 @pytest.mark.parametrize(
-    "handler", [swallows_sql_error, goes_on_twice, writes_it_down, below_sqlalchemy, after_a_savepoint, in_bulk]
+    "handler", [swallows_sql_error, swallows_twice, records_the_error, below_sqlalchemy, after_a_savepoint, in_bulk]
 )
 def test_swallowed_error_is_reported(run: Callable[..., Any], handler: Callable[[Session], None]) -> None:
     with pytest.raises(TransactionRefused, match=r"begin_nested\(\):`. The error was DivisionByZero: division by"):

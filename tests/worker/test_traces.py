@@ -11,7 +11,7 @@ from harness.admin.replay import replay
 from harness.core.outcome import Events
 from harness.db.database import Database
 from harness.store.store import Store
-from tests.rigs.apps.recorded_hooks import told
+from tests.rigs.apps.recorded_hooks import read_hook_calls
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -45,7 +45,7 @@ WAYS: dict[str, tuple[str, dict[str, Any], list[Run]]] = {
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
-def test_spans_are_those_of_a_plain_task(
+def test_spans_match_plain_task(
     start_worker: Callable[..., Worker],
     sender: Celery,
     state: State,
@@ -67,7 +67,7 @@ def test_spans_are_those_of_a_plain_task(
     after = sender.signature("credit", task_id="after", immutable=True)
     sender.send_task("credit", task_id="before", headers=headers, link=after)
     assert runs(told_to, "after", 1) == [DONE]
-    events = [line["id"] for line in told(told_to) if line["what"] == "event"]
+    events = [line["id"] for line in read_hook_calls(told_to) if line["what"] == "event"]
     assert sorted(map(str, events)) == ["None", "dead", "dead-at-last", "declared", "invalid"], "one per dead letter"
     own = Database(database)
     replay(own, Store.of("core"), "tests", state.letter("dead").id, "ann", Events())
@@ -76,10 +76,10 @@ def test_spans_are_those_of_a_plain_task(
 
 
 def runs(file: Path, job_id: str, count: int) -> list[Run]:
-    """The attempts of a job, in their order."""
+    """Return a job's attempts in order."""
 
     def seen(what: str) -> list[Any]:
-        lines = [line[what] for line in told(file, job_id) if line["what"] == what]
+        lines = [line[what] for line in read_hook_calls(file, job_id) if line["what"] == what]
         return [line for line in lines if what != "span" or line["name"].startswith("run/")]
 
     until(lambda: len(seen("span")) >= count <= len(seen("transaction")), 30, f"{count} attempts of {job_id}")

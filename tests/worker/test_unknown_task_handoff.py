@@ -79,7 +79,7 @@ def test_replayed_job_is_not_handed_over(old: Old) -> None:
 
 
 def test_claimed_job_is_not_handed_over(old: Old) -> None:
-    """Without its fence the call of an external job would be made again."""
+    """Deleting the fence would allow the external call to be repeated."""
     old.put([Kind.unknown_task], fence=FenceState.CLAIMED)
     assert old.relayed() == (True, FenceState.CLAIMED)
 

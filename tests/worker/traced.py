@@ -19,7 +19,7 @@ from tests.rigs.apps.recorded_hooks import ONCE, write
 
 
 def install(app: Celery, harness: Harness) -> None:
-    """The tracers, and plain tasks to compare with."""
+    """Install the tracers, and plain tasks for comparison."""
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(_Spans()))
     trace.set_tracer_provider(provider)

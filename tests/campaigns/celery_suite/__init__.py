@@ -1,1 +1,1 @@
-"""Celery's own integration suite, plain and with every task a job: which tests differ, and why."""
+"""Run Celery's integration suite with plain tasks and with jobs, and explain the differences."""

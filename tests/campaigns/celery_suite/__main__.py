@@ -24,43 +24,49 @@ from tests.campaigns.celery_suite.sdist import fetch
 from tests.rigs.servers import Servers, end_on_sigterm
 
 ROOT = Path(__file__).resolve().parents[3]
-#: What a job refuses on purpose, as the dead letters say it.
-REFUSED = re.compile(r"replace\(\) is not supported|add_to_chord\(\) is not supported|retry\(\) cannot \w+")
-#: Tests of something that is otherwise on purpose, by a part of their name.
+#: Dead letter messages for features that jobs deliberately do not support.
+UNSUPPORTED = re.compile(r"replace\(\) is not supported|add_to_chord\(\) is not supported|retry\(\) cannot \w+")
+#: Deliberate differences, by a fragment of the test's name.
 ON_PURPOSE = {
-    "test_trace_log_arguments": "Celery's log lines say nothing of the arguments",
+    "test_trace_log_arguments": "Celery's log lines omit the arguments",
     "test_Inspect::test_active": "a job is acknowledged when it is done",
     "test_Inspect::test_query_task": "a job is acknowledged when it is done",
-    "test_Inspect::test_scheduled": "a job with an eta waits in the inbox, and not in a worker",
-    "test_mutable_errback_called_by_chord_from_group[": "an id of freeze() is good for one sending, and it expects two",
+    "test_Inspect::test_scheduled": "a job with an ETA waits in the inbox instead of a worker",
+    "test_mutable_errback_called_by_chord_from_group[": "a frozen ID applies to one send, but the test expects two",
 }
-#: Of the apps of the suite. Nobody waits for half a minute there.
+#: Settings for the suite's apps, whose tests have short timeouts.
 SETTINGS = {"harness_service": "suite", "harness_relay_poll": 0.05, "harness_outage_hold": 10.0}
 
 
-class Ended(NamedTuple):
-    """How a test ended, and what is known of the reason."""
+class Result(NamedTuple):
+    """A test's outcome and, if known, its cause."""
 
     outcome: str
     cause: str = ""
 
 
-MISSING = Ended("", "it has not run, or not to its end")
+MISSING = Result("", "the test did not run or did not finish")
 
 
 class Suite:
-    """The suite on servers of its own. `asked`: what goes to pytest."""
+    """The suite on private servers. `pytest_args` holds extra pytest arguments."""
 
-    def __init__(self, servers: Servers, broker: str, seconds: float, asked: list[str]) -> None:
-        self.servers, self.broker, self.seconds, self.asked, self.folder = servers, broker, seconds, asked, fetch()
+    def __init__(self, servers: Servers, broker: str, seconds: float, pytest_args: list[str]) -> None:
+        self.servers, self.broker, self.seconds, self.pytest_args, self.folder = (
+            servers,
+            broker,
+            seconds,
+            pytest_args,
+            fetch(),
+        )
         (self.folder / "integration-tests-config.json").write_text(json.dumps(SETTINGS))
 
-    def run(self, jobs: bool, tests: list[str]) -> dict[str, Ended]:
-        """Run the selection, or only `tests`; prints pytest's last line."""
+    def run(self, jobs: bool, tests: list[str]) -> dict[str, Result]:
+        """Run the selected tests, or only `tests`, and print pytest's summary line."""
         redis = self.servers.own_redis()
         host = urlsplit(redis.url)
         with Redis.from_url(redis.url) as client:
-            client.execute_command("ACL", "SETUSER", "default", "nopass")  # the suite's own connections name none
+            client.execute_command("ACL", "SETUSER", "default", "nopass")  # the suite connects without a password
         broker = self.servers.rabbitmq_url() if self.broker == "rabbitmq" else redis.url
         with tempfile.TemporaryDirectory() as folder:
             record = Path(folder, "record")
@@ -95,9 +101,9 @@ class Suite:
                 "-o",
                 "python_classes=test_*",
             ]
-            options.append("--continue-on-collection-errors")  # what a module needs may not be installed
+            options.append("--continue-on-collection-errors")  # optional dependencies may be missing
             command = [sys.executable, "-m", "pytest", *plugins, *options]
-            command += tests or [*self.asked, "t/integration"]
+            command += tests or [*self.pytest_args, "t/integration"]
             log = self.folder / ("jobs.log" if jobs else "plain.log")
             with log.open("w") as out:
                 subprocess.run(command, cwd=self.folder, env=environment, stdout=out, stderr=out, check=False)
@@ -109,34 +115,34 @@ class Suite:
 
 def _last_line(log: Path) -> str:
     lines = [line for line in log.read_text(errors="replace").splitlines() if " in " in line and "=" not in line[:1]]
-    return lines[-1].strip("= ") if lines else "it has not come to its end"
+    return lines[-1].strip("= ") if lines else "pytest did not finish"
 
 
-def read(record: Path) -> dict[str, Ended]:
-    """The end of each test: the worst of its phases."""
-    ended: dict[str, Ended] = {}
+def read(record: Path) -> dict[str, Result]:
+    """Return each test's result, which is that of its worst phase."""
+    ended: dict[str, Result] = {}
     for line in record.read_text(encoding="utf-8").splitlines():
-        said = json.loads(line)
-        if ended.get(said["test"], Ended("")).outcome != "failed":
-            ended[said["test"]] = Ended(said["outcome"], _cause(said) if said["outcome"] == "failed" else "")
+        entry = json.loads(line)
+        if ended.get(entry["test"], Result("")).outcome != "failed":
+            ended[entry["test"]] = Result(entry["outcome"], _cause(entry) if entry["outcome"] == "failed" else "")
     return ended
 
 
-def _cause(said: dict[str, Any]) -> str:
-    """What a person would call the reason: the first dead letter of that time, else the test's own error."""
+def _cause(entry: dict[str, Any]) -> str:
+    """Return the cause of a failure: the first dead letter during the test, or else the test's own error."""
     for part, purpose in ON_PURPOSE.items():
-        if part in said["test"]:
+        if part in entry["test"]:
             return f"on purpose: {purpose}"
-    letters = [f"{task}: {reason}: {kind}: {text}" for task, reason, kind, text in said["letters"]]
-    refused = [found[0] for letter in letters if (found := REFUSED.search(letter))]
+    letters = [f"{task}: {reason}: {kind}: {text}" for task, reason, kind, text in entry["letters"]]
+    refused = [found[0] for letter in letters if (found := UNSUPPORTED.search(letter))]
     if refused:
         return f"on purpose: {refused[0]}"
-    first = (letters or said["error"].splitlines() or ["?"])[0]
+    first = (letters or entry["error"].splitlines() or ["?"])[0]
     return re.sub(r"[0-9a-f]{8}-[0-9a-f-]{27}|0x[0-9a-f]+|\d+", "…", first)[:160]
 
 
 def compare(suite: Suite) -> int:
-    """Run it both ways, and what fails with jobs only once more. Prints what differs; returns the exit code."""
+    """Run both modes, rerun the tests that fail only with jobs, print the differences and return the exit code."""
     plain, jobs = suite.run(False, []), suite.run(True, [])
     passed = [test for test, end in plain.items() if end.outcome == "passed"]
     failed = [test for test in passed if jobs.get(test, MISSING).outcome != "passed"]
@@ -155,15 +161,15 @@ def compare(suite: Suite) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.celery_suite", description=__doc__)
-    parser.add_argument("-k", dest="expression", help="only these tests, as pytest's -k")
+    parser.add_argument("-k", dest="expression", help="select tests, like pytest's -k")
     parser.add_argument("--broker", choices=["rabbitmq", "redis"], default="rabbitmq")
-    parser.add_argument("--seconds", type=float, default=120.0, help="the longest that a test may take (default: 120)")
+    parser.add_argument("--seconds", type=float, default=120.0, help="timeout per test (default: 120)")
     chosen = parser.parse_args()
     end_on_sigterm()
     servers = Servers()
     try:
-        asked = ["-k", chosen.expression] if chosen.expression else []
-        return compare(Suite(servers, chosen.broker, chosen.seconds, asked))
+        pytest_args = ["-k", chosen.expression] if chosen.expression else []
+        return compare(Suite(servers, chosen.broker, chosen.seconds, pytest_args))
     finally:
         servers.close()
 

@@ -1,7 +1,7 @@
-"""A plugin for the pytest process that runs Celery's suite: time bounds, jobs in place of tasks, a record of each test.
+"""A pytest plugin for Celery's suite that adds timeouts, turns tasks into jobs and records each result.
 
-Configured by the environment: SUITE_RECORD (a file, one line of JSON for each test), SUITE_SECONDS (for each test),
-SUITE_JOBS ("1": every task is a job).
+It reads SUITE_RECORD (a JSON Lines output file), SUITE_SECONDS (the timeout per test) and SUITE_JOBS ("1" makes every
+task a job) from the environment.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from harness import Harness, JobTask, Policy, backoff
 from harness.core.errors import HarnessError
 
 SECONDS = float(os.environ["SUITE_SECONDS"])
-#: Starts and ends twenty workers, of which each takes some seconds to end.
+#: This test starts twenty workers, and each takes seconds to stop.
 LONG = "test_fixture_teardown_releases_backend_connections"
 JOBS = os.environ["SUITE_JOBS"] == "1"
 DEAD = """
@@ -33,10 +33,10 @@ DEAD = """
 
 
 class EveryTask(JobTask):
-    """As `task_cls=JobTask`. A task that can't be a job stays a plain one: the others are to be tried all the same."""
+    """Like `task_cls=JobTask`, except that a task that cannot be a job stays plain so that the others still run."""
 
     abstract = True
-    policy = Policy(wait=backoff(base=0.05, cap=0.1), reason="the suite waits for what a task asks to be tried again")
+    policy = Policy(wait=backoff(base=0.05, cap=0.1), reason="the suite waits for explicit retries")
     retry = ()  # type: ignore[assignment]  # an error of a plain task is final at once
 
     @classmethod
@@ -50,7 +50,7 @@ class EveryTask(JobTask):
 
 
 def pytest_configure() -> None:
-    """Celery's fixtures make each app with this function."""
+    """Patch the app factory that Celery's fixtures use."""
     if JOBS:
         make = testing.TestApp
 
@@ -62,21 +62,21 @@ def pytest_configure() -> None:
         testing.TestApp = make_with_harness
 
 
-class TooLong(BaseException):
-    """Not an Exception: the suite's own loops would go on after one."""
+class SuiteTimeout(BaseException):
+    """A timeout. It is not an Exception, which the suite's retry loops would swallow."""
 
 
 @contextmanager
 def _bounded(seconds: float = SECONDS) -> Iterator[None]:
     def stop(*_: object) -> None:
-        raise TooLong(f"not within {seconds:g} s")
+        raise SuiteTimeout(f"not within {seconds:g} s")
 
     signal.signal(signal.SIGALRM, stop)
-    signal.setitimer(signal.ITIMER_REAL, seconds, 1.0)  # again, because `subtests` goes on after the first time
+    signal.setitimer(signal.ITIMER_REAL, seconds, 1.0)  # repeats, because `subtests` continues after a failure
     try:
         yield
-    except TooLong as error:
-        # Else no further worker of this process would start: the one that was broken off was told to end.
+    except SuiteTimeout as error:
+        # Clear the interrupted worker's shutdown flags, or no later worker in this process would start.
         state.should_stop = state.should_terminate = None
         pytest.fail(str(error))
     finally:
@@ -85,7 +85,7 @@ def _bounded(seconds: float = SECONDS) -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup() -> Iterator[None]:
-    # It starts the worker of all tests. Where it is broken off, every other test fails as well.
+    # Setup starts the shared worker. Interrupting it would fail every other test.
     with _bounded(10 * SECONDS):
         return (yield)
 
@@ -104,14 +104,14 @@ def pytest_runtest_teardown() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Iterator[None]:
-    """Record how the test ended; of one that failed also what it said, and the dead letters of its time."""
+    """Record the test's outcome and, for a failure, its error and the dead letters created while it ran."""
     report: Any = yield
     if report.when == "call" or report.outcome != "passed":
         error = getattr(getattr(report.longrepr, "reprcrash", None), "message", "") or str(report.longrepr or "")
         letters = _dead_since(call.start) if JOBS and report.failed else []
         with open(os.environ["SUITE_RECORD"], "a", encoding="utf-8") as record:
-            said = {"test": item.nodeid, "when": report.when, "outcome": report.outcome, "error": error[:1000]}
-            record.write(json.dumps(said | {"letters": letters, "seconds": round(call.duration, 1)}) + "\n")
+            entry = {"test": item.nodeid, "when": report.when, "outcome": report.outcome, "error": error[:1000]}
+            record.write(json.dumps(entry | {"letters": letters, "seconds": round(call.duration, 1)}) + "\n")
     return report
 
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import celery
 
-#: Ignored by git: nothing of Celery's is a part of this repository.
+#: Ignored by Git, so Celery's code is never committed.
 CACHE = Path(__file__).resolve().parents[3] / ".celery-suite"
 
 
 def fetch() -> Path:
-    """The folder that has Celery's package of tests, `t`; it is downloaded once for each version."""
+    """Return the directory that contains Celery's test package `t`, downloading it once per version."""
     folder = CACHE / celery.__version__
     if not (folder / "t").exists():
         pip = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"]
@@ -26,7 +26,7 @@ def fetch() -> Path:
 
 
 def _unpack_tests(archive: Path, folder: Path) -> None:
-    """Without the package itself, which would hide the installed one."""
+    """Extract only the tests. The package itself would shadow the installed one."""
     with tarfile.open(archive) as sdist:
         for member in sdist.getmembers():
             member.name = member.name.partition("/")[2]

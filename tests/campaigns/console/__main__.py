@@ -57,11 +57,11 @@ class PartTimeout(Exception):
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.console", description=__doc__)
     parser.add_argument("--letters", type=int, default=1_000_000, help="dead letters under load (default: 1000000)")
-    parser.add_argument("--seconds", type=float, default=60, help="of load (default: 60)")
-    parser.add_argument("--replays", type=int, default=100_000, help="dead letters replayed at once (default: 100000)")
-    parser.add_argument("--examples", type=int, default=100, help="made-up requests for each route (default: 100)")
+    parser.add_argument("--seconds", type=float, default=60, help="duration of the load (default: 60)")
+    parser.add_argument("--replays", type=int, default=100_000, help="size of the bulk replay (default: 100000)")
+    parser.add_argument("--examples", type=int, default=100, help="generated requests per route (default: 100)")
     parser.add_argument("--rounds", type=int, default=15, help="passes over every route and form (default: 15)")
-    parser.add_argument("--only", choices=tuple(TIMEOUTS), help="only this part")
+    parser.add_argument("--only", choices=tuple(TIMEOUTS), help="run only this part")
     options = parser.parse_args()
     end_on_sigterm()
     servers, good = Servers(), True
@@ -76,7 +76,7 @@ def main() -> int:
     try:
         for name, run in parts.items():
             if options.only in (None, name):
-                report(f"{name}: it may take {TIMEOUTS[name] / 60:g} minutes")
+                report(f"{name}: time limit {TIMEOUTS[name] / 60:g} minutes")
                 try:
                     with _bounded(name):
                         found, is_good = run()
@@ -109,7 +109,7 @@ def _in_database(servers: Servers, run: Callable[[Callable[..., Console], Place]
     """Run a part in a database of its own."""
     url = servers.databases().make()
     place, made = Place(url), []
-    # A signal does not interrupt a statement: the server has to.
+    # A signal cannot interrupt a running statement, so the server needs its own timeout.
     place.run(f"ALTER DATABASE {url.rpartition('/')[2]} SET statement_timeout = '{STATEMENT}s'")
     place.database.dispose()
 
@@ -148,7 +148,7 @@ def _fuzz(start: Callable[..., Console], place: Place, examples: int) -> tuple[d
     for number in range(20):
         place.dead(f"j{number}", tenant="A")
     sent, faults = fuzz(start(), examples, report)
-    report(f"{sent} made-up requests")
+    report(f"{sent} generated requests")
     for fault in faults:
         print(f"FAULT: {fault}")
     return {"schemathesis": str(len(faults))}, not faults

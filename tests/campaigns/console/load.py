@@ -1,4 +1,4 @@
-"""A million dead letters: twenty people who each open a page a second, then a replay of a hundred thousand."""
+"""Load test on a million dead letters: twenty users open a page per second each, then 100,000 are replayed."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ FROM (
     FROM generate_series(:first, :last) n
 ) each
 """
-#: Without its trigger, which would copy each message.
+#: Disables the trigger that would copy each message.
 LOG = """
 SET LOCAL session_replication_role = replica;
 INSERT INTO core.audit_log (service, actor, action, letter_id, consumer, job_id, tenant)
@@ -164,12 +164,12 @@ class Load:
                 assert now["refused"] == now["failed_again"] == 0, now
                 if not now["waiting"]:
                     return done
-                assert took < seconds, f"{done}, and {seconds:.0f} s are over"
+                assert took < seconds, f"{done}: timed out after {seconds:.0f} s"
                 time.sleep(5)
 
 
 def slowest(took: dict[str, float], write: Callable[[str], None] = report) -> float:
-    """Print the p95 of each page; returns the highest, in milliseconds."""
+    """Print each page's p95 and return the highest, in milliseconds."""
     for page, milliseconds in took.items():
         write(f"{milliseconds:6.0f} ms  {page}")
     return max(took.values())

@@ -24,11 +24,11 @@ BROKERS = ("rabbitmq", "redis")
 
 def main() -> int:
     end_on_sigterm()
-    asked = _arguments()
-    os.environ["TEST_ADAPTER"] = asked.adapter
-    brokers = BROKERS if asked.broker == "both" else (asked.broker,)
-    pairs = _chosen(asked.only)
-    if asked.list:
+    args = _arguments()
+    os.environ["TEST_ADAPTER"] = args.adapter
+    brokers = BROKERS if args.broker == "both" else (args.broker,)
+    pairs = _chosen(args.only)
+    if args.list:
         print(*(f"{pair}" for pair in pairs), sep="\n")
         return 0
     if "rabbitmq" in brokers and (missing := rabbitmq_missing()):
@@ -39,7 +39,7 @@ def main() -> int:
     servers = Servers()
     began = time.monotonic()
     try:
-        made = sweep(servers, work, lanes=asked.lanes, folder=folder, tell=_Progress(len(work)))
+        made = sweep(servers, work, lanes=args.lanes, folder=folder, on_run=_Progress(len(work)))
     finally:
         servers.close()
     _report(made, pairs, brokers, folder, time.monotonic() - began)
@@ -61,8 +61,8 @@ def _arguments() -> argparse.Namespace:
         help="a point, fault, mode (bundle, together, batch) or POINT:FAULT[:MODE]; repeatable",
     )
     parser.add_argument("--adapter", choices=ADAPTERS, default=ADAPTERS[0], help="the connection that jobs run on")
-    parser.add_argument("--lanes", type=int, default=3, help="workers side by side, for each broker (default: 3)")
-    parser.add_argument("--list", action="store_true", help="say which runs it would be")
+    parser.add_argument("--lanes", type=int, default=3, help="parallel workers per broker (default: 3)")
+    parser.add_argument("--list", action="store_true", help="list the runs and exit")
     return parser.parse_args()
 
 
@@ -93,15 +93,15 @@ def _report(made: Sweep, pairs: list[Pair], brokers: tuple[str, ...], folder: Pa
     for run in made.runs:
         if run.problem:
             print(f"\n{run.broker} {run.pair}: {run.problem}\n  log: {run.log}\n  again: {run.again}")
-    for trouble in made.unfinished:
-        print(f"\n{trouble}\n  logs: {folder}")
+    for problem_text in made.unfinished:
+        print(f"\n{problem_text}\n  logs: {folder}")
     points, faults = {pair.point for pair in pairs}, {pair.fault for pair in pairs}
     cannot = {pair: why for pair, why in IMPOSSIBLE.items() if pair.point in points and pair.fault in faults}
     if cannot:
-        print(f"\n{len(cannot)} of {len(points) * len(faults)} pairs cannot be, and are not counted:")
+        print(f"\n{len(cannot)} of {len(points) * len(faults)} pairs are impossible and not counted:")
         for why in dict.fromkeys(cannot.values()):
             print(f"  {', '.join(str(pair) for pair, one in cannot.items() if one == why)}: {why}")
-    print(f"{', '.join(brokers)}; {made.looks} looks meanwhile; {seconds:.0f} s; {os.cpu_count()} processors")
+    print(f"{', '.join(brokers)}; {made.polls} invariant checks; {seconds:.0f} s; {os.cpu_count()} processors")
     print(f"{sum(bool(run.pair.mode) for run in made.runs)} runs in a bundle or a shared transaction")
     print(f"sweep: points={len(points)} faults={len(faults)} runs={len(made.runs)} violated={made.violated}")
 

@@ -12,8 +12,8 @@ from psycopg2.extras import NamedTupleCursor
 
 from tests.rigs.workers import State
 
-#: One statement, so one snapshot. `pruned` names the jobs whose fences were let go.
-BROKEN = """
+#: Finds violations in one statement, and so in one snapshot. `pruned` lists jobs whose fences may be deleted.
+VIOLATIONS = """
 SELECT job_id, coalesce(effects, 0) AS effects, f.state, coalesce(open, 0) AS open_letters, letters, rows
 FROM (SELECT job_id, count(*) AS effects FROM ledger GROUP BY job_id) l
 FULL JOIN core.processed_jobs f USING (job_id)
@@ -29,14 +29,14 @@ WHERE job_id NOT IN (SELECT job_id FROM pruned) AND (
 
 
 def prepare(state: State) -> None:
-    """The table that `BROKEN` asks, and the one that jobs with external effects call."""
+    """Create the tables for checkpoints, external calls and pruned jobs."""
     state.sql("CREATE TABLE IF NOT EXISTS parts (job_id text, part int)")
     state.sql("CREATE TABLE IF NOT EXISTS calls (job_id text)")
     state.sql("CREATE TABLE IF NOT EXISTS pruned (job_id text PRIMARY KEY)")
 
 
-class Watch:
-    """Looks all the time, over a connection of its own; `broken` has the first that was seen of each job."""
+class InvariantMonitor:
+    """Polls the invariants on its own connection. `broken` holds the first violation of each job."""
 
     def __init__(self, url: str, every: float = 0.03) -> None:
         self.state, self.every = State(url), every
@@ -44,30 +44,30 @@ class Watch:
         self._connection = psycopg2.connect(url, cursor_factory=NamedTupleCursor)
         self._connection.autocommit = True
         self._cursor = self._connection.cursor()
-        # Planned once: to plan it takes six times as long as to look.
-        self._cursor.execute(f"PREPARE look AS {BROKEN}")
+        # Planning takes six times as long as executing, so prepare the statement.
+        self._cursor.execute(f"PREPARE look AS {VIOLATIONS}")
         self.broken: dict[str, str] = {}
-        self.looks = 0
+        self.polls = 0
 
-    def look(self) -> None:
-        """Look once."""
+    def poll(self) -> None:
+        """Check the invariants once."""
         self._cursor.execute("EXECUTE look")
         rows: list[Any] = self._cursor.fetchall()
         for row in rows:
-            self.broken.setdefault(row.job_id, _said(row))
-        self.looks += 1
+            self.broken.setdefault(row.job_id, _describe(row))
+        self.polls += 1
 
     @contextmanager
-    def running(self) -> Iterator[Watch]:
+    def running(self) -> Iterator[InvariantMonitor]:
         over = threading.Event()
-        troubles: list[BaseException] = []
+        errors: list[BaseException] = []
 
         def watch() -> None:
             try:
                 while not over.wait(self.every):
-                    self.look()
+                    self.poll()
             except BaseException as error:
-                troubles.append(error)
+                errors.append(error)
 
         thread = threading.Thread(target=watch, name="watch")
         thread.start()
@@ -77,13 +77,13 @@ class Watch:
             over.set()
             thread.join()
             self.close()
-        if troubles:
-            raise troubles[0]
+        if errors:
+            raise errors[0]
 
     def close(self) -> None:
         self._connection.close()
         self.state.close()
 
 
-def _said(row: Any) -> str:
+def _describe(row: Any) -> str:
     return ", ".join(f"{name}={value}" for name, value in row._asdict().items())

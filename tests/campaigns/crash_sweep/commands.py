@@ -17,26 +17,26 @@ _CELERY = ("-m", "celery", "-A", "tests.rigs.apps.standard", "harness")
 
 
 def replay_command(lane: Lane, job: str) -> dict[str, str]:
-    letter = _letter(lane, job, mended=True)
-    _until_over(lane, [*_CELERY, "dead-letters", "replay", str(letter)])
+    letter = _create_dead_letter(lane, job, fixed=True)
+    _repeat_until_done(lane, [*_CELERY, "dead-letters", "replay", str(letter)])
     return {job: DONE}
 
 
 def replay_task(lane: Lane, job: str) -> dict[str, str]:
-    letter = _letter(lane, job, mended=True)
+    letter = _create_dead_letter(lane, job, fixed=True)
     lane.sender.send_task("harness.replay", kwargs={"letter_ids": [letter]}, queue=lane.name)
     return {job: DONE}
 
 
 def discard_command(lane: Lane, job: str) -> dict[str, str]:
-    letter = _letter(lane, job)
-    _until_over(lane, [*_CELERY, "dead-letters", "discard", str(letter), "--note", "the sweep's"])
+    letter = _create_dead_letter(lane, job)
+    _repeat_until_done(lane, [*_CELERY, "dead-letters", "discard", str(letter), "--note", "the sweep's"])
     return {job: DISCARDED}
 
 
 def prune_command(lane: Lane, job: str) -> dict[str, str]:
     ends = _old_rows(lane, job)
-    _until_over(lane, [*_CELERY, "prune"])
+    _repeat_until_done(lane, [*_CELERY, "prune"])
     return ends
 
 
@@ -47,8 +47,8 @@ def prune_task(lane: Lane, job: str) -> dict[str, str]:
 
 
 def producer(lane: Lane, job: str) -> dict[str, str]:
-    """A producer's process that enqueues, and is started again until it has heard that its transaction committed."""
-    _until_over(lane, ["-m", "tests.campaigns.crash_sweep.producer", job])
+    """Enqueue from a producer process, rerunning it until its commit is confirmed."""
+    _repeat_until_done(lane, ["-m", "tests.campaigns.crash_sweep.producer", job])
     return {job: DONE}
 
 
@@ -58,19 +58,19 @@ def enqueueing_job(lane: Lane, job: str) -> dict[str, str]:
     return {job: DONE, f"{job}-next": DONE}
 
 
-def _letter(lane: Lane, job: str, *, mended: bool = False) -> int:
-    """Make a letter, of a job that will succeed when it is tried again if `mended`; its number."""
+def _create_dead_letter(lane: Lane, job: str, *, fixed: bool = False) -> int:
+    """Create a dead letter and return its ID. With `fixed`, the job will succeed when replayed."""
     switch = Path(lane.folder, f"switch-{job}")
     with lane.disarmed():
         lane.send("step", job, how="dead", switch=str(switch))
-        lane.until(lambda: lane.state.letter(job) and lane.quiet(), 60, "there is a letter")
-    if mended:
+        lane.until(lambda: lane.state.letter(job) and lane.quiet(), 60, "the dead letter exists")
+    if fixed:
         switch.touch()
     return int(lane.state.letter(job).id)
 
 
 def _old_rows(lane: Lane, job: str) -> dict[str, str]:
-    """A fence that goes, one that an open letter keeps, and a discarded letter that goes with its fence."""
+    """Create an expired fence, one retained by an open dead letter, and an expired discarded dead letter."""
     kept, closed = f"{job}-kept", f"{job}-closed"
     with lane.disarmed():
         lane.send("credit", job)
@@ -92,8 +92,8 @@ def _old_rows(lane: Lane, job: str) -> dict[str, str]:
     return {job: PRUNED, kept: DEAD, closed: PRUNED}
 
 
-def _until_over(lane: Lane, command: list[str], times: int = 4) -> None:
-    """Give a command until it ends by itself: done, or refused because there is nothing left to do."""
+def _repeat_until_done(lane: Lane, command: list[str], times: int = 4) -> None:
+    """Repeat a command until it succeeds or reports that the work is already done."""
     log = Path(lane.folder, f"command-{uuid4().hex}.log")
     for _ in range(times):
         with log.open("ab") as output:

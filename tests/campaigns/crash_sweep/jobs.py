@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from harness.db.direct import DirectSql
 from harness.store.locks import take_lock
-from tests.campaigns.crash_sweep.lane import DEAD, DONE, DONE_NEXT, KNOWN_OR_NOT, Lane
+from tests.campaigns.crash_sweep.lane import DEAD, DONE, DONE_NEXT, DONE_OR_UNKNOWN, Lane
 from tests.rigs.held import held
 
 
@@ -29,7 +29,7 @@ def bundled(mode: str, behaviour: str, lane: Lane, job: str) -> dict[str, str]:
 
 
 def retried(lane: Lane, job: str) -> dict[str, str]:
-    """A job whose first try fails: a verdict, an inbox row, the relay."""
+    """A job that fails its first attempt and is retried through the inbox and the relay."""
     lane.send("fails_until", job, good=2)
     return {job: DONE}
 
@@ -41,13 +41,13 @@ def dead(lane: Lane, job: str) -> dict[str, str]:
 
 
 def with_eta(lane: Lane, job: str) -> dict[str, str]:
-    """A job for later."""
+    """A job with an ETA."""
     lane.send("credit", job, countdown=1.5)
     return {job: DONE}
 
 
-def whose_child_dies(lane: Lane, job: str) -> dict[str, str]:
-    """A job that kills its process at its first try: the parent has a healthy one record that."""
+def crashing(lane: Lane, job: str) -> dict[str, str]:
+    """A job that kills its process on the first attempt. Another pool process records the crash."""
     lane.send("kills_child", job, times=1)
     return {job: DONE}
 
@@ -55,14 +55,14 @@ def whose_child_dies(lane: Lane, job: str) -> dict[str, str]:
 def outside(lane: Lane, job: str) -> dict[str, str]:
     """A job with external effects."""
     lane.send("outside", job)
-    return {job: KNOWN_OR_NOT}
+    return {job: DONE_OR_UNKNOWN}
 
 
-def beside_another_copy(lane: Lane, job: str) -> dict[str, str]:
-    """A job whose fence another copy holds, uncommitted, for longer than this one waits; then that one rolls back."""
+def blocked_by_duplicate(lane: Lane, job: str) -> dict[str, str]:
+    """A job that times out waiting for a duplicate's uncommitted fence. The duplicate then rolls back."""
     with lane.fence_held(job):
         lane.send("credit", job)
-        lane.until(lambda: lane.state.inbox(job), 60, "the copy stands aside")
+        lane.until(lambda: lane.state.inbox(job), 60, "the delivery is deferred")
     return {job: DONE}
 
 
@@ -82,19 +82,19 @@ def behind_a_lock(lane: Lane, job: str) -> dict[str, str]:
 
 
 def keyed(lane: Lane, job: str) -> dict[str, str]:
-    """A job with a key, and one that comes after it."""
+    """Two jobs with the same ordering key."""
     lane.keyed.put(f"key of {job}", job, f"{job}-next")
     return {job: DONE, f"{job}-next": DONE_NEXT}
 
 
-def keyed_outside(lane: Lane, job: str) -> dict[str, str]:
-    """The same with external effects: the key goes on, known or not."""
+def keyed_external(lane: Lane, job: str) -> dict[str, str]:
+    """Two ordered jobs with external effects. The key must advance even after an unknown outcome."""
     lane.keyed.put(f"key of {job}", job, f"{job}-next", task="outside")
-    return {job: KNOWN_OR_NOT, f"{job}-next": KNOWN_OR_NOT}
+    return {job: DONE_OR_UNKNOWN, f"{job}-next": DONE_OR_UNKNOWN}
 
 
-def keyed_while_another_works(lane: Lane, job: str) -> dict[str, str]:
-    """A job that is sent, and finds its key taken by another one that works."""
+def blocked_by_key(lane: Lane, job: str) -> dict[str, str]:
+    """A job that is delivered while another job holds its ordering key."""
     key = f"key of {job}"
     with lane.keyed.held(key):
         lane.keyed.put(key, job, f"{job}-next")
@@ -103,24 +103,24 @@ def keyed_while_another_works(lane: Lane, job: str) -> dict[str, str]:
 
 
 def received(lane: Lane, job: str) -> dict[str, str]:
-    """Somebody else's message."""
+    """A message from an external source."""
     lane.receive(job, b'{"points": 3}')
     return {job: DONE}
 
 
 def received_garbage(lane: Lane, job: str) -> dict[str, str]:
-    """One that nobody can read."""
+    """An unreadable message from an external source."""
     lane.receive(job, b"<points/>")
     return {job: DEAD}
 
 
 def first_of_a_chain(lane: Lane, job: str) -> dict[str, str]:
-    """A job with a next one."""
+    """The first job of a chain."""
     return _chain(lane, job)
 
 
 def retried_first_of_a_chain(lane: Lane, job: str) -> dict[str, str]:
-    """The same by way of the inbox, whose row then remembers that something is still to be sent."""
+    """The first job of a chain, retried so that its inbox row tracks the unsent callback."""
     return _chain(lane, job, how="retry")
 
 

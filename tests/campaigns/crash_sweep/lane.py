@@ -14,18 +14,18 @@ from sqlalchemy.engine import make_url
 
 from harness.testing import failpoints
 from tests.campaigns.crash_sweep.left import Broker
-from tests.campaigns.crash_sweep.order import Keyed
+from tests.campaigns.crash_sweep.order import OrderedProducer
 from tests.campaigns.soak.foreign import QUEUE, publish
 from tests.rigs.workers import ForkedWorker, State, client
 
 DONE, DEAD, DISCARDED, PRUNED = "done", "dead", "discarded", "pruned"
-#: Of a job `<id>-next`: done, after `<id>`.
+#: The outcome of a job `<id>-next` that must complete after `<id>`.
 DONE_NEXT = "done next"
-#: Of a job with external effects: done, or a letter that says that it is not known; called once at most.
-KNOWN_OR_NOT = "known or not"
-#: Seconds that a worker may take to start, on a machine with much else to do.
-STARTS = 240.0
-#: Seconds that a copy waits for another one's fence.
+#: The outcome of a job with external effects: called at most once, and either done or `outcome_unknown`.
+DONE_OR_UNKNOWN = "known or not"
+#: Seconds that a worker may take to start on a busy machine.
+START_TIMEOUT = 240.0
+#: Seconds that a delivery waits for a duplicate's fence.
 FENCE_WAIT = 1.0
 MODULES = (
     "tests.jobs.enqueue.jobs",
@@ -38,12 +38,12 @@ MODULES = (
 )
 
 
-class Violated(AssertionError):
-    """A promise is broken, or a job is stuck; the message has the evidence."""
+class Violation(AssertionError):
+    """An invariant is violated or a job is stuck. The message has the evidence."""
 
 
 class Lane:
-    """`folder` keeps logs and fail points. Its worker is started again wherever it is found dead."""
+    """A worker that is restarted whenever it dies. `folder` holds its logs and fail points."""
 
     def __init__(self, name: str, broker: Broker, results: str, database: str, folder: Path) -> None:
         self.name, self.broker, self.database, self.folder = name, broker, database, folder
@@ -68,12 +68,12 @@ class Lane:
             options=["-I", ",".join(MODULES)],
             environment={failpoints.VARIABLE: str(self.points), "CANVAS": "1"},
         )
-        self.keyed = Keyed(database, name)
+        self.keyed = OrderedProducer(database, name)
         #: Restarts of the worker that a fault has killed.
         self.restarts = 0
 
     def start(self) -> None:
-        self.worker.start(STARTS)
+        self.worker.start(START_TIMEOUT)
         self.warm()
 
     def send(self, task: str, job: str, *, countdown: float | None = None, **kwargs: Any) -> None:
@@ -86,7 +86,7 @@ class Lane:
             publish(producer, message_id, body, None)
 
     def warm(self) -> None:
-        """A job that has child, relay and receiver open their connections, so that there is something to break."""
+        """Make the pool process, relay and receiver open their connections, so that a fault has one to break."""
         from tests.campaigns.crash_sweep.jobs import received, retried_first_of_a_chain
 
         with self.disarmed():
@@ -94,17 +94,17 @@ class Lane:
             self.until(lambda: all(self.settled(job) for job in ends) and self.quiet(), 90, "the worker is warm")
 
     def until(self, condition: Callable[[], Any], seconds: float, what: str) -> Any:
-        """Wait for `condition`, and keep the worker alive meanwhile. Violated after so many seconds."""
+        """Wait for `condition`, restarting the worker as needed. Raise `Violation` after `seconds`."""
         deadline = time.monotonic() + seconds
         while not (value := condition()):
             if not self.worker.alive:
                 began = time.monotonic()
                 self.worker.kill()
-                self.worker.start(STARTS)
+                self.worker.start(START_TIMEOUT)
                 self.restarts += 1
                 deadline += time.monotonic() - began
             if time.monotonic() > deadline:
-                raise Violated(f"not within {seconds:g} s: {what}")
+                raise Violation(f"not within {seconds:g} s: {what}")
             time.sleep(0.05)
         return value
 
@@ -112,16 +112,16 @@ class Lane:
         return self.state.settled(job)
 
     def quiet(self) -> bool:
-        """Does the broker have nothing of this lane, not even unacknowledged?"""
+        """Return whether the broker has no ready or unacknowledged message for this lane."""
         return self.left() == 0
 
     def left(self) -> int:
-        """Messages for the worker and for the receiver, delivered or not."""
+        """Count the ready and unacknowledged messages of the worker and the receiver."""
         return self.broker.left(self.name) + self.broker.left(QUEUE)
 
     @contextmanager
     def disarmed(self) -> Iterator[None]:
-        """Put armed points aside, while what comes before is made."""
+        """Disable the armed fail points while a scenario is set up."""
         armed = [*self.points.glob("*.armed")]
         for file in armed:
             file.rename(file.with_suffix(".aside"))
@@ -133,7 +133,7 @@ class Lane:
 
     @contextmanager
     def fence_held(self, job: str) -> Iterator[None]:
-        """Hold the fence of `job`, uncommitted, as another copy does; rolled back at the end."""
+        """Hold the job's fence uncommitted, as a running duplicate would, and then roll back."""
         engine = create_engine(make_url(self.database).set(drivername="postgresql+psycopg2"))
         with engine.connect() as connection:
             insert = "INSERT INTO core.processed_jobs (job_id, consumer, state) VALUES (:id, :consumer, 'done')"
@@ -143,7 +143,7 @@ class Lane:
         engine.dispose()
 
     def check(self, job: str, end: str) -> None:
-        """Is the job's end as it must be? Violated if not."""
+        """Raise `Violation` unless the job has the expected outcome."""
         state = self.state
         letters = state.sql("SELECT status, resolved_at FROM core.dead_letters WHERE job_id = :id", id=job)
         seen = (state.effects(job), state.fence(job), sum(row.resolved_at is None for row in letters))
@@ -153,43 +153,45 @@ class Lane:
             DEAD: ((0, "dead", 1),),
             DISCARDED: ((0, "dead", 0),),
             PRUNED: ((1, None, 0), (0, None, 0)),
-            KNOWN_OR_NOT: ((1, "done", 0), (0, "dead", 1)),
+            DONE_OR_UNKNOWN: ((1, "done", 0), (0, "dead", 1)),
         }[end]
         if seen not in wanted:
-            raise Violated(f"{job}: effects, fence, open letters are {seen}, not {wanted[0]}")
-        if end == KNOWN_OR_NOT:
+            raise Violation(f"{job}: effects, fence and open dead letters are {seen}, expected {wanted[0]}")
+        if end == DONE_OR_UNKNOWN:
             self._check_calls(job)
         if end == DONE_NEXT:
             self._check_order(job.removesuffix("-next"), job)
         if end == DISCARDED and [row.status for row in letters] != ["discarded"]:
-            raise Violated(f"{job}: its letter is not discarded: {letters}")
+            raise Violation(f"{job}: its dead letter is not discarded: {letters}")
 
     def _check_calls(self, job: str) -> None:
         calls = self.state.sql("SELECT count(*) FROM calls WHERE job_id = :id", id=job)[0][0]
         reasons = [row.reason for row in self.state.letters() if row.job_id == job]
         if calls > 1 or reasons not in ([], ["outcome_unknown"]) or (not reasons and not calls):
-            raise Violated(f"{job}: called {calls} times, letters {reasons}")
+            raise Violation(f"{job}: called {calls} times, letters {reasons}")
 
     def _check_order(self, *jobs: str) -> None:
         rows = self.state.sql("SELECT job_id FROM ledger WHERE job_id = ANY(:jobs) ORDER BY id", jobs=[*jobs])
         if (order := [row.job_id for row in rows]) != [*jobs]:
-            raise Violated(f"the jobs of a key had their effects in the order {order}, not {[*jobs]}")
+            raise Violation(f"ordered jobs took effect as {order}, expected {[*jobs]}")
 
     def ended(self, job: str, end: str) -> bool:
-        """Has the job come to rest?"""
+        """Return whether the job has reached a final state."""
         if end == PRUNED:
             return self.state.fence(job) is None
         return self.settled(job) and not (end in (DONE, DONE_NEXT) and self.state.letter(job))
 
     def stop(self) -> None:
-        """Stop in good order. Violated where something is left at the broker or in the inbox."""
-        time.sleep(3)  # RabbitMQ counts what is unacknowledged once a second
+        """Shut down gracefully. Raise `Violation` if anything remains in the broker or the inbox."""
+        time.sleep(3)  # RabbitMQ updates its unacknowledged count once a second
         self.until(self.quiet, 45, "the last message is acknowledged")
         self.worker.stop()
         left = self.left()
         rows = self.state.sql("SELECT job_id FROM core.inbox WHERE service = :name", name=self.name)
         if left or rows:
-            raise Violated(f"{self.name} has left {left} messages and the inbox rows of {[row.job_id for row in rows]}")
+            raise Violation(
+                f"{self.name} has left {left} messages and the inbox rows of {[row.job_id for row in rows]}"
+            )
 
     def close(self) -> None:
         if self.worker.process is not None:

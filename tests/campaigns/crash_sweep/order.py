@@ -17,7 +17,7 @@ from harness.store.store import Store
 HOLD = "SELECT pg_advisory_xact_lock({}) FROM (VALUES (:service, :key)) AS i (service, ordering_key)"
 
 
-class Keyed:
+class OrderedProducer:
     """A producer of the lane's service, in this process."""
 
     def __init__(self, database: str, service: str) -> None:
@@ -36,14 +36,14 @@ class Keyed:
         self.tasks = {"credit": credit, "outside": outside}
 
     def put(self, key: str, *jobs: str, task: str = "credit") -> None:
-        """Enqueue jobs of one key, each in a transaction of its own, one after the other."""
+        """Enqueue jobs with one ordering key, each in its own transaction."""
         for job in jobs:
             with Session(self.engine) as session, session.begin():
                 self.harness.enqueue(session, self.tasks[task].s(), job_id=job, ordering_key=key)
 
     @contextmanager
     def held(self, key: str) -> Iterator[None]:
-        """Hold a key, as a job does that is at work."""
+        """Hold an ordering key, as a running job does."""
         with self.engine.connect() as connection:
             lock = Store.of("core").order.lock("i")
             connection.execute(text(HOLD.format(lock)), {"service": self.service, "key": key})

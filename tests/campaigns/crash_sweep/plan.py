@@ -12,10 +12,10 @@ from harness.testing.failpoints import IN_PARENT, POINTS, Fault
 from tests.campaigns.crash_sweep import commands, jobs
 from tests.campaigns.crash_sweep.lane import Lane
 
-#: What the issue of a crash sweep is about; `raise_error` is a handler's own way to fail.
+#: The faults to sweep. `raise_error` is an ordinary handler failure rather than a crash.
 FAULTS = (Fault.kill_process, Fault.kill_worker, Fault.lose_database, Fault.lose_broker)
 
-#: Sends a job, or has a command run, and returns how each job must end.
+#: Sends a job or runs a command, and returns each job's expected outcome.
 Drive = Callable[[Lane, str], dict[str, str]]
 
 
@@ -30,8 +30,8 @@ class Pair(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Way:
-    """How a job comes to a point. `setup`: what has to go wrong before, (point, fault) one after the other."""
+class Scenario:
+    """How to reach a fail point. `setup` lists the faults that must occur first, in order."""
 
     drive: Drive
     setup: tuple[Pair, ...] = ()
@@ -41,39 +41,39 @@ AGAIN = (Pair("after_fence", Fault.kill_worker),)
 CLAIMED = (Pair("claim_committed", Fault.kill_process),)
 REFUSED = (Pair("relay_leased", Fault.raise_error),)
 
-#: Each point's way; a command's differs by fault, see `way_to`.
-WAYS: dict[str, Way] = {
-    **dict.fromkeys(("before_pool", "after_pool"), Way(jobs.good)),
-    **dict.fromkeys(("before_count", "after_count"), Way(jobs.good, AGAIN)),
-    **dict.fromkeys(("wait_written", "wait_committed"), Way(jobs.with_eta)),
-    **dict.fromkeys(("before_fence", "after_fence", "before_handler", "after_handler"), Way(jobs.good)),
-    **dict.fromkeys(("before_commit", "after_commit", "before_ack", "after_ack"), Way(jobs.good)),
-    **dict.fromkeys(("before_claim", "claim_written", "claim_committed"), Way(jobs.outside)),
-    **dict.fromkeys(("before_done", "done_written", "done_committed"), Way(jobs.outside)),
-    **dict.fromkeys(("checkpoint_written", "checkpoint_committed", "late_result_written"), Way(jobs.in_parts)),
-    **dict.fromkeys(("lock_wait_written", "lock_wait_committed"), Way(jobs.behind_a_lock)),
-    "before_give_up": Way(jobs.outside, CLAIMED),
-    **dict.fromkeys(("turn_taken", "before_pass_on", "after_pass_on"), Way(jobs.keyed)),
-    **dict.fromkeys(("before_turn_back", "after_turn_back"), Way(jobs.keyed_while_another_works)),
-    **dict.fromkeys(("before_take", "take_written", "take_committed", "take_acknowledged"), Way(jobs.received)),
-    **dict.fromkeys(("before_take_dead_letter", "after_take_dead_letter"), Way(jobs.received_garbage)),
-    **dict.fromkeys(("before_stand_aside", "after_stand_aside"), Way(jobs.beside_another_copy)),
-    **dict.fromkeys(("before_verdict", "verdict_before_commit", "verdict_after_commit"), Way(jobs.retried)),
-    **dict.fromkeys(("before_record", "after_record"), Way(jobs.whose_child_dies)),
-    **dict.fromkeys(("before_alert", "after_alert"), Way(jobs.dead)),
-    **dict.fromkeys(("before_send", "after_send", "before_store", "after_store"), Way(jobs.first_of_a_chain)),
-    **dict.fromkeys(("before_row_removed", "after_row_removed"), Way(jobs.retried_first_of_a_chain)),
-    **dict.fromkeys(("relay_lease_written", "relay_leased", "relay_published"), Way(jobs.retried)),
-    **dict.fromkeys(("relay_before_release", "relay_after_release"), Way(jobs.retried, REFUSED)),
+#: The scenario for each fail point. For commands it depends on the fault: see `get_scenario`.
+SCENARIOS: dict[str, Scenario] = {
+    **dict.fromkeys(("before_pool", "after_pool"), Scenario(jobs.good)),
+    **dict.fromkeys(("before_count", "after_count"), Scenario(jobs.good, AGAIN)),
+    **dict.fromkeys(("wait_written", "wait_committed"), Scenario(jobs.with_eta)),
+    **dict.fromkeys(("before_fence", "after_fence", "before_handler", "after_handler"), Scenario(jobs.good)),
+    **dict.fromkeys(("before_commit", "after_commit", "before_ack", "after_ack"), Scenario(jobs.good)),
+    **dict.fromkeys(("before_claim", "claim_written", "claim_committed"), Scenario(jobs.outside)),
+    **dict.fromkeys(("before_done", "done_written", "done_committed"), Scenario(jobs.outside)),
+    **dict.fromkeys(("checkpoint_written", "checkpoint_committed", "late_result_written"), Scenario(jobs.in_parts)),
+    **dict.fromkeys(("lock_wait_written", "lock_wait_committed"), Scenario(jobs.behind_a_lock)),
+    "before_give_up": Scenario(jobs.outside, CLAIMED),
+    **dict.fromkeys(("turn_taken", "before_pass_on", "after_pass_on"), Scenario(jobs.keyed)),
+    **dict.fromkeys(("before_turn_back", "after_turn_back"), Scenario(jobs.blocked_by_key)),
+    **dict.fromkeys(("before_take", "take_written", "take_committed", "take_acknowledged"), Scenario(jobs.received)),
+    **dict.fromkeys(("before_take_dead_letter", "after_take_dead_letter"), Scenario(jobs.received_garbage)),
+    **dict.fromkeys(("before_stand_aside", "after_stand_aside"), Scenario(jobs.blocked_by_duplicate)),
+    **dict.fromkeys(("before_verdict", "verdict_before_commit", "verdict_after_commit"), Scenario(jobs.retried)),
+    **dict.fromkeys(("before_record", "after_record"), Scenario(jobs.crashing)),
+    **dict.fromkeys(("before_alert", "after_alert"), Scenario(jobs.dead)),
+    **dict.fromkeys(("before_send", "after_send", "before_store", "after_store"), Scenario(jobs.first_of_a_chain)),
+    **dict.fromkeys(("before_row_removed", "after_row_removed"), Scenario(jobs.retried_first_of_a_chain)),
+    **dict.fromkeys(("relay_lease_written", "relay_leased", "relay_published"), Scenario(jobs.retried)),
+    **dict.fromkeys(("relay_before_release", "relay_after_release"), Scenario(jobs.retried, REFUSED)),
 }
-#: Where one fault takes another way: a worker that has just been started has no connection that could break; and a
-#: key also goes on behind a job with external effects.
-INSTEAD = {
-    Pair("turn_taken", Fault.lose_database): Way(jobs.keyed_outside),
-    Pair("before_pass_on", Fault.kill_worker): Way(jobs.keyed_outside),
-    Pair("before_count", Fault.lose_database): Way(jobs.good, (Pair("before_commit", Fault.lose_broker),)),
+#: Overrides for single pairs. A restarted worker has no connection to break, and an ordering key must also advance
+#: after a job with external effects.
+OVERRIDES = {
+    Pair("turn_taken", Fault.lose_database): Scenario(jobs.keyed_external),
+    Pair("before_pass_on", Fault.kill_worker): Scenario(jobs.keyed_external),
+    Pair("before_count", Fault.lose_database): Scenario(jobs.good, (Pair("before_commit", Fault.lose_broker),)),
 }
-#: Of the points of commands: the command in a process of its own, and the same in a worker, where there is a way.
+#: For the fail points of commands: the standalone command and, if there is one, its equivalent in a worker.
 COMMANDS: dict[str, tuple[Drive, Drive | None]] = {
     **dict.fromkeys(
         ("replay_held", "replay_written", "replay_committed"), (commands.replay_command, commands.replay_task)
@@ -86,11 +86,11 @@ COMMANDS: dict[str, tuple[Drive, Drive | None]] = {
     **dict.fromkeys(("before_enqueue", "after_enqueue"), (commands.producer, commands.enqueueing_job)),
 }
 
-#: Why a fault cannot be at a point.
+#: The pairs that cannot occur, with the reason.
 IMPOSSIBLE: dict[Pair, str] = {
     **{Pair(point, Fault.lose_database): "the worker's parent has no connection to PostgreSQL" for point in IN_PARENT},
     **{
-        Pair(point, fault): "a letter is discarded by a command, which has neither a worker nor a broker"
+        Pair(point, fault): "discard is a command, which has neither a worker nor a broker"
         for point, (_, in_worker) in COMMANDS.items()
         if in_worker is None
         for fault in (Fault.kill_worker, Fault.lose_broker)
@@ -101,7 +101,7 @@ PAIRS = tuple(Pair(*both) for both in product(POINTS, FAULTS) if Pair(*both) not
 MODES = ("bundle", "together", "batch")
 #: The points that are swept again in each mode, and the behaviour that brings a job there.
 IN_BUNDLES = {
-    **{point: "good" for point, way in WAYS.items() if way == Way(jobs.good)},
+    **{point: "good" for point, scenario in SCENARIOS.items() if scenario == Scenario(jobs.good)},
     **dict.fromkeys(("before_verdict", "verdict_before_commit", "verdict_after_commit"), "retried"),
     **dict.fromkeys(("before_alert", "after_alert"), "dead"),
 }
@@ -116,14 +116,14 @@ def expected_frame(pair: Pair) -> str:
     return "harness.delivery.bundle" if shared else "harness.worker.child_bundles"
 
 
-def way_to(pair: Pair) -> Way:
+def get_scenario(pair: Pair) -> Scenario:
     """Return how a job reaches the point of `pair`."""
     if pair.mode:
-        return Way(partial(jobs.bundled, pair.mode, IN_BUNDLES[pair.point]))
+        return Scenario(partial(jobs.bundled, pair.mode, IN_BUNDLES[pair.point]))
     if pair.point not in COMMANDS:
-        return INSTEAD.get(pair, WAYS[pair.point])
+        return OVERRIDES.get(pair, SCENARIOS[pair.point])
     alone, in_worker = COMMANDS[pair.point]
     if pair.fault in (Fault.kill_process, Fault.lose_database):
-        return Way(alone)
+        return Scenario(alone)
     assert in_worker is not None
-    return Way(in_worker)
+    return Scenario(in_worker)

@@ -10,7 +10,7 @@ from tests.rigs.apps.standard import credit, harness
 
 def main(job_id: str) -> None:
     with Session(harness.database.engine) as session, session.begin():
-        session.execute(text("SELECT 1"))  # what the producer's transaction is about
+        session.execute(text("SELECT 1"))  # stands in for the application's own work
         harness.enqueue(session, credit.s(points=1), job_id=job_id)
 
 

@@ -13,20 +13,20 @@ from threading import Thread
 from uuid import uuid4
 
 from harness.testing.failpoints import Fault, arm
-from tests.campaigns.crash_sweep.checks import Watch
-from tests.campaigns.crash_sweep.lane import Lane, Violated
+from tests.campaigns.crash_sweep.checks import InvariantMonitor
+from tests.campaigns.crash_sweep.lane import Lane, Violation
 from tests.campaigns.crash_sweep.left import Broker
-from tests.campaigns.crash_sweep.plan import COMMANDS, Pair, expected_frame, way_to
+from tests.campaigns.crash_sweep.plan import COMMANDS, Pair, expected_frame, get_scenario
 from tests.rigs.apps.adapters import get_adapter
 from tests.rigs.servers import Servers
 
-#: Seconds until a point must have been met, a job ended, and the broker's last message acknowledged.
-MEETS, ENDS, ACKED = 60.0, 90.0, 45.0
+#: Seconds allowed to reach a fail point, finish a job and acknowledge the last message.
+FIRE_TIMEOUT, FINISH_TIMEOUT, ACK_TIMEOUT = 60.0, 90.0, 45.0
 
 
 @dataclass
 class Run:
-    """One pair on one broker. `problem` is empty where all promises held."""
+    """One pair on one broker. `problem` is empty if all invariants held."""
 
     broker: str
     pair: Pair
@@ -37,7 +37,7 @@ class Run:
 
     @property
     def again(self) -> str:
-        """How to repeat it."""
+        """The command that repeats this run."""
         return (
             f"python -m tests.campaigns.crash_sweep --adapter {get_adapter()} --broker {self.broker} --only {self.pair}"
         )
@@ -45,11 +45,11 @@ class Run:
 
 @dataclass
 class Sweep:
-    """What a sweep has found. `unfinished`: troubles that belong to no run."""
+    """The results of a sweep. `unfinished` holds the errors that belong to no single run."""
 
     runs: list[Run] = field(default_factory=list)
     unfinished: list[str] = field(default_factory=list)
-    looks: int = 0
+    polls: int = 0
 
     @property
     def violated(self) -> int:
@@ -62,15 +62,15 @@ def sweep(
     *,
     lanes: int,
     folder: Path,
-    tell: Callable[[Run], None] = lambda run: None,
+    on_run: Callable[[Run], None] = lambda run: None,
 ) -> Sweep:
-    """Run every (broker, pair) of `work` with `lanes` workers for each broker. From the main thread, for servers."""
+    """Run each (broker, pair) with `lanes` workers per broker. It starts servers, so call it on the main thread."""
     made = Sweep()
     database = servers.databases().make()
     queues: dict[str, SimpleQueue[Pair]] = {}
     for kind, pair in work:
         queues.setdefault(kind, SimpleQueue()).put(pair)
-    watch = Watch(database)
+    watch = InvariantMonitor(database)
     all_lanes = [
         (
             kind,
@@ -86,14 +86,14 @@ def sweep(
         for number in range(min(lanes, queue.qsize()))
     ]
     with watch.running():
-        threads = [Thread(target=_drive, args=(made, lane, kind, queues[kind], tell)) for kind, lane in all_lanes]
+        threads = [Thread(target=_drive, args=(made, lane, kind, queues[kind], on_run)) for kind, lane in all_lanes]
         with _ended(lane for _, lane in all_lanes):
             for thread in threads:
                 thread.start()
             for thread in threads:
                 thread.join()
-    made.looks = watch.looks
-    _blame(made, watch.broken)
+    made.polls = watch.polls
+    _attribute_violations(made, watch.broken)
     servers.databases().drop(database)
     return made
 
@@ -107,7 +107,7 @@ def _ended(lanes: Iterable[Lane]) -> Iterator[None]:
             lane.close()
 
 
-def _drive(made: Sweep, lane: Lane, kind: str, pairs: SimpleQueue[Pair], tell: Callable[[Run], None]) -> None:
+def _drive(made: Sweep, lane: Lane, kind: str, pairs: SimpleQueue[Pair], on_run: Callable[[Run], None]) -> None:
     try:
         lane.start()
         while True:
@@ -118,7 +118,7 @@ def _drive(made: Sweep, lane: Lane, kind: str, pairs: SimpleQueue[Pair], tell: C
             run = Run(kind, pair)
             made.runs.append(run)
             _run(lane, run)
-            tell(run)
+            on_run(run)
         lane.stop()
     except BaseException as error:
         made.unfinished.append(f"{lane.name}: {type(error).__name__}: {error}")
@@ -130,7 +130,7 @@ def _run(lane: Lane, run: Run) -> None:
     try:
         _once(lane, run)
     except Exception as error:
-        where = "" if isinstance(error, Violated) else "\n" + traceback.format_exc(limit=-3)
+        where = "" if isinstance(error, Violation) else "\n" + traceback.format_exc(limit=-3)
         run.problem = f"{type(error).__name__}: {error}{where}"
         run.log = lane.folder / f"{run.pair}.log".replace(":", ".")
         with lane.log.open("rb") as log:
@@ -143,24 +143,26 @@ def _run(lane: Lane, run: Run) -> None:
 
 def _once(lane: Lane, run: Run) -> None:
     pair, job = run.pair, uuid4().hex
-    way = way_to(pair)
+    scenario = get_scenario(pair)
     if pair.fault in (Fault.lose_database, Fault.lose_broker):
         lane.warm()
-    before = [arm(lane.points, point, fault, job) for point, fault, _ in way.setup]
+    before = [arm(lane.points, point, fault, job) for point, fault, _ in scenario.setup]
     armed = arm(lane.points, pair.point, pair.fault, None if pair.point in COMMANDS else job)
-    ends = way.drive(lane, job)
+    ends = scenario.drive(lane, job)
     run.jobs = tuple(ends)
     for one in (*before, armed):
-        lane.until(lambda one=one: one.fired, MEETS, f"the job comes to {one.point}, where {one.fault} happens")
+        lane.until(lambda one=one: one.fired, FIRE_TIMEOUT, f"the job reaches {one.point} and triggers {one.fault}")
     for one_job, end in ends.items():
-        lane.until(lambda j=one_job, e=end: lane.ended(j, e), ENDS, f"job {one_job} is {end}: {_seen(lane, one_job)}")
-    lane.until(lane.quiet, ACKED, f"the last message is acknowledged; left: {lane.left()}")
+        lane.until(
+            lambda j=one_job, e=end: lane.ended(j, e), FINISH_TIMEOUT, f"job {one_job} is {end}: {_seen(lane, one_job)}"
+        )
+    lane.until(lane.quiet, ACK_TIMEOUT, f"the last message is acknowledged; left: {lane.left()}")
     for one_job, end in ends.items():
         lane.check(one_job, end)
     if pair.fault in (Fault.lose_database, Fault.lose_broker) and not armed.broken:
-        raise Violated("the fault met no open connection, so this run proves nothing")
+        raise Violation("the fault found no open connection, so this run proves nothing")
     if pair.mode and expected_frame(pair) not in (lane.points / f"{job}.stack").read_text().split():
-        raise Violated(f"the job was not run as {pair.mode!r} at the fault, so this run proves nothing")
+        raise Violation(f"the job was not run as {pair.mode!r} at the fault, so this run proves nothing")
 
 
 def _seen(lane: Lane, job: str) -> str:
@@ -168,11 +170,11 @@ def _seen(lane: Lane, job: str) -> str:
     return f"fence {state.fence(job)}, effects {state.effects(job)}, inbox row {state.inbox(job) is not None}"
 
 
-def _blame(made: Sweep, broken: dict[str, str]) -> None:
-    """What the watch has seen belongs to the run whose job it was."""
+def _attribute_violations(made: Sweep, broken: dict[str, str]) -> None:
+    """Attribute each violation that the monitor found to its job's run."""
     by_job = {job: run for run in made.runs for job in run.jobs}
-    for job, said in broken.items():
+    for job, violation in broken.items():
         if (run := by_job.get(job)) is not None:
-            run.problem = f"{run.problem}\nseen meanwhile: {said}".strip()
+            run.problem = f"{run.problem}\nseen meanwhile: {violation}".strip()
         else:
-            made.unfinished.append(f"seen meanwhile: {said}")
+            made.unfinished.append(f"seen meanwhile: {violation}")

@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 
 from harness.testing.failpoints import POINTS, Fault
-from tests.campaigns.crash_sweep.checks import Watch
-from tests.campaigns.crash_sweep.plan import COMMANDS, FAULTS, IMPOSSIBLE, PAIRS, WAYS, Pair
-from tests.campaigns.crash_sweep.run import Run, Sweep, _blame, sweep
+from tests.campaigns.crash_sweep.checks import InvariantMonitor
+from tests.campaigns.crash_sweep.plan import COMMANDS, FAULTS, IMPOSSIBLE, PAIRS, SCENARIOS, Pair
+from tests.campaigns.crash_sweep.run import Run, Sweep, _attribute_violations, sweep
 from tests.rigs.forked import celery
 from tests.rigs.servers import Servers
 from tests.rigs.workers import ROOT
 
-#: Each kind of process, and each fault; what tests/worker/test_kills.py and the canvas tests have is left out.
-FEW = (
+#: Covers each process type and fault, except the cases in tests/worker/test_kills.py and the canvas tests.
+SAMPLE = (
     Pair("before_pool", Fault.kill_process),
     Pair("after_record", Fault.kill_worker),
     Pair("before_ack", Fault.lose_broker),
@@ -48,19 +48,19 @@ FEW = (
 @pytest.mark.parametrize(
     "kind", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("rabbitmq", "redis")]
 )
-def test_a_part_of_the_sweep(servers: Servers, kind: str, tmp_path: Path) -> None:
-    # What a lost PostgreSQL does to a worker on RabbitMQ, tests/worker/test_outages.py has.
-    few = [pair for pair in FEW if kind == "redis" or pair.fault is not Fault.lose_database]
+def test_sample_of_sweep_passes(servers: Servers, kind: str, tmp_path: Path) -> None:
+    # tests/worker/test_outages.py covers database loss on RabbitMQ.
+    few = [pair for pair in SAMPLE if kind == "redis" or pair.fault is not Fault.lose_database]
     made = sweep(servers, [(kind, pair) for pair in few], lanes=3, folder=tmp_path)
     assert made.unfinished == []
     assert {str(run.pair): run.problem for run in made.runs if run.problem} == {}
     assert {run.pair for run in made.runs} == set(few)
-    assert made.looks > 100
+    assert made.polls > 100
 
 
-def test_every_point_has_a_way_and_every_pair_is_run_or_said_to_be_impossible() -> None:
-    assert WAYS.keys() | COMMANDS.keys() == POINTS.keys()
-    assert not WAYS.keys() & COMMANDS.keys()
+def test_every_fail_point_and_fault_is_covered_or_marked_impossible() -> None:
+    assert SCENARIOS.keys() | COMMANDS.keys() == POINTS.keys()
+    assert not SCENARIOS.keys() & COMMANDS.keys()
     assert {*PAIRS, *IMPOSSIBLE} == {Pair(point, fault) for point in POINTS for fault in FAULTS}
     assert len(PAIRS) + len(IMPOSSIBLE) == len(POINTS) * len(FAULTS)
     assert set(Fault) - set(FAULTS) == {Fault.raise_error}
@@ -81,40 +81,40 @@ EFFECT = "INSERT INTO ledger (job_id) VALUES ('j')"
         ([FENCE.format("done"), EFFECT], False),
     ],
 )
-def test_the_watch_sees_what_is_broken(database: str, rows: list[str], broken: bool) -> None:
-    watch = Watch(database)
+def test_monitor_detects_violations(database: str, rows: list[str], broken: bool) -> None:
+    watch = InvariantMonitor(database)
     for row in rows:
         watch.state.sql(row)
-    watch.look()
+    watch.poll()
     assert bool(watch.broken) is broken
     run = Run("redis", PAIRS[0], jobs=("j",))
     made = Sweep(runs=[run])
-    _blame(made, watch.broken)
+    _attribute_violations(made, watch.broken)
     assert (made.violated, "seen meanwhile" in run.problem) == (int(broken), broken)
     watch.state.sql("INSERT INTO pruned VALUES ('j')")
     watch.broken.clear()
-    watch.look()
+    watch.poll()
     assert watch.broken == {}
     watch.close()
 
 
-def test_an_effect_of_nobodys_job_counts_as_well(database: str) -> None:
-    watch = Watch(database)
+def test_effect_of_unknown_job_is_a_violation(database: str) -> None:
+    watch = InvariantMonitor(database)
     watch.state.sql(EFFECT)
-    watch.look()
+    watch.poll()
     made = Sweep()
-    _blame(made, watch.broken)
+    _attribute_violations(made, watch.broken)
     assert made.violated == 1
     watch.close()
 
 
 @pytest.mark.process
-def test_the_command_names_its_pairs_and_refuses_others() -> None:
+def test_command_lists_pairs_and_rejects_unknown_ones() -> None:
     def command(*words: str) -> "subprocess.CompletedProcess[str]":
         return celery(["tests/campaigns/crash_sweep/__main__.py", *words], os.environ, ROOT)
 
-    told = command("--list", "--only", "before_ack")
+    listed = command("--list", "--only", "before_ack")
     modes, faults = ("", ":bundle", ":together", ":batch"), ("kill_process", "kill_worker", "lose_broker")
-    assert told.stdout.split() == [f"before_ack:{fault}{mode}" for mode in modes for fault in faults]
+    assert listed.stdout.split() == [f"before_ack:{fault}{mode}" for mode in modes for fault in faults]
     wrong = command("--only", "nowhere")
     assert (wrong.returncode, "no such point or pair: nowhere" in wrong.stderr) == (1, True)

@@ -9,7 +9,7 @@ from tests.campaigns.failover.rig import Rig
 
 
 @pytest.mark.process
-def test_workers_leave_a_writer_that_became_a_reader(tmp_path: Path) -> None:
+def test_workers_leave_demoted_primary(tmp_path: Path) -> None:
     with Rig(tmp_path, jobs=40) as rig:
         writer_becomes_reader(rig, seconds=3)
         result = rig.finish()

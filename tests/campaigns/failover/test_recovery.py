@@ -17,7 +17,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.relay import Relay
 from tests.campaigns.failover.postgresql import configure
 from tests.checks.rig import CheckedApp, checked_app
-from tests.rigs.publishing import in_turn
+from tests.rigs.publishing import row_by_row
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ForkedWorker, State, client, until
 
@@ -40,7 +40,7 @@ def command(service: CheckedApp, *words: str) -> Any:
 
 def build_relay(service: CheckedApp, sent: list[Any]) -> Relay:
     harness = service.harness
-    return Relay(harness.database, harness.store, "billing", in_turn(sent.append), harness.events)
+    return Relay(harness.database, harness.store, "billing", row_by_row(sent.append), harness.events)
 
 
 def test_reorder_advances_lagging_sequences(service: CheckedApp, database: str) -> None:

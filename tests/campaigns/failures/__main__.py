@@ -25,12 +25,12 @@ PAGE = Path(__file__).parents[3] / "build" / "failures.md"
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option(
-    "--only", metavar="PATTERN", multiple=True, help="Cases whose name has this text in it; 'way:7' for a way."
+    "--only", metavar="PATTERN", multiple=True, help="Select cases by name fragment, or a group with 'way:7'."
 )
 @click.option("--broker", type=click.Choice(BROKERS), multiple=True, help="[default: both]")
 @click.option("--side", type=click.Choice(SIDES), multiple=True, help="[default: both]")
 @click.option(
-    "--lanes", "side_by_side", type=click.IntRange(1, 32), default=6, show_default=True, help="Workers at once."
+    "--lanes", "side_by_side", type=click.IntRange(1, 32), default=6, show_default=True, help="Parallel workers."
 )
 @click.option(
     "--profile",
@@ -40,19 +40,17 @@ PAGE = Path(__file__).parents[3] / "build" / "failures.md"
     help="'production' adds Sentry, task events, Redis results, receivers and max_tasks_per_child to both sides.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
-@click.option("--list", "listed", is_flag=True, help="Print the cases and run none.")
-@click.option(
-    "--logs", type=click.Path(path_type=Path), help="Keep the workers' logs there [default: they are removed]."
-)
+@click.option("--list", "listed", is_flag=True, help="List the cases and exit.")
+@click.option("--logs", type=click.Path(path_type=Path), help="Directory for the workers' logs [default: not kept].")
 @click.option(
     "--keep",
     type=click.Path(path_type=Path),
-    help="Keep the rows in this file; those that it has already, and that were as expected, are not made again.",
+    help="Save results in this file, and skip the cases that have already passed in it.",
 )
 @click.option(
     "--page",
     type=click.Path(path_type=Path),
-    help="Where the table is written [default: build/failures.md, if all cases are run].",
+    help="Output file for the table [default: build/failures.md, if all cases are run].",
 )
 def main(
     only: tuple[str, ...],
@@ -66,17 +64,16 @@ def main(
     keep: Path | None,
     page: Path | None,
 ) -> None:
-    """What becomes of a job in each way to lose one: on the harness, and on plain Celery beside it.
+    """Run each failure scenario on the harness and on plain Celery, and compare the outcomes.
 
-    Starts servers of its own and a worker for each case that needs one. The last line is
-    `cases: N lost: 0 doubled: 0 without evidence: 0`.
+    Starts its own servers and workers. The last line is `cases: N lost: 0 doubled: 0 without evidence: 0`.
 
-    Exit status: 0 where every row of the harness is as expected, 1 where one is not, 2 for wrong options, 3 where
-    RabbitMQ is not installed.
+    Exit status: 0 if every harness result is as expected; 1 if not; 2 for invalid options; 3 if RabbitMQ is not
+    installed.
     """
     cases = [case for case in ALL if not only or any(_matches(case, pattern) for pattern in only)]
     if not cases:
-        raise click.UsageError("no case has that in its name; --list shows them")
+        raise click.UsageError("no case matches; see --list")
     if listed:
         for case in cases:
             click.echo(f"{case.way:>2}  {case.name}: {case.said}")

@@ -33,7 +33,7 @@ from harness.worker import bundles
 from harness.worker.child_bundles import run_bundle
 
 if sys.platform == "linux":
-    # PR_SET_PDEATHSIG: a run that is cut off leaves no worker behind.
+    # PR_SET_PDEATHSIG, so that an interrupted run leaves no worker behind.
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)
 
 HARNESS = os.environ["FAILURES_SIDE"] == "harness"
@@ -124,7 +124,7 @@ def effect(session: Session, job: Any) -> None:
 
 
 def count_deliveries() -> None:
-    """Count what the broker gives to this worker, before anybody looks at it."""
+    """Count the broker's deliveries to this worker, before they are decoded."""
     usual = messaging.Consumer._receive_callback
     file = os.open(os.environ["FAILURES_DELIVERIES"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
@@ -169,7 +169,7 @@ calls = itertools.count()
 
 @job("short", time_limit=5)
 def short(session: Session, job: Job, how: str, marker: str) -> None:
-    """Have one accident, after the process has run some jobs and, on the harness, inside a bundle."""
+    """Inject one fault, after the process has run some jobs and, on the harness, inside a bundle."""
     effect(session, job)
     is_bundled = any(frame.f_code is run_bundle.__code__ for frame, _ in traceback.walk_stack(sys._getframe()))
     if next(calls) < 20 or is_bundled != HARNESS or not is_first_time(marker):
@@ -253,7 +253,7 @@ def made(what: str) -> BaseException:
 
 @job("once")
 def once(session: Session, job: Job, note: str) -> None:
-    """Fails as long as the file `note` is not there, and makes it: the first try alone fails."""
+    """Fail the first attempt only, using the file `note` as a marker."""
     effect(session, job)
     if is_first_time(note):
         raise ValueError("the first try fails")
@@ -288,7 +288,7 @@ def grows(session: Session, job: Job, megabytes: int) -> int:
 
 @app.task(name="no_job")
 def no_job(*args: Any, **kwargs: Any) -> None:
-    """A task, but no job: nothing of the harness."""
+    """A plain Celery task."""
 
 
 if os.environ.get("FAILURES_BUNDLES"):
@@ -301,7 +301,7 @@ if os.environ.get("FAILURES_HOOKS"):
     hooks.install(app)
 
 if os.environ.get("FAILURES_SECOND_APP") and HARNESS:
-    # Another app with a harness of its own in the same process, made last: it is Celery's current app then.
+    # A second app with its own harness. It is created last, so it becomes Celery's current app.
     second = Celery("second", broker="memory://")
     Harness(second, database_url="postgresql://nobody@127.0.0.1:1/nothing")
 

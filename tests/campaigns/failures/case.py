@@ -19,11 +19,10 @@ Act = Callable[["Place"], None]
 
 @dataclass(frozen=True)
 class Send:
-    """`count` jobs, sent by name as a foreign producer would.
+    """`count` jobs, sent by name as an external producer would.
 
-    `raw`: this message instead, or what makes it where that takes long. An id and the task are added where its headers
-    lack them; with `bare` it is sent as it is. `ids`: "fresh", or a text in which `{id}` is a fresh one. `copies`: each
-    message so often.
+    `raw` is a message to send instead, or a factory for a large one. Missing ID and task headers are added unless
+    `bare` is set. `ids` is a template in which `{id}` is a new ID. Each message is sent `copies` times.
     """
 
     task: str = "credit"
@@ -38,12 +37,12 @@ class Send:
 
 @dataclass(frozen=True)
 class Case:
-    """`said`: what goes wrong, in words. `before` happens ahead of the sending, `wrong` behind it, `after` at the end.
+    """A failure scenario. `before` runs before the messages are sent, `wrong` after that, and `after` at the end.
 
-    `effects`, `letters` (by reason) and `waiting` are what the harness must leave behind; a job of plain Celery has
-    its effect, is still with the broker, or is lost. `jobs`: how many jobs are sent, where `send` does not say.
-    `settings` and `options` are those of the worker. `own`: servers that this case stops. `seconds`: how long the
-    harness has. `enqueue`: on the harness the jobs go through `harness.enqueue`.
+    `way` numbers the failure mode. `effects`, `letters` (by reason) and `waiting` are the expected results on the
+    harness, within `seconds`. `jobs` overrides the number of jobs implied by `send`. `settings` and `options` configure
+    the worker, and `own` names the private servers that the case needs. With `enqueue`, the harness side sends through
+    `harness.enqueue`.
     """
 
     name: str
@@ -64,7 +63,7 @@ class Case:
     own: frozenset[str] = frozenset()
     seconds: float = 40.0
     enqueue: bool = False
-    #: Who starts the worker is the case itself.
+    #: Whether the case starts the worker itself.
     starts: bool = False
 
     @property
@@ -73,5 +72,5 @@ class Case:
 
     @property
     def shares(self) -> bool:
-        """Can the same worker serve other cases, too?"""
+        """Whether the case can share a worker with others."""
         return not (self.settings or self.options or self.environment or self.own or self.starts)

@@ -8,7 +8,7 @@ import time
 
 
 def put_off_by(seconds: float) -> None:
-    """From now on, in this process and those that it forks, for what is imported already."""
+    """Shift the clock of the modules already imported, in this process and its forks."""
     right, usual = time.time, module.datetime
 
     class Wrong(usual):

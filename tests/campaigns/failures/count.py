@@ -11,13 +11,13 @@ from tests.campaigns.failures.place import Place
 
 #: Seconds without a delivery or an effect after which plain Celery is finished, if the broker holds nothing.
 QUIET = 5.0
-#: Reasons of letters that are about one copy and not about its job, which may well be done.
+#: Dead letter reasons that apply to one delivery. The job itself may be done.
 OF_A_COPY = "('too_old', 'conflict')"
 
 
 @dataclass(frozen=True)
 class Row:
-    """A line of the table. `left`: messages with the broker. `fault`: what was not as expected, in words."""
+    """The result of a case on one side and broker. `fault` describes any unexpected outcome."""
 
     case: Case
     side: str
@@ -43,7 +43,7 @@ class Row:
 
 @dataclass
 class Counter:
-    """Counts what `case` adds to what stands in the place when it begins."""
+    """Counts the rows and deliveries added since the case began."""
 
     place: Place
     case: Case
@@ -58,14 +58,14 @@ class Counter:
         return int(self.place.state.sql(f"SELECT coalesce(max(id), 0) FROM {table}")[0][0])
 
     def effects(self) -> dict[str, int]:
-        """Effects of each job and task."""
+        """Count the effects per task and job."""
         rows = self.place.state.sql(
             "SELECT job_id, task, count(*) AS n FROM ledger WHERE id > :first GROUP BY 1, 2", first=self.first_effect
         )
         return {f"{row.task} {row.job_id}": row.n for row in rows}
 
     def letters(self) -> dict[str, int]:
-        """How many open letters, by reason."""
+        """Count the open dead letters by reason."""
         rows = self.place.state.sql(
             "SELECT reason, count(*) AS n FROM core.dead_letters WHERE id > :first AND resolved_at IS NULL GROUP BY 1",
             first=self.first_letter,
@@ -73,7 +73,7 @@ class Counter:
         return {row.reason: row.n for row in rows}
 
     def contradictions(self) -> int:
-        """Jobs with an effect and an open letter that says that they have none."""
+        """Count the jobs that have both an effect and an open dead letter."""
         rows = self.place.state.sql(
             "SELECT count(DISTINCT l.job_id) FROM ledger l JOIN core.dead_letters d ON d.job_id = l.job_id "
             f"AND d.task = l.task WHERE l.id > :first AND d.resolved_at IS NULL AND d.reason NOT IN {OF_A_COPY}",
@@ -81,10 +81,10 @@ class Counter:
         )
         return int(rows[0][0])
 
-    # -- waiting for the end ---------------------------------------------------------------------------------------
+    # Waiting for completion
 
     def harness_ends(self) -> bool:
-        """Wait until all is as expected and nothing is on its way; False if it does not become so."""
+        """Wait for the expected results and an empty queue. Return False on timeout."""
 
         def as_expected() -> bool:
             return (
@@ -97,7 +97,7 @@ class Counter:
         return _becomes(as_expected, self.case.seconds)
 
     def is_quiet(self) -> bool:
-        """Wait until nothing has been delivered for a second: RabbitMQ does not say what is in a worker's hands."""
+        """Wait for a second without deliveries, because RabbitMQ's queue length omits unacknowledged messages."""
         last, since = self.place.deliveries(), time.monotonic()
         while time.monotonic() - since < 1.0:
             time.sleep(0.1)
@@ -123,11 +123,11 @@ class Counter:
     def _is_empty(self) -> bool:
         try:
             return self.place.left() == 0 and self.place.held() == 0
-        except Exception:  # the broker of the case is away for a moment
+        except Exception:  # the broker is temporarily unavailable
             return False
 
     def row(self, left: int, ended: bool, fault: str) -> Row:
-        """`left`: how many messages were with the broker when the worker was stopped."""
+        """Build the result. `left` is the number of messages in the broker when the worker stopped."""
         place, case = self.place, self.case
         effects = self.effects()
         letters = self.letters() if place.harness else {}
@@ -165,7 +165,7 @@ class Counter:
         if sum(effects.values()) != case.effects:
             wrong.append(f"{sum(effects.values())} effects instead of {case.effects}")
         if letters != dict(case.letters):
-            wrong.append(f"letters {letters} instead of {dict(case.letters)}")
+            wrong.append(f"dead letters {letters} instead of {dict(case.letters)}")
         if waiting != case.waiting:
             wrong.append(f"{waiting} waiting instead of {case.waiting}")
         return ", ".join(wrong)
@@ -177,7 +177,7 @@ def _becomes(condition: Callable[[], bool], seconds: float) -> bool:
         try:
             if condition():
                 return True
-        except Exception:  # a server of the case is away for a moment
+        except Exception:  # a server is temporarily unavailable
             pass
         time.sleep(0.1)
     return False

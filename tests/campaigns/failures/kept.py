@@ -14,12 +14,12 @@ Key = tuple[str, str, str]
 
 
 def key(row: Row) -> Key:
-    """Case, side, broker."""
+    """Return the row's case name, side and broker."""
     return row.case.name, row.side, row.broker
 
 
 class Kept:
-    """The rows of `file`; without one nothing is kept."""
+    """Results stored in `file`, or only in memory if it is None."""
 
     def __init__(self, file: Path | None, cases: Iterable[Case]) -> None:
         self.file = file
@@ -32,7 +32,7 @@ class Kept:
                 self.rows[key(row)] = row
 
     def has(self, case: Case, side: str, broker: str) -> bool:
-        """Is there a row of it that needs not be made again?"""
+        """Return whether a passing result is already saved."""
         row = self.rows.get((case.name, side, broker))
         return row is not None and not row.fault and not (side == "harness" and row.bad)
 

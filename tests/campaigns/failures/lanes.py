@@ -17,13 +17,13 @@ from tests.campaigns.failures.place import QUEUE, Place
 from tests.rigs.servers import Servers
 from tests.rigs.workers import until
 
-#: Cases that share a worker, at most.
+#: The maximum number of cases that share a worker.
 SHARING = 8
 
 
 @dataclass(frozen=True)
 class Lane:
-    """Cases that run one after the other in one place."""
+    """Cases that run sequentially on one rig."""
 
     side: str
     broker: str
@@ -36,7 +36,7 @@ def lanes(
     sides: Iterable[str] = SIDES,
     has: Callable[[Case, str, str], bool] = lambda case, side, broker: False,
 ) -> list[Lane]:
-    """The longest first: those with servers of their own. Without what somebody `has` already: case, side, broker."""
+    """Group cases into lanes, slowest first. Skip those for which `has(case, side, broker)` is true."""
     made = []
     for broker in brokers:
         for side in sides:
@@ -48,19 +48,19 @@ def lanes(
 
 
 class MainThread:
-    """Does what only the main thread may: start a server, which ends with the thread that started it."""
+    """Runs calls on the main thread, because a server exits with the thread that started it."""
 
     def __init__(self) -> None:
         self._todo: Queue[tuple[Callable[[], Any], Future[Any]]] = Queue()
 
     def do(self, what: Callable[[], Any]) -> Any:
-        """Have it done there, and wait for it; from any other thread."""
+        """Run `what` on the main thread and return its result. Call this from another thread."""
         future: Future[Any] = Future()
         self._todo.put((what, future))
         return future.result(180)
 
     def serve(self, until: Callable[[], bool]) -> None:
-        """In the main thread: do what comes until `until` is true."""
+        """Run queued calls until `until` returns true. Call this on the main thread."""
         while not until():
             try:
                 what, future = self._todo.get(timeout=0.2)
@@ -75,7 +75,7 @@ class MainThread:
 def run(
     todo: Sequence[Lane], servers: Servers, folder: Path, side_by_side: int, told: Callable[[Row], None]
 ) -> list[Row]:
-    """Run every lane; `told` hears of each row."""
+    """Run every lane, calling `told` with each row."""
     main = MainThread()
 
     def drive(number: int, lane: Lane) -> list[Row]:
@@ -86,7 +86,7 @@ def run(
         running = [threads.submit(drive, number, lane) for number, lane in enumerate(todo)]
         main.serve(lambda: not wait(running, timeout=0).not_done)
     finally:
-        threads.shutdown(wait=False, cancel_futures=True)  # an interrupt does not wait for what has not begun
+        threads.shutdown(wait=False, cancel_futures=True)  # on interrupt, skip the lanes that have not started
     return [row for lane in running for row in lane.result()]
 
 
@@ -111,7 +111,7 @@ def _run(lane: Lane, servers: Servers, folder: Path, main: MainThread, told: Cal
 
 
 def run_case(place: Place, case: Case) -> Row:
-    """One case in one place: send, let it go wrong, wait for the end, count."""
+    """Send the case's jobs, inject its fault, wait for completion and count the results."""
     place.sent, place.extra, place.case = [], {}, case
     counter = Counter(place, case)
     fault = ""
@@ -146,7 +146,7 @@ def run_case(place: Place, case: Case) -> Row:
         place.stop_worker()
         left = _left(place)
     if place.harness and left and not fault:
-        fault = f"{left} messages are left with the broker"
+        fault = f"{left} messages remain in the broker"
     row = counter.row(left, worker_ended, fault)
     if not clean:
         place.purge()
@@ -157,7 +157,7 @@ def run_case(place: Place, case: Case) -> Row:
 
 
 def _at_rest(place: Place) -> bool:
-    """Has plain Celery lost its jobs, and its worker nothing more in hand? Then the next case can have it."""
+    """Return whether a plain Celery worker holds no messages and can be reused for the next case."""
     try:
         return not place.harness and place.held() == 0
     except Exception:

@@ -19,7 +19,7 @@ from kombu import Connection
 
 from harness import Harness
 from tests.campaigns.failures.case import Case, Send
-from tests.rigs.raw_messages import Raw, Wires
+from tests.rigs.raw_messages import Raw, RawBroker
 from tests.rigs.servers import Databases, Postgres, RabbitMQ, Servers, Service, run_sql
 from tests.rigs.workers import ForkedWorker, State, Worker, until
 
@@ -31,19 +31,19 @@ class FailingWorker(Worker):
     """`celery worker` of tests.campaigns.failures.app."""
 
     app = "tests.campaigns.failures.app"
-    #: Seconds; several start at once.
-    patience = 150
+    #: Seconds. Several workers start concurrently.
+    start_timeout = 150
 
 
 class ForkedFailingWorker(ForkedWorker):
-    """The same for a few cases in the tests."""
+    """A faster-starting variant for the sample in the test suite."""
 
     app = FailingWorker.app
-    patience = FailingWorker.patience
+    start_timeout = FailingWorker.start_timeout
 
 
 class Place:
-    """`side` is "harness" or "plain", `broker` "rabbitmq" or "redis"; `own` are servers for this place alone."""
+    """`side` is "harness" or "plain", and `broker` is "rabbitmq" or "redis". `own` names the private servers."""
 
     def __init__(
         self, servers: Servers, side: str, broker: str, folder: Path, own: frozenset[str], main: Callable[..., Any]
@@ -56,7 +56,7 @@ class Place:
         self.postgres: Postgres | None = None
         self.url = self._broker_url(own)
         self.database = self._database_url("database" in own)
-        #: As a role that is no superuser, so that limits hold for it.
+        #: The URL of a non-superuser role, to which connection limits apply.
         self.role = self._role()
         self.state = State(self.database)
         self.state.sql("GRANT ALL ON ledger TO PUBLIC")
@@ -77,13 +77,13 @@ class Place:
     def amqp(self) -> bool:
         return self.broker == "rabbitmq"
 
-    # -- servers ---------------------------------------------------------------------------------------------------
+    # Servers
 
     def _broker_url(self, own: frozenset[str]) -> str:
         with _making:
             if "broker" not in own:
                 return self._servers.rabbitmq_url() if self.amqp else self._servers.redis_url()
-        # Looked at every second instead of every minute.
+        # Check the timeout every second instead of every minute.
         limit = "{consumer_timeout, 2000}, {channel_tick_interval, 1000}" if "consumer_timeout" in own else ""
         make = (lambda: self._servers.own_rabbitmq(limit)) if self.amqp else self._servers.own_redis
         server: Service = self.main(make)
@@ -111,7 +111,7 @@ class Place:
         return f"postgresql://{name}:secret@{host}{parts.path}"
 
     def close(self) -> None:
-        """End the worker and remove what is here."""
+        """Kill the worker and remove the database, virtual host and private servers."""
         self.stop_worker(kill=True)
         self.sender.close()
         self.state.close()
@@ -126,7 +126,7 @@ class Place:
             self.main(partial(self._servers.discard, server))
 
     def api(self, method: str, path: str, data: object = None) -> Any:
-        """RabbitMQ's management API."""
+        """Call RabbitMQ's management API."""
         server = self.server or self._servers.rabbitmq()
         assert isinstance(server, RabbitMQ)
         return server.api(method, path, data)
@@ -135,10 +135,10 @@ class Place:
     def vhost(self) -> str:
         return quote(urlsplit(self.url).path.removeprefix("/"), safe="")
 
-    # -- the worker ------------------------------------------------------------------------------------------------
+    # Worker
 
     def make_worker(self, case: Case, **overrides: Any) -> Worker:
-        """The worker of a case, not started."""
+        """Create the case's worker without starting it."""
         options: dict[str, Any] = {"options": list(case.options), "environment": {}} | overrides
         settings = dict(case.settings) if self.harness else _without_ours(case.settings)
         options["options"] = [self.filled(option) for option in options["options"]]
@@ -155,7 +155,7 @@ class Place:
         return FailingWorker(broker, database, self.folder / f"worker{number}.log", service=self.side, **options)
 
     def filled(self, value: Any) -> Any:
-        """Settings with the places that they name: `{broker}`."""
+        """Expand the placeholders `{broker}`, `{dead}` and `{file}` recursively."""
         if isinstance(value, dict):
             return {key: self.filled(inner) for key, inner in value.items()}
         if isinstance(value, (list, tuple)):
@@ -169,7 +169,7 @@ class Place:
         return value
 
     def start_worker(self, case: Case, **overrides: Any) -> Worker:
-        """Start the worker for this case, unless one is there that can serve it."""
+        """Start the case's worker, or reuse a compatible one."""
         if self.worker is not None and self.worker.alive and case.shares and not overrides:
             return self.worker
         self.stop_worker()
@@ -182,10 +182,10 @@ class Place:
             (self.worker.kill if kill and self.worker.process else self.worker.stop)()
         self.worker = None
 
-    # -- sending ---------------------------------------------------------------------------------------------------
+    # Sending
 
     def send(self, one: Send, enqueue: bool = False) -> None:
-        """Send it, and remember the ids."""
+        """Send the jobs and record their IDs."""
         raw = one.raw() if callable(one.raw) else one.raw
         for _ in range(one.count):
             job_id = one.ids.replace("{id}", uuid4().hex)
@@ -200,14 +200,14 @@ class Place:
 
     def send_raw(self, one: Send, raw: Raw, job_id: str) -> None:
         headers = raw.headers if one.bare else {"task": one.task, "id": job_id, "lang": "py", **raw.headers}
-        wires = Wires(self.url, QUEUE)
+        raw_broker = RawBroker(self.url, QUEUE)
         try:
-            wires.send(Raw(raw.body, headers, raw.content_type, raw.content_encoding, raw.properties))
+            raw_broker.send(Raw(raw.body, headers, raw.content_type, raw.content_encoding, raw.properties))
         finally:
-            wires.close()
+            raw_broker.close()
 
     def enqueue(self, one: Send, job_id: str, *, commit: bool = True) -> None:
-        """Through `harness.enqueue`, in a transaction of the producer's."""
+        """Send a job with `harness.enqueue`, in a producer's transaction."""
         app = self._client()
         made = Harness(app, service="failures", database_url=self.database)
 
@@ -231,37 +231,37 @@ class Place:
             app.conf.broker_transport_options = {"confirm_publish": True}
         return app
 
-    # -- looking ---------------------------------------------------------------------------------------------------
+    # Inspection
 
     def deliveries(self) -> int:
         return self.deliveries_file.stat().st_size
 
     def left(self, queue: str = QUEUE) -> int:
-        """Messages with the broker: ready and, on a Redis-protocol broker, unacknowledged. Raises while it is away."""
-        wires = Wires(self.url, queue)
+        """Count the ready messages and, on Redis, unacknowledged ones. Raise if the broker is unavailable."""
+        raw_broker = RawBroker(self.url, queue)
         try:
-            return wires.left()
+            return raw_broker.left()
         except NotFound:
             return 0
         finally:
-            wires.close()
+            raw_broker.close()
 
     def has_consumer(self) -> bool:
         """Whether RabbitMQ has yet to notice that the worker is gone, and to requeue its messages."""
         if not self.amqp:
             return False
-        with contextlib.suppress(NotFound), contextlib.closing(Wires(self.url, QUEUE)) as wires:
-            return bool(wires.channel.queue_declare(QUEUE, passive=True).consumer_count)
+        with contextlib.suppress(NotFound), contextlib.closing(RawBroker(self.url, QUEUE)) as raw_broker:
+            return bool(raw_broker.channel.queue_declare(QUEUE, passive=True).consumer_count)
         return False
 
     def held(self) -> int:
-        """Messages with the broker, those in the worker's hands among them; RabbitMQ counts once a second."""
+        """Count the ready and unacknowledged messages. RabbitMQ updates this once a second."""
         if not self.amqp:
             return self.left()
         return int(self.api("GET", f"queues/{self.vhost}/{QUEUE}").get("messages", 1))
 
     def purge(self) -> None:
-        """Leave nothing for the next case."""
+        """Empty the broker for the next case."""
         with contextlib.suppress(Exception), Connection(self.url) as connection:
             channel: Any = connection.default_channel
             if self.amqp:
@@ -270,12 +270,12 @@ class Place:
                 channel.client.flushdb()
 
     def at_work(self) -> None:
-        """Wait until a handler of this place is in the middle of its work: its effect is there, not committed."""
+        """Wait until a handler has written its effect but not committed it."""
         query = (
             "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction' "
             "AND query LIKE '%INTO ledger%'"
         )
-        until(lambda: self.state.sql(query), 30, "a job is at work")
+        until(lambda: self.state.sql(query), 30, "a job is running")
 
     def inbox(self) -> int:
         return int(self.state.sql("SELECT count(*) FROM core.inbox")[0][0])

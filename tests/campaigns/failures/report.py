@@ -17,7 +17,7 @@ Pair = tuple[Row | None, Row | None]
 
 
 def pairs(rows: Sequence[Row]) -> list[Pair]:
-    """Of each case and broker the harness's row and plain Celery's, in the order of the ways."""
+    """Pair the harness and plain Celery rows of each case and broker, ordered by failure mode."""
     found: dict[tuple[int, str, str], dict[str, Row]] = {}
     for row in rows:
         found.setdefault((row.case.way, row.case.name, row.broker), {})[row.side] = row
@@ -40,7 +40,7 @@ def plain_line(rows: Sequence[Row]) -> str:
 
 
 def faults(rows: Sequence[Row]) -> list[str]:
-    """What was not as expected on the harness, and what could not be run on either side."""
+    """Describe the unexpected harness results, and the cases that could not run on either side."""
     bad = [row for row in rows if row.fault or (row.side == "harness" and row.bad)]
     return [f"{row.case.name} ({row.side}, {row.broker}): {row.fault or numbers(row)}" for row in bad]
 

@@ -27,7 +27,7 @@ def lab(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(place, "FailingWorker", place.ForkedFailingWorker)
 
 
-def test_plain_celery_survives_what_it_can(lab: None) -> None:
+def test_plain_celery_passes_baseline_scenarios(lab: None) -> None:
     names = ("child killed once", "connection ended in the work", "same id, other payload", "body is no JSON")
     words = ["--broker", "redis", "--side", "plain", "--json", *(f"--only={name}" for name in names)]
     run = CliRunner().invoke(command.main, words)
@@ -37,7 +37,7 @@ def test_plain_celery_survives_what_it_can(lab: None) -> None:
     assert [rows[name] for name in names] == [[1, 0, 0, 0], [1, 0, 0, 0], [2, 0, 0, 0], [0, 1, 0, 0]]
 
 
-def test_some_cases_on_redis(lab: None, tmp_path: Path) -> None:
+def test_sample_scenarios_pass_on_redis(lab: None, tmp_path: Path) -> None:
     page = tmp_path / "FAILURES.md"
     words = ["--broker", "redis", "--side", "harness", "--json", *(f"--only={name}" for name in CASES)]
     run = CliRunner().invoke(command.main, [*words, "--logs", str(tmp_path / "logs"), "--page", str(page)])
@@ -52,7 +52,7 @@ def test_some_cases_on_redis(lab: None, tmp_path: Path) -> None:
     assert "| compressed bomb |" in page.read_text()
 
 
-def test_rows_that_are_kept_are_not_made_again(tmp_path: Path) -> None:
+def test_saved_rows_are_not_rerun(tmp_path: Path) -> None:
     case, other = Case("c", 1, "s"), Case("other", 1, "s")
     made = Kept(tmp_path / "rows", [case, other])
     made.add(Row(case, "harness", "redis", sent=1, effects=1, reasons={"x": 1}))
@@ -74,7 +74,7 @@ def test_rows_that_are_kept_are_not_made_again(tmp_path: Path) -> None:
     assert Kept(tmp_path / "rows", [case, other]).has(case, "harness", "rabbitmq")
 
 
-def test_names_are_unique_and_every_way_is_one_of_the_sixteen() -> None:
+def test_scenario_names_are_unique_and_failure_modes_are_known() -> None:
     assert len({case.name for case in ALL}) == len(ALL) > 90
     assert {case.way for case in ALL} <= set(range(1, 17))
 
@@ -91,7 +91,7 @@ def test_names_are_unique_and_every_way_is_one_of_the_sixteen() -> None:
         ({"side": "plain", "fault": "not run"}, True),
     ],
 )
-def test_what_is_a_fault(row: dict[str, object], fault: bool) -> None:
+def test_fault_classification(row: dict[str, object], fault: bool) -> None:
     made = Row(Case("c", 1, "s"), **({"side": "harness", "broker": "redis"} | row))  # type: ignore[arg-type]
     assert bool(faults([made])) is fault
     assert last_line([made]).endswith("without evidence: 1") is ("without_evidence" in row)

@@ -20,7 +20,7 @@ from tests.campaigns.fuzz import account
 from tests.campaigns.fuzz.account import Books, Looked
 from tests.campaigns.fuzz.mutate import Item, item
 from tests.campaigns.fuzz.sending import Sender
-from tests.rigs.raw_messages import Wires
+from tests.rigs.raw_messages import RawBroker
 from tests.rigs.workers import ForkedWorker, State, client
 
 BATCH = 250
@@ -44,7 +44,7 @@ class Run:
     """One worker on one broker and one database."""
 
     def __init__(self, broker: str, database: str, results: str, folder: Path, say: Callable[[str], None]) -> None:
-        self.state, self.wires, self.sender = State(database), Wires(broker), Sender(broker)
+        self.state, self.raw_broker, self.sender = State(database), RawBroker(broker), Sender(broker)
         self.client, self.say = client(broker), say
         self.worker = ForkedWorker(
             broker,
@@ -73,7 +73,7 @@ class Run:
     def close(self) -> None:
         self.worker.stop()
         self.client.close()
-        self.wires.close()
+        self.raw_broker.close()
         self.sender.close()
         self.state.close()
 
@@ -110,11 +110,11 @@ class Run:
     def assert_still_consuming(self, items: Sequence[Item]) -> None:
         """Check that the queue drains, each pool process still runs jobs, and the records are consistent."""
         deadline = time.monotonic() + PATIENCE
-        while self.wires.left():
+        while self.raw_broker.left():
             self.must_live(items)
             if time.monotonic() > deadline:
                 raise Broken(
-                    f"the queue is not empty, {self.wires.left()} are left: {self.worker.text()[-3000:]}", items
+                    f"the queue is not empty, {self.raw_broker.left()} are left: {self.worker.text()[-3000:]}", items
                 )
             time.sleep(0.1)
         markers = [uuid4().hex for _ in range(4)]
@@ -135,7 +135,7 @@ class Run:
         """Check that shutdown requeues nothing but relayed jobs and callbacks."""
         self.worker.stop()
         ids = {key for one in items for key in account.keys_of(one)}
-        while (raw := self.wires.take()) is not None:
+        while (raw := self.raw_broker.take()) is not None:
             known = isinstance(raw.headers.get("id"), str) and raw.headers["id"] in ids
             if known and GENERATION not in raw.headers and not raw.headers.get("parent_id"):
                 raise Broken(f"{raw.headers['id']} comes back when the worker ends", items)

@@ -30,7 +30,7 @@ def made(request: pytest.FixtureRequest, servers: Servers, database: str, tmp_pa
 
 
 def test_each_message_is_accounted_for(made: run.Run, tmp_path: Path) -> None:
-    items = run.make(SEED, MESSAGES, made.wires.amqp)
+    items = run.make(SEED, MESSAGES, made.raw_broker.amqp)
     try:
         made.send(items)
         made.ends_well(items)
@@ -55,7 +55,7 @@ def test_checker_detects_missing_records(database: str) -> None:
         state.close()
 
 
-def test_the_same_seed_makes_the_same_messages(tmp_path: Path) -> None:
+def test_same_seed_generates_same_messages(tmp_path: Path) -> None:
     for amqp in (True, False):
         first, second = run.make(7, 60, amqp), run.make(7, 60, amqp)
         assert repr(first) == repr(second)

@@ -50,7 +50,7 @@ def test_invalid_trace_is_rejected(name: str) -> None:
     assert first_misfit(trace, world(), budgets=FEW) == place
 
 
-def test_enqueued() -> None:
+def test_enqueued_job_traces() -> None:
     trace = [Seen("", 0), Seen("done", None, "", 1)]
     assert first_misfit(trace, world(copies=0, producers=1)) is None
     assert first_misfit(trace[1:], world(copies=0, producers=1), budgets=FEW) == 0, (

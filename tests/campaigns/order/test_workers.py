@@ -31,7 +31,7 @@ def test_order_holds_under_kills(servers: Servers, kind: str, tmp_path: Path) ->
     assert sum(verdict.chaos.values()) > 0
 
 
-def test_a_planted_fault_is_found(servers: Servers, tmp_path: Path) -> None:
+def test_injected_ordering_bug_is_detected(servers: Servers, tmp_path: Path) -> None:
     """Neither the relay nor the worker checks the order."""
     verdict = order(servers, "redis", tmp_path, jobs=100, keys=4, seed=3, pause=(99, 99), longest=120, fault="both")
     assert len(verdict.violations) > 5, verdict
@@ -39,7 +39,7 @@ def test_a_planted_fault_is_found(servers: Servers, tmp_path: Path) -> None:
     assert "violations=0" not in verdict.line
 
 
-def test_the_checker_finds_what_is_lost_and_doubled(database: str) -> None:
+def test_checker_detects_lost_and_duplicated_jobs(database: str) -> None:
     state = State(database)
     state.sql(TABLES)
     state.sql("INSERT INTO order_runs (key, number, seen) VALUES ('key-000', 0, 0), ('key-000', 2, 1)")
@@ -100,7 +100,7 @@ def test_key_advances_without_polling_and_blocks_on_dead_letter(
 
 
 @on_one_broker
-def test_one_at_a_time_without_waiting_for_polls(
+def test_serial_jobs_do_not_wait_for_polls(
     start_worker: Callable[..., Worker], producer: Producer, state: State, broker_url: str
 ) -> None:
     """Fifty jobs of which one may be in flight, with a poll of 5 s: the end of each has the relay send the next."""

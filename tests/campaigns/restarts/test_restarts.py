@@ -18,7 +18,7 @@ from tests.rigs.servers import Servers
         pytest.param("redis", (Restart("broker"),), True, marks=pytest.mark.redis),
     ],
 )
-def test_all_work_goes_on(
+def test_all_workloads_survive_restarts(
     servers: Servers, kind: str, plan: tuple[Restart, ...], forgets: bool, tmp_path: Path
 ) -> None:
     """A broker that forgets what it had loses what it alone had; the inbox sends again what was its own."""

@@ -19,7 +19,7 @@ from tests.rigs.workers import State
 @pytest.mark.parametrize(
     "kind", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("rabbitmq", "redis")]
 )
-def test_a_short_soak(servers: Servers, kind: str, tmp_path: Path) -> None:
+def test_short_soak_passes(servers: Servers, kind: str, tmp_path: Path) -> None:
     # RabbitMQ needs five seconds of a processor to start: tests/campaigns/restarts does that under the same load.
     spared = ("restart_broker",) if kind == "rabbitmq" else ()
     found = soak(
@@ -75,7 +75,7 @@ OK, UNKNOWN, REFUSED = Answer.ok, Answer.unknown, Answer.refused
         ("external", OK, [FENCE.format("dead"), UNKNOWN_OUTCOME, CALL, CALL, CALL], "doubled"),
     ],
 )
-def test_the_ledger(
+def test_ledger_check_detects_violations(
     database: str, tmp_path: Path, kind: str | None, answer: Answer, rows: list[str], found: str
 ) -> None:
     """`found`: the list in which the job must be. Without a kind nobody has sent it."""
@@ -140,11 +140,11 @@ UNKNOWN_THEN_REPLAYED = [
         ("received garbage", [Seen("", 0), Seen("done", None, "", 1)], 1),
     ],
 )
-def test_the_paths(kind: str, trace: list[Seen], place: int | None) -> None:
+def test_path_coverage_is_counted(kind: str, trace: list[Seen], place: int | None) -> None:
     assert misfit(trace, next(one for one in KINDS if one.name == kind)) == place
 
 
-def test_the_traces(servers: Servers) -> None:
+def test_traces_are_checked_against_model(servers: Servers) -> None:
     """What commits is seen, in its order; what is no path of the model is found."""
     server = servers.own_postgres(**traces.SETTINGS)
     state = State(Databases(server.url).make())
@@ -168,7 +168,7 @@ def test_the_traces(servers: Servers) -> None:
     servers.discard(server)
 
 
-def test_the_best_answer_counts(tmp_path: Path) -> None:
+def test_best_send_result_takes_precedence(tmp_path: Path) -> None:
     history = History(tmp_path / "history")
     for answer in (REFUSED, OK, UNKNOWN):
         history.note("j", KINDS[0], answer)

@@ -17,7 +17,7 @@ from typing import ClassVar
 from kombu import Producer
 from redis import Redis
 
-from tests.rigs.raw_messages import Raw, Wires
+from tests.rigs.raw_messages import Raw, RawBroker
 from tests.rigs.servers import Servers
 
 
@@ -59,20 +59,20 @@ class Queue(Sender):
         self.source_url = self.url
         if self.elsewhere:
             self.url, self.environment = servers.redis_url(), {"SOURCE_URL": self.source_url}
-        self.wires = Wires(self.source_url, "suite")
-        self.wires.send(Raw(b"declares the queue"))
-        self.wires.take()
-        self._producer = Producer(self.wires.channel, routing_key="suite")
+        self.raw_broker = RawBroker(self.source_url, "suite")
+        self.raw_broker.send(Raw(b"declares the queue"))
+        self.raw_broker.take()
+        self._producer = Producer(self.raw_broker.channel, routing_key="suite")
 
     def send(self, bodies: Sequence[bytes]) -> None:
         for body in bodies:
             self._producer.publish(body, content_type="application/json", content_encoding="utf-8")
 
     def left(self) -> int:
-        return self.wires.left()
+        return self.raw_broker.left()
 
     def close(self) -> None:
-        self.wires.close()
+        self.raw_broker.close()
 
 
 class RabbitQueue(Queue):

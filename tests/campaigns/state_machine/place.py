@@ -41,7 +41,7 @@ from tests.campaigns.state_machine.faults import Faulty, Plan, install
 from tests.campaigns.state_machine.laws import Died, Said
 from tests.campaigns.state_machine.world import LIMITS, Sent
 from tests.delivery.running import deliver, record_failure
-from tests.rigs.publishing import in_turn
+from tests.rigs.publishing import row_by_row
 
 POLICY = Policy(
     stop=tenacity.stop_after_attempt(world.TRIES),
@@ -229,7 +229,7 @@ class Place:
             self.database,
             self.store,
             self.service,
-            in_turn(publish),
+            row_by_row(publish),
             Events(),
             lease=world.LEASE,
             longest_lease=world.LONGEST_LEASE,

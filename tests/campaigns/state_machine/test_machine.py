@@ -40,7 +40,7 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR, "harness")
 
 
-def test_the_laws_hold(database: str) -> None:
+def test_invariants_hold(database: str) -> None:
     done = run(database, examples=40, steps=50, shrink=False)
     print(f"machine: examples=40 steps={done.steps} {dict(done.seen.most_common())}")
     assert done.steps > 800
@@ -48,7 +48,7 @@ def test_the_laws_hold(database: str) -> None:
 
 
 @pytest.mark.parametrize("broken", VARIANTS, ids=lambda broken: str(broken.__name__))
-def test_a_broken_law_is_found(broken: Break, database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_known_bad_variant_is_detected(broken: Break, database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     broken(monkeypatch)
     with pytest.raises(AssertionError):
         run(database, examples=60, steps=40, shrink=False, of_seed=SOON)

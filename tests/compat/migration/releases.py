@@ -1,7 +1,7 @@
-"""Releases of this package as trees of files: earlier ones, from the history; this one; and the next one.
+"""Source trees of earlier releases (from Git), the current code and a simulated next release.
 
-A release is installed nowhere: its tree comes first on the path of its processes. The next one has this one's code, and
-one more migration.
+A release is not installed: its tree comes first on its processes' path. The next release is the current code plus one
+migration.
 """
 
 from __future__ import annotations
@@ -40,9 +40,10 @@ class NoRelease(Exception):
 
 @dataclass(frozen=True)
 class Release:
-    """One release's tree. `name` is for people.
+    """A release's source tree.
 
-    `scripts`: the folder of its migrations. `oldest`: the first revision that it works on; of the next release only.
+    `name` is a display name and `scripts` is its migrations directory. `oldest`, set only for the next release, is the
+    earliest revision that it supports.
     """
 
     name: str
@@ -51,17 +52,17 @@ class Release:
     oldest: str = ""
 
     def environment(self, **more: str) -> dict[str, str]:
-        """For its processes, which must not find the code of another release."""
+        """Return an environment in which only this release is importable."""
         path = {"PYTHONPATH": f"{self.tree}{os.pathsep}{APP}", "PYTHONWARNINGS": "default"}
         known = {"ROLLOUT_TREE": str(self.tree), "ROLLOUT_SCRIPTS": str(self.scripts), "ROLLOUT_OLDEST": self.oldest}
         return os.environ | path | known | more
 
     def newest(self) -> str:
-        """The revision that it brings."""
+        """The release's latest revision."""
         return max(file.name[:4] for file in (self.scripts / "versions").glob("[0-9]*.py"))
 
     def migrate(self, url: str, revision: str = "head", schema: str = "core") -> None:
-        """Bring a database to one of its revisions: with this release's code, which the one after it has as well."""
+        """Migrate a database to one of the release's revisions, using the current code."""
         with pytest.MonkeyPatch.context() as patch:
             for module in (migrations, revisions):
                 patch.setattr(module, "scripts", lambda: self.scripts)
@@ -88,9 +89,9 @@ def released(name: str, folder: Path, repository: Path = ROOT) -> Release:
 
 
 def with_migration(folder: Path, statements: str, *, locks: str = "none on a table that was there.") -> Release:
-    """A release after this one, whose only change is a migration of these SQL statements ({schema} in them)."""
+    """Build a next release that adds one migration. The SQL statements may contain `{schema}`."""
     scripts = folder / "next"
-    shutil.copytree(ROOT / "alembic", scripts)  # with what is compiled, which is valid there, too
+    shutil.copytree(ROOT / "alembic", scripts)  # including bytecode, which stays valid
     (scripts / "versions" / "9001_next.py").write_text(
         f'"""The next release.\n\nLocks: {locks}\n"""\n'
         "from alembic import op\n"

@@ -23,7 +23,7 @@ from tests.rigs.forked import Forked
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT, until
 
-#: What PostgreSQL says to code that the tables do not fit.
+#: PostgreSQL errors that indicate a mismatch between code and schema.
 _UNFIT = re.compile(
     r"^.*(?:ProgrammingError|IntegrityError|Undefined(?:Column|Table|Function|Object)|NotNullViolation|CheckViolation|"
     r"DatatypeMismatch|InsufficientPrivilege|permission denied|does not exist|null value in column).*$",
@@ -33,11 +33,11 @@ ONCE = {"completes": "completes", "again": "completes", "fails_once": "fails_onc
 DEAD = {"never": "never", "by_hand": "waits_for_switch", "by_sweep": "waits_for_switch"}
 
 
-class Broken(Exception):
-    """A release does not work on these tables."""
+class IncompatibleSchema(Exception):
+    """A release does not work on this schema."""
 
 
-class Scene:
+class Deployment:
     """One release on one database and broker. Its processes connect to `url`, and the test to `admin`."""
 
     def __init__(
@@ -45,7 +45,7 @@ class Scene:
     ) -> None:
         self.release, self.broker, self.schema, self.admin = release, broker, schema, admin or url
         self.log = folder / f"{release.name.replace(' ', '-')}.log"
-        #: So many characters of the log do not say that the tables do not fit.
+        #: The length of the log that has been searched for schema errors.
         self._searched = 0
         self.environment = {
             "CELERY_BROKER_URL": broker,
@@ -54,22 +54,22 @@ class Scene:
         }
 
     def prepare(self) -> None:
-        """The project's own tables."""
+        """Create the application's tables."""
         run_sql(self.admin, "CREATE TABLE IF NOT EXISTS ledger (job_id text, task text, note text)")
         run_sql(self.admin, "CREATE TABLE IF NOT EXISTS switch (is_on bool)")
 
     @contextmanager
     def worker(self) -> Iterator[ProcessTree | Forked]:
-        """A worker with its relay, ready; ended with SIGTERM. Raises Broken where it does not start or end well."""
+        """Run a worker with its relay, and stop it with SIGTERM. Raise if it does not start or exit cleanly."""
         process = self._launch()
         try:
             until(lambda: " ready." in self.text() or process.poll() is not None, 240, "the worker is ready")
             if process.poll() is not None:
-                raise Broken(self.text()[-1500:])
+                raise IncompatibleSchema(self.text()[-1500:])
             yield process
             process.terminate()
             if (code := process.wait(120)) != 0:
-                raise Broken(f"the worker ended with {code}: {self.text()[-1500:]}")
+                raise IncompatibleSchema(f"the worker ended with {code}: {self.text()[-1500:]}")
         finally:
             if process.poll() is None:
                 process.kill()
@@ -107,12 +107,12 @@ class Scene:
         return connection
 
     def wait(self, what: str, statement: str, expected: object, seconds: float = 180) -> None:
-        """Until a query answers `expected`. Raises Broken, at once where the log says that the tables do not fit."""
+        """Wait until a query returns `expected`. Fail immediately if the log shows a schema error."""
 
         def settled() -> bool:
             lines = self.text()[self._searched :]
             if unfit := _UNFIT.search(lines):
-                raise Broken(f"{self.release.name}: {unfit[0]}")
+                raise IncompatibleSchema(f"{self.release.name}: {unfit[0]}")
             self._searched += lines.rfind("\n") + 1
             return dict(self.query(statement)) == expected
 
@@ -120,7 +120,7 @@ class Scene:
             until(settled, seconds)
         except AssertionError:
             seen = dict(self.query(statement))
-            raise Broken(f"{what}: {seen}, expected {expected}; {self.text()[-1500:]}") from None
+            raise IncompatibleSchema(f"{what}: {seen}, expected {expected}; {self.text()[-1500:]}") from None
 
     @contextmanager
     def operator(self) -> Iterator[Callable[[str], Any]]:
@@ -146,7 +146,7 @@ class Scene:
             def step(name: str) -> Any:
                 print(name, file=process.stdin, flush=True)
                 if not (line := process.stdout.readline()):
-                    raise Broken(Path(errors.name).read_text()[-1500:])
+                    raise IncompatibleSchema(Path(errors.name).read_text()[-1500:])
                 return json.loads(line)
 
             yield step
@@ -159,7 +159,7 @@ class Scene:
         environment = self.release.environment(**self.environment)
         process = Forked([str(_OPERATE), str(steps)], APP, environment, output, errors)
         taken = 0
-        # For reading and writing: so it does not wait for the other end, which may die before it opens its own.
+        # Open read-write to avoid blocking on the other process, which may die before opening its end.
         with open(os.open(steps, os.O_RDWR), "w") as pipe:
 
             def step(name: str) -> Any:
@@ -168,7 +168,7 @@ class Scene:
                 taken += 1
                 until(lambda: output.read_text().count("\n") == taken or process.poll() is not None, 240, name)
                 if output.read_text().count("\n") < taken:
-                    raise Broken(errors.read_text()[-1500:])
+                    raise IncompatibleSchema(errors.read_text()[-1500:])
                 return json.loads(output.read_text().splitlines()[-1])
 
             try:
@@ -186,22 +186,21 @@ LETTERS = "SELECT job_id, status FROM core.dead_letters"
 WAITING = "SELECT job_id, attempts FROM core.inbox"
 
 
-def play(scene: Scene, *, then: Sequence[Callable[[], object]] = ()) -> None:
-    """Jobs complete, come twice, are deferred, lose their process, die, are discarded, replayed, swept and pruned.
+def run_scenario(scene: Deployment, *, then: Sequence[Callable[[], object]] = ()) -> None:
+    """Exercise completion, duplicates, retries, crashes, dead letters, discard, replay, sweep and prune.
 
-    All of it again after each call of `then`, under the same worker. Raises Broken where something does not end as it
-    should.
+    Repeat on the same worker after each step of `then`. Raise `IncompatibleSchema` on an unexpected outcome.
     """
     scene.prepare()
     with scene.operator() as operate, scene.worker():
-        _all_of_it(scene, operate)
+        _run_round(scene, operate)
         for change in then:
             scene.query("TRUNCATE ledger, switch, core.dead_letters")
             change()
-            _all_of_it(scene, operate)
+            _run_round(scene, operate)
 
 
-def _all_of_it(scene: Scene, operate: Callable[[str], Any]) -> None:
+def _run_round(scene: Deployment, operate: Callable[[str], Any]) -> None:
     scene.send(*(ONCE | DEAD).items(), ("again", "completes"))
     done, dead = dict.fromkeys(ONCE, "done"), dict.fromkeys(DEAD, "dead")
     scene.wait("the fences", FENCES, done | dead)
@@ -209,7 +208,7 @@ def _all_of_it(scene: Scene, operate: Callable[[str], Any]) -> None:
     scene.query("INSERT INTO switch VALUES (true)")
     report = operate("letters")
     if report["swept"]["replayed"] != 1:
-        raise Broken(f"the sweep: {report}")
+        raise IncompatibleSchema(f"the sweep: {report}")
     replayed = dict.fromkeys(("by_hand", "by_sweep"), "done")
     scene.wait("the fences after the replays", FENCES, done | replayed | {"never": "dead"})
     scene.wait("open letters", OPEN, {})
@@ -217,4 +216,4 @@ def _all_of_it(scene: Scene, operate: Callable[[str], Any]) -> None:
     scene.wait("the inbox", WAITING, {})
     scene.wait("the effects", EFFECTS, dict.fromkeys([*ONCE, *replayed], 1))
     if (pruned := operate("prune"))["fences"] != len(ONCE | DEAD):
-        raise Broken(f"prune: {pruned}")
+        raise IncompatibleSchema(f"prune: {pruned}")

@@ -58,7 +58,7 @@ def test_timeout_names_the_blocking_session(place: Place, next_release: Callable
             f"pid {pid}, application 'quarterly report', user harness, idle in transaction, transaction since" in said
         )
         assert f"SELECT pg_terminate_backend({pid})" in said
-    assert 0 < workers.longest < 1.5  # half a second behind the migration, then it makes room
+    assert 0 < workers.longest < 1.5  # blocked for half a second, until the migration backs off
     assert migrations.current_revision(place.url) != "9001"
     assert place.run("SELECT 1 FROM information_schema.columns WHERE column_name = 'novelty'") == []
 
@@ -91,7 +91,7 @@ def test_other_errors_are_not_retried(place: Place, next_release: Callable[[str]
     assert time.monotonic() - began < 60
 
 
-def test_a_deploy_waits_for_another_ones_migration(place: Place, next_release: Callable[[str], None]) -> None:
+def test_migration_waits_for_concurrent_migration(place: Place, next_release: Callable[[str], None]) -> None:
     next_release(NOVELTY)
     turn = LockTimeouts(lock_timeout=0.1, tries=1, turn=30)
     with report(place.url, "SELECT pg_advisory_xact_lock(7061995114)") as pid:
@@ -106,7 +106,7 @@ def test_a_deploy_waits_for_another_ones_migration(place: Place, next_release: C
 def test_waiting_migration_sees_the_new_revision(
     place: Place, next_release: Callable[[str], None], isolation: str
 ) -> None:
-    """Whatever isolation level the database has by default. The second one has nothing to do."""
+    """Under any default isolation level, the second migration finds nothing to do."""
     name = place.one("SELECT current_database()")
     run_sql(place.url, f"ALTER DATABASE {name} SET default_transaction_isolation = '{isolation}'")
     next_release(NOVELTY + "; SELECT pg_sleep(0.5)")

@@ -24,11 +24,11 @@ from tests.rigs.dead_letters import SERVICE, Place, arrival
 from tests.rigs.servers import Servers
 from tests.rigs.workers import until
 
-#: Locks behind which a worker's INSERT, UPDATE or DELETE waits.
+#: Lock modes that block a worker's INSERT, UPDATE or DELETE.
 STRONG = ("SHARE", "SHARE ROW EXCLUSIVE", "EXCLUSIVE", "ACCESS EXCLUSIVE")
 _STATED = re.compile(r"(\w+) ((?:ACCESS EXCLUSIVE|SHARE ROW EXCLUSIVE|EXCLUSIVE|SHARE)(?! UPDATE))")
 KNOWN = revisions.revisions()
-#: Seconds that no statement of a worker may wait for a migration: as long as a migration waits for a lock.
+#: The longest that a worker's statement may wait for a migration, in seconds. Equals the migration's lock timeout.
 LONGEST = LockTimeouts().lock_timeout
 
 
@@ -40,8 +40,8 @@ def docstring(revision: str, scripts: Path) -> str:
     return spec.loader.get_source("migration").split('"""')[1]  # type: ignore[union-attr]
 
 
-def stated(revision: str, scripts: Path) -> set[tuple[str, str]]:
-    """The locks that the migration's docstring names. AssertionError where it says nothing of them."""
+def declared_locks(revision: str, scripts: Path) -> set[tuple[str, str]]:
+    """Return the locks that the migration's docstring declares. Fail if it has no declaration."""
     said = re.search(r"^Locks: (.+?)(?:\n\n|\Z)", docstring(revision, scripts), re.DOTALL | re.MULTILINE)
     assert said, f'{revision}: no paragraph "Locks: …" in its docstring'
     found = {(match[1], match[2]) for match in _STATED.finditer(" ".join(said[1].split()))}
@@ -50,7 +50,7 @@ def stated(revision: str, scripts: Path) -> set[tuple[str, str]]:
 
 
 def fill(place: Place) -> None:
-    """Many fences, jobs that wait, letters."""
+    """Insert many fences, waiting jobs and dead letters."""
     place.run(
         "INSERT INTO core.processed_jobs (job_id, consumer, state)"
         " SELECT 'old-' || n, 'billing/pay', 'done' FROM generate_series(1, 50000) n"
@@ -67,8 +67,8 @@ def fill(place: Place) -> None:
         )
 
 
-def taken(place: Place, revision: str) -> set[tuple[str, str]]:
-    """The strong locks that the migration to `revision` holds at its end, on tables that were there before it."""
+def acquired_locks(place: Place, revision: str) -> set[tuple[str, str]]:
+    """Return the strong locks that the migration to `revision` holds on existing tables when it ends."""
     before = {name for (name,) in place.run("SELECT tablename FROM pg_tables WHERE schemaname = 'core'")}
     query = text(
         "SELECT c.relname, l.mode FROM pg_locks l JOIN pg_class c ON c.oid = l.relation"
@@ -87,7 +87,7 @@ def bound(connection: Connection) -> migrations.Config:
 
 
 class Workers:
-    """Sessions that do what workers and relays do; `longest`: how long one of them has waited for a migration."""
+    """Sessions that imitate workers and relays. `longest` is their longest wait for a migration."""
 
     def __init__(self, place: Place) -> None:
         self.place, self.longest, self.count = place, 0.0, 0
@@ -96,7 +96,7 @@ class Workers:
 
     @contextmanager
     def at_work(self) -> Iterator[None]:
-        works = (self._job, self._relay, self._defer, self._look)
+        works = (self._job, self._relay, self._defer, self._measure_waits)
         threads = [threading.Thread(target=self._loop, args=(work,)) for work in works]
         for thread in threads:
             thread.start()
@@ -118,8 +118,8 @@ class Workers:
         except BaseException as error:
             self.errors.append(error)
 
-    def _look(self) -> None:
-        """By PostgreSQL's own clock: on a busy machine ours says little."""
+    def _measure_waits(self) -> None:
+        """Measure waits with PostgreSQL's clock, because client timings are unreliable on a busy machine."""
         waits = """
             SELECT coalesce(max(extract(epoch FROM clock_timestamp() - l.waitstart)), 0) FROM pg_locks l
             JOIN pg_stat_activity a ON a.pid = ANY (pg_blocking_pids(l.pid)) AND a.application_name = 'harness migrate'
@@ -146,7 +146,7 @@ class Workers:
 
 @pytest.fixture
 def next_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path]:
-    """Puts a migration of these statements behind the last one, for this process."""
+    """Provide a function that appends a migration with the given statements, in this process only."""
 
     def add(statements: str, locks: str = "none on a table that was there.") -> Path:
         folder = with_migration(tmp_path, statements, locks=locks).scripts
@@ -159,7 +159,7 @@ def next_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..
 
 @pytest.fixture(scope="module")
 def growing(servers: Servers) -> Iterator[Place]:
-    """A database that each test of a revision brings to the one before it, with the rows that it has from the first."""
+    """A populated database that each test migrates to the revision before its own."""
     made = Place(servers.databases().make_empty())
     yield made
     made.database.dispose()
@@ -167,12 +167,12 @@ def growing(servers: Servers) -> Iterator[Place]:
 
 
 @pytest.mark.parametrize("revision", KNOWN)
-def test_a_migration_takes_the_locks_that_it_states(growing: Place, revision: str) -> None:
+def test_migration_takes_only_declared_locks(growing: Place, revision: str) -> None:
     if before := KNOWN[: KNOWN.index(revision)]:
         migrations.upgrade(growing.url, revision=before[-1])
         if not growing.one("SELECT EXISTS (SELECT FROM core.processed_jobs)"):
             fill(growing)
-    assert taken(growing, revision) == stated(revision, revisions.scripts())
+    assert acquired_locks(growing, revision) == declared_locks(revision, revisions.scripts())
 
 
 def test_workers_continue_during_migrations(empty_database: str, next_release: Callable[..., Path]) -> None:
@@ -196,20 +196,20 @@ def test_workers_continue_during_migrations(empty_database: str, next_release: C
         ("LOCK TABLE {schema}.dead_letters IN EXCLUSIVE MODE", ("dead_letters", "EXCLUSIVE")),
     ],
 )
-def test_a_lock_that_is_not_stated_is_found(
+def test_undeclared_lock_is_detected(
     place: Place, next_release: Callable[..., Path], statements: str, lock: tuple[str, str]
 ) -> None:
     folder = next_release(statements)
-    assert taken(place, "9001") == {lock}
-    assert stated("9001", folder) == set()
+    assert acquired_locks(place, "9001") == {lock}
+    assert declared_locks("9001", folder) == set()
 
 
-def test_a_lock_that_is_stated_is_read(next_release: Callable[..., Path]) -> None:
+def test_declared_lock_is_parsed(next_release: Callable[..., Path]) -> None:
     folder = next_release("SELECT 1", "inbox ACCESS EXCLUSIVE, for a moment;\naudit_log SHARE ROW EXCLUSIVE.")
-    assert stated("9001", folder) == {("inbox", "ACCESS EXCLUSIVE"), ("audit_log", "SHARE ROW EXCLUSIVE")}
+    assert declared_locks("9001", folder) == {("inbox", "ACCESS EXCLUSIVE"), ("audit_log", "SHARE ROW EXCLUSIVE")}
 
 
-def test_a_migration_that_stops_the_workers_is_found(place: Place, next_release: Callable[..., Path]) -> None:
+def test_migration_that_blocks_workers_is_detected(place: Place, next_release: Callable[..., Path]) -> None:
     next_release(f"LOCK TABLE {{schema}}.processed_jobs; SELECT pg_sleep({LONGEST + 0.5})")
     workers = Workers(place)
     with workers.at_work():

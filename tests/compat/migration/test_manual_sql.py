@@ -17,7 +17,7 @@ from harness.store import migrations, revisions
 from harness.store.migrations import grants
 from tests.cli.conftest import Shell
 from tests.compat.migration.releases import this
-from tests.compat.migration.scenario import Scene, play
+from tests.compat.migration.scenario import Deployment, run_scenario
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
 from tests.store.test_migrations import catalog
@@ -26,7 +26,7 @@ KNOWN = revisions.revisions()
 
 
 def psql(url: str, statements: str) -> None:
-    """As docs/howto/upgrades.md says it."""
+    """Run psql as docs/howto/upgrades.md describes."""
     command = [str(postgres.find_binaries(None) / "psql"), "--no-psqlrc", "--quiet", "-v", "ON_ERROR_STOP=1", url]
     done = subprocess.run(command, input=statements, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
@@ -55,7 +55,7 @@ def test_generated_sql_creates_the_same_tables(empty_database: str, schema: str)
     shell.close()
 
 
-def test_the_sql_without_a_database() -> None:
+def test_sql_is_generated_without_a_database() -> None:
     shell = Shell("postgresql://nobody@127.0.0.1:1/none")
     assert "CREATE TABLE core.processed_jobs" in shell("migrate", "--sql", "--from", "base").stdout
     assert "CREATE TABLE" not in shell("migrate", "--sql", "--from", KNOWN[-1], "--lock-timeout", "0.5").stdout
@@ -75,7 +75,7 @@ def test_check_reports_the_schema_status(empty_database: str) -> None:
     shell.close()
 
 
-def test_the_oldest_revision_is_known() -> None:
+def test_oldest_supported_revision_exists() -> None:
     assert revisions.OLDEST in KNOWN
     assert [revisions.get_schema_status(revision) for revision in (None, KNOWN[-1], "9999")] == [
         revisions.SchemaStatus.MISSING, revisions.SchemaStatus.UP_TO_DATE, revisions.SchemaStatus.AHEAD,
@@ -98,7 +98,7 @@ def as_role(url: str, role: str) -> str:
 
 
 @pytest.mark.parametrize("schema", ["jobs"])
-def test_a_role_with_the_grants_alone_runs_everything(
+def test_documented_grants_are_sufficient(
     empty_database: str, redis_url: str, tmp_path: Path, role: str, schema: str
 ) -> None:
     shell = Shell(empty_database, schema=schema)
@@ -106,10 +106,10 @@ def test_a_role_with_the_grants_alone_runs_everything(
     psql(empty_database, shell("migrate", "--grants", role).stdout)
     shell.close()
     url = as_role(empty_database, role)
-    scene = Scene(this(), url, redis_url, tmp_path, admin=empty_database, schema=schema)
+    scene = Deployment(this(), url, redis_url, tmp_path, admin=empty_database, schema=schema)
     scene.prepare()
     run_sql(empty_database, f'GRANT SELECT, INSERT ON ledger, switch TO "{role}"')
-    play(scene)
+    run_scenario(scene)
     for forbidden in (
         f"UPDATE {schema}.audit_log SET actor = 'mallory'",
         f"DELETE FROM {schema}.audit_log",
@@ -125,8 +125,8 @@ def test_a_role_with_the_grants_alone_runs_everything(
     poor.close()
 
 
-def test_every_grant_is_needed_and_none_is_forgotten(place: Place) -> None:
-    """Each table of the schema has its GRANT; the audit log is not to be changed."""
+def test_grants_are_minimal_and_complete(place: Place) -> None:
+    """Every table has a GRANT, and none allows modifying the audit log."""
     said = grants("core", "worker")
     tables = {name for (name,) in place.run("SELECT tablename FROM pg_tables WHERE schemaname = 'core'")}
     assert {match[1] for match in re.finditer(r" ON core\.(\w+) TO", "\n".join(said))} == tables

@@ -16,7 +16,7 @@ import pytest
 from harness.store import migrations, revisions
 from tests.compat.migration import releases, scenario
 from tests.compat.migration.releases import NoRelease, released, this, with_migration
-from tests.compat.migration.scenario import Broken, Scene, play
+from tests.compat.migration.scenario import Deployment, IncompatibleSchema, run_scenario
 from tests.rigs.workers import until
 
 KNOWN = revisions.revisions()
@@ -35,28 +35,28 @@ DEMANDED = "ALTER TABLE {schema}.processed_jobs ADD COLUMN novelty integer NOT N
 
 
 def upgrades(database: str, known: Sequence[str]) -> list[Callable[[], object]]:
-    """One for each revision."""
+    """Return one upgrade step per revision."""
     return [partial(migrations.upgrade, database, revision=revision) for revision in known]
 
 
-def test_this_release_on_every_revision_that_it_supports(empty_database: str, redis_url: str, tmp_path: Path) -> None:
-    """A worker and an operator who are there from the oldest one on."""
+def test_current_code_runs_on_every_supported_revision(empty_database: str, redis_url: str, tmp_path: Path) -> None:
+    """One worker and one operator process keep running from the oldest revision to the latest."""
     first, *others = upgrades(empty_database, SUPPORTED)
     first()
-    scene = Scene(this(), empty_database, redis_url, tmp_path)
-    play(scene, then=others)
+    scene = Deployment(this(), empty_database, redis_url, tmp_path)
+    run_scenario(scene, then=others)
     assert f"schema: The tables are at {SUPPORTED[0]}, behind this release" in scene.text()
 
 
-def test_this_release_on_its_own_tables(database: str, redis_url: str, tmp_path: Path) -> None:
-    scene = Scene(this(), database, redis_url, tmp_path)
-    play(scene)
+def test_current_code_runs_on_latest_revision(database: str, redis_url: str, tmp_path: Path) -> None:
+    scene = Deployment(this(), database, redis_url, tmp_path)
+    run_scenario(scene)
     assert "behind this release" not in scene.text()
 
 
 @pytest.mark.parametrize("name", releases.RELEASED)
 def test_released_code_runs_on_newer_revisions(name: str, empty_database: str, redis_url: str, tmp_path: Path) -> None:
-    """Its worker starts on tables that are ahead of it. The last step is the release after this one."""
+    """The released worker starts on a newer schema. The last step is a simulated next release."""
     try:
         last = released(name, tmp_path)
     except NoRelease as error:
@@ -68,15 +68,15 @@ def test_released_code_runs_on_newer_revisions(name: str, empty_database: str, r
     next_one = with_migration(tmp_path, ADDITIVE)
     first, *others = [*upgrades(empty_database, newer), partial(next_one.migrate, empty_database)]
     first()
-    play(Scene(last, empty_database, redis_url, tmp_path), then=others)
+    run_scenario(Deployment(last, empty_database, redis_url, tmp_path), then=others)
 
 
 def test_rollout_under_load(empty_database: str, redis_url: str, tmp_path: Path) -> None:
-    """Migrate while the old worker works; both work; the old one ends. Under a schema of another name."""
+    """Migrate under the old worker, run both workers, then stop the old one. Uses a custom schema name."""
     newer = with_migration(tmp_path, ADDITIVE)
     migrations.upgrade(empty_database, "jobs")
-    old = Scene(this(), empty_database, redis_url, tmp_path, schema="jobs")
-    new = Scene(newer, empty_database, redis_url, tmp_path, schema="jobs")
+    old = Deployment(this(), empty_database, redis_url, tmp_path, schema="jobs")
+    new = Deployment(newer, empty_database, redis_url, tmp_path, schema="jobs")
     old.prepare()
     sent: list[str] = []
 
@@ -85,7 +85,7 @@ def test_rollout_under_load(empty_database: str, redis_url: str, tmp_path: Path)
         sent.extend(more)
         old.send(*((job_id, "fails_once" if number % 4 == 0 else "completes") for number, job_id in enumerate(more)))
 
-    with new.worker():  # before its migration: the other order of a roll-out
+    with new.worker():  # the opposite rollout order: code before migration
         assert f"schema: The tables are at {KNOWN[-1]}, behind this release" in new.text()
         with old.worker():
             send()
@@ -103,24 +103,26 @@ def test_rollout_under_load(empty_database: str, redis_url: str, tmp_path: Path)
 
 
 @pytest.mark.parametrize("statements", [RENAMED, DROPPED, DEMANDED], ids=["renamed", "dropped", "demanded"])
-def test_a_migration_that_breaks_older_code_is_found(
+def test_migration_that_breaks_released_code_is_detected(
     database: str, redis_url: str, tmp_path: Path, statements: str
 ) -> None:
     with_migration(tmp_path, statements).migrate(database)
-    with pytest.raises(Broken, match=r"deliveries|lineage|novelty|ProgrammingError|IntegrityError"):
-        play(Scene(this(), database, redis_url, tmp_path))
+    with pytest.raises(IncompatibleSchema, match=r"deliveries|lineage|novelty|ProgrammingError|IntegrityError"):
+        run_scenario(Deployment(this(), database, redis_url, tmp_path))
 
 
-def test_a_schema_that_is_too_old_is_refused(database: str, redis_url: str, tmp_path: Path) -> None:
+def test_outdated_schema_is_rejected(database: str, redis_url: str, tmp_path: Path) -> None:
     newer = replace(with_migration(tmp_path, ADDITIVE), oldest="9001")
     with (
-        pytest.raises(Broken, match=rf"has the tables of an older release \({KNOWN[-1]}\).*harness migrate"),
-        Scene(newer, database, redis_url, tmp_path).worker(),
+        pytest.raises(
+            IncompatibleSchema, match=rf"has the tables of an older release \({KNOWN[-1]}\).*harness migrate"
+        ),
+        Deployment(newer, database, redis_url, tmp_path).worker(),
     ):
         pass
 
 
 @pytest.mark.process
-def test_a_clone_without_the_release_says_how_to_get_it(tmp_path: Path) -> None:
+def test_missing_release_error_explains_how_to_fetch_it(tmp_path: Path) -> None:
     with pytest.raises(NoRelease, match="git fetch --unshallow"):
         released("c800b81", tmp_path, repository=tmp_path)

@@ -36,7 +36,7 @@ SHORT = (
     "tests/console/test_api.py",
     "tests/db/test_conformance.py::TestDjangoPsycopg::test_retry_and_replay_resume_from_checkpoint",
     "tests/db/test_conformance.py::TestFactoryPsycopg2::test_retry_and_replay_resume_from_checkpoint",
-    "tests/worker/test_outcomes.py::test_every_way_to_end",
+    "tests/worker/test_outcomes.py::test_every_outcome_is_recorded",
     "tests/canvas/test_resending.py",
 )
 LONG = (

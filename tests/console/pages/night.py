@@ -1,8 +1,6 @@
 """Sample incidents: several hundred dead letters across causes, tenants and ordering keys.
 
-    fill(place)
-
-It is always the same night, and it ends now. So pages and pictures of it show the same things on each run.
+`fill(place)` writes the same night of incidents each time, ending now, so pages and screenshots are reproducible.
 """
 
 from __future__ import annotations
@@ -176,7 +174,7 @@ class Night:
         self.letters: dict[str, list[int]] = {}
 
     def die(self, name: str, cause: Cause, **more: Any) -> list[int]:
-        """Write the dead letters of a cause, each at its time: one as a worker does, the others are made like it."""
+        """Write a cause's dead letters: the first as a worker would, and the rest as copies of it."""
         with self.place.database.begin() as session:
             first = self._write(session, name, cause, **more)
             rows = [
@@ -239,7 +237,7 @@ class Night:
             )
 
 
-# The first one of a cause gets its time. The others are copies with ids, times, tenants and arguments of their own.
+# Backdate the first dead letter of a cause, then copy it with new IDs, times, tenants and arguments.
 _LIKE_THE_FIRST = """
 WITH given AS (
     SELECT number, r->>'job' AS job, (r->>'at')::timestamptz AS at, r->>'tenant' AS tenant, r->'payload' AS payload
@@ -362,7 +360,7 @@ def count(place: Place) -> None:
 
 
 def make_app(url: str) -> Harness:
-    """The app of the service, with the jobs that are known today."""
+    """Create the service's app with its currently registered jobs."""
     app = Celery("billing", broker="memory://", set_as_current=False)
     harness = Harness(app, service=SERVICE, database_url=url)
 

@@ -40,7 +40,7 @@ def pages_of(console: Console) -> dict[str, str]:
     }
 
 
-#: The rules of axe that look at colours. They take four fifths of its time.
+#: The axe rules for colour, which take four fifths of its time.
 COLOURS = ["color-contrast", "link-in-text-block"]
 #: Runs them only on text styles (colour, size, weight, background) that have not passed yet.
 NEW_LOOKS = """async (rules) => {
@@ -61,7 +61,7 @@ NEW_LOOKS = """async (rules) => {
     for (const {nodes} of found.passes) for (const {element} of nodes) passed.add(looks.get(element));
     return found.violations;
 }"""
-#: Rows of the same elements with the same classes as an earlier one.
+#: Rows with the same elements and classes as an earlier row.
 ALIKE = """() => {
     const shape = (row) => [row, ...row.querySelectorAll("*")].map((each) => [each.tagName, each.className]).join();
     const seen = new Set(), rows = [...document.querySelectorAll("tbody tr, li")];
@@ -99,7 +99,7 @@ def test_axe_reports_no_violations(
     page.on("console", lambda message: said.append(message.text) if message.type in ("error", "warning") else None)
     found, titles = {}, set()
     for name, path in pages_of(console).items():
-        # As after the press of a button. In a new document axe would be compiled again, and take twice as long.
+        # Update the page in place, as a button does. A new document would recompile axe and take twice as long.
         page.evaluate("(url) => htmx.ajax('GET', url, {target: '#main', select: '#main', swap: 'outerHTML'})", path)
         expect(page.locator("h1")).to_have_count(1)
         titles.add(page.title())
@@ -119,7 +119,7 @@ def test_axe_reports_no_violations(
     record_property("axe", sum(len(what) for what in found.values()))  # `make console-e2e` prints it
     assert {name: what for name, what in found.items() if what} == {}
     assert [each for each in said if "404" not in each] == []
-    browser.troubles = [trouble for trouble in browser.troubles if "id=nobody" not in trouble]
+    browser.page_errors = [trouble for trouble in browser.page_errors if "id=nobody" not in trouble]
     browser.assert_quiet()
 
 
@@ -217,5 +217,5 @@ def test_select_all_applies_filter(console: Console, browser: Browser) -> None:
     newest = "SELECT letter_id FROM core.bulk_dead_letters WHERE act_id = (SELECT max(id) FROM core.bulk_acts)"
     chosen = [row.letter_id for row in place.run(newest)]
     assert (len(chosen), later in chosen) == (count, False)
-    assert [trouble[:3] for trouble in browser.troubles] == ["409"]
-    browser.troubles.clear()
+    assert [trouble[:3] for trouble in browser.page_errors] == ["409"]
+    browser.page_errors.clear()

@@ -83,8 +83,8 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     act(page, "Review changes")
     act(page, "Replay as a new job")
     expect(told).to_contain_text("A new job with these arguments is in the inbox")
-    assert [trouble[:3] for trouble in browser.troubles] == ["409"]
-    browser.troubles.clear()
+    assert [trouble[:3] for trouble in browser.page_errors] == ["409"]
+    browser.page_errors.clear()
 
     # A blocked key resumes when its dead letter's replay succeeds.
     page.get_by_role("link", name="Inbox").click()
@@ -142,8 +142,8 @@ def test_postpone_run_now_cancel_and_pause(console: Console, browser: Browser) -
     expect(page.get_by_text("Paused by Ann: Ledger is down, INC-812")).to_be_visible()
     act(page, "Resume")
     expect(page.get_by_text("Nothing is paused.")).to_be_visible()
-    assert [trouble[:3] for trouble in browser.troubles] == ["409"]
-    browser.troubles.clear()
+    assert [trouble[:3] for trouble in browser.page_errors] == ["409"]
+    browser.page_errors.clear()
 
 
 def test_second_replay_names_first_operator(console: Console, browser: Browser) -> None:
@@ -158,5 +158,5 @@ def test_second_replay_names_first_operator(console: Console, browser: Browser) 
         re.compile(r"Kim replayed this dead letter \d+ s before you. It runs once")
     )
     assert console.night.place.letter(letter).replays == 1
-    assert [trouble[:3] for trouble in browser.troubles] == ["409"]
-    browser.troubles.clear()
+    assert [trouble[:3] for trouble in browser.page_errors] == ["409"]
+    browser.page_errors.clear()

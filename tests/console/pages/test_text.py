@@ -67,7 +67,7 @@ def plain(html: str) -> str:
         (-timedelta(days=3), "Sun 03:24"),
     ],
 )
-def test_times_in_the_viewers_zone(ago: timedelta, said: str) -> None:
+def test_times_use_viewers_time_zone(ago: timedelta, said: str) -> None:
     assert CLOCK.text(NOW - ago) == said
     mark = CLOCK.mark(NOW - ago)
     assert plain(mark) == said
@@ -98,7 +98,7 @@ def test_chart_shows_small_bars_and_has_description() -> None:
     assert describe_chart([0] * 36, CLOCK) == "None in the last 3 hours"
 
 
-def test_arguments_and_bodies_of_any_kind() -> None:
+def test_any_arguments_and_body_can_be_displayed() -> None:
     assert arguments({"args": [7], "kwargs": {"points": 50}}) == [("1", 7), ("points", 50)]
     assert in_one_line({"args": [], "kwargs": {"to": "a b", "n": [1, 2]}}) == "to a b, n [1, 2]"
     assert arguments(None) == []
@@ -115,7 +115,7 @@ def test_urls_preserve_filters() -> None:
     assert build_url("/causes", kept, reason="permanent", since=None) == "/causes?job=a%2Fb%23c&reason=permanent"
 
 
-def test_schedules_in_words() -> None:
+def test_schedule_descriptions() -> None:
     said = {
         "60.0": "every 1 min",
         "<crontab: 15 3 * * * (m/h/dM/MY/d)>": "every day at 03:15",

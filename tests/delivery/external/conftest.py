@@ -1,4 +1,4 @@
-"""Fixtures of the external tests."""
+"""Fixtures for jobs with external effects."""
 
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 
 class Service:
-    """`calls` counts by key. While `held`, a call is counted and its answer waits."""
+    """`calls` counts the calls per key. Inside `held`, calls are counted but their responses are delayed."""
 
     def __init__(self) -> None:
         self.calls: Counter[str] = Counter()

@@ -143,10 +143,10 @@ WHERE state = 'idle in transaction' AND datname = current_database() AND query L
 
 
 def child_ports(state: State, backend: int) -> set[int]:
-    """The client's port of a backend."""
+    """Return the client port of a backend."""
     return {row[0] for row in state.sql("SELECT client_port FROM pg_stat_activity WHERE pid = :pid", pid=backend)}
 
 
 def client_ports(pid: int) -> set[int]:
-    """The local ports of a process's connections."""
+    """Return the local ports of a process's connections."""
     return {one.laddr.port for one in psutil.Process(pid).net_connections()}

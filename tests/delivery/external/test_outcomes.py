@@ -8,7 +8,7 @@ from celery import Celery
 from tests.delivery.external.service import Service
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
-#: (task, arguments, how it ends: fence, effects in the ledger, calls, reason of its letter)
+#: The task, its arguments, and the expected fence state, effects, calls and dead letter reason.
 ENDS = [
     ("charge", {}, ("done", 1, 1, None)),
     ("notify", {}, ("done", 0, 1, None)),

@@ -1,4 +1,4 @@
-"""Fixtures of the order tests."""
+"""Fixtures for the ordering tests."""
 
 from __future__ import annotations
 

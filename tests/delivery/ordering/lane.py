@@ -26,7 +26,7 @@ from harness.store.inbox import Arrival, InboxRow
 from harness.store.leases import Caps
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure
-from tests.rigs.publishing import in_turn
+from tests.rigs.publishing import row_by_row
 
 SERVICE = "s"
 LIMITS = Limits(fence_wait=0.3, outage_hold=3.0, busy_delay=0.0)
@@ -73,16 +73,16 @@ class Lane:
             self._new.append(row.job_id)
 
         self._new: list[str] = []
-        return Relay(self.database, self.store, SERVICE, in_turn(publish), Events(), **more)
+        return Relay(self.database, self.store, SERVICE, row_by_row(publish), Events(), **more)
 
     def relay(self, lease: float = 300.0, batch: int = 100, caps: Caps | None = None) -> list[str]:
-        """One batch of one relay; the ids that it has sent."""
+        """Run one relay batch and return the IDs that it published."""
         relay = self.make_relay(lease=lease, batch=batch, caps=lambda: caps or Caps())
         relay.step()
         return list(self._new)
 
     def copy(self, name: str) -> Delivery:
-        """The newest copy that the relay has sent of a job."""
+        """Return the relay's latest delivery of a job."""
         row = self.sent[name]
         arrival = self.arrival(name, row.ordering_key, row.task)
         return Delivery(
@@ -100,7 +100,7 @@ class Lane:
     def run(
         self, name: str | Delivery, then: Callable[[], Any] | None = None, spec: JobSpec = GOES_ON, fail: Any = None
     ) -> Outcome:
-        """Deliver the newest copy of a job, or a given one; `then` happens while its handler runs."""
+        """Run the given delivery, or the job's latest one. `then` is called inside the handler."""
         copy = self.copy(name) if isinstance(name, str) else name
 
         def call(args: Any, kwargs: Any, session: Any, job: Job) -> None:

@@ -22,7 +22,7 @@ CALLS_AND_BLOCKS = replace(BLOCKS, external=EXTERNAL)
 SPECS = [pytest.param(GOES_ON, id="plain"), pytest.param(CALLS, id="external")]
 
 
-def with_a_letter(lane: Lane) -> int:
+def seed_key_with_dead_letter(lane: Lane) -> int:
     """Create three jobs for one key: a is dead and b has been published."""
     lane.put("a", "b", "c")
     lane.relay()
@@ -31,19 +31,19 @@ def with_a_letter(lane: Lane) -> int:
     return letter
 
 
-def dies_at_its_call(lane: Lane, name: str) -> None:
+def crash_during_call(lane: Lane, name: str) -> None:
     """Commit the job's claim, call its handler and simulate a crash."""
     context = Context(lane.database, lane.store, lane.copy(name), LIMITS, spec_for(lane.copy(name), external=EXTERNAL))
     assert ExternalAttempt(context, Call((), {}, None), ((), {})).prepare() is None
 
 
-def time_is_over(lane: Lane, name: str) -> None:
+def expire_claim(lane: Lane, name: str) -> None:
     lane.all("UPDATE core.inbox SET available_at = now(), leased_until = now() WHERE job_id = :id", id=name)
 
 
 @pytest.mark.parametrize("older", SPECS)
 def test_replay_is_not_sent_while_key_is_claimed(lane: Lane, older: JobSpec) -> None:
-    letter = with_a_letter(lane)
+    letter = seed_key_with_dead_letter(lane)
 
     def meanwhile() -> None:
         lane.replay(letter)
@@ -58,13 +58,13 @@ def test_replay_is_not_sent_while_key_is_claimed(lane: Lane, older: JobSpec) -> 
 
 @pytest.mark.parametrize("older", SPECS)
 def test_delivery_sent_before_claim_is_deferred(lane: Lane, older: JobSpec) -> None:
-    letter = with_a_letter(lane)
+    letter = seed_key_with_dead_letter(lane)
 
     def meanwhile() -> None:
         lane.replay(letter)
         found = lane.row("a")
         assert found is not None
-        lane.sent["a"] = found  # by a relay that looked before the claim was committed
+        lane.sent["a"] = found  # by a relay that polled before the claim was committed
         assert aside(lane.run("a", spec=older))
         assert lane.relay() == []
 
@@ -87,7 +87,7 @@ def test_later_job_does_not_overtake_claimed_job(lane: Lane) -> None:
 
 
 def test_replay_runs_while_claimed_job_awaits_retry(lane: Lane) -> None:
-    letter = with_a_letter(lane)
+    letter = seed_key_with_dead_letter(lane)
     assert isinstance(lane.run("b", then=lambda: lane.replay(letter), spec=CALLS, fail=ValueError("busy")), Deferred)
     for name in ("a", "b", "c"):
         assert lane.relay() == [name]
@@ -98,9 +98,9 @@ def test_replay_runs_while_claimed_job_awaits_retry(lane: Lane) -> None:
 def test_abandoned_claim_holds_key_until_dead_lettered(lane: Lane, spec: JobSpec) -> None:
     lane.put("a", "b")
     lane.relay()
-    dies_at_its_call(lane, "a")
+    crash_during_call(lane, "a")
     assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 0, [])
-    time_is_over(lane, "a")
+    expire_claim(lane, "a")
     assert lane.relay() == ["a"]
     outcome = lane.run("a", spec=spec)
     assert isinstance(outcome, Dead)
@@ -114,11 +114,11 @@ def test_abandoned_claim_holds_key_until_dead_lettered(lane: Lane, spec: JobSpec
 
 @pytest.mark.parametrize("spec", [CALLS, CALLS_AND_BLOCKS], ids=["goes on", "blocks"])
 def test_expired_claim_is_dead_lettered_before_replay(lane: Lane, spec: JobSpec) -> None:
-    letter = with_a_letter(lane)
-    dies_at_its_call(lane, "b")
+    letter = seed_key_with_dead_letter(lane)
+    crash_during_call(lane, "b")
     lane.replay(letter)
     assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 0, [])
-    time_is_over(lane, "b")
+    expire_claim(lane, "b")
     # Recording b's dead letter does not require its turn. Otherwise it would wait as long as a does.
     assert lane.relay() == ["b"]
     unknown = dead(lane.run("b", spec=spec))
@@ -134,20 +134,20 @@ def test_expired_claim_is_dead_lettered_before_replay(lane: Lane, spec: JobSpec)
 @pytest.mark.parametrize("at_work", [False, True])
 def test_dead_lettering_a_claim_does_not_wait_for_its_turn(lane: Lane, at_work: bool) -> None:
     """Earlier jobs do not delay it, whether they are running or awaiting a retry."""
-    letter = with_a_letter(lane)
-    dies_at_its_call(lane, "b")
+    letter = seed_key_with_dead_letter(lane)
+    crash_during_call(lane, "b")
     lane.replay(letter)
     found = lane.row("a")
     assert found is not None
     lane.sent["a"] = found
 
     def file() -> None:
-        time_is_over(lane, "b")
+        expire_claim(lane, "b")
         assert lane.relay() == ["b"]
         dead(lane.run("b", spec=CALLS))
 
     if at_work:
-        time_is_over(lane, "b")
+        expire_claim(lane, "b")
         assert isinstance(lane.run("a", then=file, spec=CALLS), Completed)
     else:
         lane.all("UPDATE core.inbox SET available_at = now() + interval '1 day' WHERE job_id = 'a'")

@@ -12,7 +12,7 @@ from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, 
 from harness.store.inbox import InboxRow
 from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN
 from tests.delivery.ordering.lane import BLOCKS, Lane
-from tests.rigs.publishing import in_turn
+from tests.rigs.publishing import row_by_row
 
 
 def dead(outcome: Outcome) -> int:
@@ -258,7 +258,7 @@ def test_key_recovers_from_crash_before_waking_successor(lane: Lane) -> None:
     lane.put("a", "b")
     lane.relay()
     lane.relay()
-    lane.all("DELETE FROM core.inbox WHERE job_id = 'a'")  # as committed by a process that was killed right then
+    lane.all("DELETE FROM core.inbox WHERE job_id = 'a'")  # as if the process was killed right after its commit
     assert lane.relay() == []
     assert lane.repair_order() == 1
     assert lane.relay() == ["b"]
@@ -269,7 +269,7 @@ def published_to(lane: Lane, published: list[str]) -> Any:
         lane.sent[row.job_id] = row
         published.append(row.job_id)
 
-    return in_turn(publish)
+    return row_by_row(publish)
 
 
 def test_concurrent_relays_send_one_job_per_key(lane: Lane) -> None:

@@ -23,7 +23,7 @@ LOCKS = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'S
 SQL = "SELECT * FROM core.enqueue('s', 't', 'q', job_id => :id, ordering_key => :key)"
 
 
-def at_once(lane: Lane) -> list[str]:
+def recheck_now(lane: Lane) -> list[str]:
     """Recheck the held jobs immediately and return those that the relay sends."""
     lane.all("UPDATE core.inbox SET leased_until = NULL WHERE relay_error = :held", held=HELD_BY_TRANSACTION)
     return sorted(lane.relay())
@@ -47,7 +47,7 @@ def test_transaction_holds_only_its_own_keys(lane: Lane) -> None:
         assert lane.error("x2") == HELD_BY_TRANSACTION
         assert [key.ordering_key for key in held(lane)] == ["x"]
         long.commit()
-    assert at_once(lane) == ["x1"]
+    assert recheck_now(lane) == ["x1"]
 
 
 @pytest.mark.parametrize("end", ["rollback", "savepoint"])
@@ -59,7 +59,7 @@ def test_rollback_releases_key(lane: Lane, end: str) -> None:
         lane.put("b")
         assert lane.relay() == []
         (savepoint if end == "savepoint" else user).rollback()
-        assert at_once(lane) == ["b"]
+        assert recheck_now(lane) == ["b"]
         if end == "savepoint":
             lane.run("b")
             lane.put_on(user, "c")
@@ -86,7 +86,7 @@ def test_later_transaction_does_not_hold_earlier_job(lane: Lane) -> None:
         lane.put_on(second, "c")
         assert lane.relay() == []
         first.rollback()
-        assert at_once(lane) == ["b"], "although the key is never without an open transaction"
+        assert recheck_now(lane) == ["b"], "although the key is never without an open transaction"
 
 
 def test_lock_is_taken_before_sequence_number(lane: Lane) -> None:
@@ -143,7 +143,7 @@ def test_sql_and_python_take_the_same_lock(lane: Lane) -> None:
 
 @pytest.mark.parametrize("key", [1, 2**23])
 def test_first_and_the_last_number_of_a_key_are_held(lane: Lane, key: int) -> None:
-    """The lock of the last one is a negative number."""
+    """The last number maps to a negative lock ID."""
     held = KeyLocks.holds(f"({key}::bigint << 40 | 5)", f"ARRAY[{key}, 0]::bigint[]", "r")
     rows = lane.all(f"SELECT {held} FROM unnest(ARRAY[7, 3]::bigint[]) r (sequence)")
     assert [row[0] for row in rows] == [True, False]
@@ -151,7 +151,7 @@ def test_first_and_the_last_number_of_a_key_are_held(lane: Lane, key: int) -> No
 
 @pytest.mark.parametrize("how", ["at once", "one by one", "in SQL"])
 def test_number_of_locks_is_bounded(lane: Lane, how: str) -> None:
-    """Beyond the bound all keys of the service are held, and those of no other."""
+    """Above the limit, the transaction holds all keys of its own service only."""
     with lane.transaction() as bulk:
         most = int(bulk.exec_driver_sql("SHOW max_locks_per_transaction").scalar_one())
         names = [f"{number}" for number in range(most + 50)]
@@ -171,12 +171,12 @@ def test_number_of_locks_is_bounded(lane: Lane, how: str) -> None:
         assert [key.ordering_key for key in held(lane)] == ["k"]
         assert held(lane, "other") == []
         bulk.rollback()
-    assert at_once(lane) == ["a"]
+    assert recheck_now(lane) == ["a"]
 
 
 @pytest.fixture
 def pooled(lane: Lane, database: str, servers: Servers) -> Iterator[Lane]:
-    """The same database through pgbouncer, where each transaction has another connection."""
+    """The same database behind PgBouncer, where each transaction may get a different connection."""
     bouncer = servers.own_pgbouncer(database)
     made = Lane(bouncer.url)
     yield made
@@ -187,7 +187,7 @@ def pooled(lane: Lane, database: str, servers: Servers) -> Iterator[Lane]:
 @pytest.mark.pgbouncer
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])
 def test_nothing_is_committed_before_a_job_that_was_sent(pooled: Lane, isolation: str) -> None:
-    """Producers put jobs into two keys, in transactions of all lengths, beside a relay that keeps up with them."""
+    """Producers enqueue into two keys in transactions of varying length, while a relay publishes."""
     ends, errors = time.monotonic() + 2.0, list[BaseException]()
     may_go_on = threading.Event()
 
@@ -211,7 +211,7 @@ def test_nothing_is_committed_before_a_job_that_was_sent(pooled: Lane, isolation
     order: dict[str, list[int]] = {"k": [], "l": []}
     while (waiting := pooled.one("SELECT count(*) FROM core.inbox")) or any(one.is_alive() for one in producers):
         (may_go_on.set if waiting < 5 else may_go_on.clear)()
-        for name in at_once(pooled):
+        for name in recheck_now(pooled):
             row = pooled.sent[name]
             assert row.sequence is not None
             order[str(row.ordering_key)].append(row.sequence)
@@ -238,7 +238,7 @@ def test_prepared_transaction_holds_its_key_and_is_named(servers: Servers) -> No
         raw.autocommit = True
         with raw.cursor() as cursor:
             cursor.execute("COMMIT PREPARED 'transfer 7'")
-    assert at_once(lane) == ["a"]
+    assert recheck_now(lane) == ["a"]
     assert isinstance(lane.run("a"), Completed)
     assert lane.relay() == ["b"]
     lane.close()
@@ -254,11 +254,11 @@ def test_order_is_preserved_across_migration(empty_database: str) -> None:
         lane.put("c")
         assert lane.relay() == []
         user.commit()
-    assert at_once(lane) == ["a"]
+    assert recheck_now(lane) == ["a"]
     assert isinstance(lane.run("a", spec=BLOCKS, fail=KeyError("no")), Dead)
     upgrade(empty_database)
     lane.put("d")
-    assert at_once(lane) == []
+    assert recheck_now(lane) == []
     lane.replay(lane.one("SELECT letter_id FROM core.order_places"))
     for name in "abcd":
         lane.all("UPDATE core.inbox SET leased_until = NULL WHERE relay_error IS NOT NULL")

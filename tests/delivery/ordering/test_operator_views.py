@@ -15,7 +15,7 @@ from tests.rigs.workers import ROOT
 
 
 def command(lane: Lane, *arguments: str) -> tuple[int, str]:
-    """`celery -A tests.rigs.apps.standard harness …` for the lane's service: exit code and output."""
+    """Run a `harness` command for the lane's service, and return its exit code and output."""
     url = lane.database.url.render_as_string(hide_password=False)
     settings = {"BROKER_URL": "memory://", "HARNESS_DATABASE_URL": url, "TEST_SERVICE": SERVICE, "COLUMNS": "160"}
     done = celery(["-A", "tests.rigs.apps.standard", "harness", *arguments], os.environ | settings, ROOT)

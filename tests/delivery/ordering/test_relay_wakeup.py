@@ -18,14 +18,14 @@ from tests.delivery.ordering.lane import GOES_ON, Lane
 
 
 @pytest.fixture
-def ear(lane: Lane) -> Iterator[WakeUp]:
+def listener(lane: Lane) -> Iterator[WakeUp]:
     made = WakeUp(lane.database, "core", "s")
     assert made.listen()
     yield made
     made.close()
 
 
-def _hint(lane: Lane, service: str = "s") -> None:
+def _notify(lane: Lane, service: str = "s") -> None:
     """Send the notification that follows a producer's commit."""
     with lane.database.engine.begin() as connection:
         connection.execute(
@@ -33,45 +33,45 @@ def _hint(lane: Lane, service: str = "s") -> None:
         )
 
 
-def test_notifications_are_immediate_and_coalesced(lane: Lane, ear: WakeUp) -> None:
+def test_notifications_are_immediate_and_coalesced(lane: Lane, listener: WakeUp) -> None:
     for _ in range(5):
-        _hint(lane)
+        _notify(lane)
     began = time.monotonic()
     time.sleep(0.2)
-    assert ear.wait(30.0)
-    assert not ear.wait(0.05)
-    threading.Timer(0.3, _hint, (lane,)).start()
-    assert ear.wait(30.0)
+    assert listener.wait(30.0)
+    assert not listener.wait(0.05)
+    threading.Timer(0.3, _notify, (lane,)).start()
+    assert listener.wait(30.0)
     assert time.monotonic() - began < 20
 
 
-def test_other_services_notifications_are_ignored(lane: Lane, ear: WakeUp) -> None:
-    _hint(lane, "other")
-    assert not ear.wait(0.3)
+def test_other_services_notifications_are_ignored(lane: Lane, listener: WakeUp) -> None:
+    _notify(lane, "other")
+    assert not listener.wait(0.3)
 
 
-def test_listener_reconnects(lane: Lane, ear: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listener_reconnects(lane: Lane, listener: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_module, "RECONNECT_AFTER", 0.0)
-    ear._not_before = 0.0
+    listener._not_before = 0.0
     lane.all("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'LISTEN%'")
-    assert not ear.wait(0.5)
-    assert ear.listen()
-    _hint(lane)
-    assert ear.wait(30.0)
+    assert not listener.wait(0.5)
+    assert listener.listen()
+    _notify(lane)
+    assert listener.wait(30.0)
 
 
 def test_listener_falls_back_to_polling(database: str) -> None:
     from harness.db.database import Database
 
     nobody = Database("postgresql://nobody:x@127.0.0.1:1/nothing")
-    ear = WakeUp(nobody, "core", "s")
+    listener = WakeUp(nobody, "core", "s")
     began = time.monotonic()
-    assert not ear.wait(0.3)
+    assert not listener.wait(0.3)
     assert time.monotonic() - began >= 0.25
     nobody.dispose()
 
 
-def test_completion_notifies_only_if_a_successor_waits(lane: Lane, ear: WakeUp) -> None:
+def test_completion_notifies_only_if_a_successor_waits(lane: Lane, listener: WakeUp) -> None:
     lane.put("a", "b")
     lane.put("alone", key="other")
     lane.put("free", key=None)
@@ -79,43 +79,43 @@ def test_completion_notifies_only_if_a_successor_waits(lane: Lane, ear: WakeUp) 
     lane.relay()
     lane.run("free")
     lane.run("alone")
-    assert not ear.wait(0.2), "nobody waits behind these"
+    assert not listener.wait(0.2), "nobody waits behind these"
     lane.run("a")
-    assert ear.wait(30.0)
+    assert listener.wait(30.0)
     assert lane.relay() == ["b"]
 
 
-def test_freed_capacity_notifies_only_if_a_job_waits(lane: Lane, ear: WakeUp) -> None:
+def test_freed_capacity_notifies_only_if_a_job_waits(lane: Lane, listener: WakeUp) -> None:
     caps = Caps({"s/t": 2})
     lane.put("free", key=None, task="free")
     lane.put("waits", key=None, task="free")
     lane.put("a", "b", "c", key=None)
     assert sorted(lane.relay(caps=caps)) == ["a", "b", "free", "waits"]
     lane.run("free", spec=replace(GOES_ON, task="free", consumer="s/free"))
-    assert not ear.wait(0.2), "there is no limit to these"
+    assert not listener.wait(0.2), "there is no limit to these"
     lane.run("a")
-    assert ear.wait(30.0)
+    assert listener.wait(30.0)
     assert lane.relay(caps=caps) == ["c"]
     lane.run("b")
-    assert not ear.wait(0.2), "nobody waits for the room"
+    assert not listener.wait(0.2), "nobody waits for the room"
     lane.put("later", "much later", key=None)
     lane.all("UPDATE core.inbox SET available_at = now() + interval '1 hour' WHERE job_id LIKE '%later'")
     lane.run("c")
-    assert not ear.wait(0.2), "these do not wait for room"
+    assert not listener.wait(0.2), "these do not wait for room"
 
 
-def test_failure_and_crash_free_capacity(lane: Lane, ear: WakeUp) -> None:
+def test_failure_and_crash_free_capacity(lane: Lane, listener: WakeUp) -> None:
     caps = Caps(default=1)
     lane.put("a", "b", "c", key=None)
     assert lane.relay(caps=caps) == ["a"]
     lane.run("a", fail=ValueError("once"))
-    assert ear.wait(30.0)
+    assert listener.wait(30.0)
     [second] = lane.relay(caps=caps)
     lane.crash(second)
-    assert ear.wait(30.0)
+    assert listener.wait(30.0)
 
 
-def test_capacity_check_reads_bounded_rows(lane: Lane, ear: WakeUp) -> None:
+def test_capacity_check_reads_bounded_rows(lane: Lane, listener: WakeUp) -> None:
     many = """INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, available_at)
         SELECT 's', 's/' || (g % 2), 't', 'j' || g, 'x', '{}', '{}', 'q', now() + interval '1 hour'
         FROM generate_series(1, 20000) g"""
@@ -125,11 +125,11 @@ def test_capacity_check_reads_bounded_rows(lane: Lane, ear: WakeUp) -> None:
     [plan] = lane.one(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}")
     assert plan["Plan"]["Shared Hit Blocks"] + plan["Plan"]["Shared Read Blocks"] < 200
     lane.store.wake.slot_freed(lane.database, "s", "s/1")
-    assert ear.wait(30.0), "more than are looked at: one may be due"
-    while ear.wait(0.5):  # notifications may arrive late on a busy machine
+    assert listener.wait(30.0), "more than are looked at: one may be due"
+    while listener.wait(0.5):  # notifications may arrive late on a busy machine
         pass
     lane.store.wake.slot_freed(lane.database, "s", "s/none")
-    assert not ear.wait(0.2)
+    assert not listener.wait(0.2)
 
 
 def test_failed_notification_does_not_fail_the_job(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,7 +47,7 @@ def _key(job_id: str) -> Any:
 def test_ordering_adds_one_statement_before_and_after_commit(
     app: Celery, logging_postgres: Postgres, key: str | None
 ) -> None:
-    assert relayed(app, key).outcome == "completed"  # the first one also learns what tables there are
+    assert relayed(app, key).outcome == "completed"  # the first job also detects the schema
     before = len(statements(logging_postgres))
     assert relayed(app, key).outcome == "completed"
     found = statements(logging_postgres)[before:]

@@ -1,4 +1,4 @@
-"""An app with jobs, on a database of its own and no broker: what an enqueue writes."""
+"""A producer app with its own database and no broker, for inspecting enqueued rows."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.rigs.workers import State
 
 
 class Shop:
-    """A producer: its own app and its own connections, as a web process has them."""
+    """A producer with its own app and connections, like a web process."""
 
     def __init__(self, url: str, **conf: Any) -> None:
         self.app = Celery("shop", broker="memory://", set_as_current=False)
@@ -51,7 +51,7 @@ class Shop:
 
     @contextmanager
     def begin(self) -> Iterator[Session]:
-        """A session in a transaction: committed at the end of the block, rolled back on an exception."""
+        """Yield a session that commits when the block exits, or rolls back on an exception."""
         with Session(self.engine) as session, session.begin():
             yield session
 

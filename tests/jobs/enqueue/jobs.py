@@ -1,4 +1,4 @@
-"""Jobs that enqueue, for the workers of these tests: `-I tests.jobs.enqueue.jobs`."""
+"""Jobs that enqueue other jobs. Workers load them with `-I tests.jobs.enqueue.jobs`."""
 
 import os
 import signal
@@ -12,7 +12,7 @@ from tests.rigs.apps.standard import credit, effect, harness, quick
 
 @harness.job(name="first", policy=quick)
 def first(session: Session, job: Job, die: str = "", fail: int = 0) -> None:
-    """Enqueues the next job in its own transaction; then fails, or dies once before its commit (`die`: a new file)."""
+    """Enqueue another job, then fail the first `fail` attempts. If `die` names a new file, crash once before commit."""
     effect(session, job)
     harness.enqueue(session, credit.s(points=7), job_id=f"{job.id}-next")
     if job.attempt <= fail:
@@ -27,7 +27,7 @@ def first(session: Session, job: Job, die: str = "", fail: int = 0) -> None:
 
 @harness.job(name="dual", policy=quick)
 def dual(session: Session, job: Job, times: int = 2) -> None:
-    """Sends jobs past its transaction."""
+    """Send jobs outside the transaction (a dual write)."""
     for _ in range(times):
         credit.delay(points=1)
     effect(session, job)

@@ -1,4 +1,7 @@
-"""A producer that dies: `python tests/jobs/enqueue/killed.py <database url> <job id> <before|after>` the commit."""
+"""A producer that kills itself before or after its commit.
+
+Usage: python tests/jobs/enqueue/killed.py DATABASE_URL JOB_ID before|after
+"""
 
 import os
 import signal

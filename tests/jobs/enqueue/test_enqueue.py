@@ -1,4 +1,4 @@
-"""What an enqueue writes, refuses and answers; any driver, any kind of session."""
+"""The rows, errors and return values of `enqueue`, on every driver and session type."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from harness.store import inbox as codec
 from harness.store.fence import FenceState, Key
 from harness.worker.sidecars import build_relay
 from tests.jobs.enqueue.conftest import Shop
-from tests.rigs.publishing import in_turn
+from tests.rigs.publishing import row_by_row
 
 DRIVERS = ["asyncpg", "psycopg"]
 MANY = 5000
@@ -33,8 +33,8 @@ def headers(row: Any) -> dict[str, Any]:
     return codec.loads(bytes(row.headers))
 
 
-def test_the_row_is_what_delay_would_have_sent(shop: Shop) -> None:
-    """The same bytes and headers as Celery's own producer makes, but for what differs from call to call."""
+def test_row_matches_message_from_apply_async(shop: Shop) -> None:
+    """The body and headers match those of Celery's producer, except for the timestamp."""
     sent: list[tuple[Any, dict[str, Any], dict[str, Any]]] = []
 
     def keep(body: Any, headers: dict[str, Any], properties: dict[str, Any], **_: Any) -> None:
@@ -65,7 +65,7 @@ def test_the_row_is_what_delay_would_have_sent(shop: Shop) -> None:
     assert shop.state.fence("order-1") is None
 
 
-def test_options_and_the_databases_clock(shop: Shop) -> None:
+def test_options_are_stored_and_delay_uses_database_clock(shop: Shop) -> None:
     when = datetime.now(UTC) + timedelta(days=2)
     with shop.begin() as session:
         made = shop.harness.enqueue(session, shop.credit, points=2)
@@ -136,7 +136,7 @@ def test_routes_are_honoured(database: str) -> None:
         (lambda h, s, j: h.enqueue(s, j.echo.s(x=object())), Exception, "serializable"),
     ],
 )
-def test_what_is_refused_writes_nothing(
+def test_invalid_call_writes_nothing(
     shop: Shop, refused: Callable[[Any, Any, Any], Any], error: type[Exception], words: str
 ) -> None:
     @shop.app.task(name="plain", shared=False)
@@ -151,8 +151,8 @@ def test_what_is_refused_writes_nothing(
     assert shop.rows() == []
 
 
-def test_the_same_said_otherwise_is_the_same_job(shop: Shop) -> None:
-    """By position or by name, with a default written out; no other values."""
+def test_equivalent_arguments_are_deduplicated(shop: Shop) -> None:
+    """Positional arguments, keywords and explicit defaults are equivalent. Different values conflict."""
     enqueue, credit = shop.harness.enqueue, shop.credit
     ways = [credit.s(points=4), credit.s(4), credit.s(4, 0.0), credit.s(4, pause=0.0), credit.s(pause=0.0, points=4)]
     for n, first in enumerate(ways):
@@ -164,18 +164,18 @@ def test_the_same_said_otherwise_is_the_same_job(shop: Shop) -> None:
                     enqueue(session, other, job_id=f"way {n}")
     with shop.begin() as session:
         answers = shop.harness.enqueue_many(session, [way.set(task_id="many") for way in ways])
-        assert [answer.is_new for answer in answers].count(True) == len(ways)  # as for one call that stands there twice
+        assert [answer.is_new for answer in answers].count(True) == len(ways)  # like a signature listed twice
     assert len(shop.rows()) == len(ways) + 1
 
 
-def test_the_same_id_again(shop: Shop) -> None:
+def test_reused_id_returns_state_or_raises_conflict(shop: Shop) -> None:
     enqueue, credit = shop.harness.enqueue, shop.credit
     with shop.begin() as session:
         assert enqueue(session, credit.s(points=1), job_id="a").state == "enqueued"
         assert enqueue(session, credit.s(points=1), job_id="a").state == "waiting"
         with pytest.raises(ConflictingJob, match="other arguments"):
             enqueue(session, credit.s(points=2), job_id="a")
-        # The same id for another job is another key.
+        # IDs are scoped to their task.
         assert enqueue(session, shop.echo.s(points=2), job_id="a").is_new
     for state in (FenceState.DONE, FenceState.DEAD):
         store, key = shop.harness.store, Key(f"fenced {state}", "tests/credit")
@@ -188,8 +188,8 @@ def test_the_same_id_again(shop: Shop) -> None:
     assert len(shop.rows()) == 2
 
 
-def test_many_in_one_statement(shop: Shop) -> None:
-    """So many that a parameter for each value would be more than PostgreSQL takes: 65,535."""
+def test_enqueue_many_inserts_in_one_statement(shop: Shop) -> None:
+    """The batch has more values than PostgreSQL's limit of 65,535 parameters."""
     calls = [shop.credit.s(points=n + 1).set(task_id=f"many {n:05}") for n in range(MANY - 2)]
     statements: list[str] = []
     event.listen(shop.engine, "after_cursor_execute", lambda c, cur, sql, *_: statements.append(sql))
@@ -200,9 +200,9 @@ def test_many_in_one_statement(shop: Shop) -> None:
         began = time.process_time()
         answers = shop.harness.enqueue_many(session, [*calls, shop.credit.s(), calls[7]])
         seconds = time.process_time() - began
-    print(f"{MANY} rows: {seconds:.1f} s of this process")
-    assert seconds < 30  # of the processor: the machine may be busy with other things
-    # One statement puts all in; the one that was there before is looked at.
+    print(f"{MANY} rows: {seconds:.1f} CPU-seconds")
+    assert seconds < 30  # CPU time, because the machine may be busy
+    # One statement inserts all rows, and a second reads the row that already existed.
     assert [sql.split()[0] for sql in statements] == ["WITH", "SELECT"]
     assert [answer.job_id for answer in answers[:-2]] == [f"many {n:05}" for n in range(MANY - 2)]
     assert [n for n, answer in enumerate(answers) if not answer.is_new] == [5]
@@ -213,7 +213,7 @@ def test_many_in_one_statement(shop: Shop) -> None:
         shop.harness.enqueue_many(session, [calls[0], shop.credit.s(points=7).set(task_id="many 00000")])
 
 
-def test_connection_and_scoped_session(shop: Shop) -> None:
+def test_enqueue_accepts_connection_and_scoped_session(shop: Shop) -> None:
     with shop.engine.begin() as connection:
         shop.harness.enqueue(connection, shop.credit.s(), job_id="connection")
     scoped = scoped_session(sessionmaker(shop.engine))
@@ -224,7 +224,7 @@ def test_connection_and_scoped_session(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
-def test_async_sessions_of_other_drivers(shop: Shop, driver: str) -> None:
+def test_enqueue_accepts_async_sessions(shop: Shop, driver: str) -> None:
     async def run() -> None:
         engine = create_async_engine(shop.url.set(drivername=f"postgresql+{driver}"))
         enqueue, credit = shop.harness.enqueue, shop.credit
@@ -250,8 +250,8 @@ def test_async_sessions_of_other_drivers(shop: Shop, driver: str) -> None:
     assert bytes(rows[0].body).startswith(b'[[], {"points": 3}')
 
 
-def test_two_transactions_at_once(shop: Shop) -> None:
-    """The second waits for the first, and then finds the job, or puts it in itself."""
+def test_concurrent_enqueues_of_one_id_insert_once(shop: Shop) -> None:
+    """The second transaction waits for the first, then either finds the job or inserts it."""
     for ends, expected in (("commit", "waiting"), ("rollback", "enqueued")):
         first = shop.session()
         shop.harness.enqueue(first, shop.credit.s(points=1), job_id=ends)
@@ -273,28 +273,28 @@ def test_two_transactions_at_once(shop: Shop) -> None:
     assert sorted(row.job_id for row in shop.rows()) == ["commit", "rollback"]
 
 
-def test_the_relay_sends_the_urgent_first(shop: Shop) -> None:
-    """By priority, each class oldest first, whatever the backlog; what is not due waits whatever its priority."""
+def test_relay_publishes_in_priority_order(shop: Shop) -> None:
+    """Jobs of equal priority go oldest first. A job that is not due waits regardless of its priority."""
     with shop.begin() as session:
         for n, priority in enumerate([0, 5, 9, 0, 200, 5, 1]):
             shop.harness.enqueue(session, shop.credit.s(), job_id=f"{n}", priority=priority)
         shop.harness.enqueue(session, shop.credit.s(), job_id="later", priority=9, delay=100)
     relay = build_relay(shop.harness)
     sent: list[str] = []
-    relay.publish, relay.batch = in_turn(lambda row: sent.append(row.job_id)), 2
+    relay.publish, relay.batch = row_by_row(lambda row: sent.append(row.job_id)), 2
     assert relay.highest_first
     while relay.step():
         pass
     assert sent == ["2", "4", "1", "5", "6", "0", "3"]
     shop.state.sql("UPDATE core.inbox SET leased_until = NULL, dispatches = 0")
     sent.clear()
-    relay.highest_first = False  # as kombu's Redis transport has it
+    relay.highest_first = False  # the order of kombu's Redis transport
     while relay.step():
         pass
     assert sent == ["0", "3", "6", "1", "5", "2", "4"]
 
 
-def test_a_worker_with_a_redis_protocol_broker_serves_0_first(database: str) -> None:
+def test_priority_zero_is_highest_on_redis(database: str) -> None:
     shop = Shop(database)
     shop.app.conf.broker_url = "redis://127.0.0.1:1/0"
     try:
@@ -306,7 +306,7 @@ def test_a_worker_with_a_redis_protocol_broker_serves_0_first(database: str) -> 
 SQL = "SELECT * FROM core.enqueue('tests', 'credit', 'jobs'"
 
 
-def test_the_sql_function(shop: Shop) -> None:
+def test_sql_function_enqueues_and_deduplicates(shop: Shop) -> None:
     run = shop.state.sql
     [(made, state)] = run(SQL + ")")
     assert state == "enqueued"
@@ -326,7 +326,7 @@ def test_the_sql_function(shop: Shop) -> None:
     assert row.available_at > row.created_at + timedelta(minutes=50)
     assert datetime.fromisoformat(headers(row)["expires"]) == row.expires_at
     with shop.begin() as session:
-        # Python and SQL know each other's jobs by their arguments.
+        # Python and SQL deduplicate each other's jobs.
         assert shop.harness.enqueue(session, shop.credit.s(points=4), job_id="a").state == "waiting"
         assert shop.harness.enqueue(session, shop.credit.s(points=5), job_id="b").is_new
         with pytest.raises(ConflictingJob):
@@ -351,7 +351,7 @@ def test_the_sql_function(shop: Shop) -> None:
         (""", kwargs => '{"points": "\\u0000"}', job_id => 'taken')""", "other arguments"),
     ],
 )
-def test_the_sql_function_refuses(shop: Shop, rest: str, words: str) -> None:
+def test_sql_function_rejects_invalid_arguments(shop: Shop, rest: str, words: str) -> None:
     with shop.begin() as session:
         shop.harness.enqueue(session, shop.credit.s(points=1), job_id="taken")
     with shop.engine.begin() as connection, pytest.raises(DBAPIError, match=words):
@@ -359,8 +359,8 @@ def test_the_sql_function_refuses(shop: Shop, rest: str, words: str) -> None:
     assert len(shop.rows()) == 1
 
 
-def test_plain_psycopg2_and_a_poor_role(shop: Shop) -> None:
-    """What a role of another program needs is what the page says."""
+def test_sql_function_works_with_minimal_grants(shop: Shop) -> None:
+    """The documented grants are enough for a plain psycopg2 client."""
     import psycopg2
 
     role = f"shop_{shop.url.database}"
@@ -388,7 +388,7 @@ def test_plain_psycopg2_and_a_poor_role(shop: Shop) -> None:
         run(f"DROP ROLE {role}")
 
 
-def test_a_second_app_cannot_enqueue_the_firsts_jobs(shop: Shop, database: str) -> None:
+def test_job_of_another_app_is_rejected(shop: Shop, database: str) -> None:
     from harness import Harness
 
     other = Harness(Celery("other", broker="memory://", set_as_current=False), database_url=database)

@@ -1,4 +1,4 @@
-"""Whatever an option of an enqueue is, it is taken, or the producer is told what is wrong with it: without a server."""
+"""Every value of an enqueue option is either accepted or rejected with a clear error."""
 
 import json
 import math
@@ -16,7 +16,7 @@ from harness.core.errors import HarnessError, UsageError
 from harness.jobs.entry import EnqueueOptions, build_signature_entry
 from harness.store.enqueue import _row
 
-STRANGE: list[Any] = [
+UNUSUAL_VALUES: list[Any] = [
     *(None, True, -1, 3.5, math.nan, math.inf, 10**400, "x", "", "a\0b", "\ud800", b"b", [], {}, [1], {"a": 1}),
     *(object(), len, timedelta.max, timedelta(-1), "q" * 2000),
     *(datetime.max, datetime.max.replace(tzinfo=UTC), datetime.min.replace(tzinfo=timezone(timedelta(hours=14)))),
@@ -46,21 +46,21 @@ def call() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_it_is_taken_or_refused_with_a_word(call: Any, name: str) -> None:
-    refused = 0
-    for value in STRANGE:
+def test_any_option_value_is_accepted_or_rejected_with_a_message(call: Any, name: str) -> None:
+    rejected = 0
+    for value in UNUSUAL_VALUES:
         try:
             row = _row(call(name, value))
         except HarnessError as error:
-            refused += bool(str(error))
+            rejected += bool(str(error))
         except EncodeError:
-            assert name in ("headers", "shadow"), "what the serializer says of it"
+            assert name in ("headers", "shadow"), "only these options may fail in the serializer"
         else:
             assert json.loads(json.dumps(row))["task"] == "strange"
-    assert refused or name == "shadow"
+    assert rejected or name == "shadow"
 
 
-def test_a_next_step_that_could_never_be_sent(call: Any) -> None:
+def test_unsendable_callback_is_rejected(call: Any) -> None:
     for name in ("link", "link_error"):
         with pytest.raises(UsageError, match="could never be sent"):
             call(name, "the next task")

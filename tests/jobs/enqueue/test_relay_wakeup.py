@@ -1,4 +1,4 @@
-"""The relays are told of what was put in, after the commit and only then, on any kind of session."""
+"""Enqueueing notifies the relays only after the commit, on every session type."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from harness import Incoming
 from harness.relay import WakeUp
 from tests.jobs.enqueue.conftest import Shop
 
-#: Seconds in which a hint that was sent is heard, on a loaded machine; and in which one that was not is not.
-HEARD, NOT_HEARD = 30.0, 0.1
+#: Seconds to wait for an expected notification, and to confirm that none arrives.
+NOTIFY_TIMEOUT, QUIET_PERIOD = 30.0, 0.1
 
 
 @pytest.fixture
-def ear(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> Iterator[WakeUp]:
+def listener(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> Iterator[WakeUp]:
     monkeypatch.setattr("harness.store.notify._last_sent", {})
     made = WakeUp(shop.harness.database, "core", "tests")
     assert made.listen()
@@ -28,64 +28,64 @@ def ear(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> Iterator[WakeUp]:
     made.close()
 
 
-def test_after_the_commit_and_once(shop: Shop, ear: WakeUp) -> None:
+def test_commit_notifies_once(shop: Shop, listener: WakeUp) -> None:
     with shop.session() as session:
         for job_id in ("a", "b"):
             shop.harness.enqueue(session, shop.credit, job_id=job_id)
-        assert not ear.wait(NOT_HEARD)
+        assert not listener.wait(QUIET_PERIOD)
         session.commit()
-        assert ear.wait(HEARD)
+        assert listener.wait(NOTIFY_TIMEOUT)
         session.commit()
         shop.harness.enqueue(session, shop.credit, job_id="a")
         session.commit()
-        assert not ear.wait(NOT_HEARD), "nothing new was put in"
+        assert not listener.wait(QUIET_PERIOD), "nothing new was enqueued"
         shop.harness.enqueue(session, shop.credit, job_id="c")
         session.commit()
-        assert ear.wait(HEARD)
+        assert listener.wait(NOTIFY_TIMEOUT)
 
 
-def test_notifications_are_coalesced(shop: Shop, ear: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notifications_are_coalesced(shop: Shop, listener: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("harness.store.notify.time", SimpleNamespace(monotonic=lambda: 1.0))
-    for timeout, heard in ((HEARD, True), (NOT_HEARD, False)):
+    for timeout, notified in ((NOTIFY_TIMEOUT, True), (QUIET_PERIOD, False)):
         with shop.begin() as session:
             shop.harness.enqueue(session, shop.credit)
-        assert ear.wait(timeout) is heard
+        assert listener.wait(timeout) is notified
 
 
-def test_not_after_a_rollback_or_a_savepoint(shop: Shop, ear: WakeUp) -> None:
+def test_rollback_and_savepoint_do_not_notify(shop: Shop, listener: WakeUp) -> None:
     with shop.session() as session:
         shop.harness.enqueue(session, shop.credit, job_id="a")
         session.rollback()
-        assert not ear.wait(NOT_HEARD)
+        assert not listener.wait(QUIET_PERIOD)
         with session.begin_nested():
             shop.harness.enqueue(session, shop.credit, job_id="b")
-        assert not ear.wait(NOT_HEARD)
+        assert not listener.wait(QUIET_PERIOD)
         session.commit()
-        assert ear.wait(HEARD)
+        assert listener.wait(NOTIFY_TIMEOUT)
 
 
-def test_not_while_an_outer_transaction_goes_on(shop: Shop, ear: WakeUp) -> None:
-    """A test's session within a transaction that is rolled back at the end."""
+def test_commit_inside_outer_transaction_does_not_notify(shop: Shop, listener: WakeUp) -> None:
+    """Test suites often wrap their session in a transaction that is rolled back."""
     with shop.engine.connect() as connection:
         outer = connection.begin()
         with Session(connection, join_transaction_mode="create_savepoint") as session:
             shop.harness.enqueue(session, shop.credit, job_id="a")
             session.commit()
-            assert not ear.wait(NOT_HEARD)
+            assert not listener.wait(QUIET_PERIOD)
         outer.rollback()
     assert shop.rows() == []
 
 
-def test_of_a_scoped_session_and_of_many_at_once(shop: Shop, ear: WakeUp) -> None:
+def test_enqueue_many_on_scoped_session_notifies(shop: Shop, listener: WakeUp) -> None:
     registry = scoped_session(sessionmaker(shop.engine))
     shop.harness.enqueue_many(registry, [shop.credit.s(points=n) for n in (1, 2, 3)])
     registry.commit()
-    assert ear.wait(HEARD)
+    assert listener.wait(NOTIFY_TIMEOUT)
     registry.remove()
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
-def test_of_an_async_session(shop: Shop, ear: WakeUp, driver: str) -> None:
+def test_async_session_notifies(shop: Shop, listener: WakeUp, driver: str) -> None:
     async def put() -> None:
         engine = create_async_engine(shop.url.set(drivername=f"postgresql+{driver}"))
         async with AsyncSession(engine) as session:
@@ -94,24 +94,24 @@ def test_of_an_async_session(shop: Shop, ear: WakeUp, driver: str) -> None:
         await engine.dispose()
 
     asyncio.run(put())
-    assert ear.wait(HEARD)
+    assert listener.wait(NOTIFY_TIMEOUT)
 
 
-def test_a_connection_only_is_polled(shop: Shop, ear: WakeUp) -> None:
+def test_bare_connection_does_not_notify(shop: Shop, listener: WakeUp) -> None:
     with shop.engine.begin() as connection:
         shop.harness.enqueue(connection, shop.credit, job_id="a")
-    assert not ear.wait(NOT_HEARD)
+    assert not listener.wait(QUIET_PERIOD)
 
 
-def test_switched_off(shop: Shop, ear: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notifications_can_be_disabled(shop: Shop, listener: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
     silent = shop.harness.settings.model_copy(update={"notify": False})
     monkeypatch.setattr(shop.harness, "settings", silent)
     with shop.begin() as session:
         shop.harness.enqueue(session, shop.credit, job_id="a")
-    assert not ear.wait(NOT_HEARD)
+    assert not listener.wait(QUIET_PERIOD)
 
 
-def test_a_hint_that_fails_changes_nothing(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_notification_does_not_affect_enqueue(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: Any) -> None:
         raise RuntimeError("no")
 
@@ -124,11 +124,11 @@ def test_a_hint_that_fails_changes_nothing(shop: Shop, monkeypatch: pytest.Monke
     assert len(shop.rows()) == 2
 
 
-def test_of_a_message_that_was_received(shop: Shop, ear: WakeUp) -> None:
+def test_received_message_notifies_unless_duplicate(shop: Shop, listener: WakeUp) -> None:
     with shop.harness.database.begin() as session:
         shop.harness.receive(session, shop.credit, Incoming(id="m-1", arguments={"points": 5}))
-        assert not ear.wait(NOT_HEARD)
-    assert ear.wait(HEARD)
+        assert not listener.wait(QUIET_PERIOD)
+    assert listener.wait(NOTIFY_TIMEOUT)
     with shop.harness.database.begin() as session:
         shop.harness.receive(session, shop.credit, Incoming(id="m-1", arguments={"points": 5}))
-    assert not ear.wait(NOT_HEARD), "it was there already"
+    assert not listener.wait(QUIET_PERIOD), "the message is a duplicate"

@@ -1,4 +1,4 @@
-"""The SQL function compares arguments as Python does: whatever has become of the job that has the id."""
+"""The SQL function compares arguments as Python does, in every state of the existing job."""
 
 from __future__ import annotations
 
@@ -20,76 +20,76 @@ NUMBERS = (0, -1, 2**70, -(10**20), 0.1, -0.0, 100.0, 1e14, 999999999999999.9, 1
 LETTERS = 'abZ09 "\\/\n\t\r\b\f\x01\x1f\x7féß€😀日\u2028'
 
 
-def ask(shop: Shop, job_id: str, kwargs: str) -> str:
+def enqueue_from_sql(shop: Shop, job_id: str, kwargs: str) -> str:
     [(state,)] = shop.state.sql(CALL, kwargs=kwargs, id=job_id)
     return str(state)
 
 
-def refusal(shop: Shop, job_id: str, kwargs: str) -> str:
-    """The SQLSTATE of a call that is refused."""
+def get_sqlstate(shop: Shop, job_id: str, kwargs: str) -> str:
+    """Return the SQLSTATE of a call that must fail."""
     with pytest.raises(DBAPIError) as refused:
-        ask(shop, job_id, kwargs)
+        enqueue_from_sql(shop, job_id, kwargs)
     return str(getattr(refused.value.orig, "pgcode", ""))
 
 
-def known(shop: Shop, job_id: str, state: FenceState, kwargs: dict[str, Any]) -> None:
-    """A worker has decided a job with these arguments."""
+def insert_fence(shop: Shop, job_id: str, state: FenceState, kwargs: dict[str, Any]) -> None:
+    """Insert the fence of a finished job with these arguments."""
     with shop.harness.database.begin() as session:
         content = digest([], kwargs)
         shop.harness.store.fence.take(session, Key(job_id, "tests/echo"), state, relayed=False, digest=content)
 
 
 @pytest.mark.parametrize("state", [FenceState.DONE, FenceState.DEAD])
-def test_other_arguments_than_those_of_a_job_that_is_decided(shop: Shop, state: FenceState) -> None:
-    known(shop, "a", state, {"x": [1, "é😀"], "y": 2.5})
+def test_different_arguments_conflict_with_finished_job(shop: Shop, state: FenceState) -> None:
+    insert_fence(shop, "a", state, {"x": [1, "é😀"], "y": 2.5})
     for same in ('{"y": 2.5, "x": [1, "\\u00e9\\ud83d\\ude00"]}', '{ "x":[1,"é😀"], "y":9, "y":25e-1 }'):
-        assert ask(shop, "a", same) == str(state)
+        assert enqueue_from_sql(shop, "a", same) == str(state)
     for other in ('{"x": [1, "é"], "y": 2.5}', '{"x": [1.0, "é😀"], "y": 2.5}', "{}"):
-        assert refusal(shop, "a", other) == "23505"
+        assert get_sqlstate(shop, "a", other) == "23505"
         with shop.begin() as session, pytest.raises(ConflictingJob):
             shop.harness.enqueue(session, shop.echo.s(**json.loads(other)), job_id="a")
     assert shop.rows() == []
 
 
-def test_a_job_in_the_inbox_is_compared_by_value_and_type(shop: Shop) -> None:
-    assert ask(shop, "sql", '{"x": 1}') == "enqueued"
+def test_waiting_job_is_compared_by_value_and_type(shop: Shop) -> None:
+    assert enqueue_from_sql(shop, "sql", '{"x": 1}') == "enqueued"
     with shop.begin() as session:
         assert shop.harness.enqueue(session, shop.echo.s(x=1), job_id="python").is_new
     for job_id in ("sql", "python"):
-        assert ask(shop, job_id, '{"x":  1}') == "waiting"
-        assert refusal(shop, job_id, '{"x": 1.0}') == "23505"
+        assert enqueue_from_sql(shop, job_id, '{"x":  1}') == "waiting"
+        assert get_sqlstate(shop, job_id, '{"x": 1.0}') == "23505"
         with shop.begin() as session, pytest.raises(ConflictingJob):
             shop.harness.enqueue(session, shop.echo.s(x=1.0), job_id=job_id)
 
 
 @pytest.mark.parametrize("odd", ['{"x": "\\u0000"}', '{"x": 1e15}', '{"x": "\\ud83d"}', '{"x": "__type__"}'])
-def test_what_sql_cannot_compare_is_never_called_done(shop: Shop, odd: str) -> None:
-    known(shop, "a", FenceState.DONE, json.loads(odd))
-    assert refusal(shop, "a", odd) == "0A000"
-    assert (ask(shop, "new", odd), ask(shop, "new", odd)) == ("enqueued", "waiting")
-    assert refusal(shop, "new", "{}") == "23505"
+def test_incomparable_arguments_are_never_reported_as_done(shop: Shop, odd: str) -> None:
+    insert_fence(shop, "a", FenceState.DONE, json.loads(odd))
+    assert get_sqlstate(shop, "a", odd) == "0A000"
+    assert (enqueue_from_sql(shop, "new", odd), enqueue_from_sql(shop, "new", odd)) == ("enqueued", "waiting")
+    assert get_sqlstate(shop, "new", "{}") == "23505"
 
 
-def value(draw: random.Random, levels: int = 3) -> Any:
-    kind = draw.randrange(8 if levels else 6)
+def value(rng: random.Random, levels: int = 3) -> Any:
+    kind = rng.randrange(8 if levels else 6)
     if kind < 2:
-        return draw.choice([None, True, False, draw.choice(NUMBERS), draw.uniform(-1e6, 1e6), draw.random() * 1e-8])
+        return rng.choice([None, True, False, rng.choice(NUMBERS), rng.uniform(-1e6, 1e6), rng.random() * 1e-8])
     if kind == 6:
-        return [value(draw, levels - 1) for _ in range(draw.randrange(4))]
+        return [value(rng, levels - 1) for _ in range(rng.randrange(4))]
     if kind == 7:
-        return {text(draw): value(draw, levels - 1) for _ in range(draw.randrange(4))}
-    return text(draw)
+        return {text(rng): value(rng, levels - 1) for _ in range(rng.randrange(4))}
+    return text(rng)
 
 
-def text(draw: random.Random) -> str:
-    return "".join(draw.choices(LETTERS, k=draw.randrange(6)))
+def text(rng: random.Random) -> str:
+    return "".join(rng.choices(LETTERS, k=rng.randrange(6)))
 
 
-def test_the_digest_is_that_of_python(shop: Shop) -> None:
-    draw = random.Random(7)
-    cases = [([value(draw)], {text(draw): value(draw) for _ in range(2)}) for _ in range(400)]
+def test_sql_digest_matches_python_digest(shop: Shop) -> None:
+    rng = random.Random(7)
+    cases = [([value(rng)], {text(rng): value(rng) for _ in range(2)}) for _ in range(400)]
     written = [
-        [json.dumps(part, ensure_ascii=draw.random() < 0.5, indent=draw.choice([None, 2])) for part in case]
+        [json.dumps(part, ensure_ascii=rng.random() < 0.5, indent=rng.choice([None, 2])) for part in case]
         for case in cases
     ]
     found = shop.state.sql(
@@ -99,7 +99,7 @@ def test_the_digest_is_that_of_python(shop: Shop) -> None:
     )
     wrong = [case for case, row in zip(cases, found, strict=True) if row.said != digest(*case).hex()]
     assert wrong == []
-    # A fraction is written with other digits, or not at all; never with digits that would be taken for another's.
+    # If SQL cannot reproduce Python's serialization, it must return NULL rather than a wrong digest.
     for literal in (
         "1e15",
         "1e400",

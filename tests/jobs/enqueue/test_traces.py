@@ -10,8 +10,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from tests.jobs.enqueue.conftest import Shop
 
 
-def test_an_enqueued_job_is_in_the_trace_of_its_producer(shop: Shop) -> None:
-    """Its message waits in the inbox with the context, which the relay sends along."""
+def test_enqueued_job_joins_producer_trace(shop: Shop) -> None:
+    """The trace context is stored in the inbox row's headers, which the relay publishes."""
     spans = InMemorySpanExporter()
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))

@@ -1,4 +1,4 @@
-"""Real workers: sent with the commit and only then, once, whoever dies when."""
+"""On real workers, an enqueued job runs exactly once if its transaction commits, despite crashes."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from harness.worker.sidecars import build_relay
 from tests.jobs.enqueue.conftest import Shop
 from tests.rigs import forked
 from tests.rigs.queues import messages
-from tests.rigs.raw_messages import Wires
+from tests.rigs.raw_messages import RawBroker
 from tests.rigs.workers import ROOT, State, Worker, on_one_broker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
 
 JOBS = ["-I", "tests.jobs.enqueue.jobs"]
-#: Rows that a relay leases at once, and three times as many.
+#: The relay's batch size, and the number of messages that the broker loses.
 BATCH, LOST = 20, 60
 
 
@@ -39,7 +39,7 @@ def ids() -> Iterator[Callable[[str], str]]:
     return lambda name: f"{name}-{mark}"
 
 
-def test_commit_rollback_death_and_time(
+def test_only_committed_unexpired_jobs_run(
     worker: Worker,
     shop: Shop,
     state: State,
@@ -47,7 +47,7 @@ def test_commit_rollback_death_and_time(
     broker_url: str,
     tmp_path: Path,
 ) -> None:
-    """One worker for all that can become of an enqueue, side by side: most of it is waiting."""
+    """The scenarios share one worker and run concurrently, because they mostly wait."""
     credit, enqueue = shop.credit, shop.harness.enqueue
     with shop.begin() as session:
         enqueue(session, credit.s(points=2), job_id=ids("committed"))
@@ -82,14 +82,14 @@ def test_commit_rollback_death_and_time(
     assert len(state.letters()) == 1
 
 
-def test_one_job_by_two_ways_has_one_effect(
+def test_job_both_enqueued_and_sent_has_one_effect(
     worker: Worker,
     shop: Shop,
     state: State,
     ids: Callable[[str], str],
     sender: object,
 ) -> None:
-    """Enqueued and sent with the same id; enqueued again while at work, when done and with other arguments."""
+    """Also enqueue an ID again while its job is running, after it is done and with different arguments."""
     from celery import Celery
 
     from harness import ConflictingJob
@@ -99,30 +99,32 @@ def test_one_job_by_two_ways_has_one_effect(
     with shop.begin() as session:
         shop.harness.enqueue(session, shop.credit.s(points=1), job_id=job)
         sender.send_task("credit", kwargs={"points": 1}, task_id=job)
-    said = ids("said otherwise, and failing once")
+    equivalent = ids("said otherwise, and failing once")
     with shop.begin() as session:
-        shop.harness.enqueue(session, shop.first.s(fail=1), job_id=said, delay=600)
-    sender.send_task("first", args=("", 1), task_id=said)
-    until(lambda: state.settled(job) and state.settled(said), 60)
-    at_work = ids("at work")
+        shop.harness.enqueue(session, shop.first.s(fail=1), job_id=equivalent, delay=600)
+    sender.send_task("first", args=("", 1), task_id=equivalent)
+    until(lambda: state.settled(job) and state.settled(equivalent), 60)
+    running_job = ids("at work")
     with state.block_handlers():
         with shop.begin() as session:
-            shop.harness.enqueue(session, shop.slow.s(pause=0.0), job_id=at_work)
+            shop.harness.enqueue(session, shop.slow.s(pause=0.0), job_id=running_job)
         until(state.running, 30, "the handler is running")
         with shop.begin() as session:
             session.execute(text("SET LOCAL lock_timeout = '10s'"))  # fails if enqueue waits for the handler
-            assert shop.harness.enqueue(session, shop.slow.s(pause=0.0), job_id=at_work).state == "waiting"
-    until(lambda: state.settled(at_work), 30)
+            assert shop.harness.enqueue(session, shop.slow.s(pause=0.0), job_id=running_job).state == "waiting"
+    until(lambda: state.settled(running_job), 30)
     with shop.begin() as session:
         assert shop.harness.enqueue(session, shop.credit.s(points=1), job_id=job).state == "done"
         with pytest.raises(ConflictingJob, match="other arguments"):
             shop.harness.enqueue(session, shop.credit.s(points=2), job_id=job)
-    assert (state.effects(job), state.effects(at_work), state.effects(said)) == (1, 1, 1)
+    assert (state.effects(job), state.effects(running_job), state.effects(equivalent)) == (1, 1, 1)
     assert (state.inbox(job), state.letters()) == (None, [])
 
 
-def test_other_languages(worker: Worker, shop: Shop, state: State, ids: Callable[[str], str]) -> None:
-    """The SQL function: a job like any other, and a letter where its arguments do not fit."""
+def test_worker_runs_jobs_enqueued_from_sql(
+    worker: Worker, shop: Shop, state: State, ids: Callable[[str], str]
+) -> None:
+    """A job with invalid arguments or a past expiry becomes a dead letter."""
     good, bad, late = ids("good"), ids("bad"), ids("late")
     sql = "SELECT * FROM core.enqueue('tests', 'credit', 'jobs', kwargs => CAST(:kwargs AS json), job_id => :id"
     state.sql(sql + ", tenant => 'acme', correlation_id => 'order 7')", kwargs='{"points": 4}', id=good)
@@ -145,30 +147,30 @@ def test_delay_in_a_handler_warns_once(
         for job in jobs:
             shop.harness.enqueue(session, shop.dual.s(), job_id=job)
     until(lambda: all(state.settled(job) for job in jobs), 30)
-    told = re.findall(r".*jobs.py:\d+: DualWrite.*harness\.enqueue.*", worker.text())
-    assert 1 <= len(told) <= worker.concurrency, worker.text()[-3000:]
+    warnings = re.findall(r".*jobs.py:\d+: DualWrite.*harness\.enqueue.*", worker.text())
+    assert 1 <= len(warnings) <= worker.concurrency, worker.text()[-3000:]
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
-def test_three_batches_that_the_broker_lost(
+def test_messages_lost_by_broker_are_republished(
     start_worker: Callable[..., Worker], shop: Shop, state: State, broker_url: str
 ) -> None:
-    """They were sent, and somebody emptied the queue: all of them run when their leases are over, each once."""
+    """After the queue is purged, each job runs once when its lease expires."""
     shop.app.conf.broker_url = broker_url
     with shop.begin() as session:
         shop.harness.enqueue_many(session, [shop.credit.s() for _ in range(LOST)])
     relay = build_relay(shop.harness)
     relay.lease, relay.batch = 8.0, BATCH
-    wires = Wires(broker_url)
-    Queue("jobs", channel=wires.channel, durable=True, routing_key="jobs").declare()
+    raw_broker = RawBroker(broker_url)
+    Queue("jobs", channel=raw_broker.channel, durable=True, routing_key="jobs").declare()
     for _ in range(LOST // BATCH):
         relay.step()
     relay.publish.close()
     assert messages(broker_url) == LOST
     assert {row.dispatches for row in shop.rows()} == {1}
-    wires.channel.queue_purge("jobs")
-    wires.close()
-    # Its own lease is longer than all of them take: on a slow machine it would send most of them several times.
+    raw_broker.channel.queue_purge("jobs")
+    raw_broker.close()
+    # A long lease keeps the relay from republishing most of the jobs on a slow machine.
     start_worker(options=JOBS, worker_prefetch_multiplier=25, harness_lease=60.0, harness_relay_batch=BATCH)
     until(lambda: not state.sql("SELECT 1 FROM core.inbox LIMIT 1"), 120, "all have run")
     found = state.sql("SELECT state, count(*) FROM core.processed_jobs GROUP BY state")

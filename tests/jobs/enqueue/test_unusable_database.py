@@ -1,4 +1,4 @@
-"""A producer whose tables are not there, not for its role, or that has another database system: told, not quoted."""
+"""Missing tables, missing privileges and other databases raise clear errors that do not leak arguments."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ def shop(database: str) -> Iterator[Shop]:
     made.harness.close()
 
 
-def told(raised: pytest.ExceptionInfo[TablesUnusable]) -> str:
-    """What it says; nothing of it, nor of what caused it, quotes the arguments or a password."""
+def get_safe_message(raised: pytest.ExceptionInfo[TablesUnusable]) -> str:
+    """Assert that the traceback hides the job's arguments, and return the error message."""
     whole = "".join(traceback.format_exception(raised.value))
     assert "UndefinedTable" in whole or "InvalidSchema" in whole or "permission denied" in whole or "hidden" in whole
     assert "SQL parameters hidden" in whole
-    assert "NDExMS" not in whole, "the arguments stand there as base64"
+    assert "NDExMS" not in whole, "the traceback contains the base64-encoded arguments"
     return str(raised.value)
 
 
 @pytest.mark.parametrize("schema", ["core_of_nobody"])
-def test_tables_that_are_not_there(shop: Shop, schema: str) -> None:
+def test_missing_tables_suggest_migrate(shop: Shop, schema: str) -> None:
     shop.harness.__dict__.pop("store", None)
     with shop.begin() as session:
         session.execute(text("DROP SCHEMA core CASCADE"))
@@ -47,7 +47,7 @@ def test_tables_that_are_not_there(shop: Shop, schema: str) -> None:
         made: Any = Session(shop.engine) if kind is Session else scoped_session(sessionmaker(shop.engine))
         with pytest.raises(TablesUnusable) as raised:
             shop.harness.enqueue(made, shop.echo, card=SECRET)
-        assert "harness migrate. Nothing was enqueued." in told(raised)
+        assert "harness migrate. Nothing was enqueued." in get_safe_message(raised)
         assert f"schema 'core' of postgresql+psycopg2://{shop.url.username}" in str(raised.value)
         made.rollback()
         made.close()
@@ -57,7 +57,7 @@ def test_tables_that_are_not_there(shop: Shop, schema: str) -> None:
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
-def test_so_it_is_on_an_asynchronous_session(shop: Shop, driver: str) -> None:
+def test_missing_tables_suggest_migrate_on_async_session(shop: Shop, driver: str) -> None:
     with shop.begin() as session:
         session.execute(text("DROP TABLE core.inbox CASCADE"))
 
@@ -66,13 +66,13 @@ def test_so_it_is_on_an_asynchronous_session(shop: Shop, driver: str) -> None:
         async with AsyncSession(engine) as session:
             with pytest.raises(TablesUnusable, match="harness migrate") as raised:
                 await shop.harness.enqueue(session, shop.echo.s(card=SECRET))
-            told(raised)
+            get_safe_message(raised)
         await engine.dispose()
 
     asyncio.run(run())
 
 
-def test_a_role_without_rights(shop: Shop) -> None:
+def test_missing_privileges_suggest_grants(shop: Shop) -> None:
     with shop.begin() as session:
         session.execute(text("DROP ROLE IF EXISTS unusable_test"))
         session.execute(text("CREATE ROLE unusable_test"))
@@ -81,13 +81,13 @@ def test_a_role_without_rights(shop: Shop) -> None:
             session.execute(text("SET LOCAL ROLE unusable_test"))
             with pytest.raises(TablesUnusable, match=r"permission denied .* harness migrate --grants ROLE") as raised:
                 shop.harness.enqueue(session, shop.echo, card=SECRET)
-            told(raised)
+            get_safe_message(raised)
     finally:
         with shop.begin() as session:
             session.execute(text("DROP ROLE unusable_test"))
 
 
-def test_an_error_of_the_callers_own_objects_is_the_callers(shop: Shop) -> None:
+def test_application_flush_error_propagates_unchanged(shop: Shop) -> None:
     class Base(DeclarativeBase):
         pass
 
@@ -102,7 +102,7 @@ def test_an_error_of_the_callers_own_objects_is_the_callers(shop: Shop) -> None:
     assert not raised.value.hide_parameters
 
 
-def test_another_database_system(shop: Shop) -> None:
+def test_non_postgresql_session_is_rejected(shop: Shop) -> None:
     engine = create_engine("sqlite://")
     for make in (lambda: Session(engine), lambda: scoped_session(sessionmaker(engine)), engine.connect):
         made: Any = make()

@@ -1,4 +1,4 @@
-"""Slips in a call of `enqueue`: the error names what was written and what was most likely meant."""
+"""Errors for mistaken `enqueue` calls name the mistake and suggest a fix."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def shop(database: str) -> Iterator[Shop]:
     made.harness.close()
 
 
-def test_what_looks_like_an_option(shop: Shop) -> None:
+def test_misspelt_option_gets_a_suggestion(shop: Shop) -> None:
     loose: Any = shop.harness.enqueue
     with shop.begin() as session:
         with pytest.raises(UsageError, match=r"^jobid=: not an enqueue option\. Did you mean job_id="):
@@ -31,13 +31,13 @@ def test_what_looks_like_an_option(shop: Shop) -> None:
             loose(session, shop.credit, points=1, jobid="x")
         with pytest.raises(UsageError, match=r"orderingkey= .* Did you mean ordering_key="):
             loose(session, shop.credit, points=1, orderingkey="x")
-        with pytest.raises(UsageError, match=r"^jobid="):  # the first one, in every process
+        with pytest.raises(UsageError, match=r"^jobid="):  # always the first misspelt option
             loose(session, shop.credit, jobid="x", tennant="y", orderingkey="z", prioritty=1, dellay=2)
         with pytest.raises(InvalidPayload, match="colour"):
             loose(session, shop.credit, points=1, colour="x")
 
 
-def test_the_name_of_a_job_is_no_job(shop: Shop) -> None:
+def test_job_name_string_is_rejected(shop: Shop) -> None:
     loose: Any = shop.harness.enqueue
     with shop.begin() as session:
         with pytest.raises(UsageError, match=r"^'credit' is the name of a job\. Give the job itself"):

@@ -1,4 +1,4 @@
-"""The page about other job queues says what was measured last."""
+"""The comparison page matches the latest recorded results."""
 
 import json
 
@@ -8,7 +8,7 @@ from benchmarks.peers.accidents import score
 from tests.project.docs.pages import DOCS
 
 
-def test_the_table_is_that_of_the_results(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_matches_results(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(DOCS / "make")
     import peers
 

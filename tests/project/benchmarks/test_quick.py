@@ -1,6 +1,6 @@
-"""`python -m benchmarks --quick` runs to its end on real servers and workers, and says what it has measured.
+"""Smoke tests of `python -m benchmarks --quick` on real servers and workers.
 
-Nothing here looks at how fast anything was: that is for `make bench` on a quiet machine.
+They make no timing assertions. Use `make bench` on a quiet machine to measure speed.
 """
 
 import json
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.process
 ROOT = Path(__file__).parents[3]
 
 
-def test_a_quick_run(tmp_path: Path) -> None:
+def test_quick_benchmark_runs(tmp_path: Path) -> None:
     results = tmp_path / "RESULTS.md"
     words = ["--quick", "--broker", "redis", "--results", str(results)]
     profiles = ["production", "bare", "enqueue", "chains", "together"]
@@ -30,8 +30,8 @@ def test_a_quick_run(tmp_path: Path) -> None:
     assert round_trips == [("baseline", "3"), ("harness", "3")]
 
 
-def test_other_job_queues(tmp_path: Path) -> None:
-    """Without those that need an environment of their own: only `make bench-peers` has it."""
+def test_peer_benchmark_runs(tmp_path: Path) -> None:
+    """Skips the peers that need the separate environment of `make bench-peers`."""
     results = tmp_path / "results.json"
     words = ["--only", "lists", "--broker", "redis", "--rounds", "1", "--jobs", "100", "--no-accidents"]
     words += ["--results", str(results)]
@@ -41,5 +41,5 @@ def test_other_job_queues(tmp_path: Path) -> None:
     assert json.loads(results.read_text())["contenders"]["lists"]["rate"][0] > 0
 
 
-def test_the_cost_of_counting_is_measured() -> None:
+def test_counting_overhead_is_measured() -> None:
     assert microseconds(jobs=2000) > 0

@@ -1,27 +1,27 @@
-"""What the relay's benchmark says of figures: each with the rate that it was measured at. The figures are made up."""
+"""The relay benchmark's report shows each latency with its load. The input figures are synthetic."""
 
 from dataclasses import replace
 
 from benchmarks.relay.figures import Figures, Sizes
-from benchmarks.relay.measure import Backlog, Begun, Times
+from benchmarks.relay.measure import Backlog, Latency, StartLatency
 
-FAST, SLOW = Times(5.0, 20.0), Times(300.0, 550.0)
+FAST, SLOW = Latency(5.0, 20.0), Latency(300.0, 550.0)
 FIGURES = Figures(
     broker="redis",
     sizes=Sizes(rows=20_000, waiting=1_000_000, singles=200),
     rates=(2000.0, 2345.6, 2400.0),
     published=(FAST, SLOW),
     published_busy=(FAST, SLOW),
-    begun=(Begun(Times(11.0, 33.0), 20, 20), Begun(SLOW, 20, 20)),
+    begun=(StartLatency(Latency(11.0, 33.0), 20, 20), StartLatency(SLOW, 20, 20)),
     worker=310.0,
-    begun_busy=(Begun(FAST, 186, 186), Begun(SLOW, 186, 186)),
-    begun_burst=(Begun(Times(800.0, 1500.0), 500, 290), Begun(Times(900.0, 1700.0), 500, 280)),
+    begun_busy=(StartLatency(FAST, 186, 186), StartLatency(SLOW, 186, 186)),
+    begun_burst=(StartLatency(Latency(800.0, 1500.0), 500, 290), StartLatency(Latency(900.0, 1700.0), 500, 280)),
     keyed={1: (70.0, 2.0), 100: (140.0, 160.0)},
     backlog=Backlog(1_000_000, 1500.0, 111.0, 110.0),
 )
 
 
-def test_a_rate_stands_beside_every_latency() -> None:
+def test_every_latency_is_shown_with_its_rate() -> None:
     lines = FIGURES.page().splitlines()
     assert "| commit to start of work, idle | 11.0 / 33.0 | 300.0 / 550.0 |" in lines
     assert "| commit to start of work, 186 jobs a second | 5.0 / 20.0 | 300.0 / 550.0 |" in lines
@@ -31,6 +31,6 @@ def test_a_rate_stands_beside_every_latency() -> None:
     assert "Offered 186 a second, it starts 186. In the 2.0 s burst it starts 290 a second." in lines
 
 
-def test_the_last_line_is_of_an_idle_worker() -> None:
+def test_last_row_reports_idle_worker() -> None:
     assert FIGURES.last_line == (11.0, 33.0, 2345.6)
     assert replace(FIGURES, rates=(9.0, 1.0, 5.0)).last_line[2] == 5.0

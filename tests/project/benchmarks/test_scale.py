@@ -1,4 +1,4 @@
-"""`python -m benchmarks.scale --quick` runs to its end, and prune deletes what is old. Nothing here looks at times."""
+"""A smoke test of `python -m benchmarks.scale --quick`, with no timing assertions."""
 
 import os
 import re
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.process
 ROOT = Path(__file__).parents[3]
 
 
-def test_a_quick_run(tmp_path: Path) -> None:
+def test_quick_benchmark_runs(tmp_path: Path) -> None:
     page = tmp_path / "SCALE.md"
     words = ["--quick", "--rows", "1", "--results", str(page)]
     run = celery(["benchmarks/scale/__main__.py", *words], os.environ, ROOT, timeout=200)

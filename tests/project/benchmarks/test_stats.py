@@ -1,4 +1,4 @@
-"""The interval of a median, against the tables of the sign test."""
+"""The confidence interval of a median matches the sign test's tables."""
 
 import pytest
 
@@ -21,6 +21,6 @@ def test_order_statistic_interval(n: int, low: int, high: int, coverage: float) 
     assert found.coverage == pytest.approx(coverage, abs=0.001)
 
 
-def test_quantiles_are_values_that_were_seen() -> None:
+def test_quantiles_are_observed_values() -> None:
     values = [float(n) for n in range(1, 101)]
     assert [quantile(values, share) for share in (0.5, 0.99, 1.0)] == [50.0, 99.0, 100.0]

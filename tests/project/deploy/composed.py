@@ -1,6 +1,6 @@
-"""compose.yaml as processes: each service's command, environment and healthcheck, with the hosts of real servers.
+"""Run the commands and health checks of compose.yaml as local processes, against the test's servers.
 
-What the image's `celery` is to do is done by processes that are forked off: see tests.rigs.forked.
+The image's `celery` commands run in forked processes (see `tests.rigs.forked`).
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from tests.rigs.workers import ROOT
 COMPOSE: dict[str, Any] = YAML(typ="safe").load(ROOT / "compose.yaml")
 CONTAINERFILE = (ROOT / "Containerfile").read_text()
 SERVICES: dict[str, Any] = COMPOSE["services"]
-#: What runs our image, by service.
+#: The services that run this project's image.
 OURS = {name: service for name, service in SERVICES.items() if "build" in service}
 
 
 def instruction(name: str) -> list[str]:
-    """The arguments of each instruction `name` of the Containerfile, with continued lines joined."""
+    """Return the arguments of each `name` instruction in the Containerfile, joining continued lines."""
     text = re.sub(r"\\\n", " ", CONTAINERFILE)
     return [line.split(maxsplit=1)[1] for line in text.splitlines() if line.split(maxsplit=1)[:1] == [name]]
 
@@ -63,7 +63,7 @@ def make_image_folder(folder: Path) -> Path:
 
 @dataclass
 class Stack:
-    """The services on one PostgreSQL and one RabbitMQ. `secrets`: what deploy/make-env has written."""
+    """The services on one PostgreSQL and one RabbitMQ. `secrets` is the output of deploy/make-env."""
 
     folder: Path
     secrets: Path
@@ -93,7 +93,7 @@ class Stack:
         return clean | {"PATH": path, "HOSTNAME": socket.gethostname(), "PYTHONUNBUFFERED": "1"} | values
 
     def here(self, words: list[str]) -> list[str]:
-        """A command with this machine's ports and folders; `$$` is compose's way to write `$`."""
+        """Substitute local ports and directories into a command, and unescape Compose's `$$`."""
         places = {
             "/var/lib/beat": str(self.folder / "beat"),
             "5555": str(self.port),

@@ -26,19 +26,19 @@ from tests.rigs.servers import Databases, Servers, run_sql
 from tests.rigs.workers import ROOT, until
 
 ACCOUNT = "octocat/hello-world"
-#: Seconds for what is over in ten on a machine that does nothing else.
+#: The timeout in seconds for steps that take ten on an idle machine.
 SLOW = 240
 
 
 def settings_of(command: list[str]) -> dict[str, str]:
-    """PostgreSQL's settings in its command line."""
+    """Parse PostgreSQL's settings from its command line."""
     return dict(word.split("=", 1) for word in command if "=" in word)
 
 
 @pytest.fixture
 def stack(servers: Servers, tmp_path: Path) -> Iterator[Stack]:
     """The services, on a PostgreSQL with compose's settings. An unknown setting stops it from starting."""
-    # What RabbitMQ does with its only setting, tests/worker/test_outages.py shows.
+    # tests/worker/test_outages.py covers RabbitMQ's only setting.
     [content] = [config["content"] for config in COMPOSE["configs"].values()]
     assert re.findall(r"^(\w+) = \d+$", content, re.MULTILINE) == ["consumer_timeout"]
     broker = servers.rabbitmq_url()
@@ -74,7 +74,7 @@ def catches_sigterm(pid: int) -> bool:
 
 
 @pytest.mark.rabbitmq
-def test_the_services_work_together(stack: Stack) -> None:
+def test_compose_services_work_together(stack: Stack) -> None:
     for name in ("migrate", "ledger"):
         done = stack.run(name)
         assert done.returncode == 0, done.stderr
@@ -93,10 +93,9 @@ def test_the_services_work_together(stack: Stack) -> None:
     until(lambda: entries(stack) == {"one": 1}, SLOW)
     until(lambda: "duplicate" in stack.text("worker"), SLOW, "the second message is a duplicate")
 
-    # What waits is sent by the relay's own service. The worker has two processes in its pool, one that watches, and one
-    # that reads what is paused.
+    # The relay runs as its own service. The worker has two pool processes, a watch process and a pause reader.
     assert len(psutil.Process(stack.running["worker"].pid).children()) == 4
-    letter_of_an_unknown_account(stack)
+    check_dead_letter_replay(stack)
 
     flower = urllib.request.Request(f"http://127.0.0.1:{stack.port}/api/tasks")
     login = stack.environment("flower")["FLOWER_BASIC_AUTH"]
@@ -107,12 +106,12 @@ def test_the_services_work_together(stack: Stack) -> None:
     with pytest.raises(HTTPError, match="401"):
         opener.open(f"http://127.0.0.1:{stack.port}/api/tasks", timeout=20)
 
-    # Sizing, as docs/howto/deploy.md says it: one connection for each process of the worker, two for the relay.
+    # The sizing from docs/howto/deploy.md: one connection per worker process, and two for the relay.
     others = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
     connections = run_sql(stack.database, others)
     assert connections[0][0] <= 4 + 2  # type: ignore[operator]
     assert list((stack.folder / "beat").glob("schedule*")), "beat keeps its schedule in the volume"
-    a_job_in_hand_is_finished(stack)
+    check_warm_shutdown(stack)
     assert not stack.healthy("worker")
     for name in ("beat", "relay", "flower"):
         assert catches_sigterm(stack.running[name].pid), name
@@ -120,8 +119,8 @@ def test_the_services_work_together(stack: Stack) -> None:
     assert not stack.healthy("flower")
 
 
-def letter_of_an_unknown_account(stack: Stack) -> None:
-    """A dead letter, the account opened by the one-shot service, a replay through the relay's own process."""
+def check_dead_letter_replay(stack: Stack) -> None:
+    """Dead-letter a job, open its account with the one-shot service, and replay it through the standalone relay."""
     run_sql(stack.database, "DELETE FROM entries; DELETE FROM accounts")
     send(stack, "two")
     until(lambda: run_sql(stack.database, "SELECT 1 FROM core.dead_letters"), SLOW, "a dead letter")
@@ -132,8 +131,8 @@ def letter_of_an_unknown_account(stack: Stack) -> None:
     until(lambda: entries(stack) == {"two": 1}, SLOW, "replayed by the relay")
 
 
-def a_job_in_hand_is_finished(stack: Stack) -> None:
-    """SIGTERM to the worker while its job waits for a lock: the job ends, then the worker does."""
+def check_warm_shutdown(stack: Stack) -> None:
+    """Send SIGTERM while a job waits for a lock. The job must finish before the worker exits."""
     worker = stack.running["worker"]
     with closing(psycopg2.connect(stack.database)) as connection, connection.cursor() as cursor:
         cursor.execute("SELECT * FROM accounts FOR UPDATE")

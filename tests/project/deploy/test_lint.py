@@ -25,7 +25,7 @@ OUTAGE_HOLD = Settings.model_fields["outage_hold"].default
 
 
 def seconds(text: str) -> int:
-    """A duration of compose or systemd."""
+    """Parse a Compose or systemd duration."""
     units = {"ms": 0.001, "s": 1, "min": 60, "m": 60, "h": 3600, "": 1}
     return int(sum(float(count) * units[unit] for count, unit in re.findall(r"(\d+)(ms|min|s|m|h|$)", text)))
 
@@ -75,8 +75,8 @@ def test_image_has_one_base_and_no_secrets() -> None:
 
 
 @pytest.mark.process
-def test_the_image_gets_the_files_that_it_copies(tmp_path: Path) -> None:
-    """.dockerignore lets them through, and the package is built from them alone."""
+def test_build_context_includes_copied_files(tmp_path: Path) -> None:
+    """.dockerignore excludes none of them, and they are enough to build the package."""
     let_through = {line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")}
     for arguments in instruction("COPY"):
         if arguments.startswith("--from"):
@@ -129,7 +129,7 @@ def test_compose_service_is_hardened(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["worker", "relay", "beat", "flower"])
 def test_services_wait_for_their_dependencies(name: str) -> None:
-    """The tables come first, then the programs; the servers before both."""
+    """The servers start first, then the migration, then the other services."""
     conditions = {other: needs["condition"] for other, needs in SERVICES[name]["depends_on"].items()}
     assert conditions == {
         "migrate": "service_completed_successfully",
@@ -165,7 +165,7 @@ KEYS |= {f"Service.{key}" for key in _SERVICE.split()}
 
 
 def parsed(unit: str) -> Mapping[str, list[str]]:
-    """`Section.Key` → values, in order."""
+    """Map each `Section.Key` to its values, in order."""
     found: dict[str, list[str]] = {}
     section = ""
     for line in re.sub(r"\\\n\s*", " ", unit).splitlines():
@@ -200,7 +200,7 @@ def test_unit_has_the_documented_settings(name: str) -> None:
         assert unit["Service.Type"] == ["oneshot"]
         return
     assert unit["Service.Restart"] == ["always"]
-    # SIGTERM to the worker alone: its processes would break off their jobs.
+    # Only the main process may get SIGTERM: pool processes would abort their jobs.
     assert unit["Service.KillMode"] == ["mixed"]
     if program == "worker":
         assert seconds(unit["Service.TimeoutStopSec"][0]) > HARD_LIMIT
@@ -212,7 +212,7 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     """Keys and sections are always checked, and systemd verifies the units if it is installed."""
     for name, unit in UNITS.items():
         assert set(parsed(unit)) <= KEYS, name
-        # verify looks for the program, the user and the folder, which only the host of the docs has.
+        # `verify` requires the program, user and directory, which exist only on a deployed host.
         text = unit.replace("/opt/ledger/.venv/bin/celery", "/bin/true").replace("WorkingDirectory=/opt/ledger", "")
         (tmp_path / name).write_text(re.sub(r"^(User|EnvironmentFile)=.*\n", "", text, flags=re.MULTILINE))
     if (systemd := shutil.which("systemd-analyze")) is None:

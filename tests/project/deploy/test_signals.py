@@ -34,7 +34,7 @@ def start(rabbitmq_url: str, database: str, state: State, tmp_path: Path) -> Ite
         worker.stop()
 
 
-def at_work(state: State, rabbitmq_url: str, start: Callable[[], Worker]) -> tuple[str, Worker]:
+def start_busy_worker(state: State, rabbitmq_url: str, start: Callable[[], Worker]) -> tuple[str, Worker]:
     """Start a worker with a slow job that has already made its write."""
     job_id, worker = uuid4().hex, start()
     with client(rabbitmq_url) as sender:
@@ -51,10 +51,8 @@ def ended(worker: Worker) -> int:
     return worker.process.wait(120)
 
 
-def test_sigterm_lets_the_job_end_and_a_second_one_changes_nothing(
-    state: State, rabbitmq_url: str, start: Callable[[], Worker]
-) -> None:
-    job_id, worker = at_work(state, rabbitmq_url, start)
+def test_job_finishes_despite_repeated_sigterm(state: State, rabbitmq_url: str, start: Callable[[], Worker]) -> None:
+    job_id, worker = start_busy_worker(state, rabbitmq_url, start)
     worker.terminate()
     until(lambda: worker.has_logged("Warm shutdown"), 60)
     worker.terminate()
@@ -66,7 +64,7 @@ def test_sigterm_lets_the_job_end_and_a_second_one_changes_nothing(
 def test_interrupted_job_runs_on_another_worker(
     state: State, rabbitmq_url: str, start: Callable[[], Worker], how: str
 ) -> None:
-    job_id, worker = at_work(state, rabbitmq_url, start)
+    job_id, worker = start_busy_worker(state, rabbitmq_url, start)
     assert worker.process is not None
     if how.startswith("SIGQUIT"):
         worker.process.send_signal(signal.SIGQUIT)

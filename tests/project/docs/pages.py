@@ -1,4 +1,4 @@
-"""The blocks of code in the documentation's pages."""
+"""Extract code blocks from the documentation."""
 
 import re
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parents[3]
 DOCS = ROOT / "docs"
 PAGES = sorted(DOCS.rglob("*.md"))
 
-#: For pytest in a process of its own: the plugins of other packages that are installed here take a second to import.
+#: Keeps a pytest subprocess from loading unrelated plugins, which take a second to import.
 NO_OTHER_PLUGINS = [f"-pno:{name}" for name in ("valkey", "schemathesis", "hypothesispytest", "anyio")]
 
 _BLOCK = re.compile(
@@ -35,13 +35,13 @@ class Block:
 
     @property
     def lines(self) -> list[str]:
-        """A shell block's commands: continued lines joined, comments and empty lines left out."""
+        """The commands of a shell block, with continued lines joined and without comments or blank lines."""
         joined = self.text.replace("\\\n", " ")
         return [line for line in joined.splitlines() if line.strip() and not line.lstrip().startswith("#")]
 
 
 def blocks(page: Path) -> list[Block]:
-    """All blocks of a page in their order."""
+    """Return a page's code blocks in order."""
     found = _BLOCK.finditer(page.read_text(encoding="utf-8"))
     return [
         Block(
@@ -62,11 +62,11 @@ def run_tests(file: str, environment: Mapping[str, str], folder: Path, workers: 
 
 
 def name(page: Path) -> str:
-    """The page's path, as a test's id."""
+    """Return the page's path for use as a test ID."""
     return str(page.relative_to(ROOT))
 
 
-def alike(text: str) -> str:
+def normalize(text: str) -> str:
     """Remove the parts of `text` that vary between runs: times, numbers, IDs and column widths."""
     text = re.sub(r"\b[0-9a-f]{16}\b", "HEX", text)
     text = re.sub(r"\b(\d+[dhms] ?)+", "SPAN ", text)

@@ -1,7 +1,4 @@
-"""The table of reasons in docs/howto/runbook.md, made of the code.
-
-`python -m tests.project.docs.reasons_table` writes it.
-"""
+"""Generate the table of reasons in docs/howto/runbook.md: `python -m tests.project.docs.reasons_table`."""
 
 import re
 
@@ -14,18 +11,18 @@ PLACE = re.compile(r"(<!-- reasons: [^\n]*-->\n).*?(<!-- /reasons -->)", re.S)
 
 
 def table() -> str:
-    """Markdown: one line for each reason."""
+    """Render one Markdown row per reason."""
     lines = ["| reason | what happened | is a replay safe? | do this |", "|---|---|---|---|"]
     for reason, advice in ADVICE.items():
         do = f"**{advice.do}** {advice.more}".rstrip()
-        # That of outcome_unknown has a part of its own below.
+        # outcome_unknown has its own section on the page.
         anchor = "" if reason is Reason.outcome_unknown else f' <a id="{reason}"></a>'
         lines.append(f"| `{reason}`{anchor} | {advice.said} | {advice.safe} | {do} |")
     return "\n".join(lines) + "\n"
 
 
 def written() -> str:
-    """The table as the page has it now."""
+    """Return the table that is currently on the page."""
     found = PLACE.search(PAGE.read_text(encoding="utf-8"))
     assert found is not None, "the page has lost the place of its table"
     return found[0].removeprefix(found[1]).removesuffix(found[2])

@@ -1,4 +1,4 @@
-"""From plain Celery: the old shop and the new one pass the same tests, and the table of keys can go."""
+"""The migration guide: the shop passes the same tests before and after, and no longer needs its table of keys."""
 
 import re
 import tomllib
@@ -12,7 +12,7 @@ from tests.rigs import forked
 from tests.rigs.servers import run_sql
 
 PAGE = DOCS / "howto" / "from-plain-celery.md"
-#: What the shop's own test can't tell, because it empties the table.
+#: Covers what the shop's own test misses by emptying the table.
 SEND_AN_OLD_EVENT = """
 import shop
 shop.app.conf.task_always_eager = True

@@ -52,7 +52,7 @@ def test_every_command_setting_and_event_is_documented() -> None:
     assert [event for event in log._NAMES if f"`{event.__name__}`" not in page("metrics.md")] == []
 
 
-def test_the_api_has_every_public_name_with_its_docstring() -> None:
+def test_api_reference_covers_every_public_name() -> None:
     text = page("api.md")
     for public in {*harness.__all__} - {"HarnessError"}:
         first = (getattr(harness, public).__doc__ or "").strip().splitlines()[0]
@@ -60,7 +60,7 @@ def test_the_api_has_every_public_name_with_its_docstring() -> None:
         assert first in text.split(f"\n### {public}\n")[1].split("\n### ")[0], public
 
 
-def test_every_column_has_a_meaning() -> None:
+def test_every_column_is_documented() -> None:
     text = page("tables.md")
     rows = [line for line in text.splitlines() if line.startswith("| `")]
     columns = [column.name for table in tables_of("core").metadata.sorted_tables for column in table.columns]
@@ -74,7 +74,7 @@ def test_failure_modes_cover_every_reason() -> None:
 
 
 def anchors(file: Path) -> set[str]:
-    """The anchors of a page's headings, as GitHub and the site make them, and those that it sets itself."""
+    """Return a page's explicit anchors and those that GitHub and the site generate for its headings."""
     text = file.read_text(encoding="utf-8")
     headings = re.findall(r"^#+ (.+)$", re.sub(r"^```.*?^```$", "", text, flags=re.M | re.S), re.M)
     slugs = {re.sub(r"\s", "-", re.sub(r"[^\w\s-]", "", heading.lower()).strip()) for heading in headings}
@@ -83,7 +83,7 @@ def anchors(file: Path) -> set[str]:
 
 @pytest.mark.parametrize("file", ALL, ids=name)
 def test_links_resolve(file: Path) -> None:
-    """Files that are made by a build, and those that git ignores, do not count."""
+    """Build outputs and files that Git ignores are not valid targets."""
     wrong = []
     for link in _LINK.findall(_CODE.sub("", file.read_text(encoding="utf-8"))):
         path, _, anchor = link.partition("#")

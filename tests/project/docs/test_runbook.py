@@ -11,7 +11,7 @@ from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
 from tests.cli.conftest import Shell
 from tests.project.docs import reasons_table
-from tests.project.docs.pages import DOCS, alike, blocks
+from tests.project.docs.pages import DOCS, blocks, normalize
 from tests.rigs.dead_letters import Place
 
 PAGE = DOCS / "howto" / "runbook.md"
@@ -55,11 +55,11 @@ def test_commands_print_the_documented_output(place: Place) -> None:
         [line] = block.lines
         words = split_arg_string(line)
         assert words[:4] == ["celery", "-A", "billing", "harness"]
-        out = alike(shell(*words[4:]).stdout.replace("-A yourapp", "-A billing"))
+        out = normalize(shell(*words[4:]).stdout.replace("-A yourapp", "-A billing"))
         if after is None or after.language != "text":
             continue
         compared += 1
-        shown = alike(after.text)
+        shown = normalize(after.text)
         if "show" in words:
             assert_in_order(shown.splitlines(), out.splitlines())
         else:
@@ -70,7 +70,7 @@ def test_commands_print_the_documented_output(place: Place) -> None:
 
 
 def assert_in_order(shown: list[str], out: list[str]) -> None:
-    """An excerpt: every line of it is a line of the output, in the same order."""
+    """Assert that the excerpt's lines appear in the output in the same order."""
     rest = iter(out)
     for line in shown:
         assert any(other == line for other in rest), f"{line!r} is not in the output, or not there:\n" + "\n".join(out)

@@ -19,7 +19,7 @@ MAKE = DOCS / "make"
 
 @pytest.fixture(scope="module")
 def site() -> Path:
-    """The strict build, with every proxy pointing nowhere."""
+    """Build the site in strict mode, with network access blocked by a dead proxy."""
     nowhere = dict.fromkeys(
         ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "http_proxy", "https_proxy"), "http://127.0.0.1:9"
     )
@@ -79,7 +79,7 @@ def test_external_resources_are_detected() -> None:
 
 
 def text_of(site: Path, page: str) -> str:
-    """The page as a reader sees it."""
+    """Return the page's visible text."""
     html = (site / page).read_text(encoding="utf-8")
     return unescape(re.sub(r"<[^>]+>", "", html[html.index("<article") : html.index("</article")]))
 

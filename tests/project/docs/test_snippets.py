@@ -1,7 +1,4 @@
-"""Every snippet of the documentation does what its page says: Python is run, command lines are parsed.
-
-The files and modules that the pages name are there.
-"""
+"""Run the documentation's Python snippets, parse its command lines, and check the paths and modules it names."""
 
 import os
 import re
@@ -16,7 +13,7 @@ from harness.cli.main import harness as commands
 from tests.project.docs.pages import DOCS, PAGES, ROOT, blocks, name, run_tests
 from tests.rigs.forked import celery
 
-#: Pages of files, which have tests of their own, and one of signatures, which is made of the code.
+#: Pages that have their own tests, and the generated page of signatures.
 NO_MODULE = (DOCS / "tutorial.md", DOCS / "howto" / "from-plain-celery.md", DOCS / "reference" / "api.md")
 
 
@@ -24,17 +21,17 @@ def python(page: Path) -> str:
     return "\n\n".join(block.text for block in blocks(page) if block.language == "python" and block.runs)
 
 
-#: The changelog is left out: it names what was.
+#: The changelog is excluded, because it mentions removed names.
 ALL_PAGES = [*sorted({*ROOT.glob("*.md")} - {ROOT / "CHANGELOG.md"}), ROOT / "tests" / "README.md", *PAGES]
 FOLDERS = "harness|tests|docs|examples|benchmarks|alembic|\\.ci|\\.github"
-#: What pages read of their own object `harness`; everything else with two dots is a module or something in one.
+#: Attributes of the `harness` instance in examples. Any other dotted name must be importable.
 OF_THE_OBJECT = ("database", "events")
 WITH_PYTHON = [page for page in PAGES if page not in NO_MODULE and python(page)]
 
 
 @pytest.mark.parametrize("page", WITH_PYTHON, ids=name)
 def test_python_snippets_run(page: Path, database: str, redis_url: str, tmp_path: Path) -> None:
-    """All Python of a page, from top to bottom, as one module."""
+    """Run all of a page's Python blocks as one module."""
     text = python(page)
     (tmp_path / "test_page.py").write_text(text)
     compile(text, str(page), "exec")  # a SyntaxWarning is an error here
@@ -60,7 +57,7 @@ def command_lines() -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize(("page", "line"), command_lines())
 def test_command_line_parses(page: str, line: str) -> None:
-    """Each `celery -A … harness …` line is understood by the real command, with these options and values."""
+    """The real CLI accepts the options and values of each `celery -A … harness …` line."""
     words = split_arg_string(line.split(" #")[0])
     words = words[words.index("harness") + 1 :]
     for stop in (";", "&&", "||", "|", ">", "&"):
@@ -72,11 +69,11 @@ def test_command_line_parses(page: str, line: str) -> None:
     if words != ["--help"]:
         is_group = isinstance(command, click.Group) and not command.invoke_without_command
         assert not is_group, f"{page}: no command in {line!r}"
-        command.make_context(command.name, words)  # raises UsageError for what it does not know
+        command.make_context(command.name, words)  # raises UsageError for unknown arguments
 
 
 def test_snippets_are_discovered() -> None:
-    """The tests above would pass on a page that they can't read."""
+    """The tests above would pass vacuously if no snippets were found."""
     pages = {page for page, _ in command_lines()}
     assert {"README.md", "docs/tutorial.md", "docs/howto/runbook.md"} <= pages
     assert len(WITH_PYTHON) >= 6

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.project.docs.pages import DOCS, Block, alike, blocks
+from tests.project.docs.pages import DOCS, Block, blocks, normalize
 from tests.rigs import forked
 
 PATIENCE = 180.0
 
 
 class Reader:
-    """Someone with two terminals in one folder."""
+    """A reader who follows the tutorial in two terminals."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -29,7 +29,7 @@ class Reader:
         self.env = {k: v for k, v in os.environ.items() if k not in unset} | {"PATH": path, "COLUMNS": "80"}
 
     def run(self, line: str) -> str:
-        """One command of the second terminal: `python` or `celery`, or `.`, which reads the file of `harness dev`."""
+        """Run `python`, `celery` or `.` (which sources the env file of `harness dev`) in the second terminal."""
         program, *words = shlex.split(line)
         if program == ".":
             script = ["sh", "-c", f"{line} && env -0"]
@@ -47,11 +47,11 @@ class Reader:
         before = "".join(self.run(line) for line in first)
         out = before + self.run(last)
         deadline = time.monotonic() + PATIENCE
-        while expected is not None and alike(out) != alike(expected) and time.monotonic() < deadline:
+        while expected is not None and normalize(out) != normalize(expected) and time.monotonic() < deadline:
             assert re.search(r"(points|list)$", last), f"{out}\nis not\n{expected}"
             out = before + self.run(last)
         if expected is not None:
-            assert alike(out) == alike(expected)
+            assert normalize(out) == normalize(expected)
 
     @contextmanager
     def background(self, line: str) -> Iterator[None]:
@@ -59,7 +59,7 @@ class Reader:
         log.touch()
         program, *words = line.split()
         assert program == "celery"
-        # Without Flower, whose fixed port another run on this machine may have.
+        # Skip Flower, whose fixed port may be in use.
         process = forked.Forked([*words, "--no-flower", "--no-console"], self.folder, self.env, log, programs=3)
         try:
             deadline = time.monotonic() + PATIENCE

@@ -62,7 +62,7 @@ def differences(made: plan.Plan, state: Perfect, copies: int = 0) -> list[str]:
     return check.differences(made, cast(State, state), outcomes)
 
 
-def test_a_perfect_run_has_no_difference(made: plan.Plan) -> None:
+def test_correct_result_has_no_differences(made: plan.Plan) -> None:
     assert differences(made, Perfect(made)) == []
 
 

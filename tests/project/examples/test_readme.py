@@ -47,7 +47,7 @@ class Account(models.Model):
 
 
 def marked(word: str) -> str:
-    """The code below a mark, as a reader would copy it."""
+    """Return the code block below a marker."""
     [found] = [block.text for block in blocks(README) if block.mark.startswith(f"{word}:")]
     return found
 

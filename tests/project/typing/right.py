@@ -1,4 +1,4 @@
-"""Right uses: no type checker has anything to say."""
+"""Correct usage, which both type checkers must accept."""
 
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,4 +1,4 @@
-"""mypy and pyright find each wrong use, and nothing else, with a project's own settings instead of ours."""
+"""With an application's default settings, mypy and pyright report each incorrect use and nothing else."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Found = dict[str, set[int]]
 
 
 def mypy() -> Found:
-    """Lines with errors, by file. What it has found out about the libraries is kept for the next run."""
+    """Return the lines with mypy errors, by file. The cache is kept between runs."""
     cache = ROOT / ".mypy_cache" / "users"
     options = ["--strict", "--config-file=", "--ignore-missing-imports", "--no-error-summary", "--hide-error-context"]
     command = [sys.executable, "-m", "mypy", *options, "--cache-dir", str(cache), str(RIGHT), str(WRONG)]
@@ -32,7 +32,7 @@ def mypy() -> Found:
 
 
 def pyright() -> Found:
-    """Likewise."""
+    """Return the lines with pyright errors, by file."""
     options = ["--outputjson", "--level", "error", "--pythonpath", sys.executable]
     command = [sys.executable, "-m", "pyright", *options, str(RIGHT), str(WRONG)]
     out = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600)
@@ -47,7 +47,7 @@ def pyright() -> Found:
 
 
 @pytest.mark.parametrize("check", [mypy, pyright])
-def test_each_wrong_use_is_found_and_no_right_one(check: Callable[[], Found]) -> None:
+def test_mypy_flags_only_incorrect_usage(check: Callable[[], Found]) -> None:
     marked = {n for n, line in enumerate(WRONG.read_text().splitlines(), 1) if line.endswith("  # error")}
     assert len(marked) > 25
     found = check()
@@ -55,7 +55,7 @@ def test_each_wrong_use_is_found_and_no_right_one(check: Callable[[], Found]) ->
     assert found["wrong.py"] == marked
 
 
-def test_the_package_says_that_it_is_typed() -> None:
+def test_package_has_py_typed_marker() -> None:
     import harness
 
     assert (Path(harness.__file__).parent / "py.typed").is_file()

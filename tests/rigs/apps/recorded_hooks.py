@@ -40,7 +40,7 @@ def install(app: Celery, harness: Harness) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def told(file: Path, job_id: str | None = None) -> list[dict[str, Any]]:
+def read_hook_calls(file: Path, job_id: str | None = None) -> list[dict[str, Any]]:
     """Return the recorded calls, optionally for one job."""
     lines = [json.loads(line) for line in file.read_text().rpartition("\n")[0].splitlines()]
     return [line for line in lines if job_id in (None, line["id"])]
@@ -62,7 +62,7 @@ def _hook(name: str) -> Any:
         if name == "after_return":
             write(name, id=args[2], state=first)
             return
-        error = _described(first) if name != "on_success" else {}
+        error = _describe(first) if name != "on_success" else {}
         write(name, id=job_id, own=self.request.id, args=args[2], kwargs=args[3], **error)
         if name == "on_failure" and job_id.startswith("exits-"):
             sys.exit(3)
@@ -76,10 +76,10 @@ def _receiver(name: str) -> Any:
     def receive(sender: Any, **values: Any) -> None:
         request = values.get("request") or sender.request
         error = values.get("exception") or getattr(values.get("reason"), "exc", None)
-        write(name, id=values.get("task_id", request.id), **(_described(error) if error else {}))
+        write(name, id=values.get("task_id", request.id), **(_describe(error) if error else {}))
 
     return receive
 
 
-def _described(error: BaseException) -> dict[str, Any]:
+def _describe(error: BaseException) -> dict[str, Any]:
     return {"types": [kind.__name__ for kind in type(error).__mro__], "text": str(error)}

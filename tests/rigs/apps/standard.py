@@ -175,9 +175,9 @@ if os.environ.get("AROUND"):
     around_jobs.install(app, harness)
 
 if os.environ.get("TOLD"):
-    from tests.rigs.apps import recorded_hooks as told
+    from tests.rigs.apps import recorded_hooks
 
-    told.install(app, harness)
+    recorded_hooks.install(app, harness)
 
 if os.environ.get("TRACED"):
     from tests.worker import traced

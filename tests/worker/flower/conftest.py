@@ -31,7 +31,7 @@ HIDDEN = "{'account_id': '…', 'points': 1}"
 SECRET = 987_654_321
 #: A message that is not in Celery's format.
 FOREIGN = b'{"event": "order.paid"}'
-#: The time of the event that left a state.
+#: The event timestamp for each state.
 TIMES = {"SUCCESS": "succeeded", "FAILURE": "failed", "RETRY": "retried", "REVOKED": "revoked", "STARTED": "started"}
 #: Redis comes first, as in `on_one_broker`, because pytest groups tests by parameter index.
 SITES = BROKERS[::-1]
@@ -45,7 +45,7 @@ class Site:
     def __init__(self, dev: Dev, url: str, login: tuple[str, str], client: Celery, state: State, env: dict[str, str]):
         self.dev, self.url, self.login, self.client, self.state, self.env = dev, url, login, client, state, env
         self.ids: dict[str, str] = {}
-        #: Whether each page is opened here, as `on_one_broker`.
+        #: Whether pages are opened in a browser for this broker.
         self.shows = env["CELERY_BROKER_URL"].startswith("redis")
 
     def send(self, story: str, task: str, **more: Any) -> str:
@@ -56,11 +56,11 @@ class Site:
         self.client.send_task(task, task_id=job_id, queue="shop", **more)
         return job_id
 
-    def told(self, story: str) -> dict[str, Any]:
+    def get_task_info(self, story: str) -> dict[str, Any]:
         """Return Flower's record of the scenario's job, which is empty if it has none."""
         return self._asked(f"api/task/info/{self.ids[story]}")
 
-    def hears(self) -> bool:
+    def has_seen_worker(self) -> bool:
         """Whether Flower has seen a worker. It misses events sent before then."""
         return bool(self._asked("workers?json=1")["data"])
 
@@ -85,14 +85,14 @@ class Site:
         """Wait until Flower reports the state from an event no older than `since`."""
 
         def is_so() -> dict[str, Any]:
-            known = self.told(story)
+            known = self.get_task_info(story)
             return known if known.get("state") == state and known[TIMES[state]] >= since else {}
 
         found: dict[str, Any] = until(is_so, 120, f"{state} of {story}")
         return found
 
     def harness(self, *words: str) -> Any:
-        """`celery -A app harness …`, and the JSON that it prints."""
+        """Run a `harness` command and return its JSON output."""
         done = celery(["-A", APP, "harness", *words, "--json"], self.env, ROOT)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
@@ -134,7 +134,7 @@ def site(request: pytest.FixtureRequest, servers: Servers, tmp_path_factory: pyt
         found = dev.wait_for(r"dev \| flower +http://(\w+):([\w-]+)@(127\.0\.0\.1:\d+)/", 300)
         dev.wait_for("started; Ctrl-C stops all", 120)
         made = Site(dev, f"http://{found[3]}", (found[1], found[2]), client, state, env)
-        _tell_stories(made)
+        _run_scenarios(made)
         yield made
     finally:
         process.send_signal(signal.SIGINT)
@@ -150,10 +150,10 @@ def site(request: pytest.FixtureRequest, servers: Servers, tmp_path_factory: pyt
                 servers.close_rabbitmq_url(broker)
 
 
-def _tell_stories(site: Site) -> None:
+def _run_scenarios(site: Site) -> None:
     revoked = site.ids.setdefault("revoked", "order-1000")
     until(lambda: site.client.control.revoke(revoked, reply=True, timeout=10, limit=1), 30, "a worker that answers")
-    until(site.hears, 60, "a worker that Flower has heard")
+    until(site.has_seen_worker, 60, "a worker that Flower has heard")
     site.send("succeeded", "shop.credit_points", kwargs={"account_id": 7, "points": 50})
     site.send("retried", "shop.charge_card", kwargs={"order": "4711"})
     site.send("dead", "shop.send_invoice", kwargs={"customer": 7})
@@ -172,5 +172,5 @@ def _tell_stories(site: Site) -> None:
         )
     for story in ("runs", "runs, too"):
         site.send(story, "shop.import_orders", kwargs={"seconds": 8})
-    # Both processes are busy: it reaches the worker in time (RabbitMQ drops it otherwise), and its turn comes too late.
+    # Both processes are busy, so the job expires inside the worker. RabbitMQ would drop it if it expired in the queue.
     site.send("expired", "shop.credit_points", kwargs={"account_id": 2, "points": 1}, expires=5)

@@ -40,7 +40,7 @@ LEFT_OUT += ["Arguments", "Routing key", "Sent"]
 
 
 @pytest.fixture(autouse=True)
-def _nobody_complains(site: Site, browser: Browser) -> Iterator[None]:
+def _assert_no_errors(site: Site, browser: Browser) -> Iterator[None]:
     """Assert that there are no script errors, HTTP errors or Flower warnings."""
     yield
     browser.assert_quiet()
@@ -51,7 +51,7 @@ ROWS = ("UUID", "Status", "Exception", "Result", "Keyword arguments", "ETA", "Se
 
 
 def row(page: Page, name: str) -> str:
-    """The value of a row of a task's page; empty without one."""
+    """Return the value of a row on a task's page, or an empty string."""
     rows = page.locator(".detail-row").filter(has=page.get_by_text(name, exact=True))
     return rows.locator("dd").inner_text().split("\nCopy")[0].strip() if rows.count() else ""
 
@@ -61,7 +61,7 @@ def shown(page: Page) -> dict[str, str]:
     return {name: row(page, name) for name in ROWS}
 
 
-def told(known: dict[str, Any]) -> dict[str, str]:
+def get_task_info(known: dict[str, Any]) -> dict[str, str]:
     """Return a field of a task from Flower's API."""
     return {
         "UUID": known["uuid"],
@@ -73,7 +73,7 @@ def told(known: dict[str, Any]) -> dict[str, str]:
 
 
 def shoot(browser: Browser, page: Page, name: str) -> None:
-    """A picture of a task's page for the docs."""
+    """Take a screenshot of a task's page for the docs."""
     page.evaluate(
         """names => document.querySelectorAll(".detail-row").forEach(
                row => names.includes(row.querySelector("dt").textContent.trim()) && row.remove())""",
@@ -89,11 +89,11 @@ def test_flower_shows_state_error_and_id(site: Site, browser: Browser) -> None:
         known = site.await_state(story, state)
         if story == "succeeded":
             # The producer's event may come after those of the worker.
-            until(lambda story=story: site.told(story).get("sent"), 60, "the event of the producer")
-            known = site.told(story)
+            until(lambda story=story: site.get_task_info(story).get("sent"), 60, "the event of the producer")
+            known = site.get_task_info(story)
         if page:
             page.goto(f"{site.url}/task/{site.ids[story]}")
-        says = seen[story] = shown(page) if page else told(known)
+        says = seen[story] = shown(page) if page else get_task_info(known)
         assert (says["UUID"], says["Status"]) == (site.ids[story], state), story
         assert says["Exception"].startswith(error), (story, says)
         assert bool(says["Exception"]) == bool(error), (story, says)
@@ -198,7 +198,7 @@ def test_task_list_filters_sorts_and_searches(site: Site, browser: Browser) -> N
 
 def test_worker_and_broker_pages_render(site: Site, browser: Browser) -> None:
     worker = site.await_state("succeeded", "SUCCESS")["worker"]
-    if not site.shows:  # its own broker's numbers, in the same pages
+    if not site.shows:  # the same pages, with this broker's figures
         assert "<td>shop.credit_points</td>" in "".join(site.text(f"worker/{worker}").split())
         assert "<td>shop</td>" in site.text("broker")
         return

@@ -2,24 +2,24 @@
 
 from tests.campaigns.failures.case import Act, Case, Send
 from tests.campaigns.failures.place import QUEUE, Place
-from tests.rigs.raw_messages import Wires
+from tests.rigs.raw_messages import RawBroker
 
 
 def purge(place: Place) -> None:
     """Somebody empties the queue while a job is at work and others wait behind it."""
     place.at_work()
     place.wait(0.5)
-    wires = Wires(place.url)
-    wires.channel.queue_purge(QUEUE)
-    wires.close()
+    raw_broker = RawBroker(place.url)
+    raw_broker.channel.queue_purge(QUEUE)
+    raw_broker.close()
 
 
 def flush(place: Place) -> None:
     place.at_work()
     place.wait(0.5)
-    wires = Wires(place.url)
-    wires.channel.client.flushdb()
-    wires.close()
+    raw_broker = RawBroker(place.url)
+    raw_broker.channel.client.flushdb()
+    raw_broker.close()
 
 
 def delete(place: Place) -> None:
@@ -43,7 +43,7 @@ def no_policy(place: Place) -> None:
 
 
 def keep_nothing(place: Place) -> None:
-    client = Wires(place.url).channel.client
+    client = RawBroker(place.url).channel.client
     client.config_set("appendonly", "no")
     client.config_set("save", "")
 

@@ -4,15 +4,15 @@ import pickle
 
 from tests.campaigns.failures.case import Case, Send
 from tests.campaigns.failures.place import QUEUE, Place
-from tests.rigs.raw_messages import Raw, Wires, body
+from tests.rigs.raw_messages import Raw, RawBroker, body
 
 
 def garbage(place: Place) -> None:
     """Things in the list of the queue that are no message."""
-    wires = Wires(place.url)
+    raw_broker = RawBroker(place.url)
     for thing in (b"garbage", b"{}", b"[1, 2]", b"\xff\xfe\x00"):
-        wires.channel.client.lpush(QUEUE, thing)
-    wires.close()
+        raw_broker.channel.client.lpush(QUEUE, thing)
+    raw_broker.close()
 
 
 def malformed(name: str, said: str, raw: Raw, reason: str = "undecodable", *, bare: bool = False) -> Case:
