@@ -7,7 +7,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.campaigns.crash_sweep.left import Broker
+from tests.campaigns.crash_sweep.broker import Broker
 from tests.rigs.proxy import Proxy
 from tests.rigs.raw_messages import Raw, RawBroker
 from tests.rigs.servers import Postgres, Servers

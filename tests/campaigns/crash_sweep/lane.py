@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.engine import make_url
 
 from harness.testing import failpoints
-from tests.campaigns.crash_sweep.left import Broker
+from tests.campaigns.crash_sweep.broker import Broker
 from tests.campaigns.crash_sweep.order import OrderedProducer
 from tests.campaigns.soak.foreign import QUEUE, publish
 from tests.rigs.workers import ForkedWorker, State, client

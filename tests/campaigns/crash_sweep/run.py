@@ -13,9 +13,9 @@ from threading import Thread
 from uuid import uuid4
 
 from harness.testing.failpoints import Fault, arm
+from tests.campaigns.crash_sweep.broker import Broker
 from tests.campaigns.crash_sweep.checks import InvariantMonitor
 from tests.campaigns.crash_sweep.lane import Lane, Violation
-from tests.campaigns.crash_sweep.left import Broker
 from tests.campaigns.crash_sweep.plan import COMMANDS, Pair, expected_frame, get_scenario
 from tests.rigs.apps.adapters import get_adapter
 from tests.rigs.servers import Servers

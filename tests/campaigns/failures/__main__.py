@@ -15,8 +15,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from tests.campaigns.failures import report
 from tests.campaigns.failures.case import BROKERS, SIDES, Case
 from tests.campaigns.failures.count import Row
-from tests.campaigns.failures.kept import Kept
 from tests.campaigns.failures.lanes import lanes, run
+from tests.campaigns.failures.saved import SavedResults
 from tests.campaigns.failures.scenarios import ALL
 from tests.rigs.servers import Servers, end_on_sigterm, rabbitmq_missing
 
@@ -76,14 +76,14 @@ def main(
         raise click.UsageError("no case matches; see --list")
     if listed:
         for case in cases:
-            click.echo(f"{case.way:>2}  {case.name}: {case.said}")
+            click.echo(f"{case.way:>2}  {case.name}: {case.description}")
         return
     brokers = broker or BROKERS
     if "rabbitmq" in brokers and (missing := rabbitmq_missing()):
         click.echo(f"failures: {missing}; or --broker redis", err=True)
         sys.exit(3)
-    kept = Kept(keep and _for_profile(keep, profile), cases)
-    todo = lanes(cases, brokers, side or SIDES, kept.has)
+    saved = SavedResults(keep and _for_profile(keep, profile), cases)
+    todo = lanes(cases, brokers, side or SIDES, saved.has)
     total = sum(len(lane.cases) for lane in todo)
     console = Console(stderr=True)
     if not console.is_terminal:
@@ -101,16 +101,16 @@ def main(
         for name in brokers:
             servers.rabbitmq_url() if name == "rabbitmq" else servers.redis_url()
 
-        def told(row: Row) -> None:
-            kept.add(row)
+        def on_row(row: Row) -> None:
+            saved.add(row)
             bar.update(task, advance=1, description=row.case.name)
             bad = row.side == "harness" and row.bad
             if bad or not console.is_terminal:
                 text = f"{row.side:8}{row.broker:9}{row.case.name}: {row.seconds:.1f} s, {_short(row)}"
                 console.print(text, style="red" if bad else None, highlight=False, markup=False)
 
-        run(todo, servers, logs or Path(folder), side_by_side, told)
-    rows = [row for row in kept.rows.values() if row.broker in brokers and row.side in (side or SIDES)]
+        run(todo, servers, logs or Path(folder), side_by_side, on_row)
+    rows = [row for row in saved.rows.values() if row.broker in brokers and row.side in (side or SIDES)]
     complete = not (only or broker or side)
     if page or complete:
         page = page or _for_profile(PAGE, profile)

@@ -305,9 +305,9 @@ if os.environ.get("FAILURES_SECOND_APP") and HARNESS:
     second = Celery("second", broker="memory://")
     Harness(second, database_url="postgresql://nobody@127.0.0.1:1/nothing")
 
-if wrong := os.environ.get("FAILURES_CLOCK"):
-    from tests.campaigns.failures.clock import put_off_by
+if skew := os.environ.get("FAILURES_CLOCK"):
+    from tests.campaigns.failures.clock import skew_clock
 
-    put_off_by(float(wrong))
+    skew_clock(float(skew))
 
 sys.setrecursionlimit(3000)

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 from tests.rigs.raw_messages import Raw
 
 if TYPE_CHECKING:
-    from tests.campaigns.failures.place import Place
+    from tests.campaigns.failures.rig import Rig
 
 BROKERS = ("rabbitmq", "redis")
 SIDES = ("harness", "plain")
 
-Act = Callable[["Place"], None]
+Action = Callable[["Rig"], None]
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class Send:
 
 @dataclass(frozen=True)
 class Case:
-    """A failure scenario. `before` runs before the messages are sent, `wrong` after that, and `after` at the end.
+    """A failure scenario. `before` runs before the messages are sent, `inject` after that, and `after` at the end.
 
     `way` numbers the failure mode. `effects`, `letters` (by reason) and `waiting` are the expected results on the
     harness, within `seconds`. `jobs` overrides the number of jobs implied by `send`. `settings` and `options` configure
@@ -47,15 +47,15 @@ class Case:
 
     name: str
     way: int
-    said: str
+    description: str
     send: Sequence[Send] = (Send(),)
     effects: int = 1
     letters: Mapping[str, int] = field(default_factory=dict)
     waiting: int = 0
     jobs: int | None = None
-    before: Act | None = None
-    wrong: Act | None = None
-    after: Act | None = None
+    before: Action | None = None
+    inject: Action | None = None
+    after: Action | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)
     options: Sequence[str] = ()
     environment: Mapping[str, str] = field(default_factory=dict)

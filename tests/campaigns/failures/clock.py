@@ -7,11 +7,11 @@ import sys
 import time
 
 
-def put_off_by(seconds: float) -> None:
+def skew_clock(seconds: float) -> None:
     """Shift the clock of the modules already imported, in this process and its forks."""
     right, usual = time.time, module.datetime
 
-    class Wrong(usual):
+    class SkewedDatetime(usual):
         @classmethod
         def now(cls, tz: module.tzinfo | None = None) -> module.datetime:
             return usual.fromtimestamp(right() + seconds, tz)
@@ -22,4 +22,4 @@ def put_off_by(seconds: float) -> None:
 
     for name, loaded in list(sys.modules.items()):
         if name.startswith(("harness.", "celery.")) and getattr(loaded, "datetime", None) is usual:
-            loaded.datetime = Wrong  # type: ignore[attr-defined]
+            loaded.datetime = SkewedDatetime  # type: ignore[attr-defined]

@@ -13,12 +13,12 @@ from typing import Any
 
 from tests.campaigns.failures.case import SIDES, Case
 from tests.campaigns.failures.count import Counter, Row
-from tests.campaigns.failures.place import QUEUE, Place
+from tests.campaigns.failures.rig import QUEUE, Rig
 from tests.rigs.servers import Servers
 from tests.rigs.workers import until
 
 #: The maximum number of cases that share a worker.
-SHARING = 8
+MAX_CASES_PER_WORKER = 8
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,10 @@ def lanes(
             mine = [case for case in cases if broker in case.brokers and not has(case, side, broker)]
             sharing = [case for case in mine if case.shares]
             made += [Lane(side, broker, (case,)) for case in mine if not case.shares]
-            made += [Lane(side, broker, tuple(sharing[n : n + SHARING])) for n in range(0, len(sharing), SHARING)]
+            made += [
+                Lane(side, broker, tuple(sharing[n : n + MAX_CASES_PER_WORKER]))
+                for n in range(0, len(sharing), MAX_CASES_PER_WORKER)
+            ]
     return sorted(made, key=lambda lane: (-sum(len(case.own) for case in lane.cases), -len(lane.cases)))
 
 
@@ -73,13 +76,13 @@ class MainThread:
 
 
 def run(
-    todo: Sequence[Lane], servers: Servers, folder: Path, side_by_side: int, told: Callable[[Row], None]
+    todo: Sequence[Lane], servers: Servers, folder: Path, side_by_side: int, on_row: Callable[[Row], None]
 ) -> list[Row]:
-    """Run every lane, calling `told` with each row."""
+    """Run every lane, calling `on_row` with each row."""
     main = MainThread()
 
     def drive(number: int, lane: Lane) -> list[Row]:
-        return list(_run(lane, servers, folder / f"lane{number}", main, told))
+        return list(_run(lane, servers, folder / f"lane{number}", main, on_row))
 
     threads = ThreadPoolExecutor(side_by_side)
     try:
@@ -90,80 +93,80 @@ def run(
     return [row for lane in running for row in lane.result()]
 
 
-def _run(lane: Lane, servers: Servers, folder: Path, main: MainThread, told: Callable[[Row], None]) -> Iterator[Row]:
-    place: Place | None = None
+def _run(lane: Lane, servers: Servers, folder: Path, main: MainThread, on_row: Callable[[Row], None]) -> Iterator[Row]:
+    rig: Rig | None = None
     for case in lane.cases:
         try:
-            if place is None:
-                place = Place(servers, lane.side, lane.broker, folder, case.own, main.do)
-            row = run_case(place, case)
+            if rig is None:
+                rig = Rig(servers, lane.side, lane.broker, folder, case.own, main.do)
+            row = run_case(rig, case)
         except Exception as error:
             traceback.print_exc()
             row = Row(case, lane.side, lane.broker, sent=case.sent, fault=f"not run: {error!r}"[:300])
-            if place is not None:
-                place.stop_worker(kill=True)
-                place.purge()
-        told(row)
+            if rig is not None:
+                rig.stop_worker(kill=True)
+                rig.purge()
+        on_row(row)
         yield row
-    if place is not None:
+    if rig is not None:
         with contextlib.suppress(Exception):
-            place.close()
+            rig.close()
 
 
-def run_case(place: Place, case: Case) -> Row:
+def run_case(rig: Rig, case: Case) -> Row:
     """Send the case's jobs, inject its fault, wait for completion and count the results."""
-    place.sent, place.extra, place.case = [], {}, case
-    counter = Counter(place, case)
+    rig.sent, rig.extra, rig.case = [], {}, case
+    counter = Counter(rig, case)
     fault = ""
     if not case.starts:
-        place.start_worker(case)
+        rig.start_worker(case)
     try:
         if case.before is not None:
-            case.before(place)
+            case.before(rig)
         for one in case.send:
-            place.send(one, case.enqueue)
+            rig.send(one, case.enqueue)
         try:
-            if case.wrong is not None:
-                case.wrong(place)
-            ended_well = counter.harness_ends() if place.harness else counter.plain_ends()
+            if case.inject is not None:
+                case.inject(rig)
+            ended_well = counter.wait_for_harness() if rig.harness else counter.wait_for_plain()
         except AssertionError as error:
             fault, ended_well = str(error)[:200], False
     finally:
         if case.after is not None:
             with contextlib.suppress(Exception):
-                case.after(place)
-    worker_ended = place.worker is not None and not place.worker.alive
-    clean = case.shares and not worker_ended and not fault and (ended_well or _at_rest(place))
+                case.after(rig)
+    worker_ended = rig.worker is not None and not rig.worker.alive
+    clean = case.shares and not worker_ended and not fault and (ended_well or _is_reusable(rig))
     if not clean:
-        place.stop_worker(kill=not place.harness)
-        until(lambda: not place.has_consumer(), 60, "the broker has requeued the unacknowledged messages")
-    left = _left(place)
-    if place.harness and ended_well and left and not case.starts:
+        rig.stop_worker(kill=not rig.harness)
+        until(lambda: not rig.has_consumer(), 60, "the broker has requeued the unacknowledged messages")
+    left = _left(rig)
+    if rig.harness and ended_well and left and not case.starts:
         # Every job has its outcome already. These are duplicates, which must change nothing.
-        place.start_worker(case)
-        counter.harness_ends()
+        rig.start_worker(case)
+        counter.wait_for_harness()
         counter.is_quiet()
-        place.stop_worker()
-        left = _left(place)
-    if place.harness and left and not fault:
+        rig.stop_worker()
+        left = _left(rig)
+    if rig.harness and left and not fault:
         fault = f"{left} messages remain in the broker"
     row = counter.row(left, worker_ended, fault)
     if not clean:
-        place.purge()
+        rig.purge()
     if not clean or row.waiting:
         with contextlib.suppress(Exception):
-            place.state.sql("DELETE FROM core.inbox")
+            rig.state.sql("DELETE FROM core.inbox")
     return row
 
 
-def _at_rest(place: Place) -> bool:
+def _is_reusable(rig: Rig) -> bool:
     """Return whether a plain Celery worker holds no messages and can be reused for the next case."""
     try:
-        return not place.harness and place.held() == 0
+        return not rig.harness and rig.held() == 0
     except Exception:
         return False
 
 
-def _left(place: Place) -> int:
+def _left(rig: Rig) -> int:
     """Count the messages in every queue that the case sends to."""
-    return sum(map(place.left, {QUEUE, *(one.options.get("queue", QUEUE) for one in place.case.send)}))
+    return sum(map(rig.left, {QUEUE, *(one.options.get("queue", QUEUE) for one in rig.case.send)}))

@@ -113,7 +113,10 @@ The cases were chosen to break things: the counts say nothing about how often th
             ]
         lines.append(
             _line(
-                some.case.name, some.case.said, some.broker, *(cell.replace("|", "\\|") for cell in _cells(ours, other))
+                some.case.name,
+                some.case.description,
+                some.broker,
+                *(cell.replace("|", "\\|") for cell in _cells(ours, other)),
             )
         )
     return "\n".join(lines) + "\n"
@@ -128,7 +131,7 @@ def as_json(rows: Sequence[Row]) -> str:
     return json.dumps(
         {
             "rows": [
-                {"case": r.case.name, "way": r.case.way, "said": r.case.said, "broker": r.broker, "side": r.side}
+                {"case": r.case.name, "way": r.case.way, "said": r.case.description, "broker": r.broker, "side": r.side}
                 | {name: getattr(r, name) for name in names}
                 | {"seconds": round(r.seconds, 1)}
                 for r in rows

@@ -1,4 +1,4 @@
-"""A few cases of the table: the command runs, counts correctly and is fair to plain Celery."""
+"""A sample of `make failures`: the command runs, counts correctly and is fair to plain Celery."""
 
 import json
 from contextlib import nullcontext
@@ -8,12 +8,12 @@ import pytest
 from click.testing import CliRunner
 
 from tests.campaigns.failures import __main__ as command
-from tests.campaigns.failures import place
+from tests.campaigns.failures import rig
 from tests.campaigns.failures.case import Case
 from tests.campaigns.failures.count import Row
-from tests.campaigns.failures.kept import Kept
 from tests.campaigns.failures.lanes import lanes
 from tests.campaigns.failures.report import faults, last_line
+from tests.campaigns.failures.saved import SavedResults
 from tests.campaigns.failures.scenarios import ALL
 from tests.rigs.servers import Servers
 
@@ -23,8 +23,8 @@ CASES = ("child killed each time", "compressed bomb", "same id, two tasks", "for
 @pytest.fixture
 def lab(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "Servers", lambda: servers)
-    monkeypatch.setattr(command, "closing", nullcontext)  # other tests go on with these servers
-    monkeypatch.setattr(place, "FailingWorker", place.ForkedFailingWorker)
+    monkeypatch.setattr(command, "closing", nullcontext)  # other tests still use these servers
+    monkeypatch.setattr(rig, "FailingWorker", rig.ForkedFailingWorker)
 
 
 def test_plain_celery_passes_baseline_scenarios(lab: None) -> None:
@@ -54,12 +54,12 @@ def test_sample_scenarios_pass_on_redis(lab: None, tmp_path: Path) -> None:
 
 def test_saved_rows_are_not_rerun(tmp_path: Path) -> None:
     case, other = Case("c", 1, "s"), Case("other", 1, "s")
-    made = Kept(tmp_path / "rows", [case, other])
+    made = SavedResults(tmp_path / "rows", [case, other])
     made.add(Row(case, "harness", "redis", sent=1, effects=1, reasons={"x": 1}))
     made.add(Row(case, "harness", "rabbitmq", lost=1))
     made.add(Row(case, "plain", "redis", lost=1))
     made.add(Row(other, "plain", "redis", fault="not run"))
-    read = Kept(tmp_path / "rows", [case, other])
+    read = SavedResults(tmp_path / "rows", [case, other])
     assert read.rows == made.rows
     left = lanes([case, other], ("redis", "rabbitmq"), has=read.has)
     assert {(lane.side, lane.broker, one.name) for lane in left for one in lane.cases} == {
@@ -71,7 +71,7 @@ def test_saved_rows_are_not_rerun(tmp_path: Path) -> None:
         ("plain", "rabbitmq", "other"),
     }
     read.add(Row(case, "harness", "rabbitmq", sent=1, effects=1))
-    assert Kept(tmp_path / "rows", [case, other]).has(case, "harness", "rabbitmq")
+    assert SavedResults(tmp_path / "rows", [case, other]).has(case, "harness", "rabbitmq")
 
 
 def test_scenario_names_are_unique_and_failure_modes_are_known() -> None:

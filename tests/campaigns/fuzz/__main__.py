@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.fuzz`: many mutated messages into a worker, on each broker."""
+"""Send mutated messages to a worker on each broker, and account for every one."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tests.rigs.servers import Servers, end_on_sigterm
 def main() -> int:
     """Return 0 if every message is accounted for. Otherwise save the missing ones to a file and return 1."""
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.fuzz", description=__doc__)
-    parser.add_argument("--messages", type=int, default=10_000, help="how many, over all brokers (default: 10000)")
-    parser.add_argument("--seed", type=int, default=None, help="of the messages (default: drawn, and printed)")
-    parser.add_argument("--broker", choices=["rabbitmq", "redis"], action="append", help="only this one")
+    parser.add_argument("--messages", type=int, default=10_000, help="total over all brokers (default: 10000)")
+    parser.add_argument("--seed", type=int, default=None, help="random seed (default: chosen and printed)")
+    parser.add_argument("--broker", choices=["rabbitmq", "redis"], action="append", help="use only this broker")
     parser.add_argument("--replay", type=Path, metavar="FILE", help="send the messages of a failed run again")
     chosen = parser.parse_args()
     end_on_sigterm()
@@ -43,18 +43,18 @@ def once(servers: Servers, broker: str, seed: int, count: int, replay: Path | No
         made = run.Run(url, database, servers.redis_url(), Path(folder), lambda text: print(f"  {text}", flush=True))
         try:
             made.send(items)
-            made.ends_well(items)
-        except run.Broken as broken:
+            made.assert_clean_shutdown(items)
+        except run.Violation as broken:
             print(f"{broker}: BROKEN {broken}")
             saved = run.save(broken.items, str(broken))
             print(f"  repeat: python -m tests.campaigns.fuzz --broker {broker} --replay {saved}")
             return False
         finally:
-            print(f"  troubles in the log: {dict(made.troubles())}")
+            print(f"  errors in the log: {dict(made.logged_errors())}")
             made.close()
-    ends = " ".join(f"{name}: {n}" for name, n in sorted(made.ends.items()))
-    ends += f" refused by the broker: {made.sender.refused} still under way: {made.unfinished}"
-    print(f"{broker}: messages: {len(items)} lost: 0 {ends} seconds: {time.monotonic() - begun:.0f}", flush=True)
+    outcomes = " ".join(f"{name}: {n}" for name, n in sorted(made.outcomes.items()))
+    outcomes += f" refused by the broker: {made.sender.refused} still under way: {made.unfinished}"
+    print(f"{broker}: messages: {len(items)} lost: 0 {outcomes} seconds: {time.monotonic() - begun:.0f}", flush=True)
     return True
 
 

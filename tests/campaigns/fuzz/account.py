@@ -19,7 +19,7 @@ from tests.campaigns.fuzz.mutate import Item
 from tests.rigs.workers import State
 
 
-def bodies_of(item: Item) -> set[bytes]:
+def candidate_bodies(item: Item) -> set[bytes]:
     """Return the bodies that may be stored for the item. A malformed Redis entry is stored whole."""
     found = {item.body}
     if item.raw is not None:
@@ -37,16 +37,16 @@ def bodies_of(item: Item) -> set[bytes]:
     return found
 
 
-def keys_of(item: Item) -> set[str]:
+def candidate_ids(item: Item) -> set[str]:
     """Return the item's possible job IDs: from its headers, its protocol 1 body or its hash."""
     headers = item.headers if item.raw is None else _envelope(item.raw).get("headers")
     ids = [headers.get("id")] if isinstance(headers, dict) else []
-    for body in bodies_of(item):
+    for body in candidate_bodies(item):
         for plain in _unpacked(body):
             head = _json(plain)
             if isinstance(head, dict):
                 ids.append(head.get("id"))
-    keys = {"sha256:" + hashlib.sha256(body).hexdigest() for body in bodies_of(item)}
+    keys = {"sha256:" + hashlib.sha256(body).hexdigest() for body in candidate_bodies(item)}
     return keys | {job_key(raw, b"") for raw in ids if raw not in (None, "")}
 
 
@@ -78,16 +78,16 @@ def _json(body: bytes) -> Any:
     return None
 
 
-class Looked:
+class IndexedItem:
     """An item with its lookup keys, cached because bodies can be large and compressed."""
 
     def __init__(self, item: Item) -> None:
         self.item = item
-        self.hashes = {hashlib.sha256(body).digest() for body in bodies_of(item)}
-        self.keys = keys_of(item)
+        self.hashes = {hashlib.sha256(body).digest() for body in candidate_bodies(item)}
+        self.keys = candidate_ids(item)
 
 
-class Books:
+class Snapshot:
     """A snapshot of the database, for all jobs or those in `ids`."""
 
     def __init__(self, state: State, ids: Iterable[str] | None = None) -> None:
@@ -107,10 +107,10 @@ class Books:
             self.waiting[row.job_id].append(bytes(row.hash))
 
     def doubled(self) -> list[str]:
-        """Jobs that took effect more than once."""
+        """Describe the jobs that took effect more than once."""
         return [f"{n} effects of {job_id!r} by {task}" for (job_id, task), n in self.effects.items() if n > 1]
 
-    def unfounded(self) -> list[str]:
+    def mismatched(self) -> list[str]:
         """Return completed fences without an effect, and effects without a completed fence."""
         has_effect = {job_id for job_id, _ in self.effects}
         done = {job_id for job_id, found in self.fences.items() if "done" in found.values()}
@@ -118,10 +118,10 @@ class Books:
             f"{job_id!r}: effect without a fence" for job_id in has_effect - done
         ]
 
-    def of(self, item: Item | Looked) -> str:
+    def of(self, item: Item | IndexedItem) -> str:
         """Return "done", "letter", "waiting", "other" (another message has its ID) or "" (no record)."""
-        looked = item if isinstance(item, Looked) else Looked(item)
-        hashes, keys = looked.hashes, looked.keys
+        indexed = item if isinstance(item, IndexedItem) else IndexedItem(item)
+        hashes, keys = indexed.hashes, indexed.keys
         for key in keys:
             if not hashes.isdisjoint(self.letters.get(key, ())):
                 return "letter"
@@ -139,8 +139,8 @@ class Books:
 _EFFECTS = "SELECT job_id, task, count(*) AS n FROM ledger{} GROUP BY job_id, task"
 
 
-def missing(state: State, items: Iterable[Looked]) -> list[Looked]:
+def missing(state: State, items: Iterable[IndexedItem]) -> list[IndexedItem]:
     """Return the items that left no record."""
     items = list(items)
-    books = Books(state, {key for item in items for key in item.keys})
-    return [item for item in items if not books.of(item)]
+    snapshot = Snapshot(state, {key for item in items for key in item.keys})
+    return [item for item in items if not snapshot.of(item)]

@@ -107,7 +107,7 @@ COMPRESSIONS = ("application/x-gzip", "gzip", "zlib", "application/x-bz2", "lzma
 
 @dataclass
 class Item:
-    """One message. `raw` (Redis protocol only) is put into the list as it is, instead of an envelope."""
+    """One message. On Redis, `raw` is pushed to the list verbatim instead of an envelope."""
 
     number: int
     body: bytes
@@ -132,7 +132,7 @@ class Tools:
 
 
 def item(seed: int, number: int, amqp: bool) -> Item:
-    """Message `number` of a run."""
+    """Generate message `number` of a run."""
     random = Random(f"{seed} {number} {amqp}")
     tools = Tools(random, amqp)
     made = _valid(tools, seed, number)
@@ -147,7 +147,7 @@ def item(seed: int, number: int, amqp: bool) -> Item:
     return made
 
 
-# -- what is right ----------------------------------------------------------------------------------------------------
+# Valid messages
 
 
 def _call(tools: Tools, number: int) -> tuple[str, list[Any], dict[str, Any]]:
@@ -182,7 +182,7 @@ def _valid(tools: Tools, seed: int, number: int) -> Item:
     return Item(number, json.dumps([args, kwargs, after]).encode(), headers)
 
 
-# -- what goes wrong --------------------------------------------------------------------------------------------------
+# Mutations
 
 
 def _flips(it: Item, tools: Tools) -> None:
@@ -357,7 +357,7 @@ _MUTATIONS: list[tuple[int, Callable[[Item, Tools], None]]] = [
 ]
 
 
-# -- on a Redis-protocol broker ----------------------------------------------------------------------------------------
+# Redis envelopes
 
 
 def _in_redis(it: Item, tools: Tools) -> None:

@@ -17,22 +17,22 @@ import psutil
 
 from harness.brokers.messages import GENERATION
 from tests.campaigns.fuzz import account
-from tests.campaigns.fuzz.account import Books, Looked
+from tests.campaigns.fuzz.account import IndexedItem, Snapshot
 from tests.campaigns.fuzz.mutate import Item, item
 from tests.campaigns.fuzz.sending import Sender
 from tests.rigs.raw_messages import RawBroker
 from tests.rigs.workers import ForkedWorker, State, client
 
 BATCH = 250
-#: Seconds without any progress after which what is missing counts as lost.
-PATIENCE = 90.0
-#: What has been tried twice waits for a day: the retries of all batches would soon be all that the worker does.
-_PUT_OFF = "UPDATE core.inbox SET available_at = now() + interval '1 day' WHERE attempts > 1"
-#: Megabytes by which the worker's parent may grow.
-GROWTH = 150.0
+#: Seconds without progress after which missing messages count as lost.
+STALL_TIMEOUT = 90.0
+#: Postpone jobs after their second attempt, or retries from earlier batches would occupy the worker.
+_POSTPONE = "UPDATE core.inbox SET available_at = now() + interval '1 day' WHERE attempts > 1"
+#: The allowed memory growth of the worker's main process, in megabytes.
+MAX_GROWTH_MB = 150.0
 
 
-class Broken(AssertionError):
+class Violation(AssertionError):
     """The worker violated a guarantee for `items`."""
 
     def __init__(self, text: str, items: Sequence[Item] = ()) -> None:
@@ -43,16 +43,16 @@ class Broken(AssertionError):
 class Run:
     """One worker on one broker and one database."""
 
-    def __init__(self, broker: str, database: str, results: str, folder: Path, say: Callable[[str], None]) -> None:
+    def __init__(self, broker: str, database: str, results: str, folder: Path, report: Callable[[str], None]) -> None:
         self.state, self.raw_broker, self.sender = State(database), RawBroker(broker), Sender(broker)
-        self.client, self.say = client(broker), say
+        self.client, self.report = client(broker), report
         self.worker = ForkedWorker(
             broker,
             database,
             folder / "worker.log",
             result_backend=results,
             harness_outage_hold=3.0,
-            # Longer than a batch lies in the queue: else what waits in it is sent again and again.
+            # Longer than a batch waits in the queue, so that the relay does not keep republishing.
             harness_lease=120.0,
             result_backend_always_retry=False,
             environment={"CANVAS": "1"},
@@ -66,9 +66,9 @@ class Run:
         self.parent = psutil.Process(self.worker.process.pid)
         self.sent: list[Item] = []
         self.unfinished = 0
-        #: Bytes of the worker's log that have been looked at, and how often it said there that it is ready.
+        #: The bytes of the worker's log read so far, and the number of "ready" lines in them.
         self.log_read, self.ready = 0, 0
-        self.ends: Counter[str] = Counter()
+        self.outcomes: Counter[str] = Counter()
 
     def close(self) -> None:
         self.worker.stop()
@@ -78,42 +78,42 @@ class Run:
         self.state.close()
 
     def send(self, items: Sequence[Item]) -> None:
-        """Send the items in batches. Raises Broken."""
+        """Send the items in batches. Raise `Violation` if a guarantee is violated."""
         before = self.memory()
         for start in range(0, len(items), BATCH):
             batch = [one for one in items[start : start + BATCH] if self.sender.send(one)]
             self.sent += batch
             self.account_for(batch)
-            self.state.sql(_PUT_OFF)
+            self.state.sql(_POSTPONE)
             if start == 0:
-                before = self.memory()  # what is imported and cached once is there by now
-            self.say(f"{len(self.sent)} messages, the parent has {self.memory():.0f} MB")
+                before = self.memory()  # the baseline includes one-time imports and caches
+            self.report(f"{len(self.sent)} messages, the parent has {self.memory():.0f} MB")
         grown = self.memory() - before
-        if grown > GROWTH:
-            raise Broken(f"the worker's parent has grown by {grown:.0f} MB")
+        if grown > MAX_GROWTH_MB:
+            raise Violation(f"the worker's parent has grown by {grown:.0f} MB")
         self.assert_still_consuming(self.sent)
 
     def account_for(self, batch: Sequence[Item]) -> None:
         """Wait until each item has a record."""
-        left, moved = [Looked(one) for one in batch], time.monotonic()
+        left, moved = [IndexedItem(one) for one in batch], time.monotonic()
         while left:
-            self.must_live(batch)
+            self.assert_alive(batch)
             found = account.missing(self.state, left)
             if len(found) < len(left):
                 moved = time.monotonic()
             left = found
-            if left and time.monotonic() - moved > PATIENCE:
+            if left and time.monotonic() - moved > STALL_TIMEOUT:
                 lost = [one.item for one in left]
-                raise Broken(f"{len(lost)} messages are lost: {self.worker.text()[-3000:]}", lost)
+                raise Violation(f"{len(lost)} messages are lost: {self.worker.text()[-3000:]}", lost)
             time.sleep(0.1)
 
     def assert_still_consuming(self, items: Sequence[Item]) -> None:
         """Check that the queue drains, each pool process still runs jobs, and the records are consistent."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + STALL_TIMEOUT
         while self.raw_broker.left():
-            self.must_live(items)
+            self.assert_alive(items)
             if time.monotonic() > deadline:
-                raise Broken(
+                raise Violation(
                     f"the queue is not empty, {self.raw_broker.left()} are left: {self.worker.text()[-3000:]}", items
                 )
             time.sleep(0.1)
@@ -121,39 +121,39 @@ class Run:
         for marker in markers:
             self.client.send_task("credit", task_id=marker)
         while not all(self.state.fence(marker) == "done" for marker in markers):
-            self.must_live(items)
-            if time.monotonic() > deadline + PATIENCE:
-                raise Broken(f"a valid job does not run any more: {self.worker.text()[-3000:]}", items)
+            self.assert_alive(items)
+            if time.monotonic() > deadline + STALL_TIMEOUT:
+                raise Violation(f"a valid job does not run any more: {self.worker.text()[-3000:]}", items)
             time.sleep(0.1)
-        self.must_live(items)
-        books = Books(self.state)
-        if wrong := [*books.doubled(), *books.unfounded()]:
-            raise Broken("\n".join(wrong[:20]), items)
-        self.ends.update(books.of(one) for one in items)
+        self.assert_alive(items)
+        snapshot = Snapshot(self.state)
+        if wrong := [*snapshot.doubled(), *snapshot.mismatched()]:
+            raise Violation("\n".join(wrong[:20]), items)
+        self.outcomes.update(snapshot.of(one) for one in items)
 
-    def ends_well(self, items: Sequence[Item]) -> None:
+    def assert_clean_shutdown(self, items: Sequence[Item]) -> None:
         """Check that shutdown requeues nothing but relayed jobs and callbacks."""
         self.worker.stop()
-        ids = {key for one in items for key in account.keys_of(one)}
+        ids = {key for one in items for key in account.candidate_ids(one)}
         while (raw := self.raw_broker.take()) is not None:
             known = isinstance(raw.headers.get("id"), str) and raw.headers["id"] in ids
             if known and GENERATION not in raw.headers and not raw.headers.get("parent_id"):
-                raise Broken(f"{raw.headers['id']} comes back when the worker ends", items)
+                raise Violation(f"{raw.headers['id']} was requeued at shutdown", items)
             self.unfinished += 1
 
-    def must_live(self, items: Sequence[Item]) -> None:
+    def assert_alive(self, items: Sequence[Item]) -> None:
         with self.worker.log.open("rb") as log:
             log.seek(self.log_read)
             more = log.read()
         self.log_read += len(more)
         self.ready += more.count(b" ready.")
         if not self.worker.alive or self.ready != 1:
-            raise Broken(f"the worker is gone, or has lost its connection: {self.worker.text()[-4000:]}", items)
+            raise Violation(f"the worker is gone, or has lost its connection: {self.worker.text()[-4000:]}", items)
 
     def memory(self) -> float:
         return self.parent.memory_info().rss / 1e6
 
-    def troubles(self) -> Counter[str]:
+    def logged_errors(self) -> Counter[str]:
         """Return the log lines that report a crashed child or an unexpected error."""
         found = re.findall(
             r"(recording the outcome of|WorkerLostError|exited with|Unrecoverable|Error in timer|"
@@ -164,7 +164,7 @@ class Run:
 
 
 def make(seed: int, count: int, amqp: bool) -> list[Item]:
-    """The messages of a run."""
+    """Generate the messages of a run."""
     return [item(seed, number, amqp) for number in range(count)]
 
 

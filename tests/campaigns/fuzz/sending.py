@@ -49,8 +49,8 @@ class Sender:
 
 def fit(item: Item) -> tuple[dict[str, Any], dict[Any, Any]]:
     """Convert the item's unsendable properties and headers to strings, in place."""
-    headers = {key: _travels(value) for key, value in item.headers.items() if _key_travels(key)}
-    # As they are read on the other side, where bytes may be a text, and a time has no zone.
+    headers = {key: _to_amqp(value) for key, value in item.headers.items() if _is_amqp_key(key)}
+    # Round-trip the headers as the receiver sees them: bytes may become strings, and datetimes lose their zone.
     item.headers = loads("F", dumps("F", [headers]), 0)[0][0]
     properties: dict[str, Any] = {"delivery_mode": 2}
     for name in ("content_type", "content_encoding"):
@@ -67,7 +67,7 @@ def fit(item: Item) -> tuple[dict[str, Any], dict[Any, Any]]:
     return properties, headers
 
 
-def _travels(value: Any) -> Any:
+def _to_amqp(value: Any) -> Any:
     try:
         dumps("F", [{"x": value}])
     except Exception:
@@ -75,5 +75,5 @@ def _travels(value: Any) -> Any:
     return value
 
 
-def _key_travels(key: Any) -> bool:
+def _is_amqp_key(key: Any) -> bool:
     return len(key.encode("utf-8", "surrogatepass") if isinstance(key, str) else key) < 256

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.fuzz import run
-from tests.campaigns.fuzz.account import Books
+from tests.campaigns.fuzz.account import Snapshot
 from tests.campaigns.fuzz.mutate import Item
 from tests.conftest import BROKERS
 from tests.rigs.servers import Servers
 from tests.rigs.workers import State
 
-#: Each kind of mutation is among them three times at least.
+#: This sample includes each mutation at least three times.
 SEED, MESSAGES = 20_261, 200
 
 
@@ -33,24 +33,24 @@ def test_each_message_is_accounted_for(made: run.Run, tmp_path: Path) -> None:
     items = run.make(SEED, MESSAGES, made.raw_broker.amqp)
     try:
         made.send(items)
-        made.ends_well(items)
-    except run.Broken as broken:
+        made.assert_clean_shutdown(items)
+    except run.Violation as broken:
         saved = run.save(broken.items, str(broken), tmp_path)
         pytest.fail(f"seed {SEED}, repeat: python -m tests.campaigns.fuzz --replay {saved}\n{broken}")
-    print(f"seed {SEED}: {dict(made.ends)}, troubles: {dict(made.troubles())}")
-    assert min(made.ends[end] for end in ("done", "letter", "waiting")) > MESSAGES / 50, "messages of every kind"
+    print(f"seed {SEED}: {dict(made.outcomes)}, errors: {dict(made.logged_errors())}")
+    assert min(made.outcomes[end] for end in ("done", "letter", "waiting")) > MESSAGES / 50, "messages of every kind"
 
 
 def test_checker_detects_missing_records(database: str) -> None:
     state = State(database)
     try:
-        assert Books(state).of(Item(1, b"[[], {}, {}]", {"id": "lost", "task": "credit"})) == ""
+        assert Snapshot(state).of(Item(1, b"[[], {}, {}]", {"id": "lost", "task": "credit"})) == ""
         state.sql("INSERT INTO ledger (job_id, task) VALUES ('lost', 'credit'), ('lost', 'credit')")
-        books = Books(state)
-        assert books.doubled() == ["2 effects of 'lost' by credit"]
-        assert books.unfounded() == ["'lost': effect without a fence"]
+        snapshot = Snapshot(state)
+        assert snapshot.doubled() == ["2 effects of 'lost' by credit"]
+        assert snapshot.mismatched() == ["'lost': effect without a fence"]
         state.sql("INSERT INTO core.processed_jobs VALUES ('nothing', 'tests/credit', 'done')")
-        assert "'nothing': done without effect" in Books(state).unfounded()
+        assert "'nothing': done without effect" in Snapshot(state).mismatched()
     finally:
         state.close()
 

@@ -1,1 +1,1 @@
-"""An explicit-state model of the protocol: every interleaving of a bounded world, searched exhaustively."""
+"""An explicit-state model checker that explores every interleaving of the protocol within fixed bounds."""

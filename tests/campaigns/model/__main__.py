@@ -1,4 +1,4 @@
-"""``python -m tests.campaigns.model [--deep]``: search every world, print what was found."""
+"""`python -m tests.campaigns.model [--deep]`: search every model and print the results."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ def main() -> int:
         result = search(world, limit=5_000_000)
         print(f"{result}  ({time.monotonic() - began:.1f} s)", flush=True)
         wrong += bool(result.broken)
-    for world, promise in BAD:
-        result = search(world, look_for=(promise,))
+    for world, invariant in BAD:
+        result = search(world, look_for=(invariant,))
         print(f"\nknown bad: {result}", flush=True)
-        wrong += result.broken != promise
+        wrong += result.broken != invariant
     wrong += sum(search_small(model, name) for name, model in SMALL.items())
     return 1 if wrong else 0
 
@@ -41,12 +41,12 @@ def search_small(model: Any, name: str) -> int:
     A known-bad variant must violate its own invariant, but may violate others first.
     """
     wrong = 0
-    for world, promise in (*((one, "") for one in model.DESIGN), *model.BAD):
-        broken, states, way = model.search(world, (promise,) if promise else model.PROMISES)
-        said = f"BROKEN: {broken}" if broken else "holds"
-        print(f"{'known bad: ' if promise else ''}{name}: {world.name}: {states} states: {said}", flush=True)
-        print("".join(f"  {step}\n" for step in way), end="")
-        wrong += broken != promise
+    for world, invariant in (*((one, "") for one in model.DESIGN), *model.BAD):
+        broken, states, path = model.search(world, (invariant,) if invariant else model.INVARIANTS)
+        status = f"BROKEN: {broken}" if broken else "holds"
+        print(f"{'known bad: ' if invariant else ''}{name}: {world.name}: {states} states: {status}", flush=True)
+        print("".join(f"  {step}\n" for step in path), end="")
+        wrong += broken != invariant
     return wrong
 
 

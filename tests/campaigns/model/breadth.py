@@ -16,25 +16,25 @@ def search(
     limit: int = 400_000,
 ) -> tuple[str, int, list[str]]:
     """Return the first violated invariant or "", the number of states, and the path to the violation."""
-    came: dict[S, tuple[S | None, str]] = {start: (None, "start")}
+    predecessors: dict[S, tuple[S | None, str]] = {start: (None, "start")}
     todo = [start]
     for s in todo:
-        for promise in violations(s):
-            if promise in look_for:
-                return promise, len(todo), _way(came, s)
+        for invariant in violations(s):
+            if invariant in look_for:
+                return invariant, len(todo), _path_to(predecessors, s)
         for label, after in steps(s):
-            if after not in came:
-                came[after] = (s, label)
+            if after not in predecessors:
+                predecessors[after] = (s, label)
                 todo.append(after)
                 assert len(todo) < limit, "the bounds of the world are too wide"
     return "", len(todo), []
 
 
-def _way(came: dict[S, tuple[S | None, str]], s: S) -> list[str]:
-    way: list[str] = []
+def _path_to(predecessors: dict[S, tuple[S | None, str]], s: S) -> list[str]:
+    path: list[str] = []
     at: S | None = s
     while at is not None:
-        before, label = came[at]
-        way.append(f"{label}: {at}")
+        before, label = predecessors[at]
+        path.append(f"{label}: {at}")
         at = before
-    return way[::-1]
+    return path[::-1]

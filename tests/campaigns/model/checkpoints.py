@@ -10,7 +10,7 @@ from . import breadth
 ONCE = "each part takes effect once, in order"
 COMPLETE = "a job that is done has written all its parts"
 KEPT = "at quiescence the job is done or a dead letter"
-PROMISES = (ONCE, COMPLETE, KEPT)
+INVARIANTS = (ONCE, COMPLETE, KEPT)
 PARTS = 3
 PRODUCER = -1
 
@@ -115,7 +115,7 @@ def violations(s):
         yield KEPT
 
 
-def search(world, look_for=PROMISES):
+def search(world, look_for=INVARIANTS):
     return breadth.search(State((PRODUCER,) * 2, world.faults), lambda s: steps(s, world), violations, look_for)
 
 

@@ -1,4 +1,4 @@
-"""The tests of the models."""
+"""Fixtures for the model tests."""
 
 import gc
 from collections.abc import Iterator

@@ -6,22 +6,22 @@ from functools import cache
 
 from harness.core.admission import Admission, Step, Stored, Ticket, admit
 
-from .spec import BROKER, CAUSE, FRESH_ID, PACE, WORKING, Copy, Detached, Row, State, World, change
+from .spec import BROKER, CAUSE, FRESH_ID, PACE, WORKING, Delivery, Detached, Row, State, World, change
 
 OPEN = ("pending", "replayed")
 
 
 def fence_held(s: State) -> bool:
-    """An open transaction has inserted or updated the fence."""
-    for c in s.hands:  # a loop, for this is asked of each state a few times
+    """Whether an open transaction has inserted or updated the fence."""
+    for c in s.active:  # faster than any() on this hot path
         if c.at == WORKING and c.acts_as != FRESH_ID:
             return True
     return bool(s.detached) and any(d.acts_as != FRESH_ID for d in s.detached)
 
 
 def row_held(s: State) -> bool:
-    """An open transaction has deleted, written or inserted the inbox row."""
-    for c in s.hands:
+    """Whether an open transaction has inserted, updated or deleted the inbox row."""
+    for c in s.active:
         if c.at == WORKING and c.acts_as >= 0:
             return True
     return bool(s.detached) and any(d.acts_as >= 0 or d.what != "work" for d in s.detached)
@@ -30,8 +30,8 @@ def row_held(s: State) -> bool:
 def must_wait(s: State, acts_as: int) -> bool:
     """Whether taking the fence now would block.
 
-    A broker copy's ``INSERT … DO NOTHING`` waits only for an uncommitted *insert*; a relay copy's
-    ``DO UPDATE`` waits for any writer. Nobody ever writes a 'done' or 'dead' fence while a copy works.
+    A direct delivery's `INSERT … DO NOTHING` waits only for an uncommitted insert. A relayed delivery's `DO UPDATE`
+    waits for any writer. A 'done' or 'dead' fence is never written while a delivery is running.
     """
     if not fence_held(s):
         return False
@@ -39,7 +39,7 @@ def must_wait(s: State, acts_as: int) -> bool:
 
 
 def row_is_mine(s: State, acts_as: int, world: World) -> bool:
-    """Whether the inbox row belongs to the generation that a relay copy acts under."""
+    """Whether the inbox row has the generation of this relayed delivery."""
     return s.row is not None and (s.row.generation == acts_as or not world.variant.generation_checked)
 
 
@@ -55,12 +55,12 @@ def _admit(generation, has_callbacks, fence, row):
 
 
 def takes_fence(s: State, acts_as: int, world: World) -> bool:
-    """Whether the copy gets the fence (nobody holds it) and, for a relay copy, its row with it."""
+    """Whether the delivery acquires the unlocked fence and, if it was relayed, its row."""
     return admission(s, acts_as, world).step is Step.RUN
 
 
 def complete(s: State, acts_as: int, world: World) -> State:
-    """Commit the work: fence, effect, and for a relay copy the row and the letter it names."""
+    """Commit the fence and the effect. A relayed delivery also settles its row and the linked dead letter."""
     if acts_as == FRESH_ID:
         return change(s, effects=s.effects + 1)
     letter = s.letter
@@ -80,7 +80,7 @@ def void(s: State, acts_as: int, world: World) -> State:
 
 
 def write_verdict(s: State, failure: str, acts_as: int, world: World) -> State:
-    """Commit the verdict of a copy that holds the fence."""
+    """Commit the retry decision of a delivery that holds the fence."""
     attempts = (s.row.attempts if s.row else 0) + (failure != "not ready")
     final = failure in ("permanent", "invalid", "limit") or attempts >= world.tries
     fence = s.fence
@@ -95,17 +95,17 @@ def write_verdict(s: State, failure: str, acts_as: int, world: World) -> State:
     return change(s, fence=fence, row=row, era=s.era + 1)
 
 
-def verdict(s: State, c: Copy, world: World) -> State:
-    """The verdict transaction: void unless it takes the fence."""
+def verdict(s: State, c: Delivery, world: World) -> State:
+    """Record a failure, unless the delivery cannot take the fence."""
     if world.variant.verdict_takes_fence and not takes_fence(s, c.acts_as, world):
         return void(s, c.acts_as, world)
     if c.era not in (-1, s.era):
-        s = change(s, broken=PACE)  # the handler ran before the present deferral, and now spends its try
+        s = change(s, broken=PACE)  # the handler ran before the current deferral, yet consumes its attempt
     return write_verdict(s, c.failure, c.acts_as, world)
 
 
 def settle(s: State, d: Detached, commits: bool, world: World) -> State:
-    """The server finds out that the client is gone: the transaction commits or vanishes, locks and all."""
+    """Commit or roll back a transaction whose client is gone, releasing its locks."""
     rest = list(s.detached)
     rest.remove(d)
     s = change(s, detached=tuple(rest))
@@ -115,9 +115,9 @@ def settle(s: State, d: Detached, commits: bool, world: World) -> State:
 
 
 def replay(s: State, world: World) -> State:
-    """Write a replay: the job waits again, under a new generation.
+    """Requeue the job under a new generation.
 
-    A row may be there already: one that a copy left which had waited too long for the fence.
+    A delivery that timed out on the fence may already have left a row.
     """
     row = Row(s.era + 1, names_letter=True)
     if s.row is not None and not world.variant.replay_overwrites_row:

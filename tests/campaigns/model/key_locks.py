@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 from tests.campaigns.model import breadth
 
-COMMITS = "no job is committed before one that was sent"
-FIRST = "of the committed jobs the first is sent"
-LATER = "a job does not wait for a transaction that came after it"
-PROMISES = (COMMITS, FIRST, LATER)
+COMMITS = "no job commits ahead of one that was already sent"
+FIRST = "the earliest committed job is sent first"
+LATER = "a job does not wait for a later transaction"
+INVARIANTS = (COMMITS, FIRST, LATER)
 
 
 class Transaction(NamedTuple):
-    """`since`: the number in its lock, 0 without one; `number`: its job's. `seen`: its job is committed."""
+    """`since` is the number in its lock (0 if none), `number` is its job's, and `seen` means the job is visible."""
 
     at: str = "begins"  # then: counted, locked, numbered, committed, ended
     since: int = 0
@@ -28,7 +28,7 @@ class Transaction(NamedTuple):
     seen: bool = False
 
 
-class Look(NamedTuple):
+class Poll(NamedTuple):
     """The relay's reads so far: a number, the locks and the committed jobs."""
 
     drawn: int = 0
@@ -40,8 +40,8 @@ class State(NamedTuple):
     """The complete state of the model."""
 
     transactions: tuple[Transaction, ...]
-    look: Look = Look()
-    looks: int = 0
+    poll: Poll = Poll()
+    polls: int = 0
     last: int = 0
     """The last number that was drawn."""
     sent: tuple[int, ...] = ()
@@ -52,11 +52,11 @@ class State(NamedTuple):
 class Variant:
     """Switches that introduce known faults. The defaults are the design."""
 
-    locks_first: bool = True  # False: the job has its number before the transaction has its lock
-    frees_last: bool = True  # False: the lock is gone before the job can be seen
-    relay_draws: bool = True  # False: it also sends a job that was not there when it read the locks
-    locks_before_jobs: bool = True  # False: it reads the jobs, then the locks
-    numbered_locks: bool = True  # False: a lock does not say when it was taken
+    locks_first: bool = True  # False: the job is numbered before the lock is taken
+    frees_last: bool = True  # False: the lock is released before the job is visible
+    relay_draws: bool = True  # False: the relay sends jobs enqueued after it read the locks
+    locks_before_jobs: bool = True  # False: the relay reads the jobs before the locks
+    numbered_locks: bool = True  # False: a lock does not record when it was taken
 
 
 @dataclass(frozen=True)
@@ -65,11 +65,11 @@ class World:
 
     name: str
     transactions: int = 3
-    looks: int = 2
+    polls: int = 2
     variant: Variant = field(default_factory=Variant)
 
     def start(self) -> State:
-        return State((Transaction(),) * self.transactions, looks=self.looks)
+        return State((Transaction(),) * self.transactions, polls=self.polls)
 
 
 def steps(s: State, world: World) -> Iterator[tuple[str, State]]:
@@ -79,13 +79,16 @@ def steps(s: State, world: World) -> Iterator[tuple[str, State]]:
             transactions = (*s.transactions[:number], after, *s.transactions[number + 1 :])
             late = after.seen and not transaction.seen and any(after.number < sent for sent in s.sent)
             broken = COMMITS if late else s.broken
-            yield f"{number} {label}", _plain(s._replace(transactions=transactions, last=s.last + draws, broken=broken))
-    if s.looks:
-        for label, looked in _looks(s, world.variant):
-            yield label, _plain(looked)
+            yield (
+                f"{number} {label}",
+                _normalize(s._replace(transactions=transactions, last=s.last + draws, broken=broken)),
+            )
+    if s.polls:
+        for label, polled in _relay_steps(s, world.variant):
+            yield label, _normalize(polled)
 
 
-def _plain(s: State) -> State:
+def _normalize(s: State) -> State:
     """Normalize the numbers and sort the transactions, to merge equivalent states."""
     transactions = [
         Transaction(
@@ -97,8 +100,8 @@ def _plain(s: State) -> State:
         )
         for t in s.transactions
     ]
-    look = s.look
-    used = {0, look.drawn, *(look.locks or ()), *(look.jobs or ()), *s.sent}
+    poll = s.poll
+    used = {0, poll.drawn, *(poll.locks or ()), *(poll.jobs or ()), *s.sent}
     for t in transactions:
         used.add(t.since)
         used.add(t.number)
@@ -110,8 +113,8 @@ def _plain(s: State) -> State:
     renumbered = [Transaction(t.at, low[t.since], low[t.number], t.locked, t.seen) for t in transactions]
     return State(
         tuple(sorted(renumbered)),
-        Look(low[look.drawn], several(look.locks), several(look.jobs)),
-        s.looks,
+        Poll(low[poll.drawn], several(poll.locks), several(poll.jobs)),
+        s.polls,
         len(low) - 1,
         several(s.sent) or (),
         s.broken,
@@ -119,7 +122,7 @@ def _plain(s: State) -> State:
 
 
 def _enqueues(t: Transaction, fresh: int, v: Variant) -> Iterator[tuple[str, Transaction, int]]:
-    """What a transaction does next, and how many numbers it draws for it."""
+    """Yield a transaction's next steps, with the count of sequence numbers that each draws."""
     match t.at:
         case "begins":
             yield "draws for its lock", t._replace(at="counted", since=fresh), 1
@@ -138,48 +141,48 @@ def _enqueues(t: Transaction, fresh: int, v: Variant) -> Iterator[tuple[str, Tra
             yield "ends", t._replace(at="ended", seen=True, locked=False), 0
 
 
-def _looks(s: State, v: Variant) -> Iterator[tuple[str, State]]:
-    """The relay's next statement. The last one reads the jobs and decides."""
-    look = s.look
+def _relay_steps(s: State, v: Variant) -> Iterator[tuple[str, State]]:
+    """Yield the relay's next statement. The last one reads the jobs and decides."""
+    poll = s.poll
     locks = tuple(sorted(t.since for t in s.transactions if t.locked))
     jobs = tuple(sorted(t.number for t in s.transactions if t.seen and t.number not in s.sent))
-    if not look.drawn:
-        yield "the relay draws", s._replace(look=look._replace(drawn=s.last + 1), last=s.last + 1)
-    elif look.jobs is None and not v.locks_before_jobs:
-        yield "the relay reads the jobs", s._replace(look=look._replace(jobs=jobs))
-    elif look.locks is None:
-        yield "the relay reads the locks", s._replace(look=look._replace(locks=locks))
+    if not poll.drawn:
+        yield "the relay draws", s._replace(poll=poll._replace(drawn=s.last + 1), last=s.last + 1)
+    elif poll.jobs is None and not v.locks_before_jobs:
+        yield "the relay reads the jobs", s._replace(poll=poll._replace(jobs=jobs))
+    elif poll.locks is None:
+        yield "the relay reads the locks", s._replace(poll=poll._replace(locks=locks))
     else:
-        yield _decides(s._replace(look=Look(), looks=s.looks - 1), look, jobs if look.jobs is None else look.jobs, v)
+        yield _decides(s._replace(poll=Poll(), polls=s.polls - 1), poll, jobs if poll.jobs is None else poll.jobs, v)
 
 
-def _decides(s: State, look: Look, jobs: tuple[int, ...], v: Variant) -> tuple[str, State]:
-    assert look.locks is not None
+def _decides(s: State, poll: Poll, jobs: tuple[int, ...], v: Variant) -> tuple[str, State]:
+    assert poll.locks is not None
     if not jobs:
         return "the relay finds nothing", s
     first = jobs[0]
-    if v.relay_draws and first > look.drawn:
-        return f"the relay leaves {first} for its next look", s
-    earlier = [since for since in look.locks if since < first]
-    if earlier or (look.locks and not v.numbered_locks):
+    if v.relay_draws and first > poll.drawn:
+        return f"the relay leaves {first} for its next poll", s
+    earlier = [since for since in poll.locks if since < first]
+    if earlier or (poll.locks and not v.numbered_locks):
         return f"the relay holds {first}", s if earlier else s._replace(broken=LATER)
     passed = any(t.seen and t.number < first and t.number not in s.sent for t in s.transactions)
     return f"the relay sends {first}", s._replace(sent=(*s.sent, first), broken=FIRST if passed else s.broken)
 
 
-def search(world: World, look_for: tuple[str, ...] = PROMISES) -> tuple[str, int, list[str]]:
+def search(world: World, look_for: tuple[str, ...] = INVARIANTS) -> tuple[str, int, list[str]]:
     """Return the first violated invariant or "", the number of states, and the path to the violation."""
     return breadth.search(world.start(), lambda s: steps(s, world), lambda s: [s.broken], look_for, limit=200_000)
 
 
 DESIGN = (
-    World("three transactions, one look", looks=1),
-    World("two transactions, three looks", transactions=2, looks=3),
+    World("three transactions, one poll", polls=1),
+    World("two transactions, three polls", transactions=2, polls=3),
 )
 BAD = (
-    (World("the number before the lock", transactions=2, variant=Variant(locks_first=False)), COMMITS),
-    (World("the lock is gone too early", transactions=2, variant=Variant(frees_last=False)), COMMITS),
-    (World("a job that came after the locks", transactions=2, variant=Variant(relay_draws=False)), COMMITS),
-    (World("the jobs before the locks", transactions=2, variant=Variant(locks_before_jobs=False)), FIRST),
+    (World("numbered before locking", transactions=2, variant=Variant(locks_first=False)), COMMITS),
+    (World("the lock is released too early", transactions=2, variant=Variant(frees_last=False)), COMMITS),
+    (World("a job is newer than the lock snapshot", transactions=2, variant=Variant(relay_draws=False)), COMMITS),
+    (World("jobs are read before locks", transactions=2, variant=Variant(locks_before_jobs=False)), FIRST),
     (World("locks without a number", transactions=2, variant=Variant(numbered_locks=False)), LATER),
 )

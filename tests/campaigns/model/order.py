@@ -12,28 +12,28 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-ORDER = "a job begins when none before it waits, is sent or at work"
-COMMITS = "no job is committed before one that has begun"
-APART = "two jobs of a key never work at once"
-BLOCKED = "no job begins behind a letter that blocks its key"
+ORDER = "a job starts only when no earlier job is waiting, sent or running"
+COMMITS = "no job commits ahead of one that has started"
+APART = "jobs with one key never run concurrently"
+BLOCKED = "no job starts behind a dead letter that blocks its key"
 ONCE = "each job takes effect once"
-ENDS = "from everywhere, all jobs can end without the environment's help"
-PROMISES = (ORDER, COMMITS, APART, BLOCKED, ONCE, ENDS)
+TERMINATES = "from every state, all jobs can finish without outside help"
+INVARIANTS = (ORDER, COMMITS, APART, BLOCKED, ONCE, TERMINATES)
 
 
 class Row(NamedTuple):
-    """The job's inbox row. `position` is its number, but for a known-bad replay."""
+    """The job's inbox row. `position` is the job's number, except after a known-bad replay."""
 
     position: int
     generation: int = 0
     due: bool = True
     leased: bool = False
-    stands_back: bool = False
-    claimed: str = ""  # "", held, over: its time is, and nobody has completed it
+    parked: bool = False
+    claimed: str = ""  # "", held, or over (expired without completing)
 
 
 class Job(NamedTuple):
-    """What is committed of a job. `begun` is the observer's: a run of it has begun."""
+    """A job's committed state. Only the checker sees `begun`, which records that a run has started."""
 
     transaction: str = ""  # "", open, committed, rolled back
     row: Row | None = None
@@ -47,9 +47,9 @@ class State(NamedTuple):
 
     jobs: tuple[Job, ...]
     queue: tuple[tuple[int, int], ...] = ()  # (job, generation)
-    at_work: tuple[tuple[int, int], ...] = ()  # in a transaction that holds the key's lock
+    running: tuple[tuple[int, int], ...] = ()  # in a transaction that holds the key's lock
     calling: tuple[tuple[int, int], ...] = ()  # claimed, and in no transaction
-    passing: int = 0  # commits after which nobody has passed the turn on yet
+    wakeups: int = 0  # commits that have not yet woken the next job
     expiries: int = 0
     duplicates: int = 0
     crashes: int = 0
@@ -63,16 +63,16 @@ class State(NamedTuple):
 class Variant:
     """Switches that introduce known faults. The defaults are the design."""
 
-    waits_for_open: bool = True  # a transaction that may still commit an older job
-    first_only: bool = True  # the oldest row of the key alone has its turn
-    waiting_counts: bool = True  # also a row that waits for its next try is before the others
-    asks_again: bool = True  # a copy looks, when it begins, whether it is still its turn
+    waits_for_open: bool = True  # wait for a transaction that may still commit an older job
+    first_only: bool = True  # only the key's oldest row may be sent
+    waiting_counts: bool = True  # a row awaiting a retry still precedes the others
+    rechecks_turn: bool = True  # a delivery rechecks its turn when it starts
     locks_key: bool = True
     replay_keeps_place: bool = True
     letter_blocks: bool = True
-    mends: bool = True
-    claim_is_a_lease: bool = True  # for the relay the key of a claimed row is not free
-    asks_for_claims: bool = True  # a copy looks, when it begins, whether another row of its key is claimed
+    repairs: bool = True
+    claim_is_a_lease: bool = True  # the relay treats the key of a claimed row as busy
+    checks_claims: bool = True  # a starting delivery checks for other claims on its key
 
 
 @dataclass(frozen=True)
@@ -82,7 +82,7 @@ class World:
     name: str
     jobs: int = 3
     blocks: bool = False
-    external: tuple[int, ...] = ()  # the jobs whose effects are outside of the database
+    external: tuple[int, ...] = ()  # the jobs with external effects
     expiries: int = 0
     duplicates: int = 0
     crashes: int = 0
@@ -107,7 +107,7 @@ Step = tuple[str, State, bool]
 
 
 def change(s: State, number: int, **values: object) -> State:
-    """The state with one job changed."""
+    """Return the state with one job changed."""
     jobs = list(s.jobs)
     jobs[number] = jobs[number]._replace(**values)
     return s._replace(jobs=tuple(jobs))
@@ -120,7 +120,7 @@ def row_of(s: State, number: int) -> Row:
 
 
 def is_first(s: State, number: int, world: World) -> bool:
-    """No older row, no letter before it that blocks."""
+    """Whether the job has no older row and no blocking dead letter ahead of it."""
     position = row_of(s, number).position
     for other, job in enumerate(s.jobs):
         if other == number:
@@ -143,7 +143,7 @@ def none_open_before(s: State, number: int) -> bool:
 
 
 def steps(s: State, world: World) -> Iterator[Step]:
-    """All that may happen next; the third value says whether the environment had to do it."""
+    """Yield each possible step, its resulting state and whether it needs a fault or other outside event."""
     for number in range(len(s.jobs)):
         yield from _producer(s, number)
         yield from _relay(s, number, world)
@@ -152,20 +152,20 @@ def steps(s: State, world: World) -> Iterator[Step]:
         yield f"{message} begins", _begin(s, message, world), False
         if s.duplicates:
             yield f"{message} twice", s._replace(queue=_with(s.queue, message), duplicates=s.duplicates - 1), True
-    for message in s.at_work:
+    for message in s.running:
         if message[0] in world.external:
             yield from _claims(s, message, world)
         else:
             yield from _ends(s, message, world)
     for message in s.calling:
         yield from _ends(s, message, world)
-    if s.passing:
-        yield "pass the turn on", _unpark(s)._replace(passing=s.passing - 1), False
+    if s.wakeups:
+        yield "wake the next job", _unpark(s)._replace(wakeups=s.wakeups - 1), False
         if s.crashes:
-            yield "die before that", s._replace(passing=s.passing - 1, crashes=s.crashes - 1), True
-    if world.variant.mends:
+            yield "crash before waking the next job", s._replace(wakeups=s.wakeups - 1, crashes=s.crashes - 1), True
+    if world.variant.repairs:
         first = _oldest(s)
-        if first is not None and row_of(s, first).stands_back and is_first(s, first, world) and is_free(s, first):
+        if first is not None and row_of(s, first).parked and is_first(s, first, world) and is_free(s, first):
             yield "mend", _unpark(s), False
 
 
@@ -185,26 +185,26 @@ def _relay(s: State, number: int, world: World) -> Iterator[Step]:
     if row is None:
         return
     if row.claimed == "held":
-        if not any(other == number for other, _ in s.calling):  # its process is killed before that
+        if not any(other == number for other, _ in s.calling):  # a running process is killed before its claim expires
             after = row._replace(claimed="over", leased=False)
-            yield f"the claim of {number} is over", change(s, number, row=after), False
+            yield f"the claim of {number} expires", change(s, number, row=after), False
     elif not row.due:
         yield f"{number} is due", change(s, number, row=row._replace(due=True)), False
     elif row.leased:
         if s.expiries:
             yield (
-                f"the lease of {number} ends",
+                f"the lease of {number} expires",
                 change(s, number, row=row._replace(leased=False))._replace(expiries=s.expiries - 1),
                 True,
             )
-    elif not row.stands_back:
+    elif not row.parked:
         turn = is_first(s, number, world) and is_free(s, number)
-        if turn or row.claimed == "over":  # that one has had its turn: only its letter is to be written
+        if turn or row.claimed == "over":  # an expired claim only needs its dead letter, so order does not apply
             if not turn or none_open_before(s, number) or not world.variant.waits_for_open:
                 sent = change(s, number, row=row._replace(leased=True))
                 yield f"send {number}", sent._replace(queue=_with(s.queue, (number, row.generation))), False
         else:
-            yield f"{number} stands back", change(s, number, row=row._replace(stands_back=True)), False
+            yield f"{number} is parked", change(s, number, row=row._replace(parked=True)), False
 
 
 def _operator(s: State, number: int, world: World) -> Iterator[Step]:
@@ -216,7 +216,7 @@ def _operator(s: State, number: int, world: World) -> Iterator[Step]:
         after = change(s, number, letter="replayed", row=Row(position, generation=3 - s.replays))
         yield f"replay {number}", after._replace(replays=s.replays - 1), True
     if world.blocks:
-        yield f"discard {number}", change(s, number, letter="closed")._replace(passing=s.passing + 1), False
+        yield f"discard {number}", change(s, number, letter="closed")._replace(wakeups=s.wakeups + 1), False
 
 
 def _begin(s: State, message: tuple[int, int], world: World) -> State:
@@ -226,39 +226,39 @@ def _begin(s: State, message: tuple[int, int], world: World) -> State:
     job = s.jobs[number]
     if job.row is None or job.row.generation != generation:
         return s
-    if any(other == number for other, _ in (*s.at_work, *s.calling)):
-        return s  # it finds the fence busy or claimed, and the row stays with the one at work
+    if any(other == number for other, _ in (*s.running, *s.calling)):
+        return s  # the fence is locked or claimed, and the running delivery keeps the row
     if job.row.claimed:
         return _unknown(s, number)
-    taken = world.variant.locks_key and bool(s.at_work)
-    if world.variant.asks_for_claims:
+    taken = world.variant.locks_key and bool(s.running)
+    if world.variant.checks_claims:
         taken = taken or any(
             n != number and x.row is not None and x.row.claimed == "held" for n, x in enumerate(s.jobs)
         )
-    if taken or (world.variant.asks_again and not is_first(s, number, world)):
-        return change(s, number, row=job.row._replace(leased=False))._replace(passing=min(s.passing + 1, 2))
+    if taken or (world.variant.rechecks_turn and not is_first(s, number, world)):
+        return change(s, number, row=job.row._replace(leased=False))._replace(wakeups=min(s.wakeups + 1, 2))
     broken = s.broken
     before = s.jobs[:number]
     if any(other.row is not None for other in before):
         broken = broken or ORDER
     if world.blocks and any(other.letter in ("pending", "replayed") for other in before):
         broken = broken or BLOCKED
-    if s.at_work or s.calling:
+    if s.running or s.calling:
         broken = broken or APART
-    return change(s, number, begun=True)._replace(at_work=_with(s.at_work, message), broken=broken)
+    return change(s, number, begun=True)._replace(running=_with(s.running, message), broken=broken)
 
 
 def _unknown(s: State, number: int) -> State:
     """Turn an abandoned claim into a dead letter."""
-    return change(s, number, row=None, letter="pending")._replace(passing=min(s.passing + 1, 2))
+    return change(s, number, row=None, letter="pending")._replace(wakeups=min(s.wakeups + 1, 2))
 
 
 def _claims(s: State, message: tuple[int, int], world: World) -> Iterator[Step]:
-    """The transaction of the claim commits, or its worker dies before that."""
+    """Commit the claim, or kill the worker before it does."""
     number, generation = message
     claim = generation + 100
     row = row_of(s, number)._replace(generation=claim, claimed="held", leased=world.variant.claim_is_a_lease)
-    idle = s._replace(at_work=_without(s.at_work, message))
+    idle = s._replace(running=_without(s.running, message))
     calling = _with(s.calling, (number, claim))
     yield f"{number} is claimed", change(idle, number, row=row)._replace(calling=calling), False
     if s.crashes:
@@ -273,19 +273,19 @@ def _ends(s: State, message: tuple[int, int], world: World) -> Iterator[Step]:
     if claimed:
         idle = s._replace(calling=_without(s.calling, message))
     else:
-        idle = s._replace(at_work=_without(s.at_work, message))
-    passed = idle._replace(passing=min(s.passing + 1, 2))
+        idle = s._replace(running=_without(s.running, message))
+    passed = idle._replace(wakeups=min(s.wakeups + 1, 2))
     row = row_of(s, number)
     closed = "closed" if job.letter else ""
     done = change(passed, number, row=None, letter=closed, effects=job.effects + 1)
     yield f"{number} succeeds", done, False
     if s.failures:
         fresh = generation % 100 + 10
-        later = row._replace(generation=fresh, due=False, leased=False, stands_back=False, claimed="")
+        later = row._replace(generation=fresh, due=False, leased=False, parked=False, claimed="")
         yield f"{number} fails", change(passed, number, row=later)._replace(failures=s.failures - 1), True
     if s.deaths:
         yield f"{number} dies", change(passed, number, row=None, letter="pending")._replace(deaths=s.deaths - 1), True
-    if s.crashes and claimed:  # the broker's copy of it is stale: the row has the job
+    if s.crashes and claimed:  # the broker's message is stale, because the row now owns the job
         yield f"the worker of {number} is killed", idle._replace(crashes=s.crashes - 1), True
         yield f"the child of {number} is killed", _unknown(idle, number)._replace(crashes=s.crashes - 1), True
     elif s.crashes:
@@ -301,7 +301,7 @@ def _oldest(s: State) -> int | None:
 def _unpark(s: State) -> State:
     """Make the key's oldest row due again."""
     first = _oldest(s)
-    return s if first is None else change(s, first, row=row_of(s, first)._replace(stands_back=False))
+    return s if first is None else change(s, first, row=row_of(s, first)._replace(parked=False))
 
 
 def _with(items: tuple[tuple[int, int], ...], one: tuple[int, int]) -> tuple[tuple[int, int], ...]:
@@ -315,25 +315,25 @@ def _without(items: tuple[tuple[int, int], ...], one: tuple[int, int]) -> tuple[
 
 
 def ended(s: State) -> bool:
-    """Nothing waits, and no key is blocked."""
+    """Whether all transactions have ended and no job is waiting or running."""
     return all(job.transaction in ("committed", "rolled back") and job.row is None for job in s.jobs) and not (
-        s.queue or s.at_work or s.calling
+        s.queue or s.running or s.calling
     )
 
 
-def search(world: World, look_for: tuple[str, ...] = PROMISES, limit: int = 600_000) -> tuple[str, int, list[str]]:
+def search(world: World, look_for: tuple[str, ...] = INVARIANTS, limit: int = 600_000) -> tuple[str, int, list[str]]:
     """Return the first violated invariant or "", the number of states, and the path to the violation."""
     start = world.start()
-    came: dict[State, tuple[State | None, str]] = {start: (None, "start")}
+    predecessors: dict[State, tuple[State | None, str]] = {start: (None, "start")}
     order = [start]
     before: dict[State, list[State]] = {}
     for s in order:
         broken = s.broken or (ONCE if any(job.effects > 1 for job in s.jobs) else "")
         if broken in look_for:
-            return broken, len(order), _way(came, s)
+            return broken, len(order), _path_to(predecessors, s)
         for label, after, helped in steps(s, world):
-            if after not in came:
-                came[after] = (s, label)
+            if after not in predecessors:
+                predecessors[after] = (s, label)
                 order.append(after)
                 if len(order) > limit:
                     raise MemoryError(f"{world.name}: more than {limit} states")
@@ -346,21 +346,21 @@ def search(world: World, look_for: tuple[str, ...] = PROMISES, limit: int = 600_
             if s not in can_end:
                 can_end.add(s)
                 todo.append(s)
-    stuck = next((s for s in order if s not in can_end), None) if ENDS in look_for else None
-    return ("", len(order), []) if stuck is None else (ENDS, len(order), _way(came, stuck))
+    stuck = next((s for s in order if s not in can_end), None) if TERMINATES in look_for else None
+    return ("", len(order), []) if stuck is None else (TERMINATES, len(order), _path_to(predecessors, stuck))
 
 
-def _way(came: dict[State, tuple[State | None, str]], s: State | None) -> list[str]:
-    way = []
+def _path_to(predecessors: dict[State, tuple[State | None, str]], s: State | None) -> list[str]:
+    path = []
     while s is not None:
-        s, label = came[s]
-        way.append(label)
-    return way[::-1]
+        s, label = predecessors[s]
+        path.append(label)
+    return path[::-1]
 
 
 DESIGN = (
-    World("leases end, a copy comes twice, a worker dies", expiries=2, duplicates=1, crashes=1),
-    World("a run fails, a worker dies, a copy comes twice", failures=1, crashes=1, duplicates=1),
+    World("leases expire, a message is duplicated, a worker dies", expiries=2, duplicates=1, crashes=1),
+    World("a run fails, a worker dies, a message is duplicated", failures=1, crashes=1, duplicates=1),
     World("a job dies and is replayed, a lease ends", deaths=1, replays=1, expiries=1),
     World("a job dies and is replayed, a run fails", jobs=2, deaths=1, replays=1, failures=1, crashes=1, duplicates=1),
     World("a dead job blocks, is replayed and dies again", blocks=True, deaths=2, replays=1, expiries=1),
@@ -385,45 +385,52 @@ BAD = (
     (World("sent before older rows", jobs=2, variant=Variant(first_only=False)), ORDER),
     (World("a retry lets its successor pass", jobs=2, failures=1, variant=Variant(waiting_counts=False)), ORDER),
     (
-        World("a copy does not ask again", jobs=2, deaths=1, replays=1, variant=Variant(asks_again=False)),
+        World(
+            "a delivery does not recheck its turn", jobs=2, deaths=1, replays=1, variant=Variant(rechecks_turn=False)
+        ),
         ORDER,
     ),
     (
         World(
-            "a copy does not lock its key", jobs=2, deaths=1, replays=1, expiries=1, variant=Variant(locks_key=False)
+            "a delivery does not lock its key",
+            jobs=2,
+            deaths=1,
+            replays=1,
+            expiries=1,
+            variant=Variant(locks_key=False),
         ),
         APART,
     ),
     (
-        World("a replay takes a new place", jobs=2, deaths=1, replays=1, variant=Variant(replay_keeps_place=False)),
+        World("a replay takes a new position", jobs=2, deaths=1, replays=1, variant=Variant(replay_keeps_place=False)),
         ORDER,
     ),
     (
-        World("a letter does not block", jobs=2, blocks=True, deaths=1, variant=Variant(letter_blocks=False)),
+        World("a dead letter does not block", jobs=2, blocks=True, deaths=1, variant=Variant(letter_blocks=False)),
         BLOCKED,
     ),
     (
         World(
-            "neither relay nor copy looks for a claim",
+            "neither relay nor delivery checks for a claim",
             jobs=2,
             external=(1,),
             deaths=1,
             replays=1,
-            variant=Variant(claim_is_a_lease=False, asks_for_claims=False),
+            variant=Variant(claim_is_a_lease=False, checks_claims=False),
         ),
         APART,
     ),
     (
         World(
-            "the relay alone looks for a claim",
+            "only the relay checks for a claim",
             jobs=2,
             external=(1,),
             deaths=1,
             replays=1,
             expiries=1,
-            variant=Variant(asks_for_claims=False),
+            variant=Variant(checks_claims=False),
         ),
         APART,
     ),
-    (World("nobody mends a lost turn", jobs=2, crashes=1, variant=Variant(mends=False)), ENDS),
+    (World("a lost wakeup is never repaired", jobs=2, crashes=1, variant=Variant(repairs=False)), TERMINATES),
 )

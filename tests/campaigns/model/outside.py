@@ -1,7 +1,7 @@
-"""A model of its own for jobs with external effects: claim, call, done, and what may come in between.
+"""A model of jobs with external effects: claim, call and completion, with faults between them.
 
-A claim has a number. The inbox row carries it as its generation, so that the fence (`claimed`) and the row together say
-whose claim it is. Time is one bit: whether the present claim's time is over.
+Each claim has a number, which the inbox row stores as its generation. The `claimed` fence and the row together identify
+the claim's owner. Time is one bit: whether the current claim has expired.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import NamedTuple
 
 from tests.campaigns.model import breadth
 
-BROKER = 0  # the generation of a producer's copy; others are numbers from 1 on
+BROKER = 0  # the generation of a direct delivery; others start at 1
 
-CALLS = "one call for each word: the first, a failure that the handler told, a person's replay"
+CALLS = "at most one call per permit: the first run, a reported failure or an operator's replay"
 HONEST = "'done' if and only if the handler returned and its record is committed, once"
-ALIVE = "no letter while the claim's own process is alive and in its time"
-DECIDED = "no open letter beside a 'done' fence"
-KEPT = "at quiescence the job is done or has its letter"
-PROMISES = (CALLS, HONEST, ALIVE, DECIDED, KEPT)
+ALIVE = "no dead letter while the claim is unexpired and its process is alive"
+DECIDED = "no open dead letter with a 'done' fence"
+KEPT = "at quiescence the job is done or has a dead letter"
+INVARIANTS = (CALLS, HONEST, ALIVE, DECIDED, KEPT)
 
 
-class Hand(NamedTuple):
+class Delivery(NamedTuple):
     """A running delivery. `at` is claim, call, returned, failed or dead (a crash that the parent has yet to record)."""
 
     at: str
@@ -34,12 +34,12 @@ class Hand(NamedTuple):
 class State(NamedTuple):
     fence: str = ""
     row: int = -1  # the generation of the inbox row, -1 for none
-    over: bool = False  # the time of the present claim
+    over: bool = False  # whether the current claim has expired
     letter: bool = False
-    words: int = 1  # that somebody has given and no call has used
-    records: int = 0  # what handlers have written and committed
+    permits: int = 1  # calls that are allowed but not yet made
+    records: int = 0  # committed handler writes
     queue: tuple[int, ...] = ()
-    hands: tuple[Hand, ...] = ()
+    active: tuple[Delivery, ...] = ()
     numbers: int = 0
     sends: int = 0
     kills: int = 0
@@ -55,9 +55,9 @@ class Variant:
     """Switches that introduce known faults. The defaults are the design."""
 
     expired: str = "letter"  # or "run", "done"
-    waits: bool = True  # False: a copy need not wait for the claim's time
-    checks_claim: bool = True  # False: whoever returns writes 'done'
-    parent_asks: bool = True  # False: the parent of a dead child takes any claim for its own
+    waits: bool = True  # False: a delivery does not wait for the claim to expire
+    checks_claim: bool = True  # False: any handler that returns writes 'done'
+    parent_asks: bool = True  # False: the parent assumes that any claim is its dead child's
     keeps_message: bool = True  # False: the claim leaves no inbox row
     lost_done: str = "ask the fence"  # or "call again"
 
@@ -91,15 +91,15 @@ def mine(s: State, number: int) -> bool:
     return s.fence == "claimed" and s.row == number
 
 
-def move(s: State, old: Hand, new: Hand | None, **changes: object) -> State:
-    hands = list(s.hands)
-    hands.remove(old)
-    return s._replace(hands=tuple(sorted([*hands, *([new] if new else [])])), **changes)  # type: ignore[arg-type]
+def move(s: State, old: Delivery, new: Delivery | None, **changes: object) -> State:
+    active = list(s.active)
+    active.remove(old)
+    return s._replace(active=tuple(sorted([*active, *([new] if new else [])])), **changes)  # type: ignore[arg-type]
 
 
 def letter(s: State, number: int) -> State:
-    """Give up the claim `number`."""
-    alive = any(h.claim == number and h.at in ("call", "returned", "failed") and not h.stopped for h in s.hands)
+    """Abandon claim `number` and write its dead letter."""
+    alive = any(h.claim == number and h.at in ("call", "returned", "failed") and not h.stopped for h in s.active)
     return s._replace(fence="dead", row=-1, letter=True, broken=ALIVE if alive and not s.over else s.broken)
 
 
@@ -108,38 +108,38 @@ def waiting(s: State, number: int) -> State:
 
 
 def steps(s: State, world: World) -> Iterator[tuple[str, State]]:
-    """Every next step and the state after it."""
-    if s.queue and len(s.hands) < 2:
+    """Yield each possible step and its resulting state."""
+    if s.queue and len(s.active) < 2:
         for generation in dict.fromkeys(s.queue):
             queue = list(s.queue)
             queue.remove(generation)
-            hands = tuple(sorted((*s.hands, Hand("claim", generation))))
-            yield f"deliver {generation}", s._replace(queue=tuple(queue), hands=hands)
+            active = tuple(sorted((*s.active, Delivery("claim", generation))))
+            yield f"deliver {generation}", s._replace(queue=tuple(queue), active=active)
     due = s.row >= 0 and (s.fence != "claimed" or s.over or not world.variant.waits)
     if due and s.sends and s.row not in s.queue:
         yield "relay sends", s._replace(queue=tuple(sorted((*s.queue, s.row))), sends=s.sends - 1)
     if s.fence == "claimed" and not s.over:
-        held = any(h.claim == s.row and h.at in ("call", "returned", "failed") and not h.stopped for h in s.hands)
-        if not held:  # a process in its limits is killed before that
-            yield "the claim's time is over", s._replace(over=True)
+        held = any(h.claim == s.row and h.at in ("call", "returned", "failed") and not h.stopped for h in s.active)
+        if not held:  # the time limit kills a running process before its claim expires
+            yield "the claim expires", s._replace(over=True)
     if s.letter and s.replays and s.fence == "dead":
         given = waiting(s, s.numbers + 1)
-        yield "replay", given._replace(letter=False, replays=s.replays - 1, words=s.words + 1, sends=s.sends + 2)
-    for hand in dict.fromkeys(s.hands):
-        yield from _of_hand(s, hand, world)
+        yield "replay", given._replace(letter=False, replays=s.replays - 1, permits=s.permits + 1, sends=s.sends + 2)
+    for delivery in dict.fromkeys(s.active):
+        yield from _delivery_steps(s, delivery, world)
 
 
-def _of_hand(s: State, h: Hand, world: World) -> Iterator[tuple[str, State]]:
+def _delivery_steps(s: State, h: Delivery, world: World) -> Iterator[tuple[str, State]]:
     v = world.variant
     if h.stopped:
         yield "let go", move(s, h, h._replace(stopped=False))
         return
     if h.at == "dead":
         if mine(s, h.claim) or (s.fence == "claimed" and not v.parent_asks):
-            yield "the parent gives the claim up", letter(move(s, h, None), s.row)
+            yield "the parent abandons the claim", letter(move(s, h, None), s.row)
         elif s.fence == "" or (s.fence == "waiting" and s.row == h.generation):
-            yield "the parent: a failed try", waiting(move(s, h, None), s.numbers + 1)
-            yield "the parent: the last try", move(s, h, None, fence="dead", row=-1, letter=True)
+            yield "the parent: a failed attempt", waiting(move(s, h, None), s.numbers + 1)
+            yield "the parent: the last attempt", move(s, h, None, fence="dead", row=-1, letter=True)
         else:
             yield "the parent: stale", move(s, h, None)
         return
@@ -153,7 +153,7 @@ def _of_hand(s: State, h: Hand, world: World) -> Iterator[tuple[str, State]]:
     if h.at == "claim":
         yield from _claim(s, h, world)
     elif h.at == "call":
-        called = s._replace(words=s.words - 1)
+        called = s._replace(permits=s.permits - 1)
         yield "call, returns", move(called, h, h._replace(at="returned"))
         if world.fails:
             yield "call, fails", move(called, h, h._replace(at="failed"))
@@ -162,13 +162,13 @@ def _of_hand(s: State, h: Hand, world: World) -> Iterator[tuple[str, State]]:
     elif h.at == "failed":
         if mine(s, h.claim):
             back = waiting(move(s, h, None), s.numbers + 1)
-            yield "failure: waits", back._replace(words=s.words + 1)
+            yield "failure: waits", back._replace(permits=s.permits + 1)
             yield "failure: dead", move(s, h, None, fence="dead", row=-1, letter=True)
         else:
             yield "failure: too late", move(s, h, None)
 
 
-def _claim(s: State, h: Hand, world: World) -> Iterator[tuple[str, State]]:
+def _claim(s: State, h: Delivery, world: World) -> Iterator[tuple[str, State]]:
     v = world.variant
     free = s.fence == "" if h.generation == BROKER else s.fence in ("", "waiting") and s.row == h.generation
     if free:
@@ -180,7 +180,7 @@ def _claim(s: State, h: Hand, world: World) -> Iterator[tuple[str, State]]:
         yield "claim", move(taken, h, h._replace(at="call", claim=number))
         if s.losses:
             lost = taken._replace(losses=s.losses - 1)
-            yield "claim, answer lost", move(lost, h, h._replace(claim=number))
+            yield "claim, response lost", move(lost, h, h._replace(claim=number))
     elif h.claim and mine(s, h.claim):
         yield "claimed before", move(s, h, h._replace(at="call"))
     elif s.fence == "claimed" and h.generation == s.row and (s.over or not v.waits):
@@ -188,7 +188,7 @@ def _claim(s: State, h: Hand, world: World) -> Iterator[tuple[str, State]]:
         if v.expired == "letter":
             yield "give up the claim", letter(rest, s.row)
         elif v.expired == "done":
-            yield "call it done", rest._replace(fence="done", row=-1)
+            yield "mark it done", rest._replace(fence="done", row=-1)
         else:
             number = s.numbers + 1
             again = s._replace(row=number, numbers=number, over=False)
@@ -197,14 +197,14 @@ def _claim(s: State, h: Hand, world: World) -> Iterator[tuple[str, State]]:
         yield "duplicate or stale", move(s, h, None)
 
 
-def _done(s: State, h: Hand, world: World) -> Iterator[tuple[str, State]]:
+def _done(s: State, h: Delivery, world: World) -> Iterator[tuple[str, State]]:
     v = world.variant
     if mine(s, h.claim) or not v.checks_claim or not v.keeps_message:
         done = move(s, h, None, fence="done", row=-1, records=s.records + 1)
         yield "done", done
         if s.losses:
-            # Committed or not, the writes are not at hand any more; the fence says which.
-            yield "done, answer lost", done._replace(losses=s.losses - 1)
+            # The writes cannot be repeated. The fence shows whether they committed.
+            yield "done, response lost", done._replace(losses=s.losses - 1)
             lost = s._replace(losses=s.losses - 1)
             if v.lost_done == "call again":
                 yield "lost, call again", move(lost, h, h._replace(at="call"))
@@ -217,41 +217,46 @@ def _done(s: State, h: Hand, world: World) -> Iterator[tuple[str, State]]:
 def violations(s: State) -> list[str]:
     """Find the invariants that this state violates."""
     found = [s.broken] if s.broken else []
-    if s.words < 0:
+    if s.permits < 0:
         found.append(CALLS)
     if s.records != (s.fence == "done"):
         found.append(HONEST)
     if s.letter and s.fence == "done":
         found.append(DECIDED)
     in_time = s.fence == "claimed" and not s.over
-    quiet = not (s.queue or s.hands or s.row >= 0 or in_time)
+    quiet = not (s.queue or s.active or s.row >= 0 or in_time)
     if quiet and s.sends and s.fence != "done" and not s.letter:
         found.append(KEPT)
     return found
 
 
-def search(world: World, look_for: tuple[str, ...] = PROMISES) -> tuple[str, int, list[str]]:
+def search(world: World, look_for: tuple[str, ...] = INVARIANTS) -> tuple[str, int, list[str]]:
     """Return the first violated invariant or "", the number of states, and the path to the violation."""
     return breadth.search(world.start(), lambda s: steps(s, world), violations, look_for, limit=200_000)
 
 
 DESIGN = (
     World("a child and a worker killed, replay", kills=1, deaths=1, replays=1),
-    World("a worker killed, an answer lost, replay", copies=1, deaths=1, losses=1, replays=1),
+    World("a worker killed, a response lost, replay", copies=1, deaths=1, losses=1, replays=1),
     World("stopped, a worker killed, replay", stops=1, deaths=1, replays=1),
     World("a handler that may fail, a child killed, stopped", copies=1, kills=1, stops=1, fails=True),
-    World("a handler that may fail, an answer lost", losses=1, fails=True),
+    World("a handler that may fail, a response lost", losses=1, fails=True),
 )
 BAD = (
     (World("an uncompleted claim is run again", deaths=1, variant=Variant(expired="run")), CALLS),
-    (World("an uncompleted claim is called done", deaths=1, variant=Variant(expired="done")), HONEST),
-    (World("a claim is given up before its time", copies=1, variant=Variant(waits=False)), ALIVE),
-    (World("'done' without a look at the claim: a letter", stops=1, variant=Variant(checks_claim=False)), DECIDED),
+    (World("an uncompleted claim is marked done", deaths=1, variant=Variant(expired="done")), HONEST),
+    (World("a claim is abandoned before it expires", copies=1, variant=Variant(waits=False)), ALIVE),
+    (World("'done' without checking the claim: dead letter", stops=1, variant=Variant(checks_claim=False)), DECIDED),
     (
-        World("'done' without a look at the claim: twice", stops=1, replays=1, variant=Variant(checks_claim=False)),
+        World(
+            "'done' without checking the claim: two effects", stops=1, replays=1, variant=Variant(checks_claim=False)
+        ),
         HONEST,
     ),
     (World("the parent takes any claim for its child's", kills=1, variant=Variant(parent_asks=False)), ALIVE),
     (World("the claim keeps no message", deaths=1, variant=Variant(keeps_message=False)), KEPT),
-    (World("a lost answer to 'done' calls again", copies=1, losses=1, variant=Variant(lost_done="call again")), CALLS),
+    (
+        World("a lost commit response repeats the call", copies=1, losses=1, variant=Variant(lost_done="call again")),
+        CALLS,
+    ),
 )

@@ -6,7 +6,7 @@ from array import array
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from .spec import ENDS, PROMISES, State, World, quiet, recorded, violations
+from .spec import INVARIANTS, TERMINATES, State, World, quiet, recorded, violations
 from .steps import steps
 
 
@@ -34,17 +34,17 @@ def describe(s: State) -> str:
     if s.row:
         row = f"generation {s.row.generation}, {s.row.attempts} tries, {s.row.deliveries} deliveries"
         row += ("" if s.row.due else ", not due") + (", leased" if s.row.leased else "")
-    about = [f"{c.at}{'' if c.owner else ' (not ours any more)'}" for c in s.hands]
+    about = [f"{c.at}{'' if c.owner else ' (not ours any more)'}" for c in s.active]
     return (
         f"fence={s.fence or 'none'} row=({row}) letter={s.letter or 'none'} effects={s.effects} "
-        f"broker={len(s.queue)} hands=[{', '.join(about)}] detached={len(s.detached)}"
+        f"broker={len(s.queue)} active=[{', '.join(about)}] detached={len(s.detached)}"
     )
 
 
-def search(world: World, look_for: Collection[str] = PROMISES, limit: int = 2_000_000) -> Result:
-    """Explore every state reachable in ``world`` until a promise in ``look_for`` is seen broken.
+def search(world: World, look_for: Collection[str] = INVARIANTS, limit: int = 2_000_000) -> Result:
+    """Explore the reachable states of `world` until an invariant in `look_for` is violated.
 
-    Raises MemoryError when more than ``limit`` states are reached: the bounds are meant to be small.
+    Raises MemoryError beyond `limit` states.
     """
     start = world.start()
     number: dict[State, int] = {start: 0}
@@ -54,9 +54,9 @@ def search(world: World, look_for: Collection[str] = PROMISES, limit: int = 2_00
     at = 0
     while at < len(states):
         s = states[at]
-        for promise in violations(s):
-            if promise in look_for:
-                return Result(world, len(states), 0, promise, _trace(states, came_from, at))
+        for invariant in violations(s):
+            if invariant in look_for:
+                return Result(world, len(states), 0, invariant, _trace(states, came_from, at))
         for label, after, helped in steps(s, world):
             found = number.setdefault(after, len(states))
             if found == len(states):
@@ -69,15 +69,15 @@ def search(world: World, look_for: Collection[str] = PROMISES, limit: int = 2_00
                 targets.append(found)
         at += 1
     ends = [n for n, s in enumerate(states) if quiet(s) and recorded(s)]
-    if ENDS in look_for:
+    if TERMINATES in look_for:
         stuck = _first_that_cannot_end(len(states), sources, targets, ends)
         if stuck is not None:
-            return Result(world, len(states), len(ends), ENDS, _trace(states, came_from, stuck))
+            return Result(world, len(states), len(ends), TERMINATES, _trace(states, came_from, stuck))
     return Result(world, len(states), len(ends), "", ())
 
 
 def _first_that_cannot_end(count: int, sources: array[int], targets: array[int], ends: list[int]) -> int | None:
-    """Walk backwards from the good ends; what is not met can never get there."""
+    """Search backwards from the valid final states, and return the first state that cannot reach one."""
     before: list[list[int]] = [[] for _ in range(count)]
     for source, target in zip(sources, targets, strict=True):
         before[target].append(source)
@@ -90,14 +90,14 @@ def _first_that_cannot_end(count: int, sources: array[int], targets: array[int],
             if not can_end[n]:
                 can_end[n] = 1
                 todo.append(n)
-    stuck = can_end.find(0)  # states are numbered in breadth-first order: the first is a nearest
+    stuck = can_end.find(0)  # states are numbered breadth first, so this has a shortest path
     return None if stuck < 0 else stuck
 
 
 def _trace(states: list[State], came_from: list[tuple[int, str]], at: int) -> tuple[tuple[str, State], ...]:
-    way: list[tuple[str, State]] = []
+    path: list[tuple[str, State]] = []
     while at >= 0:
         before, label = came_from[at]
-        way.append((label, states[at]))
+        path.append((label, states[at]))
         at = before
-    return tuple(reversed(way))
+    return tuple(reversed(path))

@@ -1,8 +1,8 @@
-"""The vocabulary of the model: one job's committed rows, its messages, the copies in hand, and the promises.
+"""The model's state (one job's rows, messages and deliveries) and its invariants.
 
-Only committed data is in ``fence``, ``row`` and ``letter``. A transaction that is still open is a copy at
-``WORKING`` or an entry of ``detached`` (its client is gone, the server has not noticed yet); it holds the
-fence's lock and its writes appear only when it commits.
+`fence`, `row` and `letter` hold only committed data. An open transaction is either a delivery at `WORKING` or an entry
+in `detached`, whose client is gone without the server having noticed. It holds the fence's lock, and its writes appear
+only when it commits.
 """
 
 from __future__ import annotations
@@ -10,27 +10,38 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-# A copy acts under a generation. Relay copies carry 0, 1, 2, …; a producer's copy has none.
+# Relayed deliveries have generation 0, 1, 2 and so on. A direct delivery has none.
 BROKER = -1
 FRESH_ID = -2  # only in a known-bad variant: a retry that was published as a new job
 
-# Where a copy in hand stands.
+# The steps of a delivery inside a worker.
 COUNT, FENCE, WORKING, VERDICT, BUSY, SEND, REPLY, POPPED, LATE_EFFECT, LATE_FENCE = (
     "count", "fence", "working", "verdict", "busy", "send", "reply", "popped", "late effect", "late fence",
 )  # fmt: skip
 
-# The promises. A search that finds one broken prints the shortest way there.
+# The invariants. A search prints the shortest path to a violation.
 ONE_EFFECT = "one effect: a job's effect is committed at most once"
 AGREEMENT = "effect if and only if the fence is 'done'"
-ONE_DECISION = "no open letter beside a 'done' fence at quiescence"
-NO_LOSS = "no silent loss: at quiescence the job is done or has a letter"
+ONE_DECISION = "no open dead letter with a 'done' fence at quiescence"
+NO_LOSS = "no silent loss: at quiescence the job is done or has a dead letter"
 ACK_ON_PROOF = "never acknowledged without a recorded outcome"
-PACE = "one try for each deferral, never before its time"
-ENDS = "from everywhere, quiescence with an outcome is reachable without the environment's help"
-CAUSE = "the delivery limit never condemns a job when nothing crashed"
-NEXT_STEP = "at quiescence, what comes after a job that is done has been sent"
+PACE = "one attempt per deferral, and never early"
+TERMINATES = "from every state, quiescence with an outcome is reachable without outside help"
+CAUSE = "the delivery limit never dead-letters a job when nothing crashed"
+CALLBACKS_SENT = "at quiescence, a completed job's callbacks have been sent"
 NO_GHOST = "no effect of a job whose producer's transaction did not commit"
-PROMISES = (ONE_EFFECT, AGREEMENT, ONE_DECISION, NO_LOSS, ACK_ON_PROOF, PACE, ENDS, CAUSE, NEXT_STEP, NO_GHOST)
+INVARIANTS = (
+    ONE_EFFECT,
+    AGREEMENT,
+    ONE_DECISION,
+    NO_LOSS,
+    ACK_ON_PROOF,
+    PACE,
+    TERMINATES,
+    CAUSE,
+    CALLBACKS_SENT,
+    NO_GHOST,
+)
 
 
 class Row(NamedTuple):
@@ -53,21 +64,21 @@ class Message(NamedTuple):
     again: bool = False  # the relay has dispatched this generation before
 
 
-class Copy(NamedTuple):
+class Delivery(NamedTuple):
     """One delivery in a worker."""
 
     message: Message
     at: str
     acts_as: int  # the generation it works under: the message's, or 0 after it moved its job to the inbox
     failure: str = ""
-    owner: bool = True  # False: the broker has given the message to somebody else, an ack means nothing
+    owner: bool = True  # False: the broker has redelivered the message, so an ack has no effect
     era: int = -1  # how many deferrals and replays had happened when its handler started
 
 
 class Detached(NamedTuple):
     """A transaction whose client is gone. It keeps its locks until the server commits or drops it."""
 
-    what: str  # "work" or the failure whose verdict it is
+    what: str  # "work", or the failure that it records
     acts_as: int
     may_commit: bool
 
@@ -79,32 +90,32 @@ class State(NamedTuple):
     row: Row | None = None
     letter: str = ""  # "", pending, replayed, resolved, discarded
     effects: int = 0
-    sent: bool = False  # what comes after the job, at least once: more is a duplicate by its stable id
+    sent: bool = False  # callbacks sent at least once; their stable IDs deduplicate repeats
     era: int = 0
     queue: tuple[Message, ...] = ()
-    hands: tuple[Copy, ...] = ()
+    active: tuple[Delivery, ...] = ()
     detached: tuple[Detached, ...] = ()
     relay: Message | None = None  # leased and committed, not yet published
     producers: int = 0  # producers that have not begun their transaction
-    enqueuing: str = ""  # where the one at work stands: "open", "late publish" (known bad)
-    wanted: bool = True  # somebody has committed that the job is to be done (the observer's)
-    looks: int = 0  # operators who have looked and not yet acted (known-bad replay only)
-    crashes: int = 0  # what is left of the environment's budget
+    enqueuing: str = ""  # the active producer's step: "open" or "late publish" (known bad)
+    wanted: bool = True  # a producer has committed the job (checker only)
+    looks: int = 0  # operators who have read the state but not yet acted (known-bad replay only)
+    crashes: int = 0  # the remaining fault budget
     duplicates: int = 0
     losses: int = 0
     replays: int = 0
     pruned: bool = False
-    broken: str = ""  # what the step that led here broke
+    broken: str = ""  # the invariant that the last step violated
 
 
-_PLACES = {name: place for place, name in enumerate(State._fields)}
+_FIELD_INDEX = {name: index for index, name in enumerate(State._fields)}
 
 
 def change(s: State, **changes: Any) -> State:
-    """`s._replace(…)`, in half of its time: a search does hardly anything else."""
+    """Like `s._replace(…)`, but twice as fast. This dominates the search time."""
     values = list(s)
     for name, value in changes.items():
-        values[_PLACES[name]] = value
+        values[_FIELD_INDEX[name]] = value
     return tuple.__new__(State, values)
 
 
@@ -113,22 +124,22 @@ class Variant:
     """Switches that introduce known faults. The defaults are the design."""
 
     ack_first: bool = False
-    fetch: str = "one step"  # or "two steps": a broker's client takes a message, and notes then that it holds it
+    fetch: str = "one step"  # or "two steps": the client pops a message, then records it as unacknowledged
     verdict_takes_fence: bool = True
-    fence: str = "inside"  # or "before", "after": committed apart from the work
-    retry: str = "inbox"  # or "publish": Celery's own way, a new message and then the ack
-    retry_id: str = "same"  # or "fresh": what a published retry is called
+    fence: str = "inside"  # or "before", "after": committed separately from the work
+    retry: str = "inbox"  # or "publish": a new message and then the ack, as Celery does
+    retry_id: str = "same"  # or "fresh": the ID of a published retry
     prune_waits: bool = True
     generation_checked: bool = True
     replay_takes_fence: bool = True
     redelivery_counted: bool = True
-    lost_answer: str = "ask the fence"  # or "success": a lost COMMIT answer is taken for a commit
-    late_row_removed: bool = True  # a relay copy that meets a 'dead' fence removes its own inbox row
-    replay_overwrites_row: bool = True  # a replay that finds an inbox row makes it its own: generation, letter
-    duplicate_sends: bool = True  # a copy that finds its job done sends what comes after it
-    row_outlives_work: bool = True  # the inbox row of a job that is done stays until what comes after it is sent
-    busy_forgives: bool = True  # a relay copy that found the fence busy takes its delivery back
-    enqueue: str = "inside"  # or "before", "after": published apart from the producer's transaction (a dual write)
+    lost_answer: str = "ask the fence"  # or "success": a lost COMMIT response counts as a commit
+    late_row_removed: bool = True  # a relayed delivery that finds a 'dead' fence removes its inbox row
+    replay_overwrites_row: bool = True  # a replay overwrites an existing row's generation and dead letter link
+    duplicate_sends: bool = True  # a duplicate of a completed job sends its callbacks
+    row_outlives_work: bool = True  # a completed job's inbox row remains until its callbacks are sent
+    busy_forgives: bool = True  # a relayed delivery that finds the fence locked is not counted
+    enqueue: str = "inside"  # or "before", "after": published outside the producer's transaction (a dual write)
 
 
 @dataclass(frozen=True)
@@ -139,8 +150,8 @@ class World:
     # Each run ends in any of: ok, transient, permanent, invalid, not ready, kill child, kill worker.
     handler: frozenset[str]
     copies: int = 2
-    slots: int = 2  # copies that workers hold at a time; the others are in the broker
-    relayed: int = 2  # relay copies about at a time
+    slots: int = 2  # the maximum number of deliveries in workers
+    relayed: int = 2  # the maximum number of relayed deliveries in flight
     enqueued: bool = False
     producers: int = 0  # transactions that enqueue the job, each committed, rolled back or killed
     tries: int = 2
@@ -149,11 +160,11 @@ class World:
     duplicates: int = 1
     losses: int = 1
     replays: int = 1
-    not_ready: int = 1  # how often a handler says so
+    not_ready: int = 1  # how often a handler may raise NotReady
     variant: Variant = field(default_factory=Variant)
 
     def start(self) -> State:
-        """The state before anything has happened."""
+        """Return the initial state."""
         return State(
             row=Row(0) if self.enqueued else None,
             producers=self.producers,
@@ -167,8 +178,8 @@ class World:
 
 
 def quiet(s: State) -> bool:
-    """Nothing is left to do: no message, no copy, no open transaction, no row that the relay would send."""
-    return not (s.queue or s.hands or s.detached or s.relay or s.row or s.looks or s.producers or s.enqueuing)
+    """Whether no message, delivery, open transaction or inbox row remains."""
+    return not (s.queue or s.active or s.detached or s.relay or s.row or s.looks or s.producers or s.enqueuing)
 
 
 def recorded(s: State) -> bool:
@@ -191,5 +202,5 @@ def violations(s: State) -> list[str]:
         if not recorded(s):
             found.append(NO_LOSS)
         if s.fence == "done" and not s.sent:
-            found.append(NEXT_STEP)
+            found.append(CALLBACKS_SENT)
     return found

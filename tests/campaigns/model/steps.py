@@ -1,4 +1,4 @@
-"""Every step that the world may take from a state: workers, relay, operator, prune, clock, environment."""
+"""The model's transitions: workers, relay, operator, prune, clock and faults."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .spec import (
     FRESH_ID,
     POPPED,
     VERDICT,
-    Copy,
+    Delivery,
     Message,
     Row,
     State,
@@ -20,20 +20,20 @@ from .spec import (
     quiet,
     recorded,
 )
-from .worker import Step, child_dies, first_step, with_hand, with_queue, work_steps, worker_dies
+from .worker import Step, child_dies, first_step, with_delivery, with_queue, work_steps, worker_dies
 
 
 def steps(s: State, world: World) -> Iterator[Step]:
-    """All successors of ``s``."""
+    """Yield all successors of `s`."""
     s = change(s, broken="") if s.broken else s
-    # The queue, the hands and what is detached are sorted already.
-    for message in dict.fromkeys(s.queue) if len(s.hands) < world.slots else ():
+    # `queue`, `active` and `detached` are already sorted.
+    for message in dict.fromkeys(s.queue) if len(s.active) < world.slots else ():
         yield _receive(s, message, world)
-    for copy in dict.fromkeys(s.hands):
-        who = f"copy {_name(copy)}"
-        for label, after, helped in work_steps(s, copy, world):
+    for delivery in dict.fromkeys(s.active):
+        who = f"delivery {_name(delivery)}"
+        for label, after, helped in work_steps(s, delivery, world):
             yield f"{who}: {label}", after, helped
-        for label, after, helped in _misfortune(s, copy, world):
+        for label, after, helped in _fault_steps(s, delivery, world):
             yield f"{who}: {label}", after, helped
     for left in dict.fromkeys(s.detached):
         yield "server drops a detached transaction", settle(s, left, False, world), False
@@ -42,10 +42,10 @@ def steps(s: State, world: World) -> Iterator[Step]:
     yield from _producer(s, world)
     yield from _relay(s, world)
     yield from _clock(s)
-    yield from _people(s, world)
+    yield from _operator_steps(s, world)
 
 
-def _name(c: Copy) -> str:
+def _name(c: Delivery) -> str:
     name = {BROKER: "from the producer", FRESH_ID: "with a fresh id"}.get(c.message.generation)
     flag = " (redelivered)" if c.message.redelivered else ""
     return (name or f"from the relay, generation {c.message.generation}") + flag
@@ -56,33 +56,33 @@ def _receive(s: State, message: Message, world: World) -> Step:
     queue.remove(message)
     whole = world.variant.fetch == "one step"
     at = first_step(message, world) if whole else POPPED
-    copy = Copy(message, at, message.generation, owner=whole)
-    s = change(s, queue=tuple(queue), hands=tuple(sorted((*s.hands, copy))))
+    delivery = Delivery(message, at, message.generation, owner=whole)
+    s = change(s, queue=tuple(queue), active=tuple(sorted((*s.active, delivery))))
     if world.variant.ack_first:
         proof = "" if recorded(s) else ACK_ON_PROOF
         return (
-            f"copy {_name(copy)}: received and acked",
-            with_hand(s, copy, copy._replace(owner=False))._replace(broken=proof),
+            f"delivery {_name(delivery)}: received and acked",
+            with_delivery(s, delivery, delivery._replace(owner=False))._replace(broken=proof),
             False,
         )
-    return f"copy {_name(copy)}: received", s, False
+    return f"delivery {_name(delivery)}: received", s, False
 
 
-def _misfortune(s: State, c: Copy, world: World) -> Iterator[Step]:
+def _fault_steps(s: State, c: Delivery, world: World) -> Iterator[Step]:
     """Inject faults into a delivery while the budget lasts."""
     if s.crashes:
         fewer = change(s, crashes=s.crashes - 1)
-        if not (c.at == VERDICT and c.failure == "crashed"):  # that verdict is asked for until it is given
+        if not (c.at == VERDICT and c.failure == "crashed"):  # recording a crash is retried until it succeeds
             yield "its child is killed", child_dies(fewer, c, world), True
         yield "its worker is killed", worker_dies(fewer, c, world), True
     if s.duplicates and c.owner:
-        lost = with_hand(s, c, c._replace(owner=False), duplicates=s.duplicates - 1)
-        yield "the broker loses patience", with_queue(lost, c.message._replace(redelivered=True)), True
+        lost = with_delivery(s, c, c._replace(owner=False), duplicates=s.duplicates - 1)
+        yield "the broker times out and redelivers", with_queue(lost, c.message._replace(redelivered=True)), True
 
 
 def _relayed(s: State) -> int:
     """Count the active deliveries of the inbox row."""
-    return sum(m.generation >= 0 for m in s.queue) + sum(c.acts_as >= 0 for c in s.hands)
+    return sum(m.generation >= 0 for m in s.queue) + sum(c.acts_as >= 0 for c in s.active)
 
 
 def _relay(s: State, world: World) -> Iterator[Step]:
@@ -114,15 +114,15 @@ def _clock(s: State) -> Iterator[Step]:
         yield "time passes: the row is due", change(s, row=s.row._replace(due=True)), False
     if s.row.leased:
         freed = change(s, row=s.row._replace(leased=False))
-        # Leases are long: one that ends while a copy of the row is about costs the environment.
+        # Leases are long, so expiry while a delivery is in flight is charged to the fault budget.
         if s.relay is None and not _relayed(s):
-            yield "the lease ends", freed, False
+            yield "the lease expires", freed, False
         elif s.duplicates:
-            yield "the lease ends early", change(freed, duplicates=s.duplicates - 1), True
+            yield "the lease expires early", change(freed, duplicates=s.duplicates - 1), True
 
 
 def _producer(s: State, world: World) -> Iterator[Step]:
-    """A transaction that enqueues the job. One is at work at a time: the unique key makes a second one wait."""
+    """Step a transaction that enqueues the job. The unique key lets only one run at a time."""
     mode = world.variant.enqueue
     if s.enqueuing == "":
         if s.producers:
@@ -148,8 +148,8 @@ def _producer(s: State, world: World) -> Iterator[Step]:
         yield "producer: commits its row", change(ended, row=Row(0), wanted=True), False
 
 
-def _people(s: State, world: World) -> Iterator[Step]:
-    """Operators and the prune job. Nothing may depend on them."""
+def _operator_steps(s: State, world: World) -> Iterator[Step]:
+    """Step the operators and the prune task. Progress must not depend on them."""
     if world.variant.replay_takes_fence:
         if s.replays and s.letter == "pending" and not fence_held(s):
             fewer = change(s, replays=s.replays - 1)
@@ -160,9 +160,9 @@ def _people(s: State, world: World) -> Iterator[Step]:
                 yield "operator: replay finds the job done", change(fewer, letter="resolved"), True
     else:
         if s.replays and s.letter == "pending":
-            yield "operator: looks, wants a replay", change(s, replays=s.replays - 1, looks=s.looks + 1), True
+            yield "operator: decides to replay", change(s, replays=s.replays - 1, looks=s.looks + 1), True
         if s.looks:
-            yield "operator: writes the replay, fence unseen", replay(s, world)._replace(looks=s.looks - 1), False
+            yield "operator: replays without checking the fence", replay(s, world)._replace(looks=s.looks - 1), False
     settled = s.fence == "done" and s.row is None and s.letter not in ("pending", "replayed")
     if settled and (quiet(s) or not world.variant.prune_waits):
         yield "prune the fence", change(s, fence="", pruned=True), True

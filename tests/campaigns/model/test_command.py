@@ -8,7 +8,7 @@ from tests.campaigns.model.outside import BAD, DECIDED, HONEST
 
 
 def test_variant_may_violate_another_invariant_first(capsys: pytest.CaptureFixture[str]) -> None:
-    twice = next(world for world, promise in BAD if promise == HONEST and world.stops)
+    twice = next(world for world, invariant in BAD if invariant == HONEST and world.stops)
     assert outside.search(twice)[0] == DECIDED
     assert search_small(outside, "outside") == 0
     first = capsys.readouterr().out

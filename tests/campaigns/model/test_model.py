@@ -1,11 +1,11 @@
-"""The design keeps every promise in every interleaving; each known-bad variant breaks the one it should."""
+"""The main model satisfies its invariants, and each known-bad variant violates the expected one."""
 
 from __future__ import annotations
 
 import pytest
 
 from .search import search
-from .spec import World
+from .spec import TERMINATES, World
 from .worlds import BAD, DESIGN
 
 
@@ -17,15 +17,15 @@ def test_design_satisfies_all_invariants(world: World) -> None:
     assert result.quiescent > 0
 
 
-@pytest.mark.parametrize(("world", "promise"), BAD, ids=[world.name for world, _ in BAD])
-def test_known_bad_variant_violates_its_invariant(world: World, promise: str) -> None:
-    result = search(world, look_for=(promise,))
-    assert result.broken == promise, str(result)
-    assert len(result.trace) > 1 or promise.startswith("from everywhere"), "a counterexample has a way to it"
+@pytest.mark.parametrize(("world", "invariant"), BAD, ids=[world.name for world, _ in BAD])
+def test_known_bad_variant_violates_its_invariant(world: World, invariant: str) -> None:
+    result = search(world, look_for=(invariant,))
+    assert result.broken == invariant, str(result)
+    assert len(result.trace) > 1 or invariant == TERMINATES, "the counterexample has no steps"
 
 
-@pytest.mark.parametrize(("world", "promise"), BAD, ids=[world.name for world, _ in BAD])
-def test_the_design_survives_the_world_that_breaks_the_variant(world: World, promise: str) -> None:
+@pytest.mark.parametrize(("world", "invariant"), BAD, ids=[world.name for world, _ in BAD])
+def test_design_holds_within_bounds_of_each_variant(world: World, invariant: str) -> None:
     design = World(**{**vars(world), "variant": type(world.variant)()})
     result = search(design)
     assert not result.broken, str(result)

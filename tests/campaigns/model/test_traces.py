@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from .spec import Variant, World
-from .traces import Seen, first_misfit
+from .traces import Observation, first_mismatch
 
 FEW = ((0, 0, 0), (1, 0, 0))
 ANY = frozenset({"ok", "transient", "permanent", "kill child"})
@@ -17,42 +17,43 @@ def world(copies: int = 1, producers: int = 0) -> World:
 
 
 GOOD = {
-    "done at once": [Seen("done", None, "", 1)],
-    "third try": [Seen("waiting", 1), Seen("waiting", 2), Seen("done", None, "", 1)],
+    "done immediately": [Observation("done", None, "", 1)],
+    "third try": [Observation("waiting", 1), Observation("waiting", 2), Observation("done", None, "", 1)],
     "dead, replayed, done": [
-        Seen("dead", None, "pending"),
-        Seen("waiting", 0, "replayed"),
-        Seen("done", None, "resolved", 1),
+        Observation("dead", None, "pending"),
+        Observation("waiting", 0, "replayed"),
+        Observation("done", None, "resolved", 1),
     ],
-    "its worker died": [Seen("waiting", 0), Seen("done", None, "", 1)],
-    "exhausted": [Seen("waiting", n) for n in (1, 2, 3, 4)] + [Seen("dead", None, "pending")],
+    "its worker died": [Observation("waiting", 0), Observation("done", None, "", 1)],
+    "exhausted": [Observation("waiting", n) for n in (1, 2, 3, 4)] + [Observation("dead", None, "pending")],
 }
 BAD = {
-    "two effects": ([Seen("done", None, "", 1), Seen("done", None, "", 2)], 1),
-    "an effect, no fence": ([Seen("", None, "", 1)], 0),
-    "a fence, no effect": ([Seen("done", None, "", 0)], 0),
-    "a letter, and done": ([Seen("dead", None, "pending"), Seen("done", None, "pending", 1)], 1),
-    "waits without a row": ([Seen("waiting", 1), Seen("waiting", None)], 1),
-    "a try is forgotten": ([Seen("waiting", 2)], 0),
-    "dead, and its row is left": ([Seen("waiting", 1), Seen("dead", 1, "pending")], 1),
-    "dead without a letter": ([Seen("waiting", 1), Seen("dead", None)], 1),
+    "two effects": ([Observation("done", None, "", 1), Observation("done", None, "", 2)], 1),
+    "an effect, no fence": ([Observation("", None, "", 1)], 0),
+    "a fence, no effect": ([Observation("done", None, "", 0)], 0),
+    "done with an open dead letter": (
+        [Observation("dead", None, "pending"), Observation("done", None, "pending", 1)],
+        1,
+    ),
+    "waits without a row": ([Observation("waiting", 1), Observation("waiting", None)], 1),
+    "an attempt is missing": ([Observation("waiting", 2)], 0),
+    "dead, and its row is left": ([Observation("waiting", 1), Observation("dead", 1, "pending")], 1),
+    "dead without a dead letter": ([Observation("waiting", 1), Observation("dead", None)], 1),
 }
 
 
 @pytest.mark.parametrize("name", GOOD)
 def test_valid_trace_is_accepted(name: str) -> None:
-    assert first_misfit(GOOD[name], world()) is None
+    assert first_mismatch(GOOD[name], world()) is None
 
 
 @pytest.mark.parametrize("name", BAD)
 def test_invalid_trace_is_rejected(name: str) -> None:
-    trace, place = BAD[name]
-    assert first_misfit(trace, world(), budgets=FEW) == place
+    trace, index = BAD[name]
+    assert first_mismatch(trace, world(), budgets=FEW) == index
 
 
 def test_enqueued_job_traces() -> None:
-    trace = [Seen("", 0), Seen("done", None, "", 1)]
-    assert first_misfit(trace, world(copies=0, producers=1)) is None
-    assert first_misfit(trace[1:], world(copies=0, producers=1), budgets=FEW) == 0, (
-        "nobody has sent it beside the inbox"
-    )
+    trace = [Observation("", 0), Observation("done", None, "", 1)]
+    assert first_mismatch(trace, world(copies=0, producers=1)) is None
+    assert first_mismatch(trace[1:], world(copies=0, producers=1), budgets=FEW) == 0, "the job was never sent directly"

@@ -16,7 +16,7 @@ from .steps import steps
 S = TypeVar("S", bound=Hashable)
 
 
-class Seen(NamedTuple):
+class Observation(NamedTuple):
     """One job's committed state. `tries` counts the attempts in its inbox row, or is None without a row."""
 
     fence: str = ""
@@ -25,45 +25,45 @@ class Seen(NamedTuple):
     effects: int = 0
 
 
-class TooMany(Exception):
+class StateLimitExceeded(Exception):
     """The search exceeded its state limit."""
 
 
-#: Misfortunes that a trace may need: crashes, losses of patience, answers lost; the likely ones first.
+#: Budgets of (crashes, redeliveries, lost responses) that may explain a trace, most likely first.
 BUDGETS = (
     (0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1), (1, 1, 0), (2, 0, 0), (1, 0, 1), (0, 1, 1), (0, 2, 0), (2, 1, 0),
     (1, 1, 1), (1, 2, 0), (3, 0, 0), (2, 2, 0), (2, 1, 1), (3, 1, 1),
 )  # fmt: skip
 
 
-def seen(s: State) -> Seen:
+def seen(s: State) -> Observation:
     """Return the observable part of a state."""
-    return Seen(s.fence, None if s.row is None else s.row.attempts, s.letter, s.effects)
+    return Observation(s.fence, None if s.row is None else s.row.attempts, s.letter, s.effects)
 
 
-def first_misfit(
-    trace: Sequence[Seen], world: World, limit: int = 60_000, budgets: Sequence[tuple[int, int, int]] = BUDGETS
+def first_mismatch(
+    trace: Sequence[Observation], world: World, limit: int = 60_000, budgets: Sequence[tuple[int, int, int]] = BUDGETS
 ) -> int | None:
-    """The place of the first transaction that no path of the model explains; None where all are explained.
+    """Return the index of the first transaction that no path of the model explains, or None.
 
-    Raises TooMany where the answer would take more than `limit` states for some budget of misfortunes.
+    Raises `StateLimitExceeded` if the result depends on a fault budget that needs more than `limit` states.
     """
     furthest, cut_off = 0, False
     for crashes, duplicates, losses in budgets:
         try:
-            place = _explained(trace, replace(world, crashes=crashes, duplicates=duplicates, losses=losses), limit)
-        except TooMany:
+            index = _explained(trace, replace(world, crashes=crashes, duplicates=duplicates, losses=losses), limit)
+        except StateLimitExceeded:
             cut_off = True
             continue
-        if place is None:
+        if index is None:
             return None
-        furthest = max(furthest, place)
+        furthest = max(furthest, index)
     if cut_off:
-        raise TooMany(world.name)
+        raise StateLimitExceeded(world.name)
     return furthest
 
 
-def _explained(trace: Sequence[Seen], world: World, limit: int) -> int | None:
+def _explained(trace: Sequence[Observation], world: World, limit: int) -> int | None:
     def after(s: State) -> Iterable[State]:
         return (then for _, then, _ in steps(s, world))
 
@@ -71,36 +71,41 @@ def _explained(trace: Sequence[Seen], world: World, limit: int) -> int | None:
 
 
 def explained(
-    trace: Sequence[Seen], start: S, after: Callable[[S], Iterable[S]], look: Callable[[S], Seen], limit: int
+    trace: Sequence[Observation],
+    start: S,
+    after: Callable[[S], Iterable[S]],
+    observe: Callable[[S], Observation],
+    limit: int,
 ) -> int | None:
-    """The same for any model: `after` has the states that may follow one, `look` what an onlooker sees of it.
-
-    Raises TooMany.
-    """
+    """Like `first_mismatch`, for any model. `after` gives a state's successors, and `observe` its observable part."""
     here = [start]
-    for place, wanted in enumerate(trace):
-        here = list(_next(here, wanted, after, look, limit))
+    for index, wanted in enumerate(trace):
+        here = list(_next(here, wanted, after, observe, limit))
         if not here:
-            return place
+            return index
     return None
 
 
 def _next(
-    here: Iterable[S], wanted: Seen, after: Callable[[S], Iterable[S]], look: Callable[[S], Seen], limit: int
+    here: Iterable[S],
+    wanted: Observation,
+    after: Callable[[S], Iterable[S]],
+    observe: Callable[[S], Observation],
+    limit: int,
 ) -> set[S]:
-    """The states in which `wanted` has just come to stand, from `here` by unseen steps and one that is seen."""
+    """Return the states that match `wanted` and follow `here` by hidden steps and one observable step."""
     found: set[S] = set()
     todo = list(here)
     known = set(todo)
     while todo:
         s = todo.pop()
-        before = look(s)
+        before = observe(s)
         for then in after(s):
-            if (now := look(then)) == wanted:
+            if (now := observe(then)) == wanted:
                 found.add(then)
             if now == before and then not in known:
                 known.add(then)
                 todo.append(then)
         if len(known) > limit:
-            raise TooMany(str(wanted))
+            raise StateLimitExceeded(str(wanted))
     return found

@@ -1,4 +1,4 @@
-"""A job of which one runs at a time, for the workers of these tests: `-I tests.campaigns.order.capped`."""
+"""Worker module (`-I`) with a job limited to one in flight."""
 
 from sqlalchemy import text
 from sqlalchemy.orm import Session
@@ -10,7 +10,7 @@ from tests.rigs.apps.standard import harness
 
 @harness.job(name="alone", max_in_flight=1)
 def alone(session: Session, job: Job) -> None:
-    """Notes how many others are in flight."""
+    """Record how many other jobs are in flight."""
     with outside().cursor() as cursor:
         cursor.execute(
             "SELECT count(*) FROM core.inbox WHERE leased_until > now() AND relay_error IS NULL AND job_id <> %s",

@@ -1,7 +1,6 @@
 """Worker module (`-I`) with the ordered job, which records the state it sees when it starts.
 
-With ORDER_FAULT in the environment the product is broken on purpose: `relay` sends whatever is due, `copy` no copy asks
-whether it is its turn, `both`.
+ORDER_FAULT disables the ordering check in the relay (`relay`), in the worker (`copy`) or in `both`.
 """
 
 import os
@@ -44,17 +43,17 @@ def numbered(session: Session, job: Job, key: str, number: int, fails: float = 0
     )
     time.sleep(pause)
     if random.random() < fails:
-        raise ConnectionError("the other side is away")
+        raise ConnectionError("the remote service is unavailable")
 
 
 @harness.job(name="dies_and_blocks", policy=_policy, on_dead="block")
 def dies_and_blocks(session: Session, job: Job, key: str) -> None:
-    raise Permanent("somebody has to look at this account")
+    raise Permanent("this account needs review")
 
 
 fault = os.environ.get("ORDER_FAULT", "")
 if fault:
-    Store.of.cache_clear()  # this process may have been forked off one that has made the statements
+    Store.of.cache_clear()  # the fork server may already have built the statements
 if fault in ("relay", "both"):
     Order.is_first = lambda self, row, blocks: "true"  # type: ignore[method-assign]
     Order.is_free = lambda self, row: "true"  # type: ignore[method-assign]

@@ -1,4 +1,4 @@
-"""Producers: each has keys of its own and enqueues their numbers in order, in transactions of many sizes."""
+"""Producers that each enqueue numbered jobs for their own keys, in transactions of varying size."""
 
 from __future__ import annotations
 
@@ -52,37 +52,37 @@ class Producer:
 
 
 def produce(
-    producer: Producer, keys: list[str], each: int, fails: float, seed: int, told: Callable[[int], None]
+    producer: Producer, keys: list[str], each: int, fails: float, seed: int, on_progress: Callable[[int], None]
 ) -> None:
-    """Enqueue `each` jobs for each of `keys`; one transaction in ten is rolled back first, and tried again."""
-    dice = random.Random(seed)
+    """Enqueue `each` jobs per key. One transaction in ten is rolled back and retried."""
+    rng = random.Random(seed)
     at = dict.fromkeys(keys, 0)
     while at:
-        chosen = dice.sample(sorted(at), min(len(at), dice.randint(1, 20)))
+        chosen = rng.sample(sorted(at), min(len(at), rng.randint(1, 20)))
         calls = []
         after = dict(at)
         for key in chosen:
-            for _ in range(dice.randint(1, 5)):
+            for _ in range(rng.randint(1, 5)):
                 if after[key] < each:
                     calls.append(producer.call(key, after[key], fails=fails))
                     after[key] += 1
         with Session(producer.engine) as session:
             producer.harness.enqueue_many(session, calls)
-            if dice.random() < 0.1:
+            if rng.random() < 0.1:
                 session.rollback()
                 continue
             session.commit()
-        told(len(calls))
+        on_progress(len(calls))
         at = {key: number for key, number in after.items() if number < each}
 
 
 def start(
-    producer: Producer, keys: int, each: int, fails: float, seed: int, told: Callable[[int], None]
+    producer: Producer, keys: int, each: int, fails: float, seed: int, on_progress: Callable[[int], None]
 ) -> list[threading.Thread]:
     """Start four producers in threads."""
     names = [f"key-{number:03}" for number in range(keys)]
     threads = [
-        threading.Thread(target=produce, args=(producer, names[part::4], each, fails, seed + part, told))
+        threading.Thread(target=produce, args=(producer, names[part::4], each, fails, seed + part, on_progress))
         for part in range(4)
         if names[part::4]
     ]

@@ -1,4 +1,4 @@
-"""One run: producers, three workers, two relays, processes that are killed; then each run of each job is checked."""
+"""Run producers, three workers and two relays while killing processes, then check every run of every job."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CREATE TABLE order_effects (id bigserial PRIMARY KEY, key text NOT NULL, number 
     ended timestamptz NOT NULL DEFAULT clock_timestamp());
 CREATE INDEX ON order_effects (key, number)
 """
-#: A run that began before each job before it was committed. It has looked by itself, in a snapshot of its own.
+#: Runs that started before all earlier jobs had committed, according to their own snapshot.
 VIOLATIONS = """
 SELECT key, number, seen, began,
     (SELECT max(ended) FROM order_effects e WHERE e.key = r.key AND e.number = r.number - 1) AS ended
@@ -35,7 +35,7 @@ DOUBLED = "SELECT key, number, count(*) FROM order_effects GROUP BY 1, 2 HAVING 
 
 
 @dataclass
-class Verdict:
+class Findings:
     """The checker's findings."""
 
     jobs: int
@@ -57,20 +57,20 @@ class Verdict:
         return f"order: jobs={self.jobs} keys={self.keys} {found}"
 
 
-def check(state: State, jobs: int, keys: int) -> Verdict:
+def check(state: State, jobs: int, keys: int) -> Findings:
     """Compare the recorded runs and committed effects with the enqueued jobs."""
-    verdict = Verdict(jobs, keys, runs=state.sql("SELECT count(*) FROM order_runs")[0][0])
+    findings = Findings(jobs, keys, runs=state.sql("SELECT count(*) FROM order_runs")[0][0])
     for key, number, seen, began, ended in state.sql(VIOLATIONS):
-        verdict.violations.append(f"{key} {number}: began {began}, saw {seen}; the one before it ended {ended}")
-    verdict.doubled = [f"{key} {number}: {count} effects" for key, number, count in state.sql(DOUBLED)]
+        findings.violations.append(f"{key} {number}: began {began}, saw {seen}; the one before it ended {ended}")
+    findings.doubled = [f"{key} {number}: {count} effects" for key, number, count in state.sql(DOUBLED)]
     there = {(row.key, row.number) for row in state.sql("SELECT DISTINCT key, number FROM order_effects")}
     each = jobs // keys
     for key in (f"key-{number:03}" for number in range(keys)):
-        verdict.lost += [f"{key} {number}" for number in range(each) if (key, number) not in there]
-    return verdict
+        findings.lost += [f"{key} {number}" for number in range(each) if (key, number) not in there]
+    return findings
 
 
-class Place:
+class Cluster:
     """Three workers, two of them with a relay, on one database and broker."""
 
     def __init__(self, database: str, broker: str, folder: Path, fault: str = "", concurrency: int = 2) -> None:
@@ -86,7 +86,7 @@ class Place:
                 environment={"ORDER_FAULT": fault},
                 harness_relay="worker" if number < 2 else "off",
                 harness_max_deliveries=60,
-                # On a loaded machine a backlog must not be sent twice; what a killed relay has leased waits so long.
+                # Long enough not to republish a backlog on a busy machine. A killed relay's rows wait this long.
                 harness_lease=20.0,
             )
             for number in range(3)
@@ -102,10 +102,10 @@ class Place:
                 assert time.monotonic() < deadline, worker.text()[-3000:]
                 time.sleep(0.1)
 
-    def harm(self, dice: random.Random) -> str:
-        """Kill something: a child of a pool, a relay, or a whole worker, which starts again."""
-        worker = dice.choice(self.workers)
-        what = dice.choices(("child", "relay", "worker"), (6, 3, 1))[0]
+    def kill_random_process(self, rng: random.Random) -> str:
+        """Kill a pool process, a relay or a whole worker, and restart any dead worker."""
+        worker = rng.choice(self.workers)
+        what = rng.choices(("child", "relay", "worker"), (6, 3, 1))[0]
         if what == "worker":
             worker.kill()
         else:
@@ -113,7 +113,7 @@ class Place:
                 relay = _relays(worker)
                 pool = [child for child in worker.children() if child not in relay]
                 if some := relay if what == "relay" else pool:
-                    os.kill(dice.choice(sorted(some)), signal.SIGKILL)
+                    os.kill(rng.choice(sorted(some)), signal.SIGKILL)
         for one in self.workers:
             if not one.alive:
                 with contextlib.suppress(AssertionError):
@@ -129,7 +129,7 @@ class Place:
 
 
 def _relays(worker: Worker) -> list[int]:
-    """The worker's relay, which starts before the pool; a pool's child that took its place is as good a victim."""
+    """Return the worker's oldest child. This is the relay unless it was restarted, in which case any child will do."""
     if worker.environment["TEST_SETTINGS"].find('"harness_relay": "off"') >= 0 or worker.process is None:
         return []
     children = psutil.Process(worker.process.pid).children()
@@ -148,17 +148,17 @@ def order(
     pause: tuple[float, float] = (0.5, 3.0),
     longest: float = 1200.0,
     fault: str = "",
-    told: Callable[[int, int], None] = lambda sent, done: None,
-) -> Verdict:
+    on_progress: Callable[[int, int], None] = lambda sent, done: None,
+) -> Findings:
     """Run until all jobs are done or none has finished for 90 seconds. Call it from the main thread."""
     database = servers.databases().make()
     broker = servers.redis_url() if kind == "redis" else servers.rabbitmq_url()
-    place = Place(database, broker, folder, fault)
+    cluster = Cluster(database, broker, folder, fault)
     producer = load.Producer(database)
-    dice, chaos = random.Random(seed), Counter[str]()
+    rng, chaos = random.Random(seed), Counter[str]()
     sent = [0]
     try:
-        place.start()
+        cluster.start()
         began = progress = time.monotonic()
         most = -1
 
@@ -166,26 +166,26 @@ def order(
             sent[0] += count
 
         threads = load.start(producer, keys, jobs // keys, fails, seed, enqueued)
-        next_harm = began + dice.uniform(*pause)
+        next_kill = began + rng.uniform(*pause)
         while time.monotonic() - began < longest:
-            done = place.state.sql("SELECT count(*) FROM order_effects")[0][0]
-            told(sent[0], done)
+            done = cluster.state.sql("SELECT count(*) FROM order_effects")[0][0]
+            on_progress(sent[0], done)
             if done > most:
                 most, progress = done, time.monotonic()
             idle = not any(thread.is_alive() for thread in threads)
-            if (idle and not place.state.sql("SELECT 1 FROM core.inbox LIMIT 1")) or time.monotonic() - progress > 90:
+            if (idle and not cluster.state.sql("SELECT 1 FROM core.inbox LIMIT 1")) or time.monotonic() - progress > 90:
                 break
-            if time.monotonic() > next_harm and done < jobs * 0.95:
-                chaos[place.harm(dice)] += 1
-                next_harm = time.monotonic() + dice.uniform(*pause)
+            if time.monotonic() > next_kill and done < jobs * 0.95:
+                chaos[cluster.kill_random_process(rng)] += 1
+                next_kill = time.monotonic() + rng.uniform(*pause)
             time.sleep(0.2)
         for thread in threads:
             thread.join()
-        verdict = check(place.state, jobs, keys)
-        verdict.seconds, verdict.chaos = time.monotonic() - began, chaos
-        return verdict
+        findings = check(cluster.state, jobs, keys)
+        findings.seconds, findings.chaos = time.monotonic() - began, chaos
+        return findings
     finally:
-        place.close()
+        cluster.close()
         producer.close()
         if kind == "rabbitmq":
             servers.close_rabbitmq_url(broker)

@@ -1,4 +1,4 @@
-"""Real workers and relays on both brokers: a short run of `make order`, a planted fault, blocked keys, woken relays."""
+"""Ordering on real workers: a short `make order`, an injected bug, blocked keys and relay wakeups."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ BROKERS = [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("ra
 
 @pytest.mark.parametrize("kind", BROKERS)
 def test_order_holds_under_kills(servers: Servers, kind: str, tmp_path: Path) -> None:
-    verdict = order(servers, kind, tmp_path, jobs=160, keys=8, seed=3, pause=(0.2, 1.0), longest=400)
-    assert verdict.line == "order: jobs=160 keys=8 violations=0 lost=0 doubled=0", verdict
-    assert verdict.runs >= 160
-    assert sum(verdict.chaos.values()) > 0
+    findings = order(servers, kind, tmp_path, jobs=160, keys=8, seed=3, pause=(0.2, 1.0), longest=400)
+    assert findings.line == "order: jobs=160 keys=8 violations=0 lost=0 doubled=0", findings
+    assert findings.runs >= 160
+    assert sum(findings.chaos.values()) > 0
 
 
 def test_injected_ordering_bug_is_detected(servers: Servers, tmp_path: Path) -> None:
     """Neither the relay nor the worker checks the order."""
-    verdict = order(servers, "redis", tmp_path, jobs=100, keys=4, seed=3, pause=(99, 99), longest=120, fault="both")
-    assert len(verdict.violations) > 5, verdict
-    assert not verdict.good
-    assert "violations=0" not in verdict.line
+    findings = order(servers, "redis", tmp_path, jobs=100, keys=4, seed=3, pause=(99, 99), longest=120, fault="both")
+    assert len(findings.violations) > 5, findings
+    assert not findings.good
+    assert "violations=0" not in findings.line
 
 
 def test_checker_detects_lost_and_duplicated_jobs(database: str) -> None:
@@ -44,8 +44,8 @@ def test_checker_detects_lost_and_duplicated_jobs(database: str) -> None:
     state.sql(TABLES)
     state.sql("INSERT INTO order_runs (key, number, seen) VALUES ('key-000', 0, 0), ('key-000', 2, 1)")
     state.sql("INSERT INTO order_effects (key, number) VALUES ('key-000', 0), ('key-000', 0), ('key-000', 2)")
-    verdict = check(state, 3, 1)
-    assert verdict.line == "order: jobs=3 keys=1 violations=1 lost=1 doubled=1"
+    findings = check(state, 3, 1)
+    assert findings.line == "order: jobs=3 keys=1 violations=1 lost=1 doubled=1"
     state.close()
 
 
@@ -57,7 +57,7 @@ def producer(database: str) -> Iterator[Producer]:
 
 
 def harness_command(database: str, broker: str, *arguments: str) -> Any:
-    """`celery -A tests.rigs.apps.standard harness …`; its output as JSON."""
+    """Run a `harness` command and return its JSON output."""
     settings = {"BROKER_URL": broker, "HARNESS_DATABASE_URL": database}
     done = celery(["-A", "tests.rigs.apps.standard", "harness", *arguments, "--json"], os.environ | settings, ROOT)
     assert done.returncode in (0, 3), done.stdout + done.stderr
@@ -79,12 +79,12 @@ def test_key_advances_without_polling_and_blocks_on_dead_letter(
         producer.harness.enqueue(session, producer.blocking.s(key=key), job_id=f"{key} dies", ordering_key=key)
         for number in range(12, 15):
             producer.put(session, key, number)
-    until(lambda: state.letter(f"{key} dies") is not None, 120, "the one that blocks is dead")
-    # By polling alone: a poll for each of the twelve.
+    until(lambda: state.letter(f"{key} dies") is not None, 120, "the blocking job is dead")
+    # Polling alone would need twelve intervals.
     assert time.monotonic() - began < 100
     [blocked] = harness_command(database, broker_url, "inbox", "--blocked")
     assert (blocked["ordering_key"], blocked["job_id"], blocked["waiting"]) == (key, f"{key} dies", 3)
-    until(lambda: state.sql("SELECT 1 FROM core.inbox WHERE relay_error IS NOT NULL"), 60, "they stand back")
+    until(lambda: state.sql("SELECT 1 FROM core.inbox WHERE relay_error IS NOT NULL"), 60, "later jobs are held")
     waits = {row["job_id"]: row["waits_for"] for row in harness_command(database, broker_url, "inbox")["jobs"]}
     assert waits[f"{key}-12"] == f"blocked by dead letter {blocked['dead_letter_id']}"
     shown = harness_command(database, broker_url, "dead-letters", "show", str(blocked["dead_letter_id"]))
@@ -93,7 +93,7 @@ def test_key_advances_without_polling_and_blocks_on_dead_letter(
     harness_command(
         database, broker_url, "dead-letters", "discard", str(blocked["dead_letter_id"]), "--note", "not owed"
     )
-    until(lambda: state.sql("SELECT count(*) FROM order_effects")[0][0] == 15, 60, "the key goes on")
+    until(lambda: state.sql("SELECT count(*) FROM order_effects")[0][0] == 15, 60, "the key resumes")
     assert harness_command(database, broker_url, "inbox", "--blocked") == []
     seen = [tuple(row) for row in state.sql("SELECT number, seen FROM order_runs ORDER BY id")]
     assert seen == [(number, number) for number in range(15)]
@@ -103,7 +103,7 @@ def test_key_advances_without_polling_and_blocks_on_dead_letter(
 def test_serial_jobs_do_not_wait_for_polls(
     start_worker: Callable[..., Worker], producer: Producer, state: State, broker_url: str
 ) -> None:
-    """Fifty jobs of which one may be in flight, with a poll of 5 s: the end of each has the relay send the next."""
+    """With one job in flight and a 5 s poll, each completion must wake the relay to send the next of fifty."""
     state.sql(CAPPED_RUNS)
     start_worker(options=["-I", "tests.campaigns.order.capped"], harness_relay_poll=5.0)
     with Session(producer.engine) as session, session.begin():
@@ -111,7 +111,7 @@ def test_serial_jobs_do_not_wait_for_polls(
     until(lambda: state.sql("SELECT 1 FROM capped_runs"), 60, "the first has run")
     began = time.monotonic()
     until(lambda: state.sql("SELECT count(*) FROM capped_runs")[0][0] == 50, 120, "all have run")
-    # By polling alone: 245 s.
+    # Polling alone would take 245 s.
     assert time.monotonic() - began < 60
     assert tuple(state.sql("SELECT max(beside), count(DISTINCT job) FROM capped_runs")[0]) == (0, 50)
 
@@ -120,7 +120,7 @@ def test_serial_jobs_do_not_wait_for_polls(
 def test_concurrent_transactions_keep_enqueue_order(
     start_worker: Callable[..., Worker], producer: Producer, state: State, broker_url: str
 ) -> None:
-    """Neither waits for the other; the order is that of their calls. Other keys do not wait for either."""
+    """Jobs run in call order. The transactions block neither each other nor other keys."""
     state.sql(TABLES)
     start_worker(options=["-I", "tests.campaigns.order.jobs"])
     key = f"account {uuid4().hex[:6]}"
@@ -135,7 +135,7 @@ def test_concurrent_transactions_keep_enqueue_order(
             producer.put(third, key, 3)
             producer.put(third, f"not {key}", 0)
         until(lambda: state.sql("SELECT 1 FROM core.inbox WHERE relay_error LIKE 'held by%'"), 30, "it is held")
-        until(lambda: state.sql("SELECT 1 FROM order_effects"), 60, "the other key goes on")
+        until(lambda: state.sql("SELECT 1 FROM order_effects"), 60, "the other key runs")
         assert [row.key for row in state.sql("SELECT key FROM order_runs")] == [f"not {key}"]
         first.commit()
     until(lambda: state.sql("SELECT count(*) FROM order_effects")[0][0] == 5, 60)

@@ -11,45 +11,45 @@ from typing import NamedTuple
 
 from tests.campaigns.soak import traces
 from tests.campaigns.soak.history import History
-from tests.campaigns.soak.ledger import Verdict, check
-from tests.campaigns.soak.place import ForkedSoakWorker, Place
+from tests.campaigns.soak.ledger import Findings, check
 from tests.campaigns.soak.producer import Producer
-from tests.campaigns.soak.run import nothing_left, replay_all, settle
-from tests.campaigns.soak.traces import Checked
+from tests.campaigns.soak.rig import ForkedSoakWorker, Rig
+from tests.campaigns.soak.run import check_broker_empty, replay_all, settle
+from tests.campaigns.soak.traces import TraceReport
 from tests.rigs.servers import Servers, Service
 from tests.rigs.workers import until
 
-#: The jobs of which one must come to its effect after each restart: sent, with a key, external, received.
+#: Tasks that must each take effect after every restart: direct, ordered, external and ingested.
 KINDS = ("credit", "keyed", "outside", "taken")
-#: Seconds within which each of them must.
-RESUMES = 90.0
+#: Seconds within which they must do so.
+RESUME_TIMEOUT = 90.0
 
 
 class Restart(NamedTuple):
-    """`server`: "database" or "broker". `kill`: by SIGKILL, else in good order. `away`: seconds in between."""
+    """Stop `server` ("database" or "broker"), with SIGKILL if `kill` is set, for `downtime` seconds."""
 
     server: str
     kill: bool = True
-    away: float = 1.0
+    downtime: float = 1.0
 
     def __str__(self) -> str:
-        return f"{self.server} {'killed' if self.kill else 'stopped'}, {self.away:g} s away"
+        return f"{self.server} {'killed' if self.kill else 'stopped'}, down for {self.downtime:g} s"
 
 
 @dataclass
-class Restarted:
-    """What came of it. `resumed`: seconds until each kind of job had an effect again, after each restart."""
+class RestartReport:
+    """A run's results. `resumed` holds the seconds after each restart until every task had an effect again."""
 
-    verdict: Verdict
-    traces: Checked
+    findings: Findings
+    traces: TraceReport
     forgotten: int
-    #: Of each worker that was found dead, the last lines.
+    #: The log tail of each worker that died.
     dead: list[str]
     resumed: list[float] = field(default_factory=list)
 
     @property
     def good(self) -> bool:
-        return self.verdict.good and not self.traces.misfits and not self.dead
+        return self.findings.good and not self.traces.mismatches and not self.dead
 
 
 def restarts(
@@ -61,60 +61,60 @@ def restarts(
     seed: int,
     rate: float = 8.0,
     load: float = 3.0,
-    least: int = 0,
-    forgets: bool = False,
-    tell: Callable[[str], None] = lambda line: None,
-) -> Restarted:
-    """Go through `plan`, with `load` seconds of work before each restart. From the main thread, for it starts servers.
+    min_jobs: int = 0,
+    volatile: bool = False,
+    report: Callable[[str], None] = lambda line: None,
+) -> RestartReport:
+    """Run `plan`, with `load` seconds of work before each restart. It starts servers, so call it on the main thread.
 
-    `rate`: jobs a second. `least`: the load goes on until so many jobs were not refused. `forgets`: the broker, a
-    Redis-protocol server, keeps nothing on its disk; what was sent to it, and is in no inbox, may then be lost.
+    The producer sends `rate` jobs per second until at least `min_jobs` may have been accepted. With `volatile`, Redis
+    has no persistence, so jobs that are not in the inbox may be lost.
     """
-    place = Place(servers, kind, folder, forgets=forgets, make=ForkedSoakWorker)
+    rig = Rig(servers, kind, folder, volatile=volatile, make=ForkedSoakWorker)
     history = History(folder / "history.jsonl")
     over = threading.Event()
     resumed: list[float] = []
     try:
-        place.start()
-        producer = Producer(place.broker_proxy.url, place.database_proxy.url, history, seed, rate)
+        rig.start()
+        producer = Producer(rig.broker_proxy.url, rig.database_proxy.url, history, seed, rate)
         thread = threading.Thread(target=producer.run, args=(over,), name="producer")
         thread.start()
         try:
             for restart in plan:
                 time.sleep(load)
-                resumed.append(_restart(place, restart))
-                if forgets and restart.server == "broker":
-                    history.doubt()
-                tell(f"{restart}: each kind of job has an effect again after {resumed[-1]:.1f} s")
-            until(lambda: history.taken() >= least, 120, f"{least} jobs are taken")
+                resumed.append(_restart(rig, restart))
+                if volatile and restart.server == "broker":
+                    history.mark_unknown()
+                report(f"{restart}: each kind of job has an effect again after {resumed[-1]:.1f} s")
+            until(lambda: history.taken() >= min_jobs, 120, f"{min_jobs} jobs are accepted")
         finally:
             over.set()
             thread.join()
             producer.close()
-        settle(place, history, tell)
-        replay_all(place, tell)
-        settle(place, history, tell)
-        verdict = check(history, place.state)
-        nothing_left(place, verdict)
+        settle(rig, history, report)
+        replay_all(rig, report)
+        settle(rig, history, report)
+        findings = check(history, rig.state)
+        check_broker_empty(rig, findings)
         kinds = {entry.job: entry.kind for entry in history.entries.values()}
-        checked = traces.check(traces.traces(place.state), kinds)
-        forgotten = verdict.ends["nothing, was unknown"]
-        return Restarted(verdict, checked, forgotten, place.ended, resumed)
+        checked = traces.check(traces.traces(rig.state), kinds)
+        forgotten = findings.ends["nothing, was unknown"]
+        return RestartReport(findings, checked, forgotten, rig.ended, resumed)
     finally:
         history.close()
-        place.close()
+        rig.close()
 
 
-def _restart(place: Place, restart: Restart) -> float:
-    service: Service | None = place.postgres if restart.server == "database" else place.server
+def _restart(rig: Rig, restart: Restart) -> float:
+    service: Service | None = rig.postgres if restart.server == "database" else rig.server
     assert service is not None
-    place.restart(service, kill=restart.kill, away=restart.away)
+    rig.restart(service, kill=restart.kill, downtime=restart.downtime)
     began = time.monotonic()
-    last = place.state.sql("SELECT coalesce(max(id), 0) FROM ledger")[0][0]
+    last = rig.state.sql("SELECT coalesce(max(id), 0) FROM ledger")[0][0]
 
     def resumed() -> bool:
-        rows = place.state.sql("SELECT DISTINCT task FROM ledger WHERE id > :last", last=last)
+        rows = rig.state.sql("SELECT DISTINCT task FROM ledger WHERE id > :last", last=last)
         return {row.task for row in rows} >= {*KINDS}
 
-    until(resumed, RESUMES, f"{KINDS} have effects again")
+    until(resumed, RESUME_TIMEOUT, f"{KINDS} have effects again")
     return time.monotonic() - began

@@ -11,7 +11,7 @@ from tests.rigs.servers import Servers
 
 
 @pytest.mark.parametrize(
-    ("kind", "plan", "forgets"),
+    ("kind", "plan", "volatile"),
     [
         pytest.param("rabbitmq", (Restart("broker"),), False, marks=pytest.mark.rabbitmq),
         pytest.param("redis", (Restart("broker", kill=False), Restart("database")), False, marks=pytest.mark.redis),
@@ -19,13 +19,13 @@ from tests.rigs.servers import Servers
     ],
 )
 def test_all_workloads_survive_restarts(
-    servers: Servers, kind: str, plan: tuple[Restart, ...], forgets: bool, tmp_path: Path
+    servers: Servers, kind: str, plan: tuple[Restart, ...], volatile: bool, tmp_path: Path
 ) -> None:
-    """A broker that forgets what it had loses what it alone had; the inbox sends again what was its own."""
-    found = restarts(servers, kind, tmp_path, plan, seed=5, least=35, forgets=forgets)
-    verdict = found.verdict
-    assert (verdict.lost, verdict.doubled, verdict.stuck, verdict.violations) == ([], [], [], [])
-    assert found.traces.misfits == []
-    assert found.dead == [], "a worker ended"
+    """A broker without persistence may lose directly sent jobs, but the relay republishes those in the inbox."""
+    found = restarts(servers, kind, tmp_path, plan, seed=5, min_jobs=35, volatile=volatile)
+    findings = found.findings
+    assert (findings.lost, findings.doubled, findings.stuck, findings.violations) == ([], [], [], [])
+    assert found.traces.mismatches == []
+    assert found.dead == [], "a worker died"
     assert len(found.resumed) == len(plan)
-    assert verdict.jobs > 30
+    assert findings.jobs > 30

@@ -20,8 +20,8 @@ from tests.rigs.apps.standard import app, effect, harness, quick
 
 __all__ = ["app"]
 app.conf.update(harness_receive_batch=10)
-#: The jobs before this one of its key whose turn is over: done, or dead at least once, after which the key goes on.
-SEES = """
+#: Records which earlier jobs of the key have had their turn: those that are done or have been dead-lettered.
+RECORD_RUN = """
 INSERT INTO order_runs (key, number, over)
 SELECT %(key)s, %(number)s, array(
     SELECT o.number FROM orders o WHERE o.key = %(key)s AND o.number < %(number)s AND (
@@ -32,7 +32,7 @@ SELECT %(key)s, %(number)s, array(
 
 @contextmanager
 def outside() -> Iterator[Any]:
-    """A cursor of a connection of its own, where each statement commits by itself."""
+    """Yield a cursor on a separate autocommit connection."""
     url = make_url(harness.settings.database_url).set(drivername="postgresql")
     with closing(psycopg2.connect(url.render_as_string(hide_password=False))) as connection:
         connection.autocommit = True
@@ -43,7 +43,7 @@ def outside() -> Iterator[Any]:
 @harness.job(name="keyed", policy=quick)
 def keyed(session: Session, job: Job, key: str, number: int, how: str = "") -> None:
     with outside() as cursor:
-        cursor.execute(SEES, {"key": key, "number": number})
+        cursor.execute(RECORD_RUN, {"key": key, "number": number})
     effect(session, job)
     if how == "transient" and job.attempt == 1:
         raise ValueError("the first try fails")
@@ -56,7 +56,7 @@ def keyed(session: Session, job: Job, key: str, number: int, how: str = "") -> N
 @harness.job(name="outside", policy=quick, effects="external", time_limit=6, claim_margin=2)
 def call_outside(session: Session, job: Job, how: str = "") -> None:
     if how == "transient" and job.attempt == 1:
-        raise ValueError("the other side is busy, and has done nothing")
+        raise ValueError("the remote service is busy and did nothing")
     with outside() as cursor:
         cursor.execute("INSERT INTO calls (job_id) VALUES (%s)", (job.id,))
     effect(session, job)

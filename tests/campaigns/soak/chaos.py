@@ -10,64 +10,64 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from tests.campaigns.soak.place import Place
+from tests.campaigns.soak.rig import Rig
 from tests.jobs.enqueue.conftest import Shop
 from tests.rigs.servers import Service
 from tests.rigs.workers import Worker
 
 
 class Chaos:
-    """`step` does one thing and says which; none of those in `spared`."""
+    """`step` injects one fault that is not in `skipped_faults`, and returns its name."""
 
-    def __init__(self, place: Place, seed: int, spared: Collection[str] = ()) -> None:
-        self.place = place
-        self.dice = random.Random(f"chaos {seed}")
-        self.operator = Shop(place.database_url)
+    def __init__(self, rig: Rig, seed: int, skipped_faults: Collection[str] = ()) -> None:
+        self.rig = rig
+        self.rng = random.Random(f"chaos {seed}")
+        self.operator = Shop(rig.database_url)
         self.done: Counter[str] = Counter()
-        self._things: list[tuple[Callable[[], None], int]] = [
+        self._faults: list[tuple[Callable[[], None], int]] = [
             (self.kill_child, 20),
             (self.kill_worker, 8),
             (self.kill_parent, 3),
-            (self.kill_beside, 12),
+            (self.kill_sidecars, 12),
             (self.deploy, 6),
             (self.freeze, 4),
             (self.cut_database, 10),
             (self.cut_broker, 10),
-            (self.lose_answer_to_commit, 8),
+            (self.lose_commit_response, 8),
             (self.restart_database, 4),
             (self.restart_broker, 4),
             (self.replay, 6),
         ]
-        self._things = [(thing, weight) for thing, weight in self._things if thing.__name__ not in spared]
+        self._faults = [(fault, weight) for fault, weight in self._faults if fault.__name__ not in skipped_faults]
 
     def step(self) -> str:
-        things, weights = zip(*self._things, strict=True)
-        thing = self.dice.choices(things, weights)[0]
-        thing()
-        self.done[thing.__name__] += 1
-        self.place.revive()
-        return str(thing.__name__)
+        faults, weights = zip(*self._faults, strict=True)
+        fault = self.rng.choices(faults, weights)[0]
+        fault()
+        self.done[fault.__name__] += 1
+        self.rig.revive()
+        return str(fault.__name__)
 
     def close(self) -> None:
         self.operator.close()
 
     def kill_child(self) -> None:
         worker = self._worker()
-        pool = [pid for pid in worker.children() if pid not in self._beside(worker)]
+        pool = [pid for pid in worker.children() if pid not in self._sidecars(worker)]
         if pool:
-            _kill(self.dice.choice(sorted(pool)))
+            _kill(self.rng.choice(sorted(pool)))
 
-    def kill_beside(self) -> None:
-        """A worker's relay or receiver, or both."""
-        beside = self._beside(self._worker())
-        for pid in self.dice.sample(beside, self.dice.randint(min(1, len(beside)), len(beside))):
+    def kill_sidecars(self) -> None:
+        """Kill a worker's relay, its receiver or both."""
+        sidecars = self._sidecars(self._worker())
+        for pid in self.rng.sample(sidecars, self.rng.randint(min(1, len(sidecars)), len(sidecars))):
             _kill(pid)
 
     def kill_worker(self) -> None:
         self._worker().kill()
 
     def kill_parent(self) -> None:
-        """Its children and its relay have to see for themselves that it is gone."""
+        """Kill only the main process. Its children must notice by themselves."""
         worker = self._worker()
         assert worker.process is not None
         _kill(worker.process.pid)
@@ -76,55 +76,55 @@ class Chaos:
     def deploy(self) -> None:
         worker = self._worker()
         worker.terminate()
-        time.sleep(self.dice.uniform(0, 3))
+        time.sleep(self.rng.uniform(0, 3))
         worker.stop()
 
     def freeze(self) -> None:
-        """All of a worker, for longer than Redis' visibility time-out: others get its jobs, then it goes on."""
+        """Suspend a worker, possibly past Redis's visibility timeout so that others get its jobs, then resume it."""
         worker = self._worker()
         assert worker.process is not None
         os.killpg(worker.process.pid, signal.SIGSTOP)
-        time.sleep(self.dice.uniform(1, 6))
+        time.sleep(self.rng.uniform(1, 6))
         os.killpg(worker.process.pid, signal.SIGCONT)
 
     def cut_database(self) -> None:
-        self.place.database_proxy.cut_all()
+        self.rig.database_proxy.cut_all()
 
     def cut_broker(self) -> None:
-        self.place.broker_proxy.cut_all()
+        self.rig.broker_proxy.cut_all()
 
-    def lose_answer_to_commit(self) -> None:
-        words = self.dice.choice(("INTO ledger", "INTO core.inbox", "INTO core.dead_letters", "core.inbox"))
-        self.place.database_proxy.cut(words, forward=self.dice.random() < 0.5)
+    def lose_commit_response(self) -> None:
+        words = self.rng.choice(("INTO ledger", "INTO core.inbox", "INTO core.dead_letters", "core.inbox"))
+        self.rig.database_proxy.cut(words, forward=self.rng.random() < 0.5)
 
     def restart_database(self) -> None:
-        self._restart(self.place.postgres)
+        self._restart(self.rig.postgres)
 
     def restart_broker(self) -> None:
-        assert self.place.server is not None, "the broker is not shared with others"
-        self._restart(self.place.server)
+        assert self.rig.server is not None, "a shared broker cannot be restarted"
+        self._restart(self.rig.server)
 
     def replay(self) -> None:
-        """An operator replays what lies there, also what can't succeed."""
+        """Replay up to five open dead letters, including ones that cannot succeed."""
         from harness.admin.replay import replay_many
 
         here = self.operator.harness
-        ids = [row.id for row in self.place.state.sql("SELECT id FROM core.dead_letters WHERE resolved_at IS NULL")]
-        self.dice.shuffle(ids)
+        ids = [row.id for row in self.rig.state.sql("SELECT id FROM core.dead_letters WHERE resolved_at IS NULL")]
+        self.rng.shuffle(ids)
         replay_many(here.database, here.store, "tests", ids[:5], "operator", here.events)
 
     def _restart(self, service: Service) -> None:
-        self.place.restart(service, kill=self.dice.random() < 0.5, away=self.dice.uniform(0.2, 4))
+        self.rig.restart(service, kill=self.rng.random() < 0.5, downtime=self.rng.uniform(0.2, 4))
 
     def _worker(self) -> Worker:
-        return self.dice.choice(self.place.workers)
+        return self.rng.choice(self.rig.workers)
 
-    def _beside(self, worker: Worker) -> list[int]:
-        return [pid for pid in worker.children() if _is_beside(pid)]
+    def _sidecars(self, worker: Worker) -> list[int]:
+        return [pid for pid in worker.children() if _is_sidecar(pid)]
 
 
-def _is_beside(pid: int) -> bool:
-    """Relay or receiver? Processes of the pool catch SIGUSR1, by which the soft time limit is raised."""
+def _is_sidecar(pid: int) -> bool:
+    """Return whether the process is a sidecar. Only pool processes catch SIGUSR1, for the soft time limit."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
     except OSError:

@@ -11,7 +11,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Job
-from tests.campaigns.soak.history import Answer, History
+from tests.campaigns.soak.history import History, SendResult
 from tests.campaigns.soak.kinds import KEYS, KINDS, Kind
 from tests.jobs.enqueue.conftest import Shop
 
@@ -19,11 +19,11 @@ ORDER = "INSERT INTO orders (job_id, key, number) VALUES (:id, :key, :number)"
 PARENT = next(kind for kind in KINDS if kind.name == "enqueue")
 
 
-class Enqueuing:
-    """The producer's own rows are its `orders`: what is there must have its job, and what is not must have none."""
+class Enqueuer:
+    """Writes an `orders` row with each job. The job must exist if and only if its row does."""
 
-    def __init__(self, database: str, history: History, dice: random.Random) -> None:
-        self.shop, self.history, self.dice = Shop(database), history, dice
+    def __init__(self, database: str, history: History, rng: random.Random) -> None:
+        self.shop, self.history, self.rng = Shop(database), history, rng
         self._numbers: Counter[str] = Counter()
         job = self.shop.harness.job
 
@@ -39,12 +39,12 @@ class Enqueuing:
         self._tasks: dict[str, Any] = {task.name: task for task in (self.shop.credit, keyed, outside, waits)}
 
     def put(self, job: str, kind: Kind, kwargs: dict[str, Any]) -> None:
-        """One transaction; notes what was said of it."""
-        key = self.dice.choice(KEYS) if kind.keyed else None
-        delay = round(self.dice.uniform(0.5, 5.0), 1) if kind.name == "enqueue for later" else None
-        answer, parent = Answer.refused, f"{job}-parent"
+        """Enqueue in one transaction and record the result."""
+        key = self.rng.choice(KEYS) if kind.keyed else None
+        delay = round(self.rng.uniform(0.5, 5.0), 1) if kind.name == "enqueue for later" else None
+        answer, parent = SendResult.refused, f"{job}-parent"
         if key is not None:
-            # Never used again: whatever becomes of this transaction, it comes before the next one of its key.
+            # Numbers are never reused, so this job precedes the key's next one whether or not it commits.
             self._numbers[key] += 1
             kwargs = kwargs | {"key": key, "number": self._numbers[key]}
         if kind.name == "enqueue not ready":
@@ -53,13 +53,13 @@ class Enqueuing:
             with self.shop.session() as session:
                 self._one(session, job, kind, kwargs, key, delay)
                 if kind.name == "enqueue not ready":
-                    self._one(session, parent, PARENT, {}, None, round(self.dice.uniform(0.5, 3.0), 1))
+                    self._one(session, parent, PARENT, {}, None, round(self.rng.uniform(0.5, 3.0), 1))
                 if kind.name.endswith("and roll back"):
                     session.rollback()
                 else:
-                    answer = Answer.unknown
+                    answer = SendResult.unknown
                     session.commit()
-                    answer = Answer.ok
+                    answer = SendResult.ok
         except Exception:
             with contextlib.suppress(Exception):
                 self.shop.engine.dispose()

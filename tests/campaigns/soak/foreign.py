@@ -10,7 +10,7 @@ QUEUE = "foreign"
 
 
 def publish(producer: Any, message_id: str, body: bytes, key: str | None) -> None:
-    """One message; `key`: its ordering key."""
+    """Publish one message with an optional ordering key."""
     queue = Queue(QUEUE, Exchange(""), routing_key=QUEUE, durable=True)
     producer.publish(
         body,

@@ -11,8 +11,8 @@ from pathlib import Path
 from tests.campaigns.soak.kinds import Kind
 
 
-class Answer(StrEnum):
-    """As in Jepsen: `ok` must be true, `unknown` may be, `refused` must not."""
+class SendResult(StrEnum):
+    """As in Jepsen: `ok` must have happened, `unknown` may have, and `refused` must not have."""
 
     ok = "ok"
     unknown = "unknown"
@@ -21,16 +21,16 @@ class Answer(StrEnum):
 
 @dataclass
 class Entry:
-    """One job. `after`: it is the next step of a job in the history, and there if that one is done."""
+    """One job. A callback names its parent in `after`, and must exist if the parent is done."""
 
     job: str
     kind: Kind
-    answer: Answer
+    answer: SendResult
     after: str | None = None
 
 
 class History:
-    """Kept in memory and, for whoever wants to know afterwards, line by line in a file."""
+    """Send results, kept in memory and appended to a file for debugging."""
 
     def __init__(self, file: Path) -> None:
         self.entries: dict[str, Entry] = {}
@@ -38,29 +38,29 @@ class History:
         self._file = file.open("a")
         self._lock = threading.Lock()
 
-    def note(self, job: str, kind: Kind, answer: Answer, after: str | None = None) -> None:
-        """Of a job that is sent twice the best answer counts."""
+    def note(self, job: str, kind: Kind, answer: SendResult, after: str | None = None) -> None:
+        """Record a result. For a job sent twice, `ok` overrides `unknown`, which overrides `refused`."""
         entry = Entry(job, kind, answer, after)
         with self._lock:
             known = self.entries.get(job)
-            order = list(Answer)
+            order = list(SendResult)
             if known is None or order.index(answer) < order.index(known.answer):
                 self.entries[job] = entry
             self.operations += 1
             self._file.write(json.dumps(asdict(entry)) + "\n")
             self._file.flush()
 
-    def doubt(self) -> None:
-        """The broker has forgotten all that it had: what was not enqueued may have been lost with that."""
+    def mark_unknown(self) -> None:
+        """Mark all jobs that were not enqueued as unknown, after the broker has lost its data."""
         with self._lock:
             for entry in self.entries.values():
-                if entry.kind.door != "enqueue" and entry.answer is Answer.ok:
-                    entry.answer, entry.after = Answer.unknown, None
+                if entry.kind.via != "enqueue" and entry.answer is SendResult.ok:
+                    entry.answer, entry.after = SendResult.unknown, None
 
     def taken(self) -> int:
-        """How many jobs were not refused: what a check has to look at."""
+        """Count the jobs that were or may have been accepted."""
         with self._lock:
-            return sum(entry.answer is not Answer.refused for entry in self.entries.values())
+            return sum(entry.answer is not SendResult.refused for entry in self.entries.values())
 
     def close(self) -> None:
         self._file.close()

@@ -9,21 +9,20 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Kind:
-    """`task` and its arguments; `good`: it succeeds in the end; `weight`: how often it is drawn.
+    """A kind of job. `good` means that it eventually succeeds, and `weight` is its relative frequency.
 
-    `door`: how it comes in. `send`: straight to the broker. `enqueue`: in the producer's own transaction. `receive`: as
-    somebody else's message.
+    `via` is "send" (directly to the broker), "enqueue" (in the producer's transaction) or "receive" (from a source).
     """
 
     name: str
     task: str
     weight: int
     good: bool = True
-    door: str = "send"
+    via: str = "send"
 
     @property
     def keyed(self) -> bool:
-        """Has it a place in the order of a key, which is checked?"""
+        """Whether the job has an ordering key whose order is checked."""
         return self.task == "keyed"
 
 
@@ -40,49 +39,49 @@ KINDS = (
     Kind("permanent", "permanent", 4, good=False),
     Kind("crash for ever", "kills_child", 1, good=False),
     Kind("external", "outside", 6),
-    Kind("enqueue", "credit", 10, door="enqueue"),
-    Kind("enqueue for later", "credit", 3, door="enqueue"),
-    Kind("enqueue and send", "credit", 3, door="enqueue"),
-    Kind("enqueue and roll back", "credit", 4, door="enqueue"),
-    Kind("enqueue external", "outside", 6, door="enqueue"),
-    Kind("enqueue not ready", "waits", 6, door="enqueue"),
-    Kind("keyed", "keyed", 14, door="enqueue"),
-    Kind("keyed transient", "keyed", 8, door="enqueue"),
-    Kind("keyed crash", "keyed", 3, door="enqueue"),
-    Kind("keyed permanent", "keyed", 3, good=False, door="enqueue"),
-    Kind("keyed and roll back", "keyed", 3, door="enqueue"),
-    Kind("received", "taken", 14, door="receive"),
-    Kind("received twice", "taken", 6, door="receive"),
-    Kind("received garbage", "taken", 3, good=False, door="receive"),
+    Kind("enqueue", "credit", 10, via="enqueue"),
+    Kind("enqueue for later", "credit", 3, via="enqueue"),
+    Kind("enqueue and send", "credit", 3, via="enqueue"),
+    Kind("enqueue and roll back", "credit", 4, via="enqueue"),
+    Kind("enqueue external", "outside", 6, via="enqueue"),
+    Kind("enqueue not ready", "waits", 6, via="enqueue"),
+    Kind("keyed", "keyed", 14, via="enqueue"),
+    Kind("keyed transient", "keyed", 8, via="enqueue"),
+    Kind("keyed crash", "keyed", 3, via="enqueue"),
+    Kind("keyed permanent", "keyed", 3, good=False, via="enqueue"),
+    Kind("keyed and roll back", "keyed", 3, via="enqueue"),
+    Kind("received", "taken", 14, via="receive"),
+    Kind("received twice", "taken", 6, via="receive"),
+    Kind("received garbage", "taken", 3, good=False, via="receive"),
 )
 KEYS = tuple(f"key {number}" for number in range(6))
 
 
-def draw(dice: random.Random) -> Kind:
-    return dice.choices(KINDS, [kind.weight for kind in KINDS])[0]
+def draw(rng: random.Random) -> Kind:
+    return rng.choices(KINDS, [kind.weight for kind in KINDS])[0]
 
 
-def arguments(kind: Kind, dice: random.Random) -> dict[str, Any]:
-    """The arguments of one job of this kind, without those that say which one it is."""
+def arguments(kind: Kind, rng: random.Random) -> dict[str, Any]:
+    """Generate a job's arguments, except those that identify it."""
     match kind.name:
         case "slow":
-            return {"pause": round(dice.uniform(0.2, 2.0), 2)}
+            return {"pause": round(rng.uniform(0.2, 2.0), 2)}
         case "transient":
-            return {"good": dice.choice((2, 3))}
+            return {"good": rng.choice((2, 3))}
         case "crash" | "loses its connection":
             return {"times": 1}
         case "poison":
-            return {"points": dice.choice(("many", -5, None))}
+            return {"points": rng.choice(("many", -5, None))}
         case "permanent" | "crash for ever" | "enqueue not ready":
             return {}
         case "chain":
-            return {"how": dice.choice(("", "retry"))}
+            return {"how": rng.choice(("", "retry"))}
         case "external" | "enqueue external":
-            return {"how": dice.choice(("", "", "transient"))}
+            return {"how": rng.choice(("", "", "transient"))}
         case "keyed transient" | "keyed crash" | "keyed permanent":
             return {"how": kind.name.split()[-1]}
         case "keyed" | "keyed and roll back":
             return {}
         case "received" | "received twice" | "received garbage":
-            return {"item": f"item {dice.randint(1, 100)}", "fails": dice.random() < 0.2}
-    return {"points": dice.randint(1, 100)}
+            return {"item": f"item {rng.randint(1, 100)}", "fails": rng.random() < 0.2}
+    return {"points": rng.randint(1, 100)}

@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable
 
 from tests.campaigns.model import outside
 from tests.campaigns.model.spec import Variant, World
-from tests.campaigns.model.traces import BUDGETS, Seen, TooMany, explained, first_misfit
+from tests.campaigns.model.traces import BUDGETS, Observation, StateLimitExceeded, explained, first_mismatch
 from tests.campaigns.soak.kinds import Kind
 
-#: States to look at between two transactions.
+#: The maximum number of states to search between two transactions.
 LIMIT = 60_000
-#: How a run of a kind may end, where that is not known by `good` alone.
-ENDS = {
+#: The possible handler outcomes of the kinds for which `good` does not determine them.
+OUTCOMES = {
     "crash": {"ok", "kill child"},
     "keyed crash": {"ok", "kill child"},
     "crash for ever": {"kill child"},
@@ -20,34 +20,34 @@ ENDS = {
     "received garbage": {"invalid"},
     "enqueue not ready": {"ok", "transient", "not ready"},
 }
-#: Misfortunes of a job with external effects: children killed, workers killed, answers lost, processes stopped.
-OUTSIDE = ((0, 0, 0, 0), (1, 0, 0, 0), (0, 1, 0, 0), (0, 0, 1, 0), (1, 1, 1, 0), (1, 1, 1, 1), (2, 3, 2, 1))
+#: Fault budgets for external jobs: killed children, killed workers, lost responses and suspended processes.
+EXTERNAL_BUDGETS = ((0, 0, 0, 0), (1, 0, 0, 0), (0, 1, 0, 0), (0, 0, 1, 0), (1, 1, 1, 0), (1, 1, 1, 1), (2, 3, 2, 1))
 
 
-def misfit(trace: list[Seen], kind: Kind) -> int | str | None:
-    """None: a path. A number: the step that fits nowhere. A text: the kind that was too large to decide."""
+def find_mismatch(trace: list[Observation], kind: Kind) -> int | str | None:
+    """Return None for a valid trace, the index of the first invalid step, or the kind's name if undecided."""
     if kind.task == "outside":
-        return _misfit_outside(trace, kind)
-    place, undecided = 0, False
+        return _find_external_mismatch(trace, kind)
+    index, undecided = 0, False
     for outlives in (kind.name == "chain", kind.name != "chain"):
         try:
-            answer = first_misfit(trace, _world(kind, trace, outlives), LIMIT, BUDGETS)
-        except TooMany:
+            answer = first_mismatch(trace, _world(kind, trace, outlives), LIMIT, BUDGETS)
+        except StateLimitExceeded:
             undecided = True
             continue
         if answer is None:
             return None
-        place = max(place, answer)
-    return kind.name if undecided else place
+        index = max(index, answer)
+    return kind.name if undecided else index
 
 
-def _world(kind: Kind, trace: list[Seen], outlives: bool) -> World:
-    """`outlives`: something comes after the job, and its inbox row stands for that until it is sent."""
-    # What can't be read has no job: it is its source's, which buries it as it comes.
-    stored = kind.door != "send" and kind.name != "received garbage"
+def _world(kind: Kind, trace: list[Observation], outlives: bool) -> World:
+    """Build the model's bounds. With `outlives`, the inbox row remains until the job's callbacks are sent."""
+    # An unreadable message never reaches the inbox: its source dead-letters it on arrival.
+    stored = kind.via != "send" and kind.name != "received garbage"
     return World(
         kind.name,
-        frozenset(ENDS.get(kind.name, {"ok", "transient"} if kind.good else {"permanent"})),
+        frozenset(OUTCOMES.get(kind.name, {"ok", "transient"} if kind.good else {"permanent"})),
         copies={"duplicate": 2, "enqueue and send": 1}.get(kind.name, 0 if stored else 1),
         producers=int(stored),
         tries=5,
@@ -57,47 +57,47 @@ def _world(kind: Kind, trace: list[Seen], outlives: bool) -> World:
     )
 
 
-def _misfit_outside(trace: list[Seen], kind: Kind) -> int | str | None:
-    """That model knows no tries, and of a letter that it is open."""
-    told: list[Seen] = []
+def _find_external_mismatch(trace: list[Observation], kind: Kind) -> int | str | None:
+    """Check against the external effects model, which tracks no attempts and only open dead letters."""
+    observed: list[Observation] = []
     for one in trace:
-        plain = Seen(
+        plain = Observation(
             one.fence, None if one.tries is None else 0, "pending" if one.letter == "pending" else "", one.effects
         )
-        if not told or told[-1] != plain:
-            told.append(plain)
-    place, undecided = 0, False
-    for kills, deaths, losses, stops in OUTSIDE:
+        if not observed or observed[-1] != plain:
+            observed.append(plain)
+    index, undecided = 0, False
+    for kills, deaths, losses, stops in EXTERNAL_BUDGETS:
         world = outside.World(
             kind.name,
-            copies=int(kind.door == "send"),
+            copies=int(kind.via == "send"),
             kills=kills,
             deaths=deaths,
             losses=losses,
             stops=stops,
             replays=sum(one.letter == "replayed" for one in trace),
             fails=True,
-            sends=len(told) + 2,
+            sends=len(observed) + 2,
         )
-        start, rest = world.start(), told
-        if kind.door == "enqueue":
-            if not told or told[0] != Seen("", 0):
+        start, rest = world.start(), observed
+        if kind.via == "enqueue":
+            if not observed or observed[0] != Observation("", 0):
                 return 0
-            start, rest = start._replace(row=1, numbers=1), told[1:]
+            start, rest = start._replace(row=1, numbers=1), observed[1:]
         try:
-            answer = explained(rest, start, _after(world), _look, LIMIT)
-        except TooMany:
+            answer = explained(rest, start, _after(world), _observe, LIMIT)
+        except StateLimitExceeded:
             undecided = True
             continue
         if answer is None:
             return None
-        place = max(place, answer + len(told) - len(rest))
-    return kind.name if undecided else place
+        index = max(index, answer + len(observed) - len(rest))
+    return kind.name if undecided else index
 
 
 def _after(world: outside.World) -> Callable[[outside.State], Iterable[outside.State]]:
     return lambda s: (then for _, then in outside.steps(s, world))
 
 
-def _look(s: outside.State) -> Seen:
-    return Seen(s.fence, None if s.row < 0 else 0, "pending" if s.letter else "", s.records)
+def _observe(s: outside.State) -> Observation:
+    return Observation(s.fence, None if s.row < 0 else 0, "pending" if s.letter else "", s.records)

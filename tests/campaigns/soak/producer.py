@@ -13,14 +13,14 @@ from typing import Any
 
 from celery import Celery, chain
 
-from tests.campaigns.soak.enqueuing import Enqueuing
+from tests.campaigns.soak.enqueuing import Enqueuer
 from tests.campaigns.soak.foreign import publish
-from tests.campaigns.soak.history import Answer, History
+from tests.campaigns.soak.history import History, SendResult
 from tests.campaigns.soak.kinds import Kind, arguments, draw
 
 
 class Producer:
-    """`rate` in jobs a second. `run` is a thread's body."""
+    """Sends `rate` jobs per second. Use `run` as a thread's target."""
 
     def __init__(self, broker: str, database: str, history: History, seed: int, rate: float) -> None:
         self.app = Celery("producer", broker=broker, set_as_current=False)
@@ -28,8 +28,8 @@ class Producer:
         if broker.startswith("amqp"):
             self.app.conf.broker_transport_options = {"confirm_publish": True}
         self.history, self.rate = history, rate
-        self.dice = random.Random(f"producer {seed}")
-        self.enqueuing = Enqueuing(database, history, self.dice)
+        self.rng = random.Random(f"producer {seed}")
+        self.enqueuing = Enqueuer(database, history, self.rng)
         self._number = 0
         self._later: list[tuple[float, int, Callable[[], None]]] = []
         self._connection: Any = None
@@ -40,7 +40,7 @@ class Producer:
             self._send_one()
             while self._later and self._later[0][0] < time.monotonic():
                 heapq.heappop(self._later)[2]()
-            over.wait(self.dice.expovariate(self.rate))
+            over.wait(self.rng.expovariate(self.rate))
         for _, _, again in sorted(self._later, key=lambda entry: entry[:2]):
             again()
 
@@ -50,36 +50,36 @@ class Producer:
         self.enqueuing.close()
 
     def _send_one(self) -> None:
-        kind = draw(self.dice)
+        kind = draw(self.rng)
         self._number += 1
         job = f"{kind.name.replace(' ', '-')}-{self._number}"
-        kwargs = arguments(kind, self.dice)
+        kwargs = arguments(kind, self.rng)
         if kind.name == "chain":
             self._send_chain(job, kind, kwargs)
-        elif kind.door == "enqueue":
+        elif kind.via == "enqueue":
             self.enqueuing.put(job, kind, kwargs)
             if kind.name == "enqueue and send":
                 self._send(job, kind, kwargs, None)
-        elif kind.door == "receive":
-            self._as_somebody_else(job, kind, kwargs)
+        elif kind.via == "receive":
+            self._send_to_source(job, kind, kwargs)
         else:
-            countdown = round(self.dice.uniform(0.5, 8.0), 1) if kind.name == "eta" else None
+            countdown = round(self.rng.uniform(0.5, 8.0), 1) if kind.name == "eta" else None
             self._send(job, kind, kwargs, countdown)
         if kind.name == "duplicate":
             self._again(lambda: self._send(job, kind, kwargs, None))
         if kind.name == "received twice":
-            self._again(lambda: self._as_somebody_else(job, kind, kwargs))
+            self._again(lambda: self._send_to_source(job, kind, kwargs))
 
     def _again(self, send: Callable[[], None]) -> None:
-        """Once or twice more, now or later."""
-        for _ in range(self.dice.choice((1, 2))):
-            when = time.monotonic() + self.dice.choice((0.0, 0.0, 1.0, 8.0))
+        """Schedule one or two duplicates."""
+        for _ in range(self.rng.choice((1, 2))):
+            when = time.monotonic() + self.rng.choice((0.0, 0.0, 1.0, 8.0))
             self._number += 1
             heapq.heappush(self._later, (when, self._number, send))
 
-    def _as_somebody_else(self, job: str, kind: Kind, kwargs: dict[str, Any]) -> None:
+    def _send_to_source(self, job: str, kind: Kind, kwargs: dict[str, Any]) -> None:
         body = b"<order/>" if kind.name == "received garbage" else json.dumps(kwargs).encode()
-        key = f"account {self.dice.randint(1, 3)}" if kwargs["fails"] else None
+        key = f"account {self.rng.randint(1, 3)}" if kwargs["fails"] else None
         self.history.note(job, kind, self._published(lambda producer: publish(producer, job, body, key)))
 
     def _send(self, job: str, kind: Kind, kwargs: dict[str, Any], countdown: float | None) -> None:
@@ -99,8 +99,8 @@ class Producer:
         self.history.note(job, kind, answer)
         self.history.note(f"{job}-next", kind, answer, after=job)
 
-    def _published(self, send: Callable[[Any], None]) -> Answer:
-        """Publish once, with the broker's confirm. A connection that can't be had: nothing was said."""
+    def _published(self, send: Callable[[Any], None]) -> SendResult:
+        """Publish once and wait for the confirm. If connecting fails, the message was definitely not sent."""
         try:
             if self._producer is None:
                 self._connection = self.app.connection_for_write()
@@ -108,14 +108,14 @@ class Producer:
                 self._producer = self.app.amqp.Producer(self._connection, auto_declare=False)
         except Exception:
             self._disconnect()
-            time.sleep(1.0)  # while nobody takes a job there is little to be learnt from more of them
-            return Answer.refused
+            time.sleep(1.0)  # back off while the broker is unavailable
+            return SendResult.refused
         try:
             send(self._producer)
         except Exception:
             self._disconnect()
-            return Answer.unknown
-        return Answer.ok
+            return SendResult.unknown
+        return SendResult.ok
 
     def _disconnect(self) -> None:
         connection, self._connection, self._producer = self._connection, None, None

@@ -12,31 +12,31 @@ from pathlib import Path
 from tests.campaigns.soak import traces
 from tests.campaigns.soak.chaos import Chaos
 from tests.campaigns.soak.history import History
-from tests.campaigns.soak.ledger import Verdict, check, unsettled
-from tests.campaigns.soak.place import Place, SoakWorker
+from tests.campaigns.soak.ledger import Findings, check, unsettled
 from tests.campaigns.soak.producer import Producer
-from tests.campaigns.soak.traces import Checked
+from tests.campaigns.soak.rig import Rig, SoakWorker
+from tests.campaigns.soak.traces import TraceReport
 from tests.jobs.enqueue.conftest import Shop
 from tests.rigs.servers import Servers
 from tests.rigs.workers import Worker, until
 
-#: Seconds without one more job's end, when all is well again, after which what is left is stuck; and the longest wait.
+#: Seconds without progress after which the remaining jobs count as stuck, and the overall limit on draining.
 QUIET, LONGEST = 90.0, 900.0
-#: Seconds without anything on its way before all is at rest: RabbitMQ counts what is unacknowledged once a second.
+#: Seconds that the system must stay idle. RabbitMQ updates its unacknowledged count once a second.
 AT_REST = 3.0
 
 
 @dataclass
 class Soak:
-    """What came of it. `chaos` says how often which thing went wrong."""
+    """A soak's results. `chaos` counts the injected faults by name."""
 
-    verdict: Verdict
+    findings: Findings
     chaos: dict[str, int]
     operations: int
-    #: Runs of jobs with a key, each of which has looked whether it is its turn.
+    #: Runs of ordered jobs, each of which recorded whether it was in order.
     ordered_runs: int
-    #: What happened to each job, held against the model.
-    traces: Checked
+    #: The result of checking each job's trace against the model.
+    traces: TraceReport
 
 
 def soak(
@@ -47,101 +47,101 @@ def soak(
     seconds: float,
     seed: int,
     rate: float = 5.0,
-    least: int = 0,
-    strikes: int = 0,
-    spared: Collection[str] = (),
-    tell: Callable[[str], None] = lambda line: None,
+    min_jobs: int = 0,
+    min_faults: int = 0,
+    skipped_faults: Collection[str] = (),
+    report: Callable[[str], None] = lambda line: None,
     make: type[Worker] = SoakWorker,
 ) -> Soak:
-    """Run it. From the main thread, for it starts servers. `rate`: jobs a second. `make`: the workers' class.
-    `spared`: what does not go wrong.
+    """Run a soak. It starts servers, so call it on the main thread.
 
-    However slow the machine is, it goes on until `least` jobs were not refused, and `strikes` times something broke.
+    `rate` is in jobs per second, `make` is the worker class and `skipped_faults` lists faults to skip. Even on a slow
+    machine, it continues until `min_jobs` jobs may have been accepted and `min_faults` faults have been injected.
     """
-    place = Place(servers, kind, folder, shares="restart_broker" in spared, make=make)
+    rig = Rig(servers, kind, folder, shares="restart_broker" in skipped_faults, make=make)
     history = History(folder / "history.jsonl")
     over = threading.Event()
     try:
-        place.start()
-        producer = Producer(place.broker_proxy.url, place.database_proxy.url, history, seed, rate)
-        chaos = Chaos(place, seed, spared)
+        rig.start()
+        producer = Producer(rig.broker_proxy.url, rig.database_proxy.url, history, seed, rate)
+        chaos = Chaos(rig, seed, skipped_faults)
         load = threading.Thread(target=producer.run, args=(over,), name="producer")
         load.start()
         try:
-            _torment(chaos, random.Random(f"pauses {seed}"), seconds, strikes, history, tell)
-            until(lambda: history.taken() >= least, 120, f"{least} jobs are taken")
+            _inject_faults(chaos, random.Random(f"pauses {seed}"), seconds, min_faults, history, report)
+            until(lambda: history.taken() >= min_jobs, 120, f"{min_jobs} jobs are accepted")
         finally:
             over.set()
             load.join()
             producer.close()
-        settle(place, history, tell)
-        replay_all(place, tell)
-        settle(place, history, tell)
-        verdict = check(history, place.state)
-        nothing_left(place, verdict)
+        settle(rig, history, report)
+        replay_all(rig, report)
+        settle(rig, history, report)
+        findings = check(history, rig.state)
+        check_broker_empty(rig, findings)
         chaos.close()
-        tell("holding what happened to each job against the model")
+        report("checking each job's trace against the model")
         kinds = {entry.job: entry.kind for entry in history.entries.values()}
-        checked = traces.check(traces.traces(place.state), kinds)
-        runs = int(place.state.sql("SELECT count(*) FROM order_runs")[0][0])
-        return Soak(verdict, dict(chaos.done), history.operations, runs, checked)
+        checked = traces.check(traces.traces(rig.state), kinds)
+        runs = int(rig.state.sql("SELECT count(*) FROM order_runs")[0][0])
+        return Soak(findings, dict(chaos.done), history.operations, runs, checked)
     finally:
         history.close()
-        place.close()
+        rig.close()
 
 
-def _torment(
-    chaos: Chaos, dice: random.Random, seconds: float, strikes: int, history: History, tell: Callable[[str], None]
+def _inject_faults(
+    chaos: Chaos, rng: random.Random, seconds: float, min_faults: int, history: History, report: Callable[[str], None]
 ) -> None:
     began = time.monotonic()
     struck = 0
-    while (passed := time.monotonic() - began) < seconds or struck < strikes:
-        time.sleep(min(dice.uniform(0.2, 3.0), max(seconds - passed, 0.0)))
-        tell(f"{passed:5.0f} s  {len(history.entries):6} jobs  {chaos.step()}")
+    while (passed := time.monotonic() - began) < seconds or struck < min_faults:
+        time.sleep(min(rng.uniform(0.2, 3.0), max(seconds - passed, 0.0)))
+        report(f"{passed:5.0f} s  {len(history.entries):6} jobs  {chaos.step()}")
         struck += 1
 
 
-def settle(place: Place, history: History, tell: Callable[[str], None]) -> None:
-    """Wait until nothing is on its way; what is not at rest by then is stuck, and found by the check."""
+def settle(rig: Rig, history: History, report: Callable[[str], None]) -> None:
+    """Wait for all jobs to finish. On timeout, leave it to the ledger check to report them as stuck."""
     began = progress = time.monotonic()
-    said, fewest = 0.0, len(history.entries) + 1
+    reported_at, fewest = 0.0, len(history.entries) + 1
     rests: float | None = None
     while True:
         now = time.monotonic()
-        open_ = unsettled(history, place.state)
-        rests = None if open_ or place.left() else rests or now
+        open_ = unsettled(history, rig.state)
+        rests = None if open_ or rig.left() else rests or now
         if rests is not None and now - rests > AT_REST:
             return
-        place.revive()
+        rig.revive()
         if len(open_) < fewest:
             fewest, progress = len(open_), now
         if now - progress > QUIET or now - began > LONGEST:
             return
-        if now - said > 5:
-            said = now
+        if now - reported_at > 5:
+            reported_at = now
             which = f": {', '.join(open_)}" if 0 < len(open_) <= 5 else ""
-            tell(f"quiet: {len(open_)} jobs are still to end{which}")
+            report(f"draining: {len(open_)} jobs remain{which}")
         time.sleep(0.3)
 
 
-def replay_all(place: Place, tell: Callable[[str], None]) -> None:
-    """As an operator who has mended what was wrong: the letters of jobs that their worker's death has made."""
+def replay_all(rig: Rig, report: Callable[[str], None]) -> None:
+    """Replay the dead letters that injected crashes caused, as an operator would."""
     from harness.admin.replay import replay_many
 
-    shop = Shop(place.database_url)
+    shop = Shop(rig.database_url)
     query = "SELECT id FROM core.dead_letters WHERE resolved_at IS NULL AND reason = 'crashed' AND job_id NOT LIKE :bad"
-    ids = [row.id for row in place.state.sql(query, bad="crash-for-ever%")]
+    ids = [row.id for row in rig.state.sql(query, bad="crash-for-ever%")]
     if ids:
         here = shop.harness
-        tell(f"replayed: {replay_many(here.database, here.store, 'tests', ids, 'operator', here.events)}")
+        report(f"replayed: {replay_many(here.database, here.store, 'tests', ids, 'operator', here.events)}")
     shop.close()
 
 
-def nothing_left(place: Place, verdict: Verdict) -> None:
-    """Stop every worker; what they held comes back into the queue, where it is counted."""
-    for worker in place.workers:
+def check_broker_empty(rig: Rig, findings: Findings) -> None:
+    """Stop all workers so that their messages are requeued, and report any message as stuck."""
+    for worker in rig.workers:
         worker.terminate()
-    for worker in place.workers:
+    for worker in rig.workers:
         worker.stop()
-    if left := place.left():
-        verdict.stuck.append(f"{left} messages with the broker")
+    if left := rig.left():
+        findings.stuck.append(f"{left} messages remain in the broker")

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.model.traces import Seen
+from tests.campaigns.model.traces import Observation
 from tests.campaigns.soak import traces
-from tests.campaigns.soak.history import Answer, History
+from tests.campaigns.soak.history import History, SendResult
 from tests.campaigns.soak.kinds import KINDS
 from tests.campaigns.soak.ledger import check, unsettled
-from tests.campaigns.soak.paths import misfit
-from tests.campaigns.soak.place import ForkedSoakWorker, prepare
+from tests.campaigns.soak.paths import find_mismatch
+from tests.campaigns.soak.rig import ForkedSoakWorker, prepare
 from tests.campaigns.soak.run import soak
 from tests.rigs.servers import Databases, Servers
 from tests.rigs.workers import State
@@ -20,17 +20,26 @@ from tests.rigs.workers import State
     "kind", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("rabbitmq", "redis")]
 )
 def test_short_soak_passes(servers: Servers, kind: str, tmp_path: Path) -> None:
-    # RabbitMQ needs five seconds of a processor to start: tests/campaigns/restarts does that under the same load.
-    spared = ("restart_broker",) if kind == "rabbitmq" else ()
+    # Restarting RabbitMQ takes five CPU-seconds. tests/campaigns/restarts covers it under the same load.
+    skipped_faults = ("restart_broker",) if kind == "rabbitmq" else ()
     found = soak(
-        servers, kind, tmp_path, seconds=12, seed=7, rate=4, least=15, strikes=4, spared=spared, make=ForkedSoakWorker
+        servers,
+        kind,
+        tmp_path,
+        seconds=12,
+        seed=7,
+        rate=4,
+        min_jobs=15,
+        min_faults=4,
+        skipped_faults=skipped_faults,
+        make=ForkedSoakWorker,
     )
-    verdict = found.verdict
-    assert (verdict.lost, verdict.doubled, verdict.stuck, verdict.violations) == ([], [], [], [])
-    assert verdict.jobs > 10
+    findings = found.findings
+    assert (findings.lost, findings.doubled, findings.stuck, findings.violations) == ([], [], [], [])
+    assert findings.jobs > 10
     assert sum(found.chaos.values()) > 2
     assert found.ordered_runs > 0
-    assert found.traces.misfits == []
+    assert found.traces.mismatches == []
     assert found.traces.transactions >= found.traces.jobs > 10
     print(found.traces.line, dict(found.traces.undecided))
 
@@ -44,7 +53,7 @@ UNKNOWN_OUTCOME = (
     "attempts, deliveries, error_type, error_message, traceback, fingerprint, failures, replays) "
     "VALUES ('s', 's/t', 't', 'j', '', '{}', '{}', 'q', 'outcome_unknown', 1, 1, '', '', '', '', '[]', 1)"
 )
-OK, UNKNOWN, REFUSED = Answer.ok, Answer.unknown, Answer.refused
+OK, UNKNOWN, REFUSED = SendResult.ok, SendResult.unknown, SendResult.refused
 
 
 @pytest.mark.parametrize(
@@ -76,9 +85,9 @@ OK, UNKNOWN, REFUSED = Answer.ok, Answer.unknown, Answer.refused
     ],
 )
 def test_ledger_check_detects_violations(
-    database: str, tmp_path: Path, kind: str | None, answer: Answer, rows: list[str], found: str
+    database: str, tmp_path: Path, kind: str | None, answer: SendResult, rows: list[str], found: str
 ) -> None:
-    """`found`: the list in which the job must be. Without a kind nobody has sent it."""
+    """`found` is the list that must contain the job. If `kind` is None, the job was never sent."""
     state = State(database)
     prepare(state)
     history = History(tmp_path / "history")
@@ -86,9 +95,9 @@ def test_ledger_check_detects_violations(
         history.note("j", next(one for one in KINDS if one.name == kind), answer)
     for row in rows:
         state.sql(row)
-    verdict = check(history, state)
-    assert {name for name in ("lost", "doubled", "stuck") if getattr(verdict, name)} == ({found} if found else set())
-    assert verdict.good is not bool(found)
+    findings = check(history, state)
+    assert {name for name in ("lost", "doubled", "stuck") if getattr(findings, name)} == ({found} if found else set())
+    assert findings.good is not bool(found)
     if found in ("lost", "stuck"):
         assert unsettled(history, state)
     history.close()
@@ -96,7 +105,7 @@ def test_ledger_check_detects_violations(
 
 
 def test_order_is_checked(database: str, tmp_path: Path) -> None:
-    """What a run did not see ended, although it was before it; also where that was committed later."""
+    """A run is a violation if it did not see every earlier job finished, even one that committed later."""
     state = State(database)
     prepare(state)
     state.sql("INSERT INTO orders SELECT 'j' || n, 'k', n FROM generate_series(1, 3) n")
@@ -105,47 +114,47 @@ def test_order_is_checked(database: str, tmp_path: Path) -> None:
     history = History(tmp_path / "history")
     assert check(history, state).violations == []
     state.sql("INSERT INTO order_runs (key, number, over) VALUES ('k', 3, '{1}')")
-    verdict = check(history, state)
-    assert (verdict.violations, verdict.good) == (["k: number 3 ran before 2 had ended"], False)
+    findings = check(history, state)
+    assert (findings.violations, findings.good) == (["k: number 3 ran before 2 had ended"], False)
     history.close()
     state.close()
 
 
-CLAIM = [Seen("claimed", 0), Seen("done", None, "", 1)]
+CLAIM = [Observation("claimed", 0), Observation("done", None, "", 1)]
 UNKNOWN_THEN_REPLAYED = [
-    Seen("claimed", 0),
-    Seen("dead", None, "pending"),
-    Seen("waiting", 0, "replayed"),
-    Seen("claimed", 0, "replayed"),
-    Seen("done", None, "resolved", 1),
+    Observation("claimed", 0),
+    Observation("dead", None, "pending"),
+    Observation("waiting", 0, "replayed"),
+    Observation("claimed", 0, "replayed"),
+    Observation("done", None, "resolved", 1),
 ]
 
 
 @pytest.mark.parametrize(
-    ("kind", "trace", "place"),
+    ("kind", "trace", "index"),
     [
         ("external", CLAIM, None),
-        ("external", [Seen("claimed", 0), Seen("waiting", 1), *CLAIM], None),
-        ("external", [Seen("waiting", 0), *CLAIM], None),
+        ("external", [Observation("claimed", 0), Observation("waiting", 1), *CLAIM], None),
+        ("external", [Observation("waiting", 0), *CLAIM], None),
         ("external", UNKNOWN_THEN_REPLAYED, None),
-        ("enqueue external", [Seen("", 0), *CLAIM], None),
+        ("enqueue external", [Observation("", 0), *CLAIM], None),
         ("enqueue external", CLAIM, 0),
-        ("external", [Seen("done", None, "", 1)], 0),
-        ("external", [Seen("claimed", 0), Seen("claimed", None)], 1),
-        ("external", [*UNKNOWN_THEN_REPLAYED[:2], Seen("done", None, "pending", 1)], 2),
-        ("enqueue not ready", [Seen("", 0), Seen("waiting", 0), Seen("done", None, "", 1)], None),
-        ("keyed", [Seen("", 0), Seen("waiting", 1), Seen("done", None, "", 1)], None),
-        ("received", [Seen("", 0), Seen("done", None, "", 1)], None),
-        ("received garbage", [Seen("dead", None, "pending")], None),
-        ("received garbage", [Seen("", 0), Seen("done", None, "", 1)], 1),
+        ("external", [Observation("done", None, "", 1)], 0),
+        ("external", [Observation("claimed", 0), Observation("claimed", None)], 1),
+        ("external", [*UNKNOWN_THEN_REPLAYED[:2], Observation("done", None, "pending", 1)], 2),
+        ("enqueue not ready", [Observation("", 0), Observation("waiting", 0), Observation("done", None, "", 1)], None),
+        ("keyed", [Observation("", 0), Observation("waiting", 1), Observation("done", None, "", 1)], None),
+        ("received", [Observation("", 0), Observation("done", None, "", 1)], None),
+        ("received garbage", [Observation("dead", None, "pending")], None),
+        ("received garbage", [Observation("", 0), Observation("done", None, "", 1)], 1),
     ],
 )
-def test_path_coverage_is_counted(kind: str, trace: list[Seen], place: int | None) -> None:
-    assert misfit(trace, next(one for one in KINDS if one.name == kind)) == place
+def test_first_step_outside_model_is_found(kind: str, trace: list[Observation], index: int | None) -> None:
+    assert find_mismatch(trace, next(one for one in KINDS if one.name == kind)) == index
 
 
 def test_traces_are_checked_against_model(servers: Servers) -> None:
-    """What commits is seen, in its order; what is no path of the model is found."""
+    """Commits are traced in order, and a trace that the model does not allow is reported."""
     server = servers.own_postgres(**traces.SETTINGS)
     state = State(Databases(server.url).make())
     traces.install(state)
@@ -158,11 +167,11 @@ def test_traces_are_checked_against_model(servers: Servers) -> None:
     state.sql(effect.format("wrong"))
     found = traces.traces(state)
     assert found == {
-        ("right", "credit"): [Seen("done", None, "", 1)],
-        ("wrong", "credit"): [Seen("done", None, "", 0), Seen("done", None, "", 1)],
+        ("right", "credit"): [Observation("done", None, "", 1)],
+        ("wrong", "credit"): [Observation("done", None, "", 0), Observation("done", None, "", 1)],
     }
     checked = traces.check(found, {"right": good, "wrong": good})
-    assert [said.split()[0] for said in checked.misfits] == ["wrong"]
+    assert [line.split()[0] for line in checked.mismatches] == ["wrong"]
     assert (checked.jobs, checked.transactions, checked.undecided.total()) == (2, 3, 0)
     state.close()
     servers.discard(server)

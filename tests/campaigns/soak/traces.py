@@ -9,12 +9,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from tests.campaigns.model.traces import Seen
+from tests.campaigns.model.traces import Observation
 from tests.campaigns.soak.kinds import Kind
-from tests.campaigns.soak.paths import misfit
+from tests.campaigns.soak.paths import find_mismatch
 from tests.rigs.workers import State
 
-#: What the server must be started with.
+#: The required server settings.
 SETTINGS = {"track_commit_timestamp": "on"}
 
 _TABLE = """
@@ -23,7 +23,7 @@ CREATE TABLE trace (
     value text
 )
 """
-#: What is noted of each table, for a row that is there and for one that is deleted. `split_part`: the consumer's task.
+#: For each table: the task expression, the traced field, and its values for a written and a deleted row.
 _NOTED = {
     "core.processed_jobs": ("split_part({}.consumer, '/', 2)", "fence", "NEW.state", "''"),
     "core.inbox": ("split_part({}.consumer, '/', 2)", "tries", "NEW.attempts::text", "NULL"),
@@ -39,7 +39,7 @@ _NOTED = {
 
 
 def install(state: State) -> None:
-    """Have a migrated database write traces."""
+    """Install the trace triggers in a migrated database."""
     state.sql(_TABLE)
     for number, (table, (task, what, there, gone)) in enumerate(_NOTED.items()):
         state.sql(
@@ -53,11 +53,11 @@ def install(state: State) -> None:
         state.sql(f"CREATE TRIGGER trace AFTER {events} ON {table} FOR EACH ROW EXECUTE FUNCTION trace_{number}()")
 
 
-def traces(state: State) -> dict[tuple[str, str], list[Seen]]:
-    """By job and task, what stood after each commit that changed it."""
-    found: dict[tuple[str, str], list[Seen]] = defaultdict(list)
+def traces(state: State) -> dict[tuple[str, str], list[Observation]]:
+    """Return the state after each commit that changed it, by job and task."""
+    found: dict[tuple[str, str], list[Observation]] = defaultdict(list)
     for key, changes in _transactions(state):
-        before = found[key][-1] if found[key] else Seen()
+        before = found[key][-1] if found[key] else Observation()
         after = before
         for what, value in changes:
             match what:
@@ -91,37 +91,37 @@ def _transactions(state: State) -> Iterator[tuple[tuple[str, str], list[tuple[st
 
 
 @dataclass
-class Checked:
-    """`shapes`: how many different traces there were. `misfits` are told with what was seen; `undecided`: too large."""
+class TraceReport:
+    """`shapes` counts distinct traces, `mismatches` describes invalid ones, and `undecided` counts those too large."""
 
     jobs: int = 0
     transactions: int = 0
     shapes: int = 0
-    misfits: list[str] = field(default_factory=list)
+    mismatches: list[str] = field(default_factory=list)
     undecided: Counter[str] = field(default_factory=Counter)
 
     @property
     def line(self) -> str:
         return (
             f"traces: jobs={self.jobs} transactions={self.transactions} shapes={self.shapes} "
-            f"no path of the model={len(self.misfits)} undecided={self.undecided.total()}"
+            f"no path of the model={len(self.mismatches)} undecided={self.undecided.total()}"
         )
 
 
-def check(found: dict[tuple[str, str], list[Seen]], kinds: dict[str, Kind]) -> Checked:
-    """Hold every trace against the model. `kinds`: of what kind a job is, by its id."""
-    checked = Checked(jobs=len(found), transactions=sum(map(len, found.values())))
-    answers: dict[tuple[str, tuple[Seen, ...]], int | str | None] = {}
+def check(found: dict[tuple[str, str], list[Observation]], kinds: dict[str, Kind]) -> TraceReport:
+    """Check every trace against the model. `kinds` maps job IDs to their kind."""
+    checked = TraceReport(jobs=len(found), transactions=sum(map(len, found.values())))
+    answers: dict[tuple[str, tuple[Observation, ...]], int | str | None] = {}
     for (job, task), trace in sorted(found.items()):
         kind = kinds.get(job)
         if kind is None or not trace:
             continue  # a marker of the soak itself
         shape = (kind.name, tuple(trace))
         if shape not in answers:
-            answers[shape] = misfit(trace, kind)
+            answers[shape] = find_mismatch(trace, kind)
         if isinstance(answer := answers[shape], str):
             checked.undecided[answer] += 1
         elif answer is not None:
-            checked.misfits.append(f"{job} ({task}): step {answer} of {trace}")
+            checked.mismatches.append(f"{job} ({task}): step {answer} of {trace}")
     checked.shapes = len(answers)
     return checked

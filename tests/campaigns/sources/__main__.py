@@ -8,43 +8,43 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.campaigns.sources.cases import CASES, Figures, Place
+from tests.campaigns.sources.cases import CASES, FailureCounts, Rig
 from tests.campaigns.sources.kinds import KINDS
 from tests.rigs.servers import Servers, end_on_sigterm
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.sources", description=__doc__)
-    parser.add_argument("--kind", action="append", choices=KINDS, help="may be given often")
-    parser.add_argument("--case", action="append", choices=CASES, help="may be given often")
-    asked = parser.parse_args()
+    parser.add_argument("--kind", action="append", choices=KINDS, help="repeatable")
+    parser.add_argument("--case", action="append", choices=CASES, help="repeatable")
+    args = parser.parse_args()
     end_on_sigterm()
-    kinds, cases = asked.kind or list(KINDS), asked.case or list(CASES)
+    kinds, cases = args.kind or list(KINDS), args.case or list(CASES)
     folder, servers = Path(tempfile.mkdtemp(prefix="sources-")), Servers()
-    total, run, broken = Figures(), 0, 0
+    total, run, broken = FailureCounts(), 0, 0
     try:
         for kind in kinds:
             (folder / kind).mkdir()
-            place = Place(kind, servers, folder / kind)
+            rig = Rig(kind, servers, folder / kind)
             try:
-                place.receiver.start()
+                rig.receiver.start()
                 for name in cases:
                     began = time.monotonic()
                     try:
-                        figures = CASES[name](place)
-                        total, said = total + figures, str(figures)
+                        counts = CASES[name](rig)
+                        total, summary = total + counts, str(counts)
                     except AssertionError as error:
-                        broken, said = broken + 1, f"BROKEN {error}; its log: {place.receiver.log}"
+                        broken, summary = broken + 1, f"BROKEN {error}; its log: {rig.receiver.log}"
                     run += 1
-                    print(f"{kind:14} {name:30} {time.monotonic() - began:5.1f} s  {said}", flush=True)
-                    if not place.receiver.alive:
-                        place.receiver.start()
+                    print(f"{kind:14} {name:30} {time.monotonic() - began:5.1f} s  {summary}", flush=True)
+                    if not rig.receiver.alive:
+                        rig.receiver.start()
             finally:
-                place.close()
+                rig.close()
     finally:
         servers.close()
     print(f"sources: kinds={len(kinds)} cases={run} {total}")
-    return int(broken > 0 or total != Figures())
+    return int(broken > 0 or total != FailureCounts())
 
 
 if __name__ == "__main__":

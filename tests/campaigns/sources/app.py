@@ -41,5 +41,5 @@ def declare(kind: str) -> None:
 
 
 declare(os.environ["TEST_KIND"])
-if "SOURCE_URL" in os.environ:  # it has no transport options: a dead receiver would be missed after half a minute
+if "SOURCE_URL" in os.environ:  # without transport options, detecting a dead receiver would take 30 s
     vars(redis_heartbeats)["TIMEOUT"] = 2.0

@@ -26,7 +26,7 @@ from tests.rigs.servers import Servers, run_sql
 from tests.rigs.workers import State, until
 from tests.sources.running import Receiver
 
-#: Where a receiver is killed, and whether the message is one that can't be read.
+#: The fail points at which a receiver is killed, and whether each needs an unreadable message.
 POINTS = {
     "before_take": False,
     "take_written": False,
@@ -35,22 +35,22 @@ POINTS = {
     "before_take_dead_letter": True,
     "after_take_dead_letter": True,
 }
-#: Bytes that a receiver may use for each byte in its hand, see docs/howto/receive.md.
-EACH = 15
-IN_HAND = 16 * 1024 * 1024
+#: The memory allowed per byte of held messages (see docs/howto/receive.md).
+MEMORY_FACTOR = 15
+MAX_HELD_BYTES = 16 * 1024 * 1024
 
 
 @dataclass
-class Figures:
-    """What went wrong. `swallowed`: conflicts without a dead letter; `without_evidence`: unreadable ones without."""
+class FailureCounts:
+    """Failure counts. `swallowed` and `without_evidence` are conflicts and unreadable messages with no dead letter."""
 
     lost: int = 0
     doubled: int = 0
     swallowed: int = 0
     without_evidence: int = 0
 
-    def __add__(self, other: Figures) -> Figures:
-        return Figures(*(getattr(self, one.name) + getattr(other, one.name) for one in fields(self)))
+    def __add__(self, other: FailureCounts) -> FailureCounts:
+        return FailureCounts(*(getattr(self, one.name) + getattr(other, one.name) for one in fields(self)))
 
     def __str__(self) -> str:
         return " ".join(f"{one.name.replace('_', ' ')}={getattr(self, one.name)}" for one in fields(self))
@@ -58,7 +58,7 @@ class Figures:
 
 @dataclass
 class Traffic:
-    """What one case has sent."""
+    """The messages that one case has sent."""
 
     name: str
     good: dict[str, int] = field(default_factory=dict)
@@ -67,7 +67,7 @@ class Traffic:
     garbage: list[bytes] = field(default_factory=list)
 
     def make(self, count: int, key: str | None = None, padding: str = "", **more: str) -> list[bytes]:
-        """So many new messages."""
+        """Create `count` new messages."""
         made = []
         for _ in range(count):
             number = len(self.good)
@@ -80,13 +80,13 @@ class Traffic:
     def body(
         self, number: int, key: str | None = None, padding: str = "", *, other: int | None = None, **more: str
     ) -> bytes:
-        """The message of this number; `other`: the same id with other content."""
+        """Build message `number`. With `other`, it has the same ID but different arguments."""
         content = {"id": f"{self.name}-{number}", "number": number if other is None else other, "padding": padding}
         content |= more
         return json.dumps(content | ({"key": f"{self.name}-{key}"} if key is not None else {})).encode()
 
     def mixed(self, count: int) -> list[bytes]:
-        """So many messages, each second one twice, some that contradict an earlier one, and some that are garbage."""
+        """Create `count` messages, plus duplicates of half of them, some conflicts and some unreadable ones."""
         made = self.make(count)
         for number in range(0, count, 5):
             self.conflicts.append(f"{self.name}-{number}")
@@ -97,12 +97,12 @@ class Traffic:
 
 
 def number_in(body: bytes) -> int:
-    """The argument `number` of a job's message."""
+    """Return the `number` argument of a job's message."""
     return int(json.loads(bytes(body))[1]["number"])
 
 
-class Contents:
-    """An S3 server for attached contents, which runs when it is told to. It keeps them meanwhile."""
+class MockS3:
+    """A mock S3 server for attachments, which keeps its objects across restarts."""
 
     def __init__(self) -> None:
         self.port = free_port()
@@ -112,9 +112,9 @@ class Contents:
         self._server: Any = None
 
     def start(self) -> None:
-        from moto.server import ThreadedMotoServer  # it takes its time, and few cases need it
+        from moto.server import ThreadedMotoServer  # slow to import, and rarely needed
 
-        logging.getLogger("werkzeug").setLevel(logging.ERROR)  # it has a line for each request
+        logging.getLogger("werkzeug").setLevel(logging.ERROR)  # it logs every request
         self._server = ThreadedMotoServer(ip_address="127.0.0.1", port=self.port, verbose=False)
         self._server.start()
 
@@ -130,7 +130,7 @@ class Contents:
         return boto3.client("s3", endpoint_url=self.url, **keys)
 
 
-class Place:
+class Rig:
     """One kind of source with its sender, a database, and a receiver."""
 
     def __init__(self, kind: str, servers: Servers, folder: Path) -> None:
@@ -138,7 +138,7 @@ class Place:
         self.sender = KINDS[kind](servers)
         self.database = servers.databases().make()
         self.state = State(self.database)
-        self.contents = Contents()
+        self.contents = MockS3()
         self.points = folder / "points"
         self.points.mkdir()
         self.receiver = self.make_receiver("receiver")
@@ -158,7 +158,7 @@ class Place:
         self.servers.databases().drop(self.database)
 
     def stored(self, traffic: Traffic) -> int:
-        """How many different messages of it have a row or a dead letter."""
+        """Count the distinct messages that have an inbox row or a dead letter."""
         name = f"{traffic.name}-"
         rows = self.state.sql("SELECT count(*) FROM core.inbox WHERE starts_with(job_id, :name)", name=name)
         return int(rows[0][0]) + len(self.letters(traffic))
@@ -168,8 +168,8 @@ class Place:
         letters = [(row.job_id, row.reason, bytes(row.body)) for row in rows]
         return [one for one in letters if one[0].startswith(f"{traffic.name}-") or one[2] in traffic.garbage]
 
-    def account(self, traffic: Traffic, seconds: float = 60.0) -> Figures:
-        """Wait until all is settled, then compare what was sent with what is there."""
+    def account(self, traffic: Traffic, seconds: float = 60.0) -> FailureCounts:
+        """Wait for ingestion to finish, then compare the sent and stored messages."""
         wanted = len(traffic.good) + len(traffic.conflicts) + len(traffic.garbage)
         try:
             until(lambda: self.stored(traffic) >= wanted and self.sender.left() == 0, seconds)
@@ -179,13 +179,13 @@ class Place:
         rows = self.state.sql(sql, name=f"{traffic.name}-")
         letters = self.letters(traffic)
         garbage = Counter(body for _, reason, body in letters if reason != "conflict")
-        # Whichever of two contents comes first has the id; after a kill that may be either.
+        # The first of two conflicting messages keeps the ID. After a kill, either may be first.
         found = Counter((row.job_id, number_in(row.body)) for row in rows)
         found += Counter((name.partition("#")[0], number_in(body)) for name, why, body in letters if why == "conflict")
-        each = 2 if self.sender.numbers_sendings else 1
+        each = 2 if self.sender.assigns_ids else 1
         good = Counter(traffic.good.items())
         others = Counter((job_id, -1 - traffic.good[job_id]) for job_id in traffic.conflicts)
-        return Figures(
+        return FailureCounts(
             lost=(good - found).total(),
             doubled=(found - good - others).total() + sum(count - each for count in garbage.values()),
             swallowed=(others - found).total(),
@@ -193,7 +193,7 @@ class Place:
         )
 
     def out_of_order(self, traffic: Traffic) -> int:
-        """How many messages stand behind a later one of their key."""
+        """Count the messages stored after a later one with the same key."""
         sql = "SELECT body FROM core.inbox WHERE ordering_key = :key ORDER BY sequence"
         wrong = 0
         for key in traffic.keys:
@@ -203,7 +203,7 @@ class Place:
 
     @contextmanager
     def database_away(self) -> Iterator[None]:
-        """Its connections end, and it takes no new ones."""
+        """Terminate the database's connections and reject new ones during the block."""
         name = urlsplit(self.database).path.lstrip("/")
         server = self.servers.postgres_url()
         run_sql(server, f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
@@ -214,112 +214,111 @@ class Place:
             run_sql(server, f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
 
 
-# -- the cases ---------------------------------------------------------------------------------------------------------
-# Each begins and ends with a receiver that runs.
+# Cases. Each starts and ends with a running receiver.
 
 
-def duplicates_conflicts_garbage(place: Place) -> Figures:
+def duplicates_conflicts_garbage(rig: Rig) -> FailureCounts:
     traffic = Traffic("mixed")
-    place.sender.send(traffic.mixed(50))
-    return place.account(traffic)
+    rig.sender.send(traffic.mixed(50))
+    return rig.account(traffic)
 
 
-def killed(place: Place, points: Sequence[str] = tuple(POINTS)) -> Figures:
-    """At each step between taking a message and having it acknowledged."""
-    total = Figures()
+def killed(rig: Rig, points: Sequence[str] = tuple(POINTS)) -> FailureCounts:
+    """Kill the receiver at each step between fetching and acknowledging a message."""
+    total = FailureCounts()
     for point in points:
         traffic = Traffic(f"killed_at_{point}")
-        armed = arm(place.points, point, Fault.kill_process)
-        place.sender.send(traffic.mixed(10))
-        until(lambda armed=armed: armed.fired and not place.receiver.alive, 60, f"{place.kind}: dies at {point}")
-        place.receiver.start()
-        total += place.account(traffic)
+        armed = arm(rig.points, point, Fault.kill_process)
+        rig.sender.send(traffic.mixed(10))
+        until(lambda armed=armed: armed.fired and not rig.receiver.alive, 60, f"{rig.kind}: dies at {point}")
+        rig.receiver.start()
+        total += rig.account(traffic)
     return total
 
 
-def restart(place: Place) -> Figures:
-    """Told to end in the middle of it; the order per key is kept."""
+def restart(rig: Rig) -> FailureCounts:
+    """Restart the receiver gracefully under load. Each key must keep its order."""
     traffic = Traffic("restart")
     for _ in range(10):
-        place.sender.send([body for key in ("a", "b", "c") for body in traffic.make(10, key)])
+        rig.sender.send([body for key in ("a", "b", "c") for body in traffic.make(10, key)])
         if len(traffic.good) == 150:
-            assert place.receiver.stop() == 0, place.receiver.text()[-3000:]
-            place.receiver.start()
-    figures = place.account(traffic)
-    wrong = place.out_of_order(traffic)
-    assert wrong == 0, f"{place.kind}: {wrong} messages stand behind a later one of their key"
-    return figures
+            assert rig.receiver.stop() == 0, rig.receiver.text()[-3000:]
+            rig.receiver.start()
+    counts = rig.account(traffic)
+    wrong = rig.out_of_order(traffic)
+    assert wrong == 0, f"{rig.kind}: {wrong} messages are out of order"
+    return counts
 
 
-def database_away(place: Place) -> Figures:
-    """Nothing is acknowledged meanwhile, and it goes on by itself."""
+def database_away(rig: Rig) -> FailureCounts:
+    """During a database outage the receiver acknowledges nothing, and afterwards it resumes by itself."""
     traffic = Traffic("away")
-    with place.database_away():
-        place.sender.send(traffic.mixed(20))
-        until(lambda: place.receiver.says("unavailable") or place.receiver.says("refused"), 30, "it has noticed")
-        assert place.sender.left() > 0
-    assert place.receiver.alive
-    return place.account(traffic)
+    with rig.database_away():
+        rig.sender.send(traffic.mixed(20))
+        until(lambda: rig.receiver.says("unavailable") or rig.receiver.says("refused"), 30, "the outage is logged")
+        assert rig.sender.left() > 0
+    assert rig.receiver.alive
+    return rig.account(traffic)
 
 
-def pressure(place: Place) -> Figures:
-    """PostgreSQL stands still while large messages come: what is in hand is bounded."""
+def pressure(rig: Rig) -> FailureCounts:
+    """Memory stays bounded while PostgreSQL is blocked and large messages arrive."""
     traffic = Traffic("pressure")
-    assert place.receiver.process is not None
-    process = psutil.Process(place.receiver.process.pid)
+    assert rig.receiver.process is not None
+    process = psutil.Process(rig.receiver.process.pid)
     before = process.memory_info().rss
-    with place.state.engine.connect() as connection:
+    with rig.state.engine.connect() as connection:
         transaction = connection.execution_options(isolation_level="READ COMMITTED").begin()
         connection.exec_driver_sql("LOCK TABLE core.inbox IN ACCESS EXCLUSIVE MODE")
-        place.sender.send(traffic.make(100, padding="x" * 1_000_000))
+        rig.sender.send(traffic.make(100, padding="x" * 1_000_000))
         most = 0
         for _ in range(30):
             time.sleep(0.1)
             most = max(most, process.memory_info().rss)
         transaction.rollback()
-    figures = place.account(traffic, 120)
+    counts = rig.account(traffic, 120)
     most = max(most, process.memory_info().rss) - before
-    assert most < IN_HAND * EACH, f"{place.kind}: {most:,} bytes more for 100 MB of messages"
-    return figures
+    assert most < MAX_HELD_BYTES * MEMORY_FACTOR, f"{rig.kind}: {most:,} bytes more for 100 MB of messages"
+    return counts
 
 
-def contents_in_s3(place: Place) -> Figures:
-    """Large arguments go to S3. While that is away no message is acknowledged, nor taken for one that can't be read."""
-    traffic, contents = Traffic("contents"), place.contents
+def contents_in_s3(rig: Rig) -> FailureCounts:
+    """Large arguments go to S3. During an S3 outage, messages are neither acknowledged nor dead-lettered."""
+    traffic, contents = Traffic("contents"), rig.contents
     contents.start()
     client = contents.client()
     client.create_bucket(Bucket="bucket")
-    place.sender.send(traffic.make(10, report="r" * 5000))
-    figures = place.account(traffic)
+    rig.sender.send(traffic.make(10, report="r" * 5000))
+    counts = rig.account(traffic)
     contents.close()
-    place.sender.send(traffic.make(30, report="s" * 5000))  # more than a receiver has in its hand
-    until(lambda: place.receiver.says("Could not upload to"), 30, "it has noticed")
-    assert place.sender.left() > 0
+    rig.sender.send(traffic.make(30, report="s" * 5000))  # more than one batch
+    until(lambda: rig.receiver.says("Could not upload to"), 30, "the outage is logged")
+    assert rig.sender.left() > 0
     contents.start()
-    figures += place.account(traffic)
+    counts += rig.account(traffic)
     stored = {one["Key"] for one in client.list_objects_v2(Bucket="bucket")["Contents"]}
-    rows = place.state.sql("SELECT body FROM core.inbox WHERE starts_with(job_id, 'contents-')")
+    rows = rig.state.sql("SELECT body FROM core.inbox WHERE starts_with(job_id, 'contents-')")
     named = {json.loads(bytes(row.body))[1]["report"]["url"].removeprefix("s3://bucket/") for row in rows}
     assert len(named) == 40
-    assert named <= stored, f"{place.kind}: {len(named - stored)} contents are not there"
+    assert named <= stored, f"{rig.kind}: {len(named - stored)} attachments are missing"
     contents.close()
-    return figures
+    return counts
 
 
-def many(place: Place, count: int = 10_000) -> Figures:
-    """Ten thousand messages, two receivers, one of which is killed in between."""
+def many(rig: Rig, count: int = 10_000) -> FailureCounts:
+    """Send ten thousand messages to two receivers, and kill one halfway."""
     traffic = Traffic("many")
     bodies = traffic.make(count)
-    other = place.make_receiver("other").start() if not place.sender.arguments else None
-    place.sender.send(bodies[: count // 2])
-    (other or place.receiver).kill()
+    other = rig.make_receiver("other").start() if not rig.sender.arguments else None
+    rig.sender.send(bodies[: count // 2])
+    (other or rig.receiver).kill()
     if other is None:
-        place.receiver.start()
-    place.sender.send(bodies[count // 2 :])
-    return place.account(traffic, 300)
+        rig.receiver.start()
+    rig.sender.send(bodies[count // 2 :])
+    return rig.account(traffic, 300)
 
 
-CASES: dict[str, Callable[[Place], Figures]] = {
+CASES: dict[str, Callable[[Rig], FailureCounts]] = {
     case.__name__: case
     for case in (duplicates_conflicts_garbage, killed, restart, database_away, contents_in_s3, pressure, many)
 }

@@ -1,7 +1,7 @@
-"""A Pub/Sub server with one subscription, over gRPC: what Google's library asks of it, and no more.
+"""A minimal gRPC Pub/Sub server with one subscription, sufficient for Google's client library.
 
-A message is delivered until it is acknowledged: again after a nack, after its deadline, and when its stream ends.
-Messages with one ordering key are delivered one after another.
+An unacknowledged message is redelivered after a nack, after its deadline and when its stream ends. Messages with the
+same ordering key are delivered one at a time.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from google.protobuf import empty_pb2
 from google.pubsub_v1 import types
 
 SUBSCRIPTION = "projects/test/subscriptions/suite"
-#: Bytes of one answer.
-_MOST = 3_000_000
+#: The maximum response size in bytes.
+_MAX_RESPONSE_BYTES = 3_000_000
 
 
 @dataclass
@@ -30,7 +30,7 @@ class _Stored:
     number: int
     message: Any
     until: float = 0.0
-    """Until then nobody else gets it."""
+    """The acknowledgement deadline."""
     owner: int = 0
     deliveries: int = field(default=0)
 
@@ -130,12 +130,12 @@ class FakePubSub:
 
     def _due(self, stream: int, most: int, most_bytes: int) -> list[Any]:
         now, found, size = time.monotonic(), list[Any](), 0
-        in_hand = [one for one in self._messages.values() if one.until > now]
-        keys = {one.message.ordering_key for one in in_hand} - {""}
-        room = most - sum(one.owner == stream for one in in_hand)
-        most_bytes -= sum(len(one.message.data) for one in in_hand if one.owner == stream)
+        outstanding = [one for one in self._messages.values() if one.until > now]
+        keys = {one.message.ordering_key for one in outstanding} - {""}
+        room = most - sum(one.owner == stream for one in outstanding)
+        most_bytes -= sum(len(one.message.data) for one in outstanding if one.owner == stream)
         for ack_id, one in self._messages.items():
-            if len(found) >= room or size >= min(_MOST, most_bytes):
+            if len(found) >= room or size >= min(_MAX_RESPONSE_BYTES, most_bytes):
                 break
             key = one.message.ordering_key
             if one.until > now or key in keys:

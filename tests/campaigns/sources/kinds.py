@@ -22,14 +22,14 @@ from tests.rigs.servers import Servers
 
 
 class Sender(ABC):
-    """Sends messages, each of them again until it is acknowledged."""
+    """Sends messages, which are redelivered until they are acknowledged."""
 
     #: The app's broker, `rabbitmq` or `redis`.
     broker: ClassVar[str] = "redis"
-    #: What the command `harness receive` is told.
+    #: Extra arguments for `harness receive`.
     arguments: Sequence[str] = ()
-    #: Has each sending an id of its own, so that what can't be read is as many dead letters as there were sendings?
-    numbers_sendings: ClassVar[bool] = False
+    #: Whether each send gets its own ID, so that duplicates of an unreadable message are separate dead letters.
+    assigns_ids: ClassVar[bool] = False
 
     def __init__(self, servers: Servers) -> None:
         self.url = servers.rabbitmq_url() if self.broker == "rabbitmq" else servers.redis_url()
@@ -37,11 +37,11 @@ class Sender(ABC):
 
     @abstractmethod
     def send(self, bodies: Sequence[bytes]) -> None:
-        """Send them, in this order."""
+        """Send the messages in order."""
 
     @abstractmethod
     def left(self) -> int:
-        """How many are not acknowledged."""
+        """Count the unacknowledged messages."""
 
     @abstractmethod
     def close(self) -> None: ...
@@ -50,7 +50,7 @@ class Sender(ABC):
 class Queue(Sender):
     """A queue of the app's broker: a Redis list."""
 
-    #: Is it on a broker of its own, while the app has another one?
+    #: Whether the queue is on a different broker than the app's.
     elsewhere: ClassVar[bool] = False
 
     def __init__(self, servers: Servers) -> None:
@@ -76,7 +76,7 @@ class Queue(Sender):
 
 
 class RabbitQueue(Queue):
-    """A queue of RabbitMQ. What is unacknowledged is counted only when it is ready again: so ask without a receiver."""
+    """A RabbitMQ queue. `left` omits the messages that a running receiver holds."""
 
     broker = "rabbitmq"
 
@@ -86,13 +86,13 @@ class RabbitQueue(Queue):
 
 
 class QueueElsewhere(Queue):
-    """A list of another Redis-protocol server than the app's broker."""
+    """A Redis list outside the app's broker."""
 
     elsewhere = True
 
 
 class RabbitQueueElsewhere(RabbitQueue):
-    """A queue of RabbitMQ, while the app's broker speaks Redis."""
+    """A RabbitMQ queue for an app whose broker is Redis."""
 
     elsewhere = True
 
@@ -100,7 +100,7 @@ class RabbitQueueElsewhere(RabbitQueue):
 class Stream(Sender):
     """A Redis stream that a consumer group reads."""
 
-    numbers_sendings = True
+    assigns_ids = True
 
     def __init__(self, servers: Servers) -> None:
         super().__init__(servers)
@@ -125,7 +125,7 @@ class Stream(Sender):
 
 
 class Webhooks(Sender):
-    """Signed requests, each repeated until it is answered with success, as providers do; a key's one after another."""
+    """Signed requests, retried until they succeed as providers do. Those with one key are sent sequentially."""
 
     senders = 8
 
@@ -182,13 +182,13 @@ class Webhooks(Sender):
 
 
 class PubSub(Sender):
-    """A subscription of Pub/Sub, on a server of ours."""
+    """A subscription on the mock Pub/Sub server."""
 
-    numbers_sendings = True
+    assigns_ids = True
 
     def __init__(self, servers: Servers) -> None:
         super().__init__(servers)
-        from tests.campaigns.sources.fake_pubsub import FakePubSub  # gRPC: not for each process that collects the tests
+        from tests.campaigns.sources.fake_pubsub import FakePubSub  # keeps gRPC out of test collection
 
         self.server = FakePubSub()
         self.environment = {"PUBSUB_EMULATOR_HOST": self.server.address}

@@ -25,7 +25,7 @@ CONNECTIONS, SECONDS = 64, 5.0
 
 
 class StoresNothing(Webhooks):
-    """Checks the signature, reads the message, and answers."""
+    """Verifies and parses each request without storing it."""
 
     async def _store(self, source: Any, origin: Any, headers: Any, body: bytes) -> bytes:
         origin.verify.check(headers, body)
@@ -34,7 +34,7 @@ class StoresNothing(Webhooks):
 
 
 def serve(database: str, listener: socket.socket, kind: type[Webhooks]) -> int:
-    """In a process of its own; its pid."""
+    """Fork a server and return its PID."""
     if pid := os.fork():
         return pid
     harness = Harness(Celery("t", broker="memory://", set_as_current=False), service="t", database_url=database)
@@ -48,7 +48,7 @@ def serve(database: str, listener: socket.socket, kind: type[Webhooks]) -> int:
 
 
 async def load(port: int) -> float:
-    """Requests a second, each with a new message."""
+    """Send unique messages and return the requests per second."""
     end, done = time.monotonic() + SECONDS, 0
 
     async def client(name: int) -> None:
@@ -76,7 +76,7 @@ async def load(port: int) -> float:
 
 
 def measure(database: str) -> tuple[float, float]:
-    """Requests a second: stored, and without storing; each twice in turn, the better one."""
+    """Return the requests per second with and without storing, each the best of two alternating runs."""
     best = {Webhooks: 0.0, StoresNothing: 0.0}
     for kind in (StoresNothing, Webhooks) * 2:
         listener = socket.create_server(("127.0.0.1", 0), backlog=1000)

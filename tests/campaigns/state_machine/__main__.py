@@ -13,11 +13,11 @@ from tests.rigs.servers import Servers, end_on_sigterm
 
 
 def main() -> int:
-    """0 if the laws hold; else 1, and the shortest way to what breaks one is printed."""
+    """Return 0 if the harness matches the model. Otherwise print a minimal counterexample and return 1."""
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.state_machine", description=__doc__)
-    parser.add_argument("--examples", type=int, default=300, help="how many lives of a service (default: 300)")
-    parser.add_argument("--steps", type=int, default=60, help="the most that happens in each (default: 60)")
-    parser.add_argument("--seed", type=int, default=None, help="of the choices (default: drawn, and printed)")
+    parser.add_argument("--examples", type=int, default=300, help="number of examples (default: 300)")
+    parser.add_argument("--steps", type=int, default=60, help="maximum steps per example (default: 60)")
+    parser.add_argument("--seed", type=int, default=None, help="random seed (default: chosen and printed)")
     chosen = parser.parse_args()
     end_on_sigterm()
     seed = random.randrange(10**6) if chosen.seed is None else chosen.seed

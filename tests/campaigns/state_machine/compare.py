@@ -7,37 +7,37 @@ from typing import Any
 
 from tests.campaigns.state_machine.world import UNIT, Key, Letter, World, digest_of
 
-#: Seconds that an example may take before its clock is doubted.
+#: The tolerance for real time that passes during an example, in seconds.
 SLACK = UNIT / 5
 CONTENTS = {digest_of(content).hex(): content for content in range(3)}
 View = list[list[Any]]
 
 
-class Known:
-    """What the model cannot foresee: the numbers that the database has drawn."""
+class Comparator:
+    """Tracks the IDs and generations that the database assigns, which the model cannot predict."""
 
     def __init__(self) -> None:
         self.letters: list[int] = []
         self.newest = 0
 
     def differs(self, world: World, view: View) -> list[str]:
-        """How the world and the view differ; empty when they do not."""
+        """Return the differences between the model and the database."""
         fences, rows, letters, audit, effects = view
         wrong: list[str] = []
         _same(wrong, "effects", Counter(map(tuple, effects)), +world.effects)
-        found = {Key(job_id, consumer): (*rest, CONTENTS.get(said)) for job_id, consumer, *rest, said in fences}
+        found = {Key(job_id, consumer): (*rest, CONTENTS.get(digest)) for job_id, consumer, *rest, digest in fences}
         wanted = {key: (fence.state, world.now - fence.at, fence.content) for key, fence in world.fences.items()}
         _same(wrong, "fences", found, wanted)
         ids = self.ids([letter[0] for letter in letters])
         _same(wrong, "rows", self._found_rows(rows, ids), self._wanted_rows(world, rows))
         expected = [letter for letter in world.letters if not letter.gone]
         _same(wrong, "letters", [_letter(*letter[1:]) for letter in letters], [_wanted(world, x) for x in expected])
-        told = {ids.index(letter): [a for i, a in audit if i == letter] for letter in dict(audit) if letter in ids}
-        _same(wrong, "audit", told, {n: letter.audit for n, letter in enumerate(world.letters)})
+        actions = {ids.index(letter): [a for i, a in audit if i == letter] for letter in dict(audit) if letter in ids}
+        _same(wrong, "audit", actions, {n: letter.audit for n, letter in enumerate(world.letters)})
         return wrong
 
     def ids(self, found: list[int]) -> list[int]:
-        """The letters' numbers in the database, by their place in the model."""
+        """Return the dead letters' database IDs, indexed by their position in the model."""
         return [*self.letters, *sorted(set(found) - set(self.letters))]
 
     def _wanted_rows(self, world: World, rows: list[Any]) -> dict[Key, Any]:
@@ -67,7 +67,7 @@ class Known:
         }
 
     def learn(self, world: World, view: View) -> None:
-        """Take over what the database has drawn."""
+        """Adopt the IDs and generations that the database assigned."""
         _, rows, letters, _, _ = view
         self.letters = self.ids([letter[0] for letter in letters])
         for row in rows:
@@ -104,11 +104,11 @@ def _alike(found: Any, wanted: Any) -> bool:
 Content = tuple[str, int]
 
 
-def broken(view: View, known: list[Content], at_broker: set[Content], pruned: set[Key]) -> list[str]:
-    """The promises, read from the database alone.
+def find_violations(view: View, known: list[Content], at_broker: set[Content], pruned: set[Key]) -> list[str]:
+    """Return the violated invariants, using only the database.
 
-    `known`: the contents that were really sent, each with its job's id; `at_broker`: those of which a message is still
-    there; `pruned`: the keys whose fence or letter has had its time.
+    `known` holds each (job ID, payload) that was sent, `at_broker` those that still have a message, and `pruned` the
+    keys whose fence or dead letter was pruned.
     """
     fences, rows, letters, _, found = view
     effects = [job_id for job_id, _ in found]
@@ -120,20 +120,20 @@ def broken(view: View, known: list[Content], at_broker: set[Content], pruned: se
         if state == "done" and job_id not in effects:
             wrong.append(f"{key} is done without its effect")
         if state == "waiting" and key not in has_row:
-            wrong.append(f"{key} waits and nobody has it")
+            wrong.append(f"{key} is waiting without an inbox row")
         if state == "dead" and key not in pruned and not any(key == Key(x[1], x[2]) for x in letters):
-            wrong.append(f"{key} is dead without a letter")
+            wrong.append(f"{key} is dead without a dead letter")
     states = {Key(f[0], f[1]): f[2] for f in fences}
     for key, status in opened.items():
         if status == "replayed" and key not in has_row:
-            wrong.append(f"the letter of {key} says replayed, and nobody has the job")
+            wrong.append(f"the dead letter of {key} is replayed, but the job has no inbox row")
         if status == "pending_review" and states.get(key) != "dead":
-            wrong.append(f"the letter of {key} is pending beside a fence {states.get(key)}")
+            wrong.append(f"the dead letter of {key} is pending, but its fence is {states.get(key)}")
     evidence = {*map(tuple, found), *at_broker, *((x[0], x[-1]) for x in rows), *((x[1], x[-1]) for x in letters)}
     forgotten = {key.job_id for key in pruned}
     for job_id, content in known:
-        # As the job, or under the id of its own that another content has.
-        ids = (job_id, Key(job_id, "").filed(content).job_id)
+        # The payload may be stored under the job's ID or under its conflict ID.
+        ids = (job_id, Key(job_id, "").conflict_key(content).job_id)
         if not any((one, content) in evidence or one in forgotten for one in ids):
-            wrong.append(f"content {content} of {job_id} is lost")
+            wrong.append(f"payload {content} of {job_id} is lost")
     return wrong

@@ -1,4 +1,4 @@
-"""A connection on which one operation goes wrong: at its n-th statement, or at its n-th COMMIT."""
+"""A connection that injects a fault at an operation's nth statement or COMMIT."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ import psycopg2
 from sqlalchemy import Engine, event
 
 from harness.db.connections import GuardedConnection
-from tests.campaigns.state_machine.laws import Died
+from tests.campaigns.state_machine.reference import Crashed
 
 GONE = "server closed the connection unexpectedly"
 
 
 @dataclass
-class Plan:
-    """What goes wrong in one operation.
+class FaultPlan:
+    """The fault to inject into one operation.
 
-    `kind`: "die" (the process is gone before the statement), "lose" (the connection is), "unanswered" (COMMIT is done
-    and its answer is lost). `at` counts statements, or for "unanswered" commits, from 0. `at_work`: it struck once the
-    handler had been called, in its transaction.
+    `kind` is "die" (the process crashes before the statement), "lose" (the connection breaks) or "unanswered" (COMMIT
+    succeeds but its response is lost). `at` is the index of the statement or, for "unanswered", of the commit.
+    `in_handler` records that the fault fired in the handler's transaction, after the handler was called.
     """
 
     kind: str
     at: int
     fired: bool = False
-    at_work: bool = False
+    in_handler: bool = False
     seen: int = 0
 
-    def strikes(self) -> bool:
-        """Is it now? Counts."""
+    def should_fire(self) -> bool:
+        """Count one statement and return whether the fault should fire."""
         self.seen += 1
         return not self.fired and self.seen == self.at + 1
 
@@ -38,10 +38,10 @@ class Plan:
         return self.fired and self.kind == "die"
 
 
-class Faulty(GuardedConnection):
-    """Does what `plan` says. Its transaction ends before the connection does, so that nobody waits for its locks."""
+class FaultyConnection(GuardedConnection):
+    """Injects `plan`. It ends its transaction before closing, so that its locks are released immediately."""
 
-    plan: Plan | None = None
+    plan: FaultPlan | None = None
     _called = False
 
     def send(self, sql, parameters, execute):
@@ -50,8 +50,8 @@ class Faulty(GuardedConnection):
         return super().send(sql, parameters, execute)
 
     def commit(self) -> None:
-        plan = Faulty.plan
-        if plan is not None and plan.kind == "unanswered" and plan.strikes():
+        plan = FaultyConnection.plan
+        if plan is not None and plan.kind == "unanswered" and plan.should_fire():
             plan.fired = True
             self._end("COMMIT")
             self.close()
@@ -65,22 +65,22 @@ class Faulty(GuardedConnection):
         self._called = False
 
     def statement(self) -> None:
-        """A statement, or a COMMIT, is about to be sent."""
-        plan = Faulty.plan
+        """Fire the fault if it is due. Called before each statement and COMMIT."""
+        plan = FaultyConnection.plan
         if plan is None or plan.kind == "unanswered":
             return
         if plan.dead():
-            raise Died
-        if plan.strikes():
-            plan.fired, plan.at_work = True, self._called
+            raise Crashed
+        if plan.should_fire():
+            plan.fired, plan.in_handler = True, self._called
             GuardedConnection.rollback(self)
             self.close()
-            raise Died if plan.kind == "die" else psycopg2.OperationalError(GONE)
+            raise Crashed if plan.kind == "die" else psycopg2.OperationalError(GONE)
 
 
 def install(engine: Engine) -> None:
-    """Have `engine` open such connections."""
+    """Make `engine` open fault-injecting connections."""
 
     @event.listens_for(engine, "do_connect")
     def connect(dialect: Any, record: Any, cargs: Any, cparams: dict[str, Any]) -> None:
-        cparams["connection_factory"] = Faulty
+        cparams["connection_factory"] = FaultyConnection

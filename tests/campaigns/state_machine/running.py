@@ -1,4 +1,4 @@
-"""Runs the machine on a database."""
+"""Run the state machine on a database."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.errors import Flaky
 from hypothesis.stateful import run_state_machine_as_test
 
-from tests.campaigns.state_machine.place import connected
 from tests.campaigns.state_machine.rules import Machine
+from tests.campaigns.state_machine.system import connected
 
 
 def run(url: str, examples: int, steps: int, *, shrink: bool = True, of_seed: int | None = None) -> type[Machine]:
-    """So many examples of so many steps: always the same ones, unless there is a seed. AssertionError, and the shortest
-    way to it with `shrink`, where the product and the laws differ."""
+    """Run `examples` examples of up to `steps` steps. Without a seed, they are the same every time.
+
+    Raises AssertionError if the harness and the model differ. With `shrink`, the counterexample is minimized.
+    """
 
     class Counted(Machine):
         steps, seen, found = 0, Counter(), []
@@ -35,7 +37,7 @@ def run(url: str, examples: int, steps: int, *, shrink: bool = True, of_seed: in
         try:
             run_state_machine_as_test(machine, settings=chosen)
         except Flaky:
-            # What was found once is found, also where a second run of the same steps goes another way.
+            # Report a violation even if rerunning the same steps does not reproduce it.
             assert not Counted.found, Counted.found[0]
             raise
     return Counted

@@ -21,10 +21,10 @@ from harness.store.fence import Fence, FenceState
 from harness.store.inbox import Inbox
 from harness.store.store import Store
 
-Break = Callable[[pytest.MonkeyPatch], None]
+Variant = Callable[[pytest.MonkeyPatch], None]
 
 
-def verdict_without_the_fence(patch: pytest.MonkeyPatch) -> None:
+def failure_recorded_without_fence(patch: pytest.MonkeyPatch) -> None:
     def own(context, session, state):
         copy = context.delivery
         if copy.generation is None:
@@ -35,7 +35,7 @@ def verdict_without_the_fence(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("harness.delivery.verdict.take_ownership", own)
 
 
-def prune_without_a_look_at_the_inbox(patch: pytest.MonkeyPatch) -> None:
+def prune_ignores_inbox(patch: pytest.MonkeyPatch) -> None:
     def prune(self: Fence, session: Any, old: Any, *args: Any, **kwargs: Any) -> tuple[int, None]:
         condition = text("starts_with(consumer, :whose) AND processed_at < now() - CAST(:ttl AS interval)")
         parameters = {"whose": f"{old.service}/", "ttl": old.ttl}
@@ -44,7 +44,7 @@ def prune_without_a_look_at_the_inbox(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Fence, "prune", prune)
 
 
-def a_retry_keeps_its_generation(patch: pytest.MonkeyPatch) -> None:
+def retry_keeps_generation(patch: pytest.MonkeyPatch) -> None:
     usual = Inbox.defer
 
     def defer(self: Inbox, session: Any, row_id: int, **how: Any) -> None:
@@ -56,13 +56,13 @@ def a_retry_keeps_its_generation(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Inbox, "defer", defer)
 
 
-def a_producers_copy_takes_a_waiting_fence(patch: pytest.MonkeyPatch) -> None:
+def direct_delivery_takes_waiting_fence(patch: pytest.MonkeyPatch) -> None:
     fence = Store.of("core").fence
     for remembers in (False, True):
         patch.setitem(fence._sql, (False, remembers), fence._sql[True, remembers])
 
 
-def a_relays_copy_takes_any_fence(patch: pytest.MonkeyPatch) -> None:
+def relayed_delivery_takes_any_fence(patch: pytest.MonkeyPatch) -> None:
     fence = Store.of("core").fence
     for key in ((True, False), (True, True)):
         patch.setitem(fence._sql, key, fence._sql[key].replace(" WHERE fence.state = 'waiting'", ""))
@@ -76,15 +76,15 @@ def deliveries_are_not_counted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("harness.delivery.executor.count_delivery", count)
 
 
-def success_leaves_the_letter_open(patch: pytest.MonkeyPatch) -> None:
+def success_leaves_dead_letter_open(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DeadLetters, "resolve", lambda self, session, key, *_: None)
 
 
-def a_letter_leaves_the_row(patch: pytest.MonkeyPatch) -> None:
+def dead_letter_leaves_inbox_row(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Inbox, "remove", lambda self, session, key, digest=None: False)
 
 
-def a_replay_draws_no_generation(patch: pytest.MonkeyPatch) -> None:
+def replay_reuses_generation(patch: pytest.MonkeyPatch) -> None:
     usual = Inbox.add
 
     def add(self: Inbox, session: Any, arrival: Any, **how: Any) -> bool:
@@ -93,11 +93,11 @@ def a_replay_draws_no_generation(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Inbox, "add", add)
 
 
-def another_content_is_a_duplicate(patch: pytest.MonkeyPatch) -> None:
+def conflict_treated_as_duplicate(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("harness.delivery.protocol.find_conflict", lambda *_: None)
 
 
-def another_content_is_written_over_the_first(patch: pytest.MonkeyPatch) -> None:
+def conflict_overwrites_original(patch: pytest.MonkeyPatch) -> None:
     def record(context, found, named=None):
         database, store, copy = context.database, context.store, context.delivery
         failure = conflict_failure(copy.arrival.job_id, found.known, found.mine)
@@ -111,7 +111,7 @@ def another_content_is_written_over_the_first(patch: pytest.MonkeyPatch) -> None
     patch.setattr("harness.delivery.executor.record_conflict", record)
 
 
-def a_replay_of_another_content_runs_as_the_first(patch: pytest.MonkeyPatch) -> None:
+def conflict_replayed_under_original_id(patch: pytest.MonkeyPatch) -> None:
     usual: Any = DeadLetter.arrival.fget  # type: ignore[attr-defined]
 
     def arrival(self: DeadLetter) -> Any:
@@ -120,17 +120,17 @@ def a_replay_of_another_content_runs_as_the_first(patch: pytest.MonkeyPatch) -> 
     patch.setattr(DeadLetter, "arrival", property(arrival))
 
 
-VARIANTS: tuple[Break, ...] = (
-    another_content_is_a_duplicate,
-    another_content_is_written_over_the_first,
-    a_replay_of_another_content_runs_as_the_first,
-    verdict_without_the_fence,
-    prune_without_a_look_at_the_inbox,
-    a_retry_keeps_its_generation,
-    a_producers_copy_takes_a_waiting_fence,
-    a_relays_copy_takes_any_fence,
+VARIANTS: tuple[Variant, ...] = (
+    conflict_treated_as_duplicate,
+    conflict_overwrites_original,
+    conflict_replayed_under_original_id,
+    failure_recorded_without_fence,
+    prune_ignores_inbox,
+    retry_keeps_generation,
+    direct_delivery_takes_waiting_fence,
+    relayed_delivery_takes_any_fence,
     deliveries_are_not_counted,
-    success_leaves_the_letter_open,
-    a_letter_leaves_the_row,
-    a_replay_draws_no_generation,
+    success_leaves_dead_letter_open,
+    dead_letter_leaves_inbox_row,
+    replay_reuses_generation,
 )

@@ -23,17 +23,17 @@ LIMITS = Limits(
     too_old=80.5 * UNIT,
 )
 FENCE_TTL = 90.5 * UNIT
-#: One of the jobs is remembered for longer.
-OF_MAIL = replace(LIMITS, remember=170.5 * UNIT, too_old=160.5 * UNIT)
+#: The `mail` job has a longer retention.
+MAIL_LIMITS = replace(LIMITS, remember=170.5 * UNIT, too_old=160.5 * UNIT)
 LETTER_TTL = 86.5 * UNIT
 TRIES, WAIT = 3, 2 * UNIT
 NOT_READY_WAIT, NOT_READY_DEADLINE = UNIT, 3.5 * UNIT
 LATER = 3 * UNIT
 LEASE, LONGEST_LEASE = UNIT, 4 * UNIT
-#: Seconds that are no unit but not yet over either: an unknown task's wait, a row that the broker refused.
+#: A delay shorter than UNIT that has not yet elapsed, as for an unknown task or a row that the broker rejected.
 SOON = 30.0
 
-#: How a handler, or the parent's verdict, ends a try → the reason of the letter that it leads to at last.
+#: The dead letter reason for each kind of failure once its attempts are exhausted.
 EXHAUSTED = {
     "transient": "exhausted",
     "retry_later": "exhausted",
@@ -41,7 +41,7 @@ EXHAUSTED = {
     "timed_out": "timed_out",
     "unknown_task": "unknown_task",
 }
-HOPELESS = {
+NON_RETRYABLE = {
     "permanent": "permanent",
     "invalid": "invalid_payload",
     "undecodable": "undecodable",
@@ -55,23 +55,23 @@ class Key(NamedTuple):
     job_id: str
     consumer: str
 
-    def filed(self, content: int) -> Key:
-        """Under which another content of this id is kept."""
+    def conflict_key(self, content: int) -> Key:
+        """Return the key under which a conflicting payload is stored."""
         return Key(conflict_id(self.job_id, digest_of(content)), self.consumer)
 
 
 def get_limits(consumer: str) -> Limits:
-    """The limits of the job that has this consumer."""
-    return OF_MAIL if consumer.endswith("/letters") else LIMITS
+    """Return the limits of this consumer's job."""
+    return MAIL_LIMITS if consumer.endswith("/letters") else LIMITS
 
 
 def digest_of(content: int) -> bytes:
-    """What the product says of a message with this content."""
+    """Return the harness's digest of a message with this payload."""
     return digest([], {"n": content})
 
 
 class Sent(NamedTuple):
-    """One message with the broker, or in a worker's hand. `task` is its name, `consumer` what its marks claim."""
+    """A message in the broker or in a worker. `consumer` is the one that its relay headers name."""
 
     job_id: str
     task: str
@@ -90,7 +90,7 @@ class Sent(NamedTuple):
         return Key(self.job_id, self.consumer)
 
     @property
-    def suspicious(self) -> bool:
+    def needs_counting(self) -> bool:
         return self.redelivered or self.dispatches > 1
 
     def adopted(self, generation: int = 0) -> Sent:
@@ -121,7 +121,7 @@ class Row:
     failures: int = 0
     letter: int | None = None
     leased: float | None = None
-    unready: float | None = None  # when it said first that it is not ready
+    unready: float | None = None  # when it first raised NotReady
     lost: bool = False  # the last failure is a lost connection, which the next failure replaces
 
 
@@ -147,14 +147,14 @@ class Letter:
 
 @dataclass
 class World:
-    """What is committed."""
+    """The committed state."""
 
     now: float = 0.0
     fences: dict[Key, Fence] = field(default_factory=dict)
     rows: dict[Key, Row] = field(default_factory=dict)
     letters: list[Letter] = field(default_factory=list)
     effects: Counter[tuple[str, int]] = field(default_factory=Counter)
-    #: Generations that are still to be learnt from the database are negative.
+    #: Generations are negative until their real values are read from the database.
     drawn: int = 0
 
     def fresh(self) -> int:

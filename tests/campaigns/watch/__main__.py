@@ -15,30 +15,30 @@ import tempfile
 from pathlib import Path
 
 from tests.campaigns.watch.alerts import campaign
-from tests.campaigns.watch.run import Place, Watched
-from tests.rigs.dead_letters import Place as Letters
+from tests.campaigns.watch.run import AlertCounts, Rig
+from tests.rigs.dead_letters import Place
 from tests.rigs.servers import Servers, end_on_sigterm, rabbitmq_missing
 from tests.watch.test_audit_seals import KINDS_OF_TAMPERING, tamper
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.watch", description=__doc__)
-    parser.add_argument("--storms", type=int, default=3, help="on each broker (default: 3)")
-    parser.add_argument("--deaths", type=int, default=100, help="jobs that die in a storm (default: 100)")
-    parser.add_argument("--seconds", type=float, default=30.0, help="of causes that come and go (default: 30)")
-    parser.add_argument("--seed", type=int, help="the same causes again (default: new ones)")
-    asked = parser.parse_args()
+    parser.add_argument("--storms", type=int, default=3, help="failure bursts per broker (default: 3)")
+    parser.add_argument("--deaths", type=int, default=100, help="failing jobs per burst (default: 100)")
+    parser.add_argument("--seconds", type=float, default=30.0, help="duration of random failures (default: 30)")
+    parser.add_argument("--seed", type=int, help="random seed (default: chosen and printed)")
+    args = parser.parse_args()
     end_on_sigterm()
-    seed = random.SystemRandom().randrange(1_000_000) if asked.seed is None else asked.seed
+    seed = random.SystemRandom().randrange(1_000_000) if args.seed is None else args.seed
     if missing := rabbitmq_missing():
         print(f"watch: {missing}", file=sys.stderr)
         return 1
     folder, servers = Path(tempfile.mkdtemp(prefix="watch-")), Servers()
     try:
-        runs = [_watched(servers, broker, folder / broker, asked) for broker in ("rabbitmq", "redis")]
-        print(f"causes that come and go: --seed {seed}", flush=True)
-        random_causes = campaign(servers.databases().make(), asked.seconds, seed)
-        letters = Letters(servers.databases().make())
+        runs = [_run_storms(servers, broker, folder / broker, args) for broker in ("rabbitmq", "redis")]
+        print(f"random failures: --seed {seed}", flush=True)
+        random_causes = campaign(servers.databases().make(), args.seconds, seed)
+        letters = Place(servers.databases().make())
         missed = tamper(letters)
         letters.database.dispose()
     finally:
@@ -64,20 +64,21 @@ def main() -> int:
     return 0 if good else 1
 
 
-def _watched(servers: Servers, broker: str, folder: Path, asked: argparse.Namespace) -> Watched:
+def _run_storms(servers: Servers, broker: str, folder: Path, args: argparse.Namespace) -> AlertCounts:
     folder.mkdir()
-    watched = Watched(rounds=asked.storms)
-    place = Place(servers, servers.rabbitmq_url() if broker == "rabbitmq" else servers.redis_url(), folder)
-    with place.stack:
-        for number in range(asked.storms):
-            place.round(number, asked.deaths, watched, trouble=True)
-            place.drain(watched)
-            told, fired = watched.seconds[-1]
+    counts = AlertCounts(rounds=args.storms)
+    rig = Rig(servers, servers.rabbitmq_url() if broker == "rabbitmq" else servers.redis_url(), folder)
+    with rig.stack:
+        for number in range(args.storms):
+            rig.round(number, args.deaths, counts, faults=True)
+            rig.drain(counts)
+            notified, fired = counts.seconds[-1]
             print(
-                f"{broker}, storm {number + 1}: told after {told:.1f} s, the rule fired after {fired:.1f} s", flush=True
+                f"{broker}, storm {number + 1}: notified after {notified:.1f} s, the rule fired after {fired:.1f} s",
+                flush=True,
             )
-        watched.count(place.hook)
-    return watched
+        counts.count(rig.hook)
+    return counts
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ WATCHERS, CAUSES = 3, 8
 
 @dataclass
 class Result:
-    """`opened`, `closed`: alerts. `lost`: messages that a channel lacks. `duplicated`: alerts that it has twice."""
+    """Counts of alerts `opened` and `closed`, and of notifications that a channel `lost` or got twice."""
 
     opened: int = 0
     closed: int = 0
@@ -59,15 +59,15 @@ def watcher(url: str, hook: str, stack: str) -> None:
 
 
 class Flaky:
-    """Lets a receiver refuse some requests, and lose the answers to others, while it `is_ill`."""
+    """Makes a receiver reject some requests and drop the responses to others while `is_failing` is set."""
 
-    def __init__(self, receiver: Receiver, chance: random.Random) -> None:
-        self.chance, self.act, self.is_ill = chance, receiver.answer, True
+    def __init__(self, receiver: Receiver, rng: random.Random) -> None:
+        self.rng, self.act, self.is_failing = rng, receiver.answer, True
         self.taken: list[Request] = []
         receiver.answer = self
 
     def __call__(self, request: Request) -> Answer:
-        luck = self.chance.random() if self.is_ill else 1.0
+        luck = self.rng.random() if self.is_failing else 1.0
         if luck < 0.2:
             return 503
         answer = self.act(request)
@@ -76,11 +76,11 @@ class Flaky:
 
 
 def campaign(url: str, seconds: float, seed: int) -> Result:
-    """Run it on an empty, migrated database."""
-    chance, place = random.Random(seed), Place(url)
+    """Run the campaign on an empty, migrated database."""
+    rng, place = random.Random(seed), Place(url)
     context = multiprocessing.get_context("forkserver")
     with Receiver() as hook, BetterStack() as stack:
-        ill = [Flaky(hook, chance), Flaky(stack, chance)]
+        flaky = [Flaky(hook, rng), Flaky(stack, rng)]
         running: list[Any] = []
 
         def start() -> None:
@@ -89,17 +89,17 @@ def campaign(url: str, seconds: float, seed: int) -> Result:
 
         for _ in range(WATCHERS):
             start()
-        opened = _disturb(place, chance, seconds, running, start)
-        for each in ill:
-            each.is_ill = False
+        opened = _disturb(place, rng, seconds, running, start)
+        for each in flaky:
+            each.is_failing = False
         _close(place, None)
         left = "SELECT (SELECT count(*) FROM core.alerts WHERE closed_at IS NULL) + "
         left += "(SELECT count(*) FROM core.alert_deliveries WHERE sent_at IS NULL)"
-        until(lambda: place.one(left) == 0, 90, "all is told")
+        until(lambda: place.one(left) == 0, 90, "all notifications are delivered")
         for process in running:
             process.kill()
             process.join()
-        result = _account(place, ill[0].taken, stack, opened)
+        result = _account(place, flaky[0].taken, stack, opened)
     service = metrics.ServiceMetrics(harness_for(url))
     lines = metrics.exposition(service).decode().splitlines()
     result.gauge_after_drain = sum(
@@ -109,27 +109,27 @@ def campaign(url: str, seconds: float, seed: int) -> Result:
     return result
 
 
-def _disturb(place: Place, chance: random.Random, seconds: float, running: list[Any], start: Any) -> int:
-    """Let jobs die and be discarded, and watchers be killed; returns how many alerts there must have been."""
+def _disturb(place: Place, rng: random.Random, seconds: float, running: list[Any], start: Any) -> int:
+    """Create and discard dead letters while killing watch processes. Return the expected number of alerts."""
     end, opened, number = time.monotonic() + seconds, 0, 0
     is_open = dict.fromkeys((f"task{each}" for each in range(CAUSES)), False)
     seen = """
         SELECT c.task FROM core.alerts a JOIN core.causes c ON a.subject = 'cause:' || c.id WHERE a.closed_at IS NULL"""
     while time.monotonic() < end:
-        task = chance.choice(list(is_open))
-        # Whoever comes and goes between two looks is no alert: the next change waits until this one was seen.
+        task = rng.choice(list(is_open))
+        # A cause that opens and closes between two polls raises no alert, so wait until each change is seen.
         if is_open[task] == (task in {row[0] for row in place.run(seen)}):
-            if is_open[task] and chance.random() < 0.6:
+            if is_open[task] and rng.random() < 0.6:
                 _close(place, task)
                 is_open[task] = False
             else:
                 opened += not is_open[task]
                 is_open[task] = True
-                for _ in range(chance.randint(1, 5)):
+                for _ in range(rng.randint(1, 5)):
                     number += 1
                     place.dead(f"job-{number}", task=task)
-        if chance.random() < 0.1:
-            victim = running.pop(chance.randrange(len(running)))
+        if rng.random() < 0.1:
+            victim = running.pop(rng.randrange(len(running)))
             victim.kill()
             victim.join()
             start()
@@ -151,14 +151,14 @@ def _account(place: Place, taken: list[Request], stack: BetterStack, opened: int
     keys = [row[0] for row in place.run("SELECT key FROM core.alerts")]
     closed = place.one("SELECT count(*) FROM core.alerts WHERE closed_at IS NOT NULL")
     result = Result(len(keys), closed, lost=max(0, opened - len(keys)))
-    told: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+    notified: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
     for request in taken:
-        told[request.json["data"]["alert"], request.json["type"]].add(request.headers["webhook-id"])
+        notified[request.json["data"]["alert"], request.json["type"]].add(request.headers["webhook-id"])
     incidents = Counter(each["attributes"]["metadata"]["harness_alert"][0]["value"] for each in stack.incidents)
     for key in keys:
         for event in ("alert.opened", "alert.closed"):
-            result.lost += not told[key, event]
-            result.duplicated += len(told[key, event]) > 1
+            result.lost += not notified[key, event]
+            result.duplicated += len(notified[key, event]) > 1
         result.lost += not incidents[key]
         result.duplicated += incidents[key] > 1
     result.lost += stack.open

@@ -26,7 +26,7 @@ PENDING = 'sum(harness_dead_letters{status="pending_review"})'
 
 
 @dataclass
-class Watched:
+class AlertCounts:
     """A run's results: the alerts that the webhook saw `opened`, `closed` or `duplicated`."""
 
     rounds: int
@@ -34,7 +34,7 @@ class Watched:
     closed: int = 0
     duplicated: int = 0
     gauge_after_drain: float | None = None
-    #: Seconds from the first death to the alert at the webhook, and until Prometheus' rule fired.
+    #: Seconds from the first failure until the webhook was notified, and until the Prometheus rule fired.
     seconds: list[tuple[float, float]] = field(default_factory=list)
 
     @property
@@ -43,14 +43,16 @@ class Watched:
 
     def count(self, hook: Receiver) -> None:
         """Count each alert's opening and closing. A repeat with the same key is allowed."""
-        told = {(one.json["type"], one.json["data"]["alert"], one.headers["webhook-id"]) for one in _of_job(hook)}
-        alerts = {(event, alert) for event, alert, _ in told if event != "alert.updated"}
+        notified = {
+            (one.json["type"], one.json["data"]["alert"], one.headers["webhook-id"]) for one in _job_notifications(hook)
+        }
+        alerts = {(event, alert) for event, alert, _ in notified if event != "alert.updated"}
         self.opened = sum(event == "alert.opened" for event, _ in alerts)
         self.closed = sum(event == "alert.closed" for event, _ in alerts)
-        self.duplicated = sum(event != "alert.updated" for event, *_ in told) - len(alerts)
+        self.duplicated = sum(event != "alert.updated" for event, *_ in notified) - len(alerts)
 
 
-class Place:
+class Rig:
     """A worker, `harness metrics`, a webhook, and a Prometheus that scrapes both."""
 
     def __init__(self, servers: Servers, broker: str, folder: Path) -> None:
@@ -60,10 +62,10 @@ class Place:
         self.state = State(self.database)
         self.stack.callback(self.state.close)
         self.hook = self.stack.enter_context(Receiver())
-        port, of_worker = free_port(), free_port()
+        port, worker_port = free_port(), free_port()
         settings = {
             "harness_watch": "worker",
-            "harness_metrics_port": of_worker,
+            "harness_metrics_port": worker_port,
             "harness_alerts": [{"type": "webhook", "url": self.hook.url}],
         }
         self.worker = ForkedWorker(broker, self.database, folder / "worker.log", **settings)
@@ -72,61 +74,65 @@ class Place:
         arguments = ["-A", "tests.rigs.apps.standard", "harness", "metrics", "--port", str(port)]
         metrics = Forked(arguments, ROOT, self.worker.environment, folder / "metrics.log")
         self.stack.callback(metrics.kill)
-        targets = [f"127.0.0.1:{port}", f"127.0.0.1:{of_worker}"]
+        targets = [f"127.0.0.1:{port}", f"127.0.0.1:{worker_port}"]
         self.prometheus = self.stack.enter_context(Prometheus(folder / "prometheus", targets))
         self.sender = client(broker)
         self.stack.callback(self.sender.close)
         until(lambda: self.prometheus.value("sum(up)") == 2, 90, f"both are scraped, see {folder}")
 
-    def round(self, number: int, deaths: int, watched: Watched, *, trouble: bool) -> None:
-        """Jobs die, an alert opens; they are replayed, and it closes."""
+    def round(self, number: int, deaths: int, counts: AlertCounts, *, faults: bool) -> None:
+        """Fail a burst of jobs, and wait for the alert, the gauge and the Prometheus rule."""
         until(lambda: self.prometheus.value(PENDING) == 0, 60, "no dead letters")
-        before, began = len(_of_job(self.hook)), time.monotonic()
-        if trouble:  # the channel fails at first, and whoever delivers dies
+        before, began = len(_job_notifications(self.hook)), time.monotonic()
+        if faults:  # the channel fails at first, and the watch process is killed
             self.hook.answers += [503, "nothing"]
         for job in range(deaths):
             switch = str(self.folder / f"switch-{number}-{job}")
             self.sender.send_task("last_try", kwargs={"switch": switch}, task_id=f"job-{number}-{job}")
-        if trouble:
+        if faults:
             until(lambda: self.hook.requests, 60)
             self._kill_watch()
-        until(lambda: any(one.json["type"] == "alert.opened" for one in _of_job(self.hook)[before:]), 120, "an alert")
-        told = time.monotonic() - began
-        until(lambda: self.prometheus.value(PENDING) == deaths, _enough(deaths), "the gauge")
+        until(
+            lambda: any(one.json["type"] == "alert.opened" for one in _job_notifications(self.hook)[before:]),
+            120,
+            "an alert",
+        )
+        notified = time.monotonic() - began
+        until(lambda: self.prometheus.value(PENDING) == deaths, _timeout_for(deaths), "the gauge")
         until(lambda: "HarnessDeadLetters" in self.prometheus.firing(), 60, "the rule fires")
-        watched.seconds.append((told, time.monotonic() - began))
+        counts.seconds.append((notified, time.monotonic() - began))
 
-    def drain(self, watched: Watched) -> None:
+    def drain(self, counts: AlertCounts) -> None:
         """Replay all dead letters and wait for their alerts to close."""
-        before, own = len(_of_job(self.hook)), Database(self.database)
+        before, own = len(_job_notifications(self.hook)), Database(self.database)
         ids = [row.id for row in self.state.letters() if row.resolved_at is None]
         done = replay_many(own, Store.of("core"), "tests", ids, "ann", Events())
         own.dispose()
         assert done["replayed"] == len(ids)
-        until(lambda: self.prometheus.value(PENDING) == 0, _enough(len(ids)), "the gauge is back at 0")
-        until(lambda: "HarnessDeadLetters" not in self.prometheus.firing(), 60, "the rule is quiet")
+        until(lambda: self.prometheus.value(PENDING) == 0, _timeout_for(len(ids)), "the gauge is back at 0")
+        until(lambda: "HarnessDeadLetters" not in self.prometheus.firing(), 60, "the rule stops firing")
         until(
-            lambda: any(one.json["type"] == "alert.closed" for one in _of_job(self.hook)[before:]),
-            _enough(len(ids)) + 60,  # when they have all run again
-            f"its end: {[one.json for one in self.hook.requests[-5:]]}",
+            lambda: any(one.json["type"] == "alert.closed" for one in _job_notifications(self.hook)[before:]),
+            _timeout_for(len(ids)) + 60,  # when they have all run again
+            f"the alert closes: {[one.json for one in self.hook.requests[-5:]]}",
         )
-        watched.gauge_after_drain = self.prometheus.value(PENDING)
+        counts.gauge_after_drain = self.prometheus.value(PENDING)
 
     def _kill_watch(self) -> None:
-        """The watch process is the child of the worker that listens at a port."""
+        """Kill the watch process, which is the worker's only child that listens on a port."""
         assert self.worker.process is not None
         for child in psutil.Process(self.worker.process.pid).children():
             if any(one.status == "LISTEN" for one in child.net_connections("inet")):
                 os.kill(child.pid, signal.SIGKILL)
 
 
-def _enough(jobs: int) -> float:
+def _timeout_for(jobs: int) -> float:
     """Return a generous timeout, in seconds, for this many jobs."""
     return 60 + jobs / 10
 
 
-def _of_job(hook: Receiver) -> list[Request]:
+def _job_notifications(hook: Receiver) -> list[Request]:
     """Return the notifications about the jobs' cause. Other alerts may open on a slow machine."""
-    told = list(hook.requests)
-    own = {one.json["data"]["alert"] for one in told if one.json["data"]["title"].startswith("last_try")}
-    return [one for one in told if one.json["data"]["alert"] in own]
+    notified = list(hook.requests)
+    own = {one.json["data"]["alert"] for one in notified if one.json["data"]["title"].startswith("last_try")}
+    return [one for one in notified if one.json["data"]["alert"] in own]

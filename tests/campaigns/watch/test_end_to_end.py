@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import pytest
 
 from harness.watch import metrics, metrics_port
-from tests.campaigns.watch.run import PENDING, Place, Watched
+from tests.campaigns.watch.run import PENDING, AlertCounts, Rig
 from tests.rigs.browser import SCREENSHOTS, running
 from tests.rigs.prometheus import Prometheus
 from tests.rigs.servers import Servers
@@ -20,16 +20,16 @@ from tests.rigs.workers import ROOT, until
 
 @pytest.mark.prometheus
 def test_dead_letter_is_reported_everywhere_until_replayed(servers: Servers, redis_url: str, tmp_path: Path) -> None:
-    watched = Watched(rounds=1)
-    place = Place(servers, redis_url, tmp_path)
-    with place.stack:
-        place.round(0, 1, watched, trouble=False)
-        the_dashboard_asks_for_what_there_is(place.prometheus)
-        place.drain(watched)
-        take_picture(place.prometheus)
-        watched.count(place.hook)
-    assert (watched.opened, watched.closed, watched.lost, watched.duplicated) == (1, 1, 0, 0)
-    assert watched.gauge_after_drain == 0
+    counts = AlertCounts(rounds=1)
+    rig = Rig(servers, redis_url, tmp_path)
+    with rig.stack:
+        rig.round(0, 1, counts, faults=False)
+        assert_dashboard_queries_work(rig.prometheus)
+        rig.drain(counts)
+        take_picture(rig.prometheus)
+        counts.count(rig.hook)
+    assert (counts.opened, counts.closed, counts.lost, counts.duplicated) == (1, 1, 0, 0)
+    assert counts.gauge_after_drain == 0
 
 
 def take_picture(prometheus: Prometheus) -> None:
@@ -39,11 +39,11 @@ def take_picture(prometheus: Prometheus) -> None:
     with running() as browser:
         asked = urlencode({"g0.expr": PENDING, "g0.tab": 0, "g0.range_input": "1m"})
         page = browser.open(f"{prometheus.url}/classic/graph?{asked}", height=790)
-        page.wait_for_timeout(2000)  # it draws when it has an answer
+        page.wait_for_timeout(2000)  # the graph is drawn once its query returns
         browser.shot(page, "prometheus-graph")
 
 
-def the_dashboard_asks_for_what_there_is(prometheus: Prometheus) -> None:
+def assert_dashboard_queries_work(prometheus: Prometheus) -> None:
     """Assert that each dashboard query returns data, except those about sources, which this app lacks."""
     panels = json.loads((ROOT / "deploy/grafana/harness.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]

@@ -7,6 +7,7 @@ from tests.campaigns.failures.scenarios import (
     children,
     databases,
     exceptions,
+    forgeries,
     ids,
     losses,
     messages,
@@ -14,9 +15,8 @@ from tests.campaigns.failures.scenarios import (
     payloads,
     pools,
     producers,
+    revocations,
     shutdowns,
-    strangers,
-    verdicts,
     workers,
 )
 
@@ -27,7 +27,7 @@ ALL: list[Case] = sorted(
             children,
             workers,
             messages,
-            verdicts,
+            revocations,
             exceptions,
             observers,
             brokers,
@@ -38,7 +38,7 @@ ALL: list[Case] = sorted(
             producers,
             pools,
             losses,
-            strangers,
+            forgeries,
             bundles,
         )
         for case in module.CASES

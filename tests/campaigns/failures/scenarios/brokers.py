@@ -5,78 +5,78 @@ from urllib.parse import quote
 from redis import Redis
 
 from tests.campaigns.failures.case import Case, Send
-from tests.campaigns.failures.place import Place
+from tests.campaigns.failures.rig import Rig
 from tests.rigs.workers import until
 
 _OWN = frozenset({"broker"})
 _SLOW = [Send("credit", {"pause": 3.0}), Send("credit", {"pause": 0.1}, 2)]
 
 
-def close_connections(place: Place) -> None:
-    """The broker closes every connection of this place."""
-    place.at_work()
-    if place.amqp:
+def close_connections(rig: Rig) -> None:
+    """Make the broker close all of this case's connections."""
+    rig.wait_until_running()
+    if rig.amqp:
         names: list[str] = []
 
         def listed() -> list[str]:
-            found = place.api("GET", f"vhosts/{place.vhost}/connections")
+            found = rig.api("GET", f"vhosts/{rig.vhost}/connections")
             names[:] = [one["name"] for one in found]
             return names
 
         until(listed, 20, "the connections are listed")
         for name in names:
-            place.api("DELETE", f"connections/{quote(name, safe='')}")
+            rig.api("DELETE", f"connections/{quote(name, safe='')}")
     else:
-        client = Redis.from_url(place.url)
-        database = place.url.rpartition("/")[2]
+        client = Redis.from_url(rig.url)
+        database = rig.url.rpartition("/")[2]
         for one in client.client_list():
             if one["db"] == database:
                 client.client_kill_filter(_id=one["id"])
         client.close()
 
 
-def restart(place: Place) -> None:
-    assert place.server is not None
-    place.at_work()
-    place.main(place.server.restart)
+def restart(rig: Rig) -> None:
+    assert rig.server is not None
+    rig.wait_until_running()
+    rig.main(rig.server.restart)
 
 
-def crash(place: Place) -> None:
-    assert place.server is not None
-    place.at_work()
-    place.wait(1.2)  # what the append-only file reaches the disk in
-    place.server.kill()
-    place.main(place.server.start)
+def crash(rig: Rig) -> None:
+    assert rig.server is not None
+    rig.wait_until_running()
+    rig.wait(1.2)  # until the append-only file has been flushed
+    rig.server.kill()
+    rig.main(rig.server.start)
 
 
-def replica(place: Place) -> None:
-    """The server is a replica for a while, which refuses every write: a fail-over in progress."""
-    place.at_work()
-    with Redis.from_url(place.url) as client:
+def replica(rig: Rig) -> None:
+    """Make the server a read-only replica for a while, as during a failover."""
+    rig.wait_until_running()
+    with Redis.from_url(rig.url) as client:
         client.execute_command("REPLICAOF", "127.0.0.1", "1")
-        place.wait(6)
+        rig.wait(6)
         client.execute_command("REPLICAOF", "NO", "ONE")
 
 
-def full(place: Place) -> None:
-    """The server's memory is full for a while: it refuses every write that takes more."""
-    place.at_work()
-    with Redis.from_url(place.url) as client:
+def full(rig: Rig) -> None:
+    """Make the server reject writes as out of memory for a while."""
+    rig.wait_until_running()
+    with Redis.from_url(rig.url) as client:
         client.config_set("maxmemory", "1")
-        place.wait(4)
+        rig.wait(4)
         client.config_set("maxmemory", "0")
 
 
-def loading(place: Place) -> None:
-    """No password is right any more for a while, as when secrets are rotated."""
-    place.at_work()
-    with Redis.from_url(place.url) as client:
+def rotate_password(rig: Rig) -> None:
+    """Change the password for a while, as during a secret rotation."""
+    rig.wait_until_running()
+    with Redis.from_url(rig.url) as client:
         password = client.connection_pool.connection_kwargs["password"]
         client.config_set("requirepass", "another")
         for one in client.client_list():
             if one["id"] != str(client.client_id()):
                 client.client_kill_filter(_id=one["id"])
-        place.wait(4)
+        rig.wait(4)
         client.config_set("requirepass", password)
 
 
@@ -84,16 +84,16 @@ CASES = [
     Case(
         "connection lost in the work",
         7,
-        "the broker closes every connection in the middle of the work",
+        "the broker closes every connection during a job",
         _SLOW,
         3,
-        wrong=close_connections,
+        inject=close_connections,
         seconds=60,
     ),
     Case(
         "consumer time-out",
         7,
-        "RabbitMQ closes the channel of a job that takes 8 s after 2 s",
+        "RabbitMQ closes the channel 2 s into an 8 s job",
         [Send("credit", {"pause": 8.0})],
         1,
         brokers=("rabbitmq",),
@@ -103,7 +103,7 @@ CASES = [
     Case(
         "visibility time-out",
         7,
-        "the job takes 7 s, the visibility time-out is 2 s",
+        "the job takes 7 s and the visibility timeout is 2 s",
         [Send("credit", {"pause": 7.0})],
         1,
         brokers=("redis",),
@@ -119,18 +119,18 @@ CASES = [
     Case(
         "broker restarted",
         7,
-        "restart in good order in the middle of the work",
+        "graceful restart during a job",
         _SLOW,
         3,
-        wrong=restart,
+        inject=restart,
         own=_OWN,
         seconds=90,
     ),
-    Case("broker crashed", 7, "SIGKILL in the middle of the work", _SLOW, 3, wrong=crash, own=_OWN, seconds=90),
+    Case("broker crashed", 7, "SIGKILL during a job", _SLOW, 3, inject=crash, own=_OWN, seconds=90),
     Case(
         "first URL is dead",
         7,
-        "a list of two URLs, the first of which nobody listens at",
+        "a list of two URLs, of which the first is unreachable",
         [Send(count=3), Send("once", {"note": "{file}"})],
         4,
         settings={"broker_url": ["{dead}", "{broker}"], "broker_connection_timeout": 1},
@@ -139,7 +139,7 @@ CASES = [
     Case(
         "first URL is dead, as one text",
         7,
-        "the same in one text, with semicolons",
+        "two semicolon-separated URLs, of which the first is unreachable",
         [Send(count=3), Send("once", {"note": "{file}"})],
         4,
         settings={"broker_url": "{dead};{broker}", "broker_connection_timeout": 1},
@@ -148,10 +148,10 @@ CASES = [
     Case(
         "broker is a replica for a while",
         7,
-        "every write is refused for 6 s: READONLY",
+        "writes fail with READONLY for 6 s",
         _SLOW,
         3,
-        wrong=replica,
+        inject=replica,
         own=_OWN,
         brokers=("redis",),
         seconds=60,
@@ -159,15 +159,23 @@ CASES = [
     Case(
         "broker's memory is full",
         7,
-        "writes are refused for 4 s: OOM",
+        "writes fail with OOM for 4 s",
         _SLOW,
         3,
-        wrong=full,
+        inject=full,
         own=_OWN,
         brokers=("redis",),
         seconds=60,
     ),
     Case(
-        "broker refuses the password", 7, "for 4 s", _SLOW, 3, wrong=loading, own=_OWN, brokers=("redis",), seconds=60
+        "broker refuses the password",
+        7,
+        "for 4 s",
+        _SLOW,
+        3,
+        inject=rotate_password,
+        own=_OWN,
+        brokers=("redis",),
+        seconds=60,
     ),
 ]

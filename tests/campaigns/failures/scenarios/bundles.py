@@ -3,17 +3,17 @@
 from pathlib import Path
 
 from tests.campaigns.failures.case import Case, Send
-from tests.campaigns.failures.place import Place
+from tests.campaigns.failures.rig import Rig
 from tests.rigs.workers import until
 
 JOBS = 300
 
 
-def work_off_backlog(place: Place) -> None:
-    worker = place.worker = place.make_worker(place.case)
+def drain_backlog(rig: Rig) -> None:
+    worker = rig.worker = rig.make_worker(rig.case)
     worker.launch()
-    until(Path(place.filled("{file}")).exists, 150, "the accident happens, which on the harness needs a bundle")
-    if place.case.send[0].kwargs["how"] in ("worker", "quit"):
+    until(Path(rig.expand("{file}")).exists, 150, "the fault fires, which on the harness requires a bundle")
+    if rig.case.send[0].kwargs["how"] in ("worker", "quit"):
         until(lambda: not worker.alive, 60, "the worker exits")
         worker.kill()
         worker.start()
@@ -26,8 +26,8 @@ def in_backlog(name: str, way: int, how: str) -> Case:
         f"once, in a backlog of {JOBS} short jobs",
         [Send("short", {"how": how, "marker": "{file}"}, JOBS)],
         JOBS,
-        before=Place.stop_worker,
-        wrong=work_off_backlog,
+        before=Rig.stop_worker,
+        inject=drain_backlog,
         settings={"worker_prefetch_multiplier": 4},
         environment={"FAILURES_BUNDLES": "1"},
         seconds=90,

@@ -6,16 +6,16 @@ CASES = [
     Case(
         "child killed once",
         1,
-        "SIGKILL to the process of the job, on its first try",
+        "SIGKILL to the pool process on the first attempt",
         [Send("dies", {"how": "kill", "marker": "{file}"})],
     ),
-    Case("child killed each time", 1, "SIGKILL on every try", [Send("dies", {"how": "kill"}, 2)], 0, {"crashed": 2}),
+    Case(
+        "child killed each time", 1, "SIGKILL on every attempt", [Send("dies", {"how": "kill"}, 2)], 0, {"crashed": 2}
+    ),
     Case(
         "segmentation fault", 1, "the process reads address 0", [Send("dies", {"how": "segfault"})], 0, {"crashed": 1}
     ),
-    Case(
-        "os._exit(0)", 1, "the process ends as if all were well", [Send("dies", {"how": "os_exit"})], 0, {"crashed": 1}
-    ),
+    Case("os._exit(0)", 1, "the process exits with status 0", [Send("dies", {"how": "os_exit"})], 0, {"crashed": 1}),
     Case(
         "hard limit in Python",
         1,
@@ -27,7 +27,7 @@ CASES = [
     Case(
         "hard limit in C",
         1,
-        "the same while the process sits in a call of the C library",
+        "the hard limit is hit inside a C library call",
         [Send("hangs", {"where": "c"})],
         0,
         {"timed_out": 1},
@@ -35,7 +35,7 @@ CASES = [
     Case(
         "hard limit in pg_sleep",
         1,
-        "the same while PostgreSQL runs its statement",
+        "the hard limit is hit during a SQL statement",
         [Send("hangs", {"where": "database"})],
         0,
         {"timed_out": 1},
@@ -49,6 +49,6 @@ CASES = [
         {"timed_out": 1},
     ),
     Case(
-        "soft limit swallowed", 1, "the handler catches the soft limit and goes on", [Send("soft", {"swallow": True})]
+        "soft limit swallowed", 1, "the handler catches the soft limit and continues", [Send("soft", {"swallow": True})]
     ),
 ]

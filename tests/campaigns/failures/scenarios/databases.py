@@ -1,107 +1,107 @@
 """Group 8: PostgreSQL is temporarily unavailable."""
 
 from tests.campaigns.failures.case import Case, Send
-from tests.campaigns.failures.place import Place
+from tests.campaigns.failures.rig import Rig
 from tests.rigs.servers import run_sql
 
-AWAY = 3.0
+OUTAGE_SECONDS = 3.0
 _KICK = (
     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() "
     "AND usename LIKE 'role_%'"
 )
 
 
-def limit_connections(place: Place) -> None:
-    run_sql(place.database, f"ALTER ROLE {place.role_name} CONNECTION LIMIT 0")
-    place.state.sql(_KICK)
+def limit_connections(rig: Rig) -> None:
+    run_sql(rig.database, f"ALTER ROLE {rig.role_name} CONNECTION LIMIT 0")
+    rig.state.sql(_KICK)
 
 
-def then_free_connections(place: Place) -> None:
-    place.wait(AWAY)
-    run_sql(place.database, f"ALTER ROLE {place.role_name} CONNECTION LIMIT -1")
+def then_free_connections(rig: Rig) -> None:
+    rig.wait(OUTAGE_SECONDS)
+    run_sql(rig.database, f"ALTER ROLE {rig.role_name} CONNECTION LIMIT -1")
 
 
-def read_only(place: Place) -> None:
-    run_sql(place.database, f"ALTER ROLE {place.role_name} SET default_transaction_read_only = on")
-    place.state.sql(_KICK)
+def read_only(rig: Rig) -> None:
+    run_sql(rig.database, f"ALTER ROLE {rig.role_name} SET default_transaction_read_only = on")
+    rig.state.sql(_KICK)
 
 
-def then_writable(place: Place) -> None:
-    place.wait(AWAY)
-    run_sql(place.database, f"ALTER ROLE {place.role_name} RESET default_transaction_read_only")
-    place.state.sql(_KICK)
+def then_writable(rig: Rig) -> None:
+    rig.wait(OUTAGE_SECONDS)
+    run_sql(rig.database, f"ALTER ROLE {rig.role_name} RESET default_transaction_read_only")
+    rig.state.sql(_KICK)
 
 
 def full(table: str):
-    """Every write into `table` says that the disk is full, as PostgreSQL would."""
+    """Make every write to `table` fail with PostgreSQL's disk_full error."""
 
-    def fill(place: Place) -> None:
-        place.state.sql(
+    def fill(rig: Rig) -> None:
+        rig.state.sql(
             "CREATE OR REPLACE FUNCTION full_disk() RETURNS trigger LANGUAGE plpgsql AS "
             "$$ BEGIN RAISE EXCEPTION 'could not extend file: No space left on device' USING ERRCODE = '53100'; END $$"
         )
-        place.state.sql(f"CREATE TRIGGER full_disk BEFORE INSERT OR UPDATE ON {table} EXECUTE FUNCTION full_disk()")
-        place.extra["table"] = table
+        rig.state.sql(f"CREATE TRIGGER full_disk BEFORE INSERT OR UPDATE ON {table} EXECUTE FUNCTION full_disk()")
+        rig.extra["table"] = table
 
     return fill
 
 
-def then_space(place: Place) -> None:
-    place.wait(AWAY)
-    make_space(place)
+def then_space(rig: Rig) -> None:
+    rig.wait(OUTAGE_SECONDS)
+    make_space(rig)
 
 
-def make_space(place: Place) -> None:
-    place.state.sql(f"DROP TRIGGER IF EXISTS full_disk ON {place.extra['table']}")
+def make_space(rig: Rig) -> None:
+    rig.state.sql(f"DROP TRIGGER IF EXISTS full_disk ON {rig.extra['table']}")
 
 
 def limit(setting: str, value: str):
-    def set_it(place: Place) -> None:
-        run_sql(place.database, f"ALTER ROLE {place.role_name} SET {setting} = '{value}'")
-        place.state.sql(_KICK)
-        place.extra["setting"] = setting
+    def set_it(rig: Rig) -> None:
+        run_sql(rig.database, f"ALTER ROLE {rig.role_name} SET {setting} = '{value}'")
+        rig.state.sql(_KICK)
+        rig.extra["setting"] = setting
 
     return set_it
 
 
-def no_limit(place: Place) -> None:
-    run_sql(place.database, f"ALTER ROLE {place.role_name} RESET {place.extra['setting']}")
-    place.state.sql(_KICK)
+def no_limit(rig: Rig) -> None:
+    run_sql(rig.database, f"ALTER ROLE {rig.role_name} RESET {rig.extra['setting']}")
+    rig.state.sql(_KICK)
 
 
-def kick(place: Place) -> None:
-    place.at_work()
-    place.state.sql(_KICK)
+def kick(rig: Rig) -> None:
+    rig.wait_until_running()
+    rig.state.sql(_KICK)
 
 
-def restart(place: Place) -> None:
-    assert place.postgres is not None
-    place.at_work()
-    place.main(place.postgres.restart)
+def restart(rig: Rig) -> None:
+    assert rig.postgres is not None
+    rig.wait_until_running()
+    rig.main(rig.postgres.restart)
 
 
-def crash(place: Place) -> None:
-    assert place.postgres is not None
-    place.at_work()
-    place.postgres.kill()
-    place.wait(1)
-    place.main(place.postgres.start)
+def crash(rig: Rig) -> None:
+    assert rig.postgres is not None
+    rig.wait_until_running()
+    rig.postgres.kill()
+    rig.wait(1)
+    rig.main(rig.postgres.start)
 
 
-def locked(place: Place) -> None:
-    """Somebody else holds the whole table for a while, as a migration would."""
-    place.state.sql(
+def locked(rig: Rig) -> None:
+    """Lock the whole table for a while, as a migration would."""
+    rig.state.sql(
         "DO $$ BEGIN LOCK TABLE ledger IN ACCESS EXCLUSIVE MODE; PERFORM pg_sleep(4); END $$",
     )
 
 
-def pairs(place: Place) -> None:
-    place.state.sql("CREATE TABLE IF NOT EXISTS pairs AS SELECT id, 0 AS n FROM generate_series(1, 2) id")
-    place.state.sql("GRANT ALL ON pairs TO PUBLIC")
+def pairs(rig: Rig) -> None:
+    rig.state.sql("CREATE TABLE IF NOT EXISTS pairs AS SELECT id, 0 AS n FROM generate_series(1, 2) id")
+    rig.state.sql("GRANT ALL ON pairs TO PUBLIC")
 
 
 def _crossing(first: int, second: int) -> Send:
-    """Locks two rows one after the other."""
+    """Build jobs that lock two rows in the given order."""
     steps = f"UPDATE pairs SET n = n + 1 WHERE id = {first}; PERFORM pg_sleep(1); UPDATE pairs SET n = n + 1 WHERE id"
     return Send("sql", {"statement": f"DO $$ BEGIN {steps} = {second}; END $$"}, 2)
 
@@ -114,7 +114,7 @@ CASES = [
         8,
         "the role's connection limit is reached for 3 s",
         before=limit_connections,
-        wrong=then_free_connections,
+        inject=then_free_connections,
         after=then_free_connections,
     ),
     Case(
@@ -122,56 +122,56 @@ CASES = [
         8,
         "every transaction is read-only for 3 s",
         before=read_only,
-        wrong=then_writable,
+        inject=then_writable,
         after=then_writable,
     ),
     Case(
         "disk full in the handler",
         8,
-        "the handler's INSERT says 53100 for 3 s",
+        "the handler's INSERT fails with 53100 for 3 s",
         before=full("ledger"),
-        wrong=then_space,
+        inject=then_space,
         after=make_space,
     ),
     Case(
         "disk full at the fence",
         8,
-        "INSERT of the fence says 53100 for 3 s",
+        "INSERT of the fence fails with 53100 for 3 s",
         before=full("core.processed_jobs"),
-        wrong=then_space,
+        inject=then_space,
         after=make_space,
     ),
     Case(
         "disk full at the verdict",
         8,
-        "INSERT of the letter says 53100 for 3 s",
+        "INSERT of the dead letter fails with 53100 for 3 s",
         [Send("raises", {"what": "reject"})],
         0,
         {"permanent": 1},
         before=full("core.dead_letters"),
-        wrong=then_space,
+        inject=then_space,
         after=make_space,
     ),
     Case(
         "disk full at a dead child's record",
         8,
-        "the same where the process died",
+        "recording a crash fails with 53100 for 3 s",
         [Send("dies", {"how": "kill"})],
         0,
         {"crashed": 1},
         before=full("core.dead_letters"),
-        wrong=then_space,
+        inject=then_space,
         after=make_space,
     ),
     Case(
         "disk full at the audit log",
         8,
-        "INSERT into the audit log says 53100 for 3 s",
+        "INSERT into the audit log fails with 53100 for 3 s",
         [Send("raises", {"what": "reject"})],
         0,
         {"permanent": 1},
         before=full("core.audit_log"),
-        wrong=then_space,
+        inject=then_space,
         after=make_space,
     ),
     Case(
@@ -197,9 +197,9 @@ CASES = [
     Case(
         "connection ended in the work",
         8,
-        "pg_terminate_backend on every connection, in the middle of the work",
+        "pg_terminate_backend on every connection during a job",
         _SLOW,
-        wrong=kick,
+        inject=kick,
     ),
     Case(
         "deadlock",
@@ -218,23 +218,23 @@ CASES = [
         {"exhausted": 1},
     ),
     Case(
-        "table locked by a migration", 8, "ACCESS EXCLUSIVE on the handler's table for 4 s", before=None, wrong=locked
+        "table locked by a migration", 8, "ACCESS EXCLUSIVE on the handler's table for 4 s", before=None, inject=locked
     ),
     Case(
         "PostgreSQL restarted",
         8,
-        "restart in good order in the middle of the work",
+        "graceful restart during a job",
         _SLOW,
-        wrong=restart,
+        inject=restart,
         own=frozenset({"database"}),
         seconds=60,
     ),
     Case(
         "PostgreSQL crashed",
         8,
-        "SIGKILL in the middle of the work",
+        "SIGKILL during a job",
         _SLOW,
-        wrong=crash,
+        inject=crash,
         own=frozenset({"database"}),
         seconds=60,
     ),

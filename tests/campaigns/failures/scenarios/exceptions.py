@@ -6,7 +6,7 @@ _EXHAUSTED = {"exhausted": 1}
 
 
 def raising(name: str, what: str, letters: dict[str, int]) -> Case:
-    return Case(name, 5, f"the handler raises {name} on every try", [Send("raises", {"what": what})], 0, letters)
+    return Case(name, 5, f"the handler raises {name} on every attempt", [Send("raises", {"what": what})], 0, letters)
 
 
 CASES = [

@@ -1,59 +1,59 @@
 """Group 15: the broker loses messages. With the harness, the jobs are enqueued and remain in the inbox."""
 
-from tests.campaigns.failures.case import Act, Case, Send
-from tests.campaigns.failures.place import QUEUE, Place
+from tests.campaigns.failures.case import Action, Case, Send
+from tests.campaigns.failures.rig import QUEUE, Rig
 from tests.rigs.raw_messages import RawBroker
 
 
-def purge(place: Place) -> None:
-    """Somebody empties the queue while a job is at work and others wait behind it."""
-    place.at_work()
-    place.wait(0.5)
-    raw_broker = RawBroker(place.url)
+def purge(rig: Rig) -> None:
+    """Purge the queue while one job runs and others wait."""
+    rig.wait_until_running()
+    rig.wait(0.5)
+    raw_broker = RawBroker(rig.url)
     raw_broker.channel.queue_purge(QUEUE)
     raw_broker.close()
 
 
-def flush(place: Place) -> None:
-    place.at_work()
-    place.wait(0.5)
-    raw_broker = RawBroker(place.url)
+def flush(rig: Rig) -> None:
+    rig.wait_until_running()
+    rig.wait(0.5)
+    raw_broker = RawBroker(rig.url)
     raw_broker.channel.client.flushdb()
     raw_broker.close()
 
 
-def delete(place: Place) -> None:
-    place.at_work()
-    place.wait(0.5)
-    place.api("DELETE", f"queues/{place.vhost}/{QUEUE}")
+def delete(rig: Rig) -> None:
+    rig.wait_until_running()
+    rig.wait(0.5)
+    rig.api("DELETE", f"queues/{rig.vhost}/{QUEUE}")
 
 
-def policy(**definition: object) -> Act:
-    """What an operator sets for all queues, behind the worker's back."""
+def policy(**definition: object) -> Action:
+    """Apply a RabbitMQ policy to all queues while the worker runs."""
 
-    def put(place: Place) -> None:
+    def put(rig: Rig) -> None:
         data = {"pattern": ".*", "definition": {key.replace("_", "-"): value for key, value in definition.items()}}
-        place.api("PUT", f"policies/{place.vhost}/losing", data | {"apply-to": "queues"})
+        rig.api("PUT", f"policies/{rig.vhost}/losing", data | {"apply-to": "queues"})
 
     return put
 
 
-def no_policy(place: Place) -> None:
-    place.api("DELETE", f"policies/{place.vhost}/losing")
+def no_policy(rig: Rig) -> None:
+    rig.api("DELETE", f"policies/{rig.vhost}/losing")
 
 
-def keep_nothing(place: Place) -> None:
-    client = RawBroker(place.url).channel.client
+def disable_persistence(rig: Rig) -> None:
+    client = RawBroker(rig.url).channel.client
     client.config_set("appendonly", "no")
     client.config_set("save", "")
 
 
-def crash(place: Place) -> None:
-    assert place.server is not None
-    place.at_work()
-    place.wait(0.5)
-    place.server.kill()
-    place.main(place.server.start)
+def crash(rig: Rig) -> None:
+    assert rig.server is not None
+    rig.wait_until_running()
+    rig.wait(0.5)
+    rig.server.kill()
+    rig.main(rig.server.start)
 
 
 _SLOW = [Send("credit", {"pause": 1.5}, 6)]
@@ -86,11 +86,11 @@ CASES = [
     Case(
         "crash without persistence",
         15,
-        "SIGKILL to a server that writes nothing to its disk",
+        "SIGKILL to a server without persistence",
         _SLOW,
         6,
-        before=keep_nothing,
-        wrong=crash,
+        before=disable_persistence,
+        inject=crash,
         enqueue=True,
         own=frozenset({"broker"}),
         brokers=("redis",),
@@ -102,7 +102,7 @@ CASES = [
         "queue.purge, or FLUSHDB, with jobs in it",
         _SLOW,
         6,
-        wrong=purge,
+        inject=purge,
         enqueue=True,
         brokers=("rabbitmq",),
         seconds=60,
@@ -113,7 +113,7 @@ CASES = [
         "FLUSHDB with jobs in it",
         _SLOW,
         6,
-        wrong=flush,
+        inject=flush,
         enqueue=True,
         brokers=("redis",),
         seconds=60,
@@ -121,10 +121,10 @@ CASES = [
     Case(
         "queue deleted",
         15,
-        "the queue is deleted under the worker's hands",
+        "the queue is deleted while the worker consumes it",
         _SLOW,
         6,
-        wrong=delete,
+        inject=delete,
         enqueue=True,
         brokers=("rabbitmq",),
         seconds=60,

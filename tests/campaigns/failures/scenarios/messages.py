@@ -3,34 +3,34 @@
 import pickle
 
 from tests.campaigns.failures.case import Case, Send
-from tests.campaigns.failures.place import QUEUE, Place
+from tests.campaigns.failures.rig import QUEUE, Rig
 from tests.rigs.raw_messages import Raw, RawBroker, body
 
 
-def garbage(place: Place) -> None:
-    """Things in the list of the queue that are no message."""
-    raw_broker = RawBroker(place.url)
+def garbage(rig: Rig) -> None:
+    """Push items that are not messages onto the queue's list."""
+    raw_broker = RawBroker(rig.url)
     for thing in (b"garbage", b"{}", b"[1, 2]", b"\xff\xfe\x00"):
         raw_broker.channel.client.lpush(QUEUE, thing)
     raw_broker.close()
 
 
-def malformed(name: str, said: str, raw: Raw, reason: str = "undecodable", *, bare: bool = False) -> Case:
-    return Case(name, 3, said, [Send(raw=raw, bare=bare)], 0, {reason: 1})
+def malformed(name: str, description: str, raw: Raw, reason: str = "undecodable", *, bare: bool = False) -> Case:
+    return Case(name, 3, description, [Send(raw=raw, bare=bare)], 0, {reason: 1})
 
 
 CASES = [
     Case(
         "unknown task",
         3,
-        "this worker does not know it: it waits and is tried again",
+        "the task is not registered, so it waits for a retry",
         [Send("not.there", count=2)],
         0,
         waiting=2,
     ),
     malformed("body is no JSON", "the body does not decode", Raw(b"<order>17</order>")),
-    malformed("body is null", "valid JSON, but no task's", Raw(b"null")),
-    malformed("body is empty", "no byte at all", Raw(b"")),
+    malformed("body is null", "valid JSON that is not a task body", Raw(b"null")),
+    malformed("body is empty", "zero bytes", Raw(b"")),
     malformed(
         "content type refused",
         "pickle, which is not accepted",
@@ -44,14 +44,14 @@ CASES = [
     malformed("arguments of the wrong type", "kwargs is a list", Raw(b"[[], [1], {}]"), "invalid_payload"),
     malformed(
         "arguments that do not fit",
-        "a text where a number belongs",
+        "a string instead of a number",
         Raw(body((), {"points": "many"})),
         "invalid_payload",
     ),
     Case(
         "garbage in Redis' list",
         3,
-        "four things in the queue's list that are no messages, then a job",
+        "four malformed items in the queue's list, then a job",
         [Send()],
         1,
         {"undecodable": 4},

@@ -15,7 +15,7 @@ CASES = [
     Case(
         "result backend down",
         6,
-        "nobody listens where the results go",
+        "the result backend is unreachable",
         [Send(), Send("raises", {"what": "error"})],
         1,
         {"exhausted": 1},

@@ -7,8 +7,8 @@ from tests.campaigns.failures.case import Case, Send
 from tests.rigs.raw_messages import Raw, body
 
 
-def exotic(name: str, said: str, raw: Raw, letters: dict[str, int] | None = None) -> Case:
-    return Case(name, 10, said, [Send("echo", raw=raw)], 0 if letters else 1, letters or {})
+def exotic(name: str, description: str, raw: Raw, letters: dict[str, int] | None = None) -> Case:
+    return Case(name, 10, description, [Send("echo", raw=raw)], 0 if letters else 1, letters or {})
 
 
 def _raw(text: str) -> Raw:
@@ -18,17 +18,15 @@ def _raw(text: str) -> Raw:
 _DEEP = "[" * 100_000 + "]" * 100_000
 
 CASES = [
-    exotic("NUL character", "a NUL in a text", Raw(body((), {"x": "a\0b"}))),
-    exotic("lone surrogate", "an escape that is half a character", _raw('[[], {"x": "\\ud800"}, {}]')),
-    exotic("NaN and Infinity", "what JSON does not know", _raw('[[], {"x": NaN, "y": Infinity}, {}]')),
+    exotic("NUL character", "a NUL in a string", Raw(body((), {"x": "a\0b"}))),
+    exotic("lone surrogate", "an unpaired surrogate escape", _raw('[[], {"x": "\\ud800"}, {}]')),
+    exotic("NaN and Infinity", "values outside the JSON standard", _raw('[[], {"x": NaN, "y": Infinity}, {}]')),
     exotic("integer beyond 64 bits", "2 to the power of 70", _raw(f'[[], {{"x": {2**70}}}, {{}}]')),
     exotic("duplicate keys", "the same name twice", _raw('[[], {"x": 1, "x": 2}, {}]')),
-    exotic("deep nesting", "500 lists in each other", _raw('[[], {"x": ' + "[" * 500 + "]" * 500 + "}, {}]")),
-    exotic(
-        "too deep nesting", "100,000 lists in each other", _raw('[[], {"x": ' + _DEEP + "}, {}]"), {"undecodable": 1}
-    ),
-    exotic("10 MB", "a long text", Raw(body((), {"x": "y" * 10_000_000}))),
-    exotic("not UTF-8", "bytes that are no UTF-8", Raw(b'[[], {"x": "\xff\xfe"}, {}]'), {"undecodable": 1}),
+    exotic("deep nesting", "500 nested lists", _raw('[[], {"x": ' + "[" * 500 + "]" * 500 + "}, {}]")),
+    exotic("too deep nesting", "100,000 nested lists", _raw('[[], {"x": ' + _DEEP + "}, {}]"), {"undecodable": 1}),
+    exotic("10 MB", "a long string", Raw(body((), {"x": "y" * 10_000_000}))),
+    exotic("not UTF-8", "invalid UTF-8", Raw(b'[[], {"x": "\xff\xfe"}, {}]'), {"undecodable": 1}),
     exotic(
         "compressed",
         "zlib's format, as Celery compresses",
@@ -36,7 +34,7 @@ CASES = [
     ),
     exotic(
         "compressed, cut off",
-        "a stream without its end",
+        "a truncated stream",
         Raw(zlib.compress(body((), {"x": "y" * 1000}))[:-10], {"compression": "application/x-gzip"}),
         {"undecodable": 1},
     ),

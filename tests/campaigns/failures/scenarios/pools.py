@@ -6,18 +6,18 @@ import subprocess
 import sys
 
 from tests.campaigns.failures.case import Case, Send
-from tests.campaigns.failures.place import Place
+from tests.campaigns.failures.rig import Rig
 from tests.rigs.workers import ROOT, until
 
 _MIX = [Send("credit", {"pause": 0.2}, 6), Send("once", {"note": "{file}"})]
 
 
-def multi(place: Place) -> None:
-    """`celery multi start`, and its end by the pid file."""
-    worker = place.make_worker(place.case)
-    pid = place.folder / "multi.pid"
+def multi(rig: Rig) -> None:
+    """Start the worker with `celery multi` and wait for its PID file."""
+    worker = rig.make_worker(rig.case)
+    pid = rig.folder / "multi.pid"
     command = [sys.executable, "-m", "celery", "-A", worker.app, "multi"]
-    where = [f"--pidfile={pid}", f"--logfile={place.folder}/multi.log", "-l", "INFO", "-c", "2"]
+    where = [f"--pidfile={pid}", f"--logfile={rig.folder}/multi.log", "-l", "INFO", "-c", "2"]
     subprocess.run(
         [*command, "start", f"m{id(worker)}@test", *where],
         cwd=ROOT,
@@ -29,12 +29,12 @@ def multi(place: Place) -> None:
     until(pid.exists, 150, "celery multi has started it")
 
 
-def end_multi(place: Place) -> None:
-    pid = place.folder / "multi.pid"
+def end_multi(rig: Rig) -> None:
+    pid = rig.folder / "multi.pid"
     until(pid.exists, 30, "celery multi has started it")
     number = int(pid.read_text())
     os.kill(number, signal.SIGTERM)
-    until(lambda: not os.path.exists(f"/proc/{number}"), 30, "it has ended")
+    until(lambda: not os.path.exists(f"/proc/{number}"), 30, "the worker has exited")
 
 
 _START_WORKER = """
@@ -47,11 +47,11 @@ with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=2
 """
 
 
-def start_worker(place: Place) -> None:
-    """A test's worker: celery.contrib.testing, in a thread of the test's process."""
-    worker = place.make_worker(place.case)
-    place.extra["log"] = log = open(place.folder / "start_worker.log", "wb")  # noqa: SIM115
-    place.extra["process"] = subprocess.Popen(
+def start_worker(rig: Rig) -> None:
+    """Start an in-process worker with `celery.contrib.testing`."""
+    worker = rig.make_worker(rig.case)
+    rig.extra["log"] = log = open(rig.folder / "start_worker.log", "wb")  # noqa: SIM115
+    rig.extra["process"] = subprocess.Popen(
         [sys.executable, "-c", _START_WORKER],
         cwd=ROOT,
         env=worker.environment,
@@ -61,26 +61,26 @@ def start_worker(place: Place) -> None:
     )
 
 
-def end_start_worker(place: Place) -> None:
-    process = place.extra["process"]
+def end_start_worker(rig: Rig) -> None:
+    process = rig.extra["process"]
     process.stdin.close()
     try:
         process.wait(40)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait(10)
-    place.extra["log"].close()
+    rig.extra["log"].close()
 
 
-def refused(place: Place) -> None:
-    """The worker must end by itself and say why."""
-    worker = place.make_worker(place.case)
+def assert_rejected(rig: Rig) -> None:
+    """Assert that the worker exits at startup and logs why."""
+    worker = rig.make_worker(rig.case)
     process = worker.launch()
-    place.worker = worker
-    until(lambda: process.poll() is not None or worker.has_logged(" ready."), 150, "it has ended or is ready")
-    if place.harness:
-        assert process.poll() is not None, "a pool that is not proven is not refused"
-        assert worker.has_logged("The pool is ownpool"), "it does not say why"
+    rig.worker = worker
+    until(lambda: process.poll() is not None or worker.has_logged(" ready."), 150, "the worker has exited or is ready")
+    if rig.harness:
+        assert process.poll() is not None, "the unsupported pool was not rejected"
+        assert worker.has_logged("The pool is ownpool"), "the reason was not logged"
 
 
 CASES = [
@@ -100,7 +100,7 @@ CASES = [
     Case(
         "solo pool, hung job",
         13,
-        "no process that a hard limit could end",
+        "there is no pool process for a hard limit to kill",
         [Send("credit", {"pause": 3}), Send()],
         2,
         options=["--pool=solo"],
@@ -108,12 +108,12 @@ CASES = [
     Case(
         "pool of one's own",
         13,
-        "a pool that is not proven, as gevent's: the worker refuses to start, and says why",
+        "an unsupported pool, like gevent: the worker exits at startup and logs why",
         [],
         0,
         jobs=0,
         starts=True,
-        wrong=refused,
+        inject=assert_rejected,
         options=["--pool=custom"],
         environment={"CELERY_CUSTOM_WORKER_POOL": "tests.campaigns.failures.ownpool:TaskPool"},
     ),
@@ -126,9 +126,9 @@ CASES = [
         settings={"worker_pool_start_method": "spawn"},
         seconds=90,
     ),
-    Case("celery worker -B", 13, "with beat inside of the worker", _MIX, 7, options=["-B", "-s", "{file}.schedule"]),
+    Case("celery worker -B", 13, "with embedded beat", _MIX, 7, options=["-B", "-s", "{file}.schedule"]),
     Case(
-        "celery multi", 13, "started by celery multi", _MIX, 7, starts=True, wrong=multi, after=end_multi, seconds=120
+        "celery multi", 13, "started by celery multi", _MIX, 7, starts=True, inject=multi, after=end_multi, seconds=120
     ),
     Case(
         "a test's start_worker",
@@ -137,14 +137,14 @@ CASES = [
         _MIX,
         7,
         starts=True,
-        wrong=start_worker,
+        inject=start_worker,
         seconds=200,
         after=end_start_worker,
     ),
     Case(
         "two apps in one process",
         13,
-        "another app with a harness of its own, made later",
+        "a second app with its own harness is created later",
         _MIX,
         7,
         environment={"FAILURES_SECOND_APP": "1"},

@@ -24,7 +24,7 @@ from tests.rigs.servers import Databases, Postgres, RabbitMQ, Servers, Service, 
 from tests.rigs.workers import ForkedWorker, State, Worker, until
 
 QUEUE = "jobs"
-_making = threading.Lock()
+_setup_lock = threading.Lock()
 
 
 class FailingWorker(Worker):
@@ -42,7 +42,7 @@ class ForkedFailingWorker(ForkedWorker):
     start_timeout = FailingWorker.start_timeout
 
 
-class Place:
+class Rig:
     """`side` is "harness" or "plain", and `broker` is "rabbitmq" or "redis". `own` names the private servers."""
 
     def __init__(
@@ -80,7 +80,7 @@ class Place:
     # Servers
 
     def _broker_url(self, own: frozenset[str]) -> str:
-        with _making:
+        with _setup_lock:
             if "broker" not in own:
                 return self._servers.rabbitmq_url() if self.amqp else self._servers.redis_url()
         # Check the timeout every second instead of every minute.
@@ -93,7 +93,7 @@ class Place:
 
     def _database_url(self, own: bool) -> str:
         if not own:
-            with _making:
+            with _setup_lock:
                 return self._servers.databases().make()
         self.postgres = self.main(self._servers.own_postgres)
         self._own.append(self.postgres)
@@ -116,11 +116,11 @@ class Place:
         self.sender.close()
         self.state.close()
         if self.postgres is None:
-            with _making:
+            with _setup_lock:
                 self._servers.databases().drop(self.database)
                 run_sql(self._servers.postgres_url(), f"DROP ROLE IF EXISTS {self.role_name}")
         if self.server is None and self.amqp:
-            with _making:
+            with _setup_lock:
                 self._servers.close_rabbitmq_url(self.url)
         for server in self._own:
             self.main(partial(self._servers.discard, server))
@@ -140,12 +140,12 @@ class Place:
     def make_worker(self, case: Case, **overrides: Any) -> Worker:
         """Create the case's worker without starting it."""
         options: dict[str, Any] = {"options": list(case.options), "environment": {}} | overrides
-        settings = dict(case.settings) if self.harness else _without_ours(case.settings)
-        options["options"] = [self.filled(option) for option in options["options"]]
+        settings = dict(case.settings) if self.harness else _without_harness_settings(case.settings)
+        options["options"] = [self.expand(option) for option in options["options"]]
         options["environment"] = {
             "FAILURES_SIDE": self.side,
             "FAILURES_DELIVERIES": str(self.deliveries_file),
-            "FAILURES_SETTINGS": json.dumps(self.filled(settings)),
+            "FAILURES_SETTINGS": json.dumps(self.expand(settings)),
             "PYTHONWARNINGS": "ignore",
             **case.environment,
             **options["environment"],
@@ -154,12 +154,12 @@ class Place:
         broker, database = options.pop("broker", self.url), options.pop("database", self.role)
         return FailingWorker(broker, database, self.folder / f"worker{number}.log", service=self.side, **options)
 
-    def filled(self, value: Any) -> Any:
+    def expand(self, value: Any) -> Any:
         """Expand the placeholders `{broker}`, `{dead}` and `{file}` recursively."""
         if isinstance(value, dict):
-            return {key: self.filled(inner) for key, inner in value.items()}
+            return {key: self.expand(inner) for key, inner in value.items()}
         if isinstance(value, (list, tuple)):
-            return [self.filled(inner) for inner in value]
+            return [self.expand(inner) for inner in value]
         if not isinstance(value, str):
             return value
         dead = "amqp://guest@127.0.0.1:1//" if self.amqp else "redis://127.0.0.1:1/0"
@@ -196,7 +196,7 @@ class Place:
                 elif raw is not None:
                     self.send_raw(one, raw, job_id)
                 else:
-                    self.sender.send_task(one.task, kwargs=self.filled(dict(one.kwargs)), task_id=job_id, **one.options)
+                    self.sender.send_task(one.task, kwargs=self.expand(dict(one.kwargs)), task_id=job_id, **one.options)
 
     def send_raw(self, one: Send, raw: Raw, job_id: str) -> None:
         headers = raw.headers if one.bare else {"task": one.task, "id": job_id, "lang": "py", **raw.headers}
@@ -269,7 +269,7 @@ class Place:
             else:
                 channel.client.flushdb()
 
-    def at_work(self) -> None:
+    def wait_until_running(self) -> None:
         """Wait until a handler has written its effect but not committed it."""
         query = (
             "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction' "
@@ -288,5 +288,5 @@ class Place:
         return self.worker.children()
 
 
-def _without_ours(settings: Any) -> dict[str, Any]:
+def _without_harness_settings(settings: Any) -> dict[str, Any]:
     return {key: value for key, value in settings.items() if not key.startswith("harness_")}

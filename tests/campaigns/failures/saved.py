@@ -18,7 +18,7 @@ def key(row: Row) -> Key:
     return row.case.name, row.side, row.broker
 
 
-class Kept:
+class SavedResults:
     """Results stored in `file`, or only in memory if it is None."""
 
     def __init__(self, file: Path | None, cases: Iterable[Case]) -> None:

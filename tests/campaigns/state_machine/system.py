@@ -37,8 +37,8 @@ from harness.store.enqueue import Entry, insert_jobs
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.campaigns.state_machine import world
-from tests.campaigns.state_machine.faults import Faulty, Plan, install
-from tests.campaigns.state_machine.laws import Died, Said
+from tests.campaigns.state_machine.faults import FaultPlan, FaultyConnection, install
+from tests.campaigns.state_machine.reference import Crashed, Result
 from tests.campaigns.state_machine.world import LIMITS, Sent
 from tests.delivery.running import deliver, record_failure
 from tests.rigs.publishing import row_by_row
@@ -63,8 +63,7 @@ UPDATE core.inbox SET available_at = available_at - %(by)s, leased_until = lease
 UPDATE core.dead_letters SET created_at = created_at - %(by)s, updated_at = updated_at - %(by)s,
     resolved_at = resolved_at - %(by)s WHERE service = %(service)s
 """
-#: What is said again and again is one entry with its number.
-#: Of the bytes that are kept.
+#: SQL for the stored payload, and for the number of failures. A repeated failure is one entry with a count.
 CONTENT = "(convert_from(body, 'UTF8')::json -> 1 ->> 'n')::int"
 FAILURES = "(SELECT coalesce(sum(coalesce((f ->> 'times')::int, 1)), 0) FROM jsonb_array_elements(failures) f)"
 VIEW = """
@@ -89,39 +88,39 @@ PREPARE view (text) AS SELECT json_build_array(
 
 @contextmanager
 def connected(url: str) -> Iterator[tuple[Database, Connection]]:
-    """A migrated database as the product has it, with faults, and a connection without. Makes the table of effects."""
-    database, eyes = Database(url, pool_size=4), psycopg2.connect(url)
+    """Create the effects table, and yield a fault-injecting database and a plain connection for inspection."""
+    database, observer = Database(url, pool_size=4), psycopg2.connect(url)
     install(database.engine)
-    eyes.autocommit = True
-    with eyes.cursor() as cursor:
+    observer.autocommit = True
+    with observer.cursor() as cursor:
         cursor.execute("CREATE TABLE IF NOT EXISTS effects (job_id text, content int)")
         cursor.execute(VIEW)
     try:
-        yield database, eyes
+        yield database, observer
     finally:
         database.dispose()
-        eyes.close()
+        observer.close()
 
 
 def handler(n: int) -> None:
-    """For its signature."""
+    """Provide the job's signature."""
 
 
 def strict(n: str) -> None:
-    """For one that no message fits."""
+    """Provide a signature that no message satisfies."""
 
 
-class Place:
-    """One service on a database. Its clock is a number: the rows are moved when it is told to go on.
+class System:
+    """One service on a database. Time is simulated by backdating its rows.
 
-    `database` and `eyes` are of `connected`, for all examples: an engine of its own would compile all statements again.
+    All examples share `database` and `observer` from `connected`, because a new engine would recompile every statement.
     """
 
     numbers = count(1)
 
-    def __init__(self, database: Database, eyes: Connection) -> None:
+    def __init__(self, database: Database, observer: Connection) -> None:
         self.service = f"m{next(self.numbers)}"
-        self.database, self.eyes = database, eyes
+        self.database, self.observer = database, observer
         self.store = Store.of("core")
         self.now = 0.0
         signature = Signature.of(handler, {})
@@ -134,7 +133,7 @@ class Place:
     def own(self, task: str) -> str:
         return self.specs[task].consumer
 
-    # -- messages --------------------------------------------------------------------------------------------------
+    # Messages
 
     def _time(self, at: float | None) -> datetime | None:
         return None if at is None else datetime.now(UTC) + timedelta(seconds=at - self.now)
@@ -160,9 +159,11 @@ class Place:
             sent.has_callbacks,
         )
 
-    # -- the verbs -------------------------------------------------------------------------------------------------
+    # Operations
 
-    def deliver(self, sent: Sent, doing: str, revoked: bool = False, inside: Callable[[], None] | None = None) -> Said:
+    def deliver(
+        self, sent: Sent, doing: str, revoked: bool = False, inside: Callable[[], None] | None = None
+    ) -> Result:
         spec = self.specs[sent.task]
 
         def call(args: Any, kwargs: Any, session: Session, job: Job) -> Any:
@@ -177,7 +178,7 @@ class Place:
             spec = replace(spec, signature=self.strict)
         copy = self._copy(sent, revoked)
         keep = kept.encode_result if sent.has_callbacks else None
-        return said_of(
+        return to_result(
             deliver(
                 self.database,
                 self.store,
@@ -188,23 +189,23 @@ class Place:
                 call,
                 world.get_limits(spec.consumer),
                 keep=keep,
-                interrupts=lambda error: isinstance(error, Died),
+                interrupts=lambda error: isinstance(error, Crashed),
             )
         )
 
-    def record(self, sent: Sent, kind: str) -> Said:
+    def record(self, sent: Sent, kind: str) -> Result:
         failure, limits = Failure(Kind(kind), kind, "as the parent says"), world.get_limits(sent.consumer)
-        return said_of(record_failure(self.database, self.store, self._copy(sent), failure, POLICY, limits))
+        return to_result(record_failure(self.database, self.store, self._copy(sent), failure, POLICY, limits))
 
-    def stand_aside(self, sent: Sent) -> Said:
-        return said_of(defer_as_busy(Context(self.database, self.store, self._copy(sent), LIMITS)))
+    def defer_busy(self, sent: Sent) -> Result:
+        return to_result(defer_as_busy(Context(self.database, self.store, self._copy(sent), LIMITS)))
 
-    def followed(self, sent: Sent) -> Said:
-        return said_of(
+    def callbacks_sent(self, sent: Sent) -> Result:
+        return to_result(
             settle(Context(self.database, self.store, self._copy(sent._replace(has_callbacks=False)), LIMITS))
         )
 
-    def enqueue(self, sent: Sent, delay: float, commits: bool) -> Said:
+    def enqueue(self, sent: Sent, delay: float, commits: bool) -> Result:
         entry = Entry(self._arrival(sent), delay)
 
         def same(one: Entry, known: bytes) -> bool:
@@ -237,7 +238,7 @@ class Place:
         return relay.step()
 
     def sent_by_relay(self, row: InboxRow) -> Sent:
-        """The message that the relay's publisher makes of a row: of its own times it drops those that are past."""
+        """Build the message that the relay publishes for a row, dropping the times that no longer apply."""
         eta, expires, sent_at, has_callbacks, content = row.message.properties["message"]
         past = past_times(row)
         return Sent(
@@ -254,7 +255,7 @@ class Place:
             content,
         )
 
-    def replay(self, letter_id: int, discards: bool) -> Said:
+    def replay(self, letter_id: int, discards: bool) -> Result:
         try:
             if discards:
                 done = discard(
@@ -266,44 +267,44 @@ class Place:
             return ("refused", type(refused).__name__)
         return (str(done),)
 
-    def prune(self) -> Said:
+    def prune(self) -> Result:
         counts = prune(self.database, self.store, self.service, world.FENCE_TTL, world.LETTER_TTL, Events())
         assert counts["failed"] == 0
         return (counts["fences"], counts["dead_letters"])
 
-    def go_on(self, seconds: float) -> None:
-        """Time passes: all rows grow older."""
+    def advance_clock(self, seconds: float) -> None:
+        """Advance the clock by ageing all rows."""
         self.now += seconds
-        with self.eyes.cursor() as cursor:
+        with self.observer.cursor() as cursor:
             cursor.execute(SHIFT, {"by": timedelta(seconds=seconds), "service": self.service})
 
     def view(self) -> list[list[Any]]:
-        """All that is committed: fences, rows, letters, audit, effects."""
-        with self.eyes.cursor() as cursor:
+        """Return the committed fences, inbox rows, dead letters, audit rows and effects."""
+        with self.observer.cursor() as cursor:
             cursor.execute("EXECUTE view (%s)", [self.service])
             found = cursor.fetchone()
         assert found is not None
         return [part or [] for part in found[0]]
 
     @contextmanager
-    def wrong(self, plan: Plan | None) -> Iterator[None]:
-        """Let the next operation go wrong."""
-        Faulty.plan = plan
+    def injecting(self, plan: FaultPlan | None) -> Iterator[None]:
+        """Inject `plan` into the operation in the block."""
+        FaultyConnection.plan = plan
         try:
             yield
         finally:
-            Faulty.plan = None
+            FaultyConnection.plan = None
 
 
 def read(message: Message) -> bytes:
-    """The digest of a stored message's arguments."""
+    """Return the digest of a stored message's arguments."""
     found = json_digest(message)
     assert found is not None
     return found
 
 
-def said_of(outcome: Outcome) -> Said:
-    """An outcome as the model says it."""
+def to_result(outcome: Outcome) -> Result:
+    """Convert an outcome to the model's representation."""
     match outcome:
         case Completed(_, attempt):
             return ("completed", attempt)

@@ -6,7 +6,7 @@ import contextlib
 import time
 from pathlib import Path
 
-from tests.campaigns.crash_sweep.left import Broker
+from tests.campaigns.crash_sweep.broker import Broker
 from tests.campaigns.soak import traces
 from tests.campaigns.soak.foreign import QUEUE
 from tests.rigs.proxy import Proxy
@@ -22,23 +22,22 @@ class SoakWorker(Worker):
 
 
 class ForkedSoakWorker(ForkedWorker):
-    """Where the start is no part of the test: a short one, or one in which no worker is started again."""
+    """A faster-starting worker, for short runs and runs that restart no worker."""
 
     app = "tests.campaigns.soak.app"
 
 
 def prepare(state: State) -> None:
-    """The tables of producer and jobs: orders, what a run of a job with a key saw, and calls to the other side."""
+    """Create the tables for orders, runs of ordered jobs and external calls."""
     state.sql("CREATE TABLE orders (job_id text PRIMARY KEY, key text, number int)")
     state.sql("CREATE TABLE order_runs (id bigserial PRIMARY KEY, key text, number int, over int[])")
     state.sql("CREATE TABLE calls (job_id text)")
 
 
-class Place:
-    """Workers and producer reach both servers through proxies; the checker goes straight.
+class Rig:
+    """Workers and the producer reach both servers through proxies. The checker connects directly.
 
-    `forgets`: a Redis-protocol server that writes nothing to its disk. `shares`: the broker is that of all tests, and
-    can't be restarted.
+    With `volatile`, Redis has no persistence. With `shares`, the suite's shared broker is used and cannot be restarted.
     """
 
     def __init__(
@@ -47,12 +46,12 @@ class Place:
         kind: str,
         folder: Path,
         *,
-        forgets: bool = False,
+        volatile: bool = False,
         shares: bool = False,
         make: type[Worker] = SoakWorker,
     ) -> None:
-        self.servers, self.kind, self.folder, self.forgets = servers, kind, folder, forgets
-        #: The last lines of each worker that had ended, and was started again.
+        self.servers, self.kind, self.folder, self.volatile = servers, kind, folder, volatile
+        #: The log tail of each worker that died and was restarted.
         self.ended: list[str] = []
         self.postgres = servers.own_postgres(**traces.SETTINGS)
         self.server: Service | None = None
@@ -78,7 +77,7 @@ class Place:
         ]
 
     def start(self) -> None:
-        self._forget()
+        self._disable_persistence()
         for worker in self.workers:
             worker.launch()
         for worker in self.workers:
@@ -86,24 +85,24 @@ class Place:
             until(lambda worker=worker: worker.has_logged(" ready.") or not worker.alive, 240, what)
             assert worker.alive, worker.text()[-3000:]
 
-    def _forget(self) -> None:
-        if self.forgets:
+    def _disable_persistence(self) -> None:
+        if self.volatile:
             assert isinstance(self.server, Valkey)
             with self.server.client() as client:
                 client.config_set("appendonly", "no")
 
-    def restart(self, service: Service, *, kill: bool, away: float) -> None:
-        """End a server, in good order or by force, and start it again after `away` seconds."""
+    def restart(self, service: Service, *, kill: bool, downtime: float) -> None:
+        """Stop or kill a server, and start it again after `downtime` seconds."""
         (service.kill if kill else service.stop)()
-        time.sleep(away)
+        time.sleep(downtime)
         service.start()
         (self.database_proxy if service is self.postgres else self.broker_proxy).aim(service.url)
         if service is self.server:
             self.broker = Broker.of(service)
-            self._forget()
+            self._disable_persistence()
 
     def revive(self) -> int:
-        """Start again whatever worker has ended, without waiting for it; returns how many."""
+        """Relaunch dead workers without waiting for them, and return their number."""
         dead = [worker for worker in self.workers if not worker.alive]
         for worker in dead:
             self.ended.append(worker.text()[-3000:])
@@ -113,7 +112,7 @@ class Place:
         return len(dead)
 
     def left(self) -> int:
-        """Messages with the broker, delivered or not."""
+        """Count the broker's ready and unacknowledged messages."""
         return self.broker.left("jobs") + self.broker.left(QUEUE)
 
     def close(self) -> None:

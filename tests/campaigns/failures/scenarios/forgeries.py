@@ -9,10 +9,10 @@ _GZIP = {"compression": "application/x-gzip"}
 
 
 def bomb(megabytes: int) -> bytes:
-    """So many megabytes of a JSON text in a thousandth of that, made without ever having it all."""
+    """Build a compressed JSON body that expands to `megabytes`, without holding it uncompressed."""
     packer, part = zlib.compressobj(9), b"y" * (1 << 20)
     start = packer.compress(b'[[], {"x": "') + packer.flush(zlib.Z_FULL_FLUSH)
-    packed = packer.compress(part) + packer.flush(zlib.Z_FULL_FLUSH)  # stands for itself, so it can be repeated
+    packed = packer.compress(part) + packer.flush(zlib.Z_FULL_FLUSH)  # self-contained, so it can be repeated
     checksum = zlib.adler32(b'[[], {"x": "')
     for _ in range(megabytes):
         checksum = zlib.adler32(part, checksum)
@@ -22,22 +22,22 @@ def bomb(megabytes: int) -> bytes:
 
 
 def claims(
-    name: str, said: str, headers: dict[str, object], effects: int = 1, letters: dict[str, int] | None = None
+    name: str, description: str, headers: dict[str, object], effects: int = 1, letters: dict[str, int] | None = None
 ) -> Case:
-    return Case(name, 16, said, [Send(raw=Raw(body(), headers))], effects, letters or {})
+    return Case(name, 16, description, [Send(raw=Raw(body(), headers))], effects, letters or {})
 
 
 CASES = [
     claims(
         "forged relay headers",
-        "claims to be the relay's copy of a row that is not there",
+        "claims to come from the relay, but has no inbox row",
         {"harness_generation": "7", "harness_dispatch": "3", "harness_consumer": "failures/credit"},
         0,
         {"outcome_unknown": 1},
     ),
     claims(
         "forged attempt number",
-        "claims to be the 99th try",
+        "claims to be the 99th attempt",
         {"retries": 99, "harness_generation": "0", "harness_dispatch": "99"},
     ),
     claims(
@@ -45,7 +45,7 @@ CASES = [
         "claims to be a job of another service",
         {"harness_generation": "7", "harness_consumer": "billing/charge"},
     ),
-    claims("forged tenant", "claims another tenant, in a mebibyte of text", {"harness_tenant": "x" * 100_000}),
+    claims("forged tenant", "names a tenant of 100,000 characters", {"harness_tenant": "x" * 100_000}),
     claims("forged replay", "claims to be an operator's replay", {"harness_replay": "1", "harness_generation": "1"}),
     claims(
         "forged ignored expiry",
@@ -57,7 +57,7 @@ CASES = [
     Case(
         "task that is no job",
         16,
-        "names a task of Celery's own",
+        "names a built-in Celery task",
         [Send("celery.backend_cleanup"), Send("no_job")],
         0,
         jobs=0,
@@ -65,7 +65,7 @@ CASES = [
     Case(
         "50 MB",
         16,
-        "a text of 50 MB",
+        "a 50 MB string",
         [Send("echo", raw=lambda: Raw(body((), {"x": "y" * 50_000_000})))],
         seconds=90,
         # A busy machine may take longer than the four seconds of the other cases to read it.

@@ -1,24 +1,24 @@
 """Group 4: expired and revoked jobs."""
 
 from tests.campaigns.failures.case import Case, Send
-from tests.campaigns.failures.place import Place
+from tests.campaigns.failures.rig import Rig
 
 
-def revoke(place: Place) -> None:
-    place.sender.control.revoke(f"revoked-{place.side}", reply=True, timeout=5)
+def revoke(rig: Rig) -> None:
+    rig.sender.control.revoke(f"revoked-{rig.side}", reply=True, timeout=5)
 
 
-def revoke_stamp(place: Place) -> None:
-    place.sender.control.revoke_by_stamped_headers({"batch": ["b1"]}, reply=True, timeout=5)
+def revoke_stamp(rig: Rig) -> None:
+    rig.sender.control.revoke_by_stamped_headers({"batch": ["b1"]}, reply=True, timeout=5)
 
 
-def terminate(place: Place) -> None:
-    place.at_work()
-    place.sender.control.terminate(place.sent[0], reply=True, timeout=5)
+def terminate(rig: Rig) -> None:
+    rig.wait_until_running()
+    rig.sender.control.terminate(rig.sent[0], reply=True, timeout=5)
 
 
 CASES = [
-    Case("expired", 4, "its time is over before it runs", [Send(options={"expires": -5})], 0, {"expired": 1}),
+    Case("expired", 4, "the job expires before it runs", [Send(options={"expires": -5})], 0, {"expired": 1}),
     Case(
         "revoked by its id",
         4,
@@ -32,7 +32,7 @@ CASES = [
     Case(
         "revoked by a stamp",
         4,
-        "all of a batch is revoked, before it is sent; another batch is not",
+        "one of two batches is revoked before it is sent",
         [
             Send(options={"stamped_headers": ["batch"], "batch": "b1"}),
             Send(options={"stamped_headers": ["batch"], "batch": "b2"}),
@@ -49,6 +49,6 @@ CASES = [
         [Send("credit", {"pause": 8})],
         0,
         {"revoked": 1},
-        wrong=terminate,
+        inject=terminate,
     ),
 ]

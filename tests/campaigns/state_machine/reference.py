@@ -1,7 +1,7 @@
 """The reference model: the rows and outcome that each transaction must produce.
 
-A world holds the committed state of all jobs in an example. Each method of `Laws` models one operation as a sequence of
-transactions, any of which a fault can hit.
+A world holds the committed state of all jobs in an example. Each method of `Model` models one operation as a sequence
+of transactions, any of which a fault can hit.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import Any
 from tests.campaigns.state_machine.world import (
     EXHAUSTED,
     FENCE_TTL,
-    HOPELESS,
     LATER,
     LEASE,
     LETTER_TTL,
     LIMITS,
     LONGEST_LEASE,
+    NON_RETRYABLE,
     NOT_READY_DEADLINE,
     NOT_READY_WAIT,
     SOON,
@@ -34,107 +34,107 @@ from tests.campaigns.state_machine.world import (
 )
 
 
-class Died(BaseException):
-    """The process is gone."""
+class Crashed(BaseException):
+    """The process crashed."""
 
 
-class Away(Exception):
-    """The database is away."""
+class Unavailable(Exception):
+    """The database is unavailable."""
 
 
-class LostAtWork(Away):
-    """It went away in the handler."""
+class LostInHandler(Unavailable):
+    """The connection was lost in the handler."""
 
 
 class Busy(Exception):
-    """The fence is held for longer than this copy waits."""
+    """Waiting for the fence timed out."""
 
 
 class NotOurs(Exception):
-    """The fence or the row is somebody else's."""
+    """Another delivery owns the fence or the row."""
 
 
 class NotRelayed(Exception):
-    """Marks of the relay on a job that nobody knows."""
+    """The message has relay headers, but the job has no record."""
 
 
 class Conflict(Exception):
-    """The id stands for another content."""
+    """The ID was already used with different arguments."""
 
 
 class Failed(Exception):
-    """The try has failed, as `kind` says."""
+    """The attempt failed with an error of this `kind`."""
 
     def __init__(self, kind: str) -> None:
         super().__init__(kind)
         self.kind = kind
 
 
-class Refused(Exception):
-    """What an operator is told; the name of the product's error."""
+class Rejected(Exception):
+    """An operation was rejected. The message is the name of the harness's exception."""
 
 
 @dataclass
 class Fault:
-    """Strikes at the transaction number `at`. `kind`: die, lose (nothing committed), unanswered (committed)."""
+    """A fault in transaction number `at`. `kind` is die, lose (not committed) or unanswered (committed)."""
 
     kind: str
     at: int
-    at_work: bool = False
+    in_handler: bool = False
     fired: bool = False
 
 
 @dataclass
 class Hold:
-    """What a copy at work holds, while another one is delivered. `inserted`: its fence is new, seen by nobody."""
+    """The locks of a running delivery. `inserted` means that its fence is new and not yet visible."""
 
     key: Key
     inserted: bool
     generation: int | None
 
 
-Said = tuple[Any, ...]
+Result = tuple[Any, ...]
 
 
 @dataclass
 class _Step:
-    """The copy as it is between two steps of its delivery."""
+    """A delivery's state between two steps."""
 
     sent: Sent
     #: The connection broke in the handler. The next count adds that to the row's failures.
     lost: bool = False
 
 
-class Laws:
-    """The verbs, on one world."""
+class Model:
+    """Applies the harness's operations to one `World`."""
 
     def __init__(self, world: World, fault: Fault | None = None, hold: Hold | None = None) -> None:
         self.world, self.fault, self.hold = world, fault, hold
         self.transactions = 0
 
-    # -- transactions ----------------------------------------------------------------------------------------------
+    # Transactions
 
-    def tx(self, act: Callable[[], Said], *, works: bool = False) -> Said:
-        """All of `act` or nothing of it."""
+    def tx(self, act: Callable[[], Result], *, works: bool = False) -> Result:
+        """Apply `act` atomically, injecting the fault if it is due."""
         fault = self.fault if self.fault is not None and self.fault.at == self.transactions else None
         self.transactions += 1
         before = self.world.copy()
-        if fault is not None and (works or not fault.at_work):
+        if fault is not None and (works or not fault.in_handler):
             fault.fired = True
             if fault.kind == "die":
-                raise Died
+                raise Crashed
             if fault.kind == "lose":
-                raise LostAtWork if fault.at_work else Away
+                raise LostInHandler if fault.in_handler else Unavailable
         try:
-            said = act()
+            result = act()
         except BaseException:
             self.world.__dict__.update(before.__dict__)
             raise
         if fault is not None and fault.fired:
-            raise LostAtWork if works else Away
-        return said
+            raise LostInHandler if works else Unavailable
+        return result
 
-    # -- rows ------------------------------------------------------------------------------------------------------
+    # Rows
 
     def take(self, sent: Sent, state: str) -> bool:
         key, relayed = sent.key, sent.generation is not None
@@ -147,10 +147,10 @@ class Laws:
             return True
         return False
 
-    # -- two contents of one id --------------------------------------------------------------------------------------
+    # Conflicts
 
     def check(self, sent: Sent, fence: Fence) -> None:
-        """Raise Conflict where the copy's content is not the job's."""
+        """Raise Conflict if the delivery's payload differs from the job's."""
         known = fence.content
         if known is None and fence.state == "dead":
             number = self.world.open_letter(sent.key)
@@ -160,23 +160,23 @@ class Laws:
         if known is not None and known != sent.content:
             raise Conflict
 
-    def file(self, key: Key, content: int) -> None:
-        """The letter of another content; nothing where it is there already."""
-        own = key.filed(content)
+    def write_conflict(self, key: Key, content: int) -> None:
+        """Write a conflict's dead letter, unless it exists."""
+        own = key.conflict_key(content)
         if own not in self.world.fences:
             self.world.fences[own] = Fence("dead", self.world.now, content)
             self.world.letters.append(Letter(own, content, "conflict", 0, 1, 1, audit=["dead_lettered"]))
 
     def evict(self, key: Key, content: int) -> bool:
-        """A row with another content makes room."""
+        """Turn a row with a different payload into a dead letter."""
         row = self.world.rows.get(key)
         if row is None or row.content == content:
             return False
-        self.file(key, row.content)
-        self.take_out(key)
+        self.write_conflict(key, row.content)
+        self.remove_row(key)
         return True
 
-    def take_out(self, key: Key) -> None:
+    def remove_row(self, key: Key) -> None:
         self.supersede(self.world.rows.pop(key).letter)
 
     def supersede(self, number: int | None) -> None:
@@ -186,20 +186,20 @@ class Laws:
             closed.lineage.append("superseded")
             closed.audit.append("superseded")
 
-    def conflict(self, sent: Sent) -> Said:
-        """What the copy of another content leaves behind."""
-        new = sent.key.filed(sent.content) not in self.world.fences
-        self.file(sent.key, sent.content)
+    def conflict(self, sent: Sent) -> Result:
+        """Record a conflicting delivery."""
+        new = sent.key.conflict_key(sent.content) not in self.world.fences
+        self.write_conflict(sent.key, sent.content)
         row = self.world.rows.get(sent.key)
         if row is not None and row.generation == sent.generation and row.content == sent.content:
-            self.take_out(sent.key)
+            self.remove_row(sent.key)
         return ("dead", "conflict", 0) if new else ("conflict again",)
 
     def row_of(self, sent: Sent, generation: int | None) -> Row | None:
         row = self.world.rows.get(sent.key)
         return row if row is not None and row.generation == generation else None
 
-    def settle(self, sent: Sent) -> Said:
+    def settle(self, sent: Sent) -> Result:
         world, key = self.world, sent.key
         fence = world.fences.get(key)
         if self.hold is not None and self.hold.key == key and not self.hold.inserted:
@@ -228,12 +228,12 @@ class Laws:
             letter.lineage.append("resolved")
             letter.audit.append("resolved")
 
-    # -- a delivery ------------------------------------------------------------------------------------------------
+    # Deliveries
 
     def deliver(
-        self, sent: Sent, own: str, doing: str, revoked: bool = False, rival: Callable[[Laws], Said] | None = None
-    ) -> Said:
-        """One delivery to a worker that knows the task; `own` is the job's consumer, `doing` what its handler does."""
+        self, sent: Sent, own: str, doing: str, revoked: bool = False, rival: Callable[[Model], Result] | None = None
+    ) -> Result:
+        """Deliver to a worker that knows the task. `own` is the job's consumer, and `doing` the handler's behaviour."""
         step = _Step(sent)
         while True:
             step.sent = sent
@@ -245,65 +245,65 @@ class Laws:
             except Conflict:
                 try:
                     return self.tx(lambda sent=sent: self.conflict(sent))
-                except Away:
+                except Unavailable:
                     continue
             except NotRelayed:
                 sent = sent.plain(own)
-            except LostAtWork:
+            except LostInHandler:
                 sent, step.lost = sent._replace(redelivered=True), True
-            except Away:
+            except Unavailable:
                 continue
             except Busy:
                 try:
-                    return self.tx(lambda sent=sent: self.stand_aside(sent))
-                except Away:
+                    return self.tx(lambda sent=sent: self.defer_busy(sent))
+                except Unavailable:
                     continue
 
-    def step(self, at: _Step, own: str, doing: str, revoked: bool, rival: Callable[[Laws], Said] | None) -> Said:
+    def step(self, at: _Step, own: str, doing: str, revoked: bool, rival: Callable[[Model], Result] | None) -> Result:
         if at.sent.consumer != own:
             return self.rekey(at.sent, own)
-        if at.sent.suspicious:
+        if at.sent.needs_counting:
             counted = self.count(at.sent, at.lost)
             if counted[0] != "counted":
                 return counted
             at.sent, at.lost = at.sent.adopted(counted[2]), False
             if counted[1] > LIMITS.max_deliveries:
-                return self.verdict(at.sent, "crashed", final="crashed")
+                return self.decide_failure(at.sent, "crashed", final="crashed")
         sent = at.sent
         if revoked:
             row: list[Row | None] = []
             self.tx(lambda: ("looked", row.append(self.world.rows.get(sent.key))))
             if not (sent.generation is not None and row[0] is not None and row[0].letter is not None):
-                return self.verdict(sent, "revoked")
+                return self.decide_failure(sent, "revoked")
         if sent.eta is not None and (waits := self.wait_for(sent, sent.eta)) is not None:
             return waits
         if doing == "invalid":
-            return self.verdict(sent, "invalid")
+            return self.decide_failure(sent, "invalid")
         return self.work(sent, doing, rival)
 
-    def record(self, sent: Sent, kind: str) -> Said:
-        """The verdict on a copy that no handler ran or whose process died."""
+    def record(self, sent: Sent, kind: str) -> Result:
+        """Record the failure of a delivery whose handler never ran or whose process died."""
         while True:
             current = sent
             try:
                 try:
-                    if current.suspicious:
+                    if current.needs_counting:
                         counted = self.count(current)
                         if counted[0] != "counted":
                             return counted
                         current = current.adopted(counted[2])
-                    return self.verdict(current, kind)
+                    return self.decide_failure(current, kind)
                 except NotRelayed:
-                    return self.verdict(current.plain(current.consumer), kind)
+                    return self.decide_failure(current.plain(current.consumer), kind)
                 except Conflict:
                     return self.tx(lambda current=current: self.conflict(current))
-            except Away:
+            except Unavailable:
                 continue
 
-    def count(self, sent: Sent, lost: bool = False) -> Said:
+    def count(self, sent: Sent, lost: bool = False) -> Result:
         world = self.world
 
-        def act() -> Said:
+        def act() -> Result:
             if sent.generation is None:
                 if self.take(sent, "waiting"):
                     fresh = world.fresh() if self.evict(sent.key, sent.content) else 0
@@ -339,14 +339,14 @@ class Laws:
 
         return self.tx(act)
 
-    def work(self, sent: Sent, doing: str, rival: Callable[[Laws], Said] | None) -> Said:
+    def work(self, sent: Sent, doing: str, rival: Callable[[Model], Result] | None) -> Result:
         world = self.world
-        beside: list[Said] = []
+        concurrent: list[Result] = []
         if rival is not None and self.runs(sent):
             fence = world.fences.get(sent.key)
-            beside.append(rival(Laws(world, hold=Hold(sent.key, fence is None, sent.generation))))
+            concurrent.append(rival(Model(world, hold=Hold(sent.key, fence is None, sent.generation))))
 
-        def act() -> Said:
+        def act() -> Result:
             before = world.copy().fences
             if not self.take(sent, "done"):
                 return self.settle(sent)
@@ -358,7 +358,7 @@ class Laws:
                     return self.settle(sent)
                 if not sent.has_callbacks:
                     del world.rows[sent.key]
-            self.refuse_late(sent, row)
+            self.reject_late(sent, row)
             world.effects[sent.job_id, sent.content] += 1
             if doing != "ok":
                 raise Failed(doing)
@@ -367,25 +367,25 @@ class Laws:
             return ("completed", row.attempts + 1 if row else 1)
 
         try:
-            return (*self.tx(act, works=True), *beside)
+            return (*self.tx(act, works=True), *concurrent)
         except Failed as failed:
-            return (*self.verdict(sent, failed.kind), *beside)
+            return (*self.decide_failure(sent, failed.kind), *concurrent)
 
     def runs(self, sent: Sent) -> bool:
-        """Would its handler run now?"""
-        trial = Laws(self.world.copy())
+        """Return whether the delivery's handler would run now."""
+        trial = Model(self.world.copy())
         if not trial.take(sent, "done"):
             return False
         row = trial.row_of(sent, sent.generation)
         if sent.generation is not None and row is None:
             return False
         try:
-            trial.refuse_late(sent, row)
+            trial.reject_late(sent, row)
         except Failed:
             return False
         return True
 
-    def refuse_late(self, sent: Sent, row: Row | None) -> None:
+    def reject_late(self, sent: Sent, row: Row | None) -> None:
         if sent.expires is not None and self.world.now >= sent.expires:
             raise Failed("expired")
         if row is not None and row.letter is not None:
@@ -393,21 +393,21 @@ class Laws:
         if (row.created if row else self.world.now) - sent.sent_at > get_limits(sent.consumer).too_old:
             raise Failed("too_old")
 
-    def wait_for(self, sent: Sent, eta: float) -> Said | None:
+    def wait_for(self, sent: Sent, eta: float) -> Result | None:
         world = self.world
 
-        def act() -> Said:
+        def act() -> Result:
             if eta <= world.now:
                 return ("now",)
             row = self.own(sent)
-            self.put_off(sent, row, eta - world.now, row.attempts if row else 0, 0)
+            self.reschedule(sent, row, eta - world.now, row.attempts if row else 0, 0)
             return ("deferred", 0, False)
 
         try:
-            said = self.tx(act)
+            result = self.tx(act)
         except NotOurs:
             return self.tx(lambda: self.settle(sent))
-        return None if said == ("now",) else said
+        return None if result == ("now",) else result
 
     def own(self, sent: Sent) -> Row | None:
         if not self.take(sent, "waiting"):
@@ -419,7 +419,7 @@ class Laws:
             raise NotOurs
         return row
 
-    def put_off(
+    def reschedule(
         self,
         sent: Sent,
         row: Row | None,
@@ -445,10 +445,10 @@ class Laws:
             unready=unready,
         )
 
-    def verdict(self, sent: Sent, kind: str, final: str | None = None) -> Said:
+    def decide_failure(self, sent: Sent, kind: str, final: str | None = None) -> Result:
         world = self.world
 
-        def act() -> Said:
+        def act() -> Result:
             row = self.own(sent)
             attempt = (row.attempts if row else 0) + 1
             failures = (row.failures - row.lost if row else 0) + 1
@@ -459,12 +459,12 @@ class Laws:
             waited = world.now - (world.now if since is None else since)
             reason, delay, spends = (final, 0.0, True) if final else decide(kind, attempt, waited)
             if reason is None:
-                self.put_off(sent, row, delay, attempt if spends else attempt - 1, failures, unready)
+                self.reschedule(sent, row, delay, attempt if spends else attempt - 1, failures, unready)
                 return ("deferred", attempt, spends)
             world.fences[sent.key].state = "dead"
             if row is not None or not self.evict(sent.key, sent.content):
                 world.rows.pop(sent.key, None)
-            self.bury(sent, reason, attempt, row.deliveries if row else 1, failures)
+            self.write_dead_letter(sent, reason, attempt, row.deliveries if row else 1, failures)
             return ("dead", reason, attempt)
 
         try:
@@ -472,7 +472,7 @@ class Laws:
         except NotOurs:
             return self.tx(lambda: self.settle(sent))
 
-    def bury(self, sent: Sent, reason: str, attempts: int, deliveries: int, failures: int) -> None:
+    def write_dead_letter(self, sent: Sent, reason: str, attempts: int, deliveries: int, failures: int) -> None:
         letters = self.world.letters
         number = self.world.open_letter(sent.key)
         if number is None:
@@ -487,7 +487,7 @@ class Laws:
         again.lineage.append("failed_again")
         again.audit.append("dead_lettered")
 
-    def stand_aside(self, sent: Sent) -> Said:
+    def defer_busy(self, sent: Sent) -> Result:
         world = self.world
         if sent.generation is not None:
             row = self.row_of(sent, sent.generation)
@@ -500,10 +500,10 @@ class Laws:
             world.rows[sent.key] = Row(world.now + LIMITS.busy_delay, world.now, sent.content)
         return ("deferred", 0, False)
 
-    def rekey(self, sent: Sent, own: str) -> Said:
+    def rekey(self, sent: Sent, own: str) -> Result:
         world, to = self.world, Key(sent.job_id, own)
 
-        def act() -> Said:
+        def act() -> Result:
             row = self.row_of(sent, sent.generation or 0)
             if row is None:
                 return self.settle(sent)
@@ -511,9 +511,9 @@ class Laws:
             world.fences.pop(sent.key, None)
             letter = row.letter
             if to in world.rows and world.rows[to].content != row.content:
-                self.file(to, row.content)
+                self.write_conflict(to, row.content)
                 self.supersede(letter)
-                return ("deferred", 0, False)  # it goes on under its name: nothing has failed
+                return ("deferred", 0, False)  # moving to the new consumer is not a failure
             if letter is not None and world.letters[letter].is_open:
                 if world.open_letter(to) is None:
                     world.letters[letter].key = to
@@ -536,23 +536,23 @@ class Laws:
                 )
             elif world.rows[to].letter is None:
                 world.rows[to].letter = letter
-            return ("deferred", 0, False)  # it goes on under its name: nothing has failed
+            return ("deferred", 0, False)  # moving to the new consumer is not a failure
 
         return self.tx(act)
 
-    def followed(self, sent: Sent) -> Said:
-        """What comes after the job has been sent: its row, if any, goes."""
+    def callbacks_sent(self, sent: Sent) -> Result:
+        """Remove the job's row, if any, after its callbacks were sent."""
         return self.tx(lambda: self.settle(sent._replace(has_callbacks=False)))
 
-    # -- the inbox, letters, prune ---------------------------------------------------------------------------------
+    # Inbox, dead letters and pruning
 
-    def enqueue(self, sent: Sent, delay: float, commits: bool) -> Said:
+    def enqueue(self, sent: Sent, delay: float, commits: bool) -> Result:
         world, key = self.world, sent.key
         fence, row = world.fences.get(key), world.rows.get(key)
         known = [one.content for one in (fence, row) if one is not None and one.content is not None]
         decided = fence is not None and fence.state in ("done", "dead")
         if (decided or row is not None) and known and known[0] != sent.content:
-            raise Refused("ConflictingJob")
+            raise Rejected("ConflictingJob")
         if fence is not None and decided:
             return (fence.state,)
         if row is not None:
@@ -561,11 +561,11 @@ class Laws:
             world.rows[key] = Row(world.now + delay, world.now, sent.content)
         return ("enqueued",)
 
-    def lease(self) -> Said:
-        """What the relay has in hand after its first transaction: the keys that are due."""
+    def lease(self) -> Result:
+        """Lease the due rows, as the relay's first transaction does, and return their keys."""
         world = self.world
 
-        def act() -> Said:
+        def act() -> Result:
             due = [key for key, row in world.rows.items() if (row.leased or row.available) <= world.now]
             for key in due:
                 row = world.rows[key]
@@ -576,8 +576,8 @@ class Laws:
 
         return self.tx(act)
 
-    def release(self, keys: list[Key], delay: float) -> Said:
-        def act() -> Said:
+    def release(self, keys: list[Key], delay: float) -> Result:
+        def act() -> Result:
             for key in keys:
                 row = self.world.rows[key]
                 row.leased = self.world.now + delay if delay else None
@@ -587,19 +587,19 @@ class Laws:
 
         return self.tx(act)
 
-    def replay(self, number: int, discards: bool) -> Said:
+    def replay(self, number: int, discards: bool) -> Result:
         world = self.world
 
-        def act() -> Said:
+        def act() -> Result:
             letter = world.letters[number]
             if letter.gone:
-                raise Refused("NoSuchDeadLetter")
+                raise Rejected("NoSuchDeadLetter")
             state = world.fences.setdefault(letter.key, Fence("dead", world.now, None)).state
             again = state == "waiting" and letter.key in world.rows
             if not letter.is_open:
-                raise Refused("DeadLetterClosed")
+                raise Rejected("DeadLetterClosed")
             if again:
-                raise Refused("AlreadyReplayed")
+                raise Rejected("AlreadyReplayed")
             if not self.evict(letter.key, letter.content):
                 world.rows.pop(letter.key, None)
             if state == "done":
@@ -619,11 +619,11 @@ class Laws:
 
         return self.tx(act)
 
-    def prune(self) -> Said:
-        """All batches at once; a fault may strike between two of them, so each is a transaction."""
+    def prune(self) -> Result:
+        """Prune in one transaction per batch, because a fault may occur between batches."""
         world = self.world
 
-        def fences() -> Said:
+        def fences() -> Result:
             old = [
                 key
                 for key, fence in world.fences.items()
@@ -635,7 +635,7 @@ class Laws:
                 del world.fences[key]
             return (len(old),)
 
-        def letters() -> Said:
+        def letters() -> Result:
             old = [
                 letter
                 for letter in world.letters
@@ -650,9 +650,9 @@ class Laws:
 
 
 def decide(kind: str, attempt: int, waited: float) -> tuple[str | None, float, bool]:
-    """The letter's reason or None, the delay, and whether the try is spent."""
-    if kind in HOPELESS:
-        return HOPELESS[kind], 0.0, True
+    """Return the dead letter's reason or None, the retry delay, and whether an attempt is consumed."""
+    if kind in NON_RETRYABLE:
+        return NON_RETRYABLE[kind], 0.0, True
     if kind == "not_ready":
         left = NOT_READY_DEADLINE - waited
         return ("not_ready", 0.0, True) if left <= 0 else (None, min(NOT_READY_WAIT, left), False)
@@ -661,22 +661,24 @@ def decide(kind: str, attempt: int, waited: float) -> tuple[str | None, float, b
     return None, {"retry_later": LATER, "unknown_task": SOON}.get(kind, WAIT), True
 
 
-def faulty(law: Callable[[Laws], Said], world: World, kind: str, at_work: bool) -> list[tuple[World, Said, Fault]]:
-    """Every end that a fault of this kind can lead to, by the transaction at which it strikes."""
+def outcomes_with_fault(
+    operation: Callable[[Model], Result], world: World, kind: str, in_handler: bool
+) -> list[tuple[World, Result, Fault]]:
+    """Return the outcome of injecting this kind of fault into each of the operation's transactions."""
     ends = []
     for at in range(20):
-        fault, after = Fault(kind, at, at_work), world.copy()
-        laws = Laws(after, fault)
+        fault, after = Fault(kind, at, in_handler), world.copy()
+        model = Model(after, fault)
         try:
-            said = law(laws)
-        except Died:
-            said = ("died",)
-        except Away:
-            said = ("away",)
-        except Refused as refused:
-            said = ("refused", str(refused))
+            result = operation(model)
+        except Crashed:
+            result = ("died",)
+        except Unavailable:
+            result = ("away",)
+        except Rejected as refused:
+            result = ("refused", str(refused))
         if fault.fired:
-            ends.append((after, said, fault))
-        elif laws.transactions <= at:
+            ends.append((after, result, fault))
+        elif model.transactions <= at:
             break
     return ends
