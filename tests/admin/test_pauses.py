@@ -73,7 +73,7 @@ def test_resume_is_rate_limited(place: Place) -> None:
         place.run("UPDATE core.pauses SET released_at = now() - interval '1 hour'")
         assert len(send(place)) == many
     put(place, "new")
-    assert send(place) == ["new"], "what comes after the end does not wait"
+    assert send(place) == ["new"], "a job enqueued after the pause is not held"
 
 
 def test_throttled_job_runs_at_its_rate(place: Place) -> None:

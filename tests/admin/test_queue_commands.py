@@ -136,8 +136,8 @@ def test_schedule_lists_and_runs_entries(place: Place, shell: Shell) -> None:
     assert found["nightly"].next > datetime.now(UTC)
     assert "often" in shell("schedule").stdout
 
-    said: Result = shell("schedule", "--run", "nightly", "--actor", "ann", "--note", "it was missed")
+    printed: Result = shell("schedule", "--run", "nightly", "--actor", "ann", "--note", "it was missed")
     [job_id] = lease(place)
-    assert said.stdout == f"nightly runs now: job {job_id}\n"
+    assert printed.stdout == f"nightly runs now: job {job_id}\n"
     assert audited(place)[0][:3] == (Action.run_now, "ann", "it was missed")
     assert "no entry 'x'" in shell("schedule", "--run", "x", code=1).stderr

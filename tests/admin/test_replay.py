@@ -203,7 +203,7 @@ class RunningJob:
 
     def __init__(self, place: Place, job_id: str, generation: int | None) -> None:
         self.place, self.copy = place, Delivery(arrival(job_id), generation=generation, dispatches=1)
-        self.inside, self.go_on, self.fail = threading.Event(), threading.Event(), False
+        self.inside, self.proceed, self.fail = threading.Event(), threading.Event(), False
         self.thread = threading.Thread(target=self._run)
 
     def _run(self) -> None:
@@ -212,7 +212,7 @@ class RunningJob:
 
     def _handler(self, session: object, job: object) -> None:
         self.inside.set()
-        assert self.go_on.wait(20)
+        assert self.proceed.wait(20)
         if self.fail:
             raise RuntimeError("boom")
 
@@ -222,7 +222,7 @@ class RunningJob:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.go_on.set()
+        self.proceed.set()
         self.thread.join(20)
         assert not self.thread.is_alive()
 
@@ -233,7 +233,7 @@ def waits_for_lock(place: Place) -> None:
         if place.one(WAITING):
             return
         threading.Event().wait(0.005)
-    raise AssertionError("nobody waits for a lock")
+    raise AssertionError("no backend is waiting for a lock")
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -248,9 +248,9 @@ def test_replay_waits_for_running_job_outcome(place: Place, fails: bool) -> None
         except Refused as error:
             found.append(type(error))
 
-    at_work = RunningJob(place, "a", place.waiting("a").generation)
-    at_work.fail = fails
-    with at_work:
+    running = RunningJob(place, "a", place.waiting("a").generation)
+    running.fail = fails
+    with running:
         thread = threading.Thread(target=attempt)
         thread.start()
         waits_for_lock(place)

@@ -95,11 +95,11 @@ def test_worker_keeps_atomic_fetch_and_late_ack_after_failover(two: BrokerPair, 
             assert calls(two.server, "brpop") == 0, "fell back to kombu's fetch"
         else:
             _send_unreadable_properties(two.second)
-            until(lambda: state.letters(), 30, "py-amqp's own reader ends the worker over it")
+            until(lambda: state.letters(), 30, "the unreadable message is dead-lettered")
         second.send_task("credit", kwargs={"pause": 60}, task_id=held)
         until(state.running, 60)
         worker.kill()
-        until(lambda: messages(two.second) == 1, 30, "what has no outcome is still with the broker")
+        until(lambda: messages(two.second) == 1, 30, "the unfinished job is still in the broker")
         assert (state.effects(before), state.effects(after), state.effects(held)) == (1, 1, 0)
     finally:
         worker.end()

@@ -113,7 +113,7 @@ def test_message_survives_worker_killed_during_fetch(
         assert own_redis.client().hlen("unacked") == (0 if kombus else 1)
         if not kombus:
             second.start()
-            until(lambda: state.settled(job_id), 60, "it comes again")
+            until(lambda: state.settled(job_id), 60, "the job is redelivered")
             assert state.effects(job_id) == 1
     finally:
         worker.stop()

@@ -57,14 +57,18 @@ def test_message_taken_by_abandoned_fetch_is_restored(own_redis: Valkey, monkeyp
             proxy.hold("EVALSHA")
             until(lambda: drained(channel, 1) or proxy.holds, 10, "a fetch")
             given_up = channel.client.connection._sock
-            until(lambda: drained(channel, 1) or channel.client.connection._sock is not given_up, 20, "it is noticed")
+            until(
+                lambda: drained(channel, 1) or channel.client.connection._sock is not given_up,
+                20,
+                "the broken connection is noticed",
+            )
             drained(channel, 1)
             channel.qos.prefetch_count = 1
             publish(own_redis.url, {"n": 1})
             drain(channel)
             publish(own_redis.url, {"n": 2})
             proxy.release()
-            until(lambda: len(notes(own_redis)) == 2, 10, "what was given up has taken a message")
+            until(lambda: len(notes(own_redis)) == 2, 10, "the abandoned fetch has taken a message")
             channel.found[0].ack()
             assert drain(channel, 2)[-1].payload == {"n": 2}
     finally:
@@ -172,9 +176,9 @@ def test_consumer_backs_off_while_server_is_busy(own_redis: Valkey) -> None:
     with consuming(own_redis.url, unacked_restore_throttle=1_000_000) as channel:
         drained(channel, 1)
         thread.start()
-        until(lambda: _is_busy(own_redis), 10, "it is busy")
+        until(lambda: _is_busy(own_redis), 10, "the server is busy")
         connected = channel.client.connection._sock
-        until(lambda: drained(channel, 1) or channel._brpop_sent_at + 1 < time.monotonic(), 10, "it was asked")
+        until(lambda: drained(channel, 1) or channel._brpop_sent_at + 1 < time.monotonic(), 10, "a fetch was sent")
         for _ in range(5):
             drained(channel, 1)
         own_redis.client().script_kill()

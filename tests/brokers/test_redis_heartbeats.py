@@ -40,7 +40,7 @@ def test_killed_worker_gets_its_messages_back_after_restart(
         until(lambda: state.running() and worker.has_logged("[plain] received"), 30)
         worker.kill()
     worker.start()
-    until(lambda: all(map(state.settled, jobs)) and worker.has_logged("[plain] succeeded"), 20, "all come again")
+    until(lambda: all(map(state.settled, jobs)) and worker.has_logged("[plain] succeeded"), 20, "all are redelivered")
     assert [state.effects(job_id) for job_id in jobs] == [1, 1]
     until(lambda: messages(broker_url) == 0, 10, "all are acknowledged")
 
@@ -109,7 +109,7 @@ def test_stalled_worker_drops_its_prefetched_messages(
         again = uuid4().hex
         other.kill()
         sender.send_task("credit", task_id=again)
-        until(lambda: state.settled(again), 20, "it goes on")
+        until(lambda: state.settled(again), 20, "the worker resumes")
     finally:
         for worker in workers:
             worker.end()
@@ -172,7 +172,9 @@ def test_late_ack_or_reject_does_not_affect_redelivered_message(own_redis: Valke
             for message in new:
                 message.ack()
             assert not server.exists(unacked, f"{unacked}_index", f"{prefix}jobs")
-            until(lambda: drained(other, 4) or server.zcard(f"{unacked}_heartbeats") == 1, 10, "it is forgotten")
+            until(
+                lambda: drained(other, 4) or server.zcard(f"{unacked}_heartbeats") == 1, 10, "its heartbeat is removed"
+            )
 
 
 def test_live_and_plain_kombu_consumers_keep_their_messages(own_redis: Valkey) -> None:

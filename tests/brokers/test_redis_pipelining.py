@@ -139,7 +139,7 @@ def test_disconnect_mid_batch_confirms_only_answered_rows(
     assert isinstance(sent.error, redis.exceptions.ConnectionError), "the original error is reported"
     assert sent.refused == {}
     assert sent.confirmed == set(range(passes // 20 * 20)), "only completed round trips count"
-    until(lambda: length(redis_url) == 1 + passes, 60, "what has passed is there")
+    until(lambda: length(redis_url) == 1 + passes, 60, "the forwarded messages are queued")
     assert waiting(redis_url) == names(1000, *range(passes))
     half_way.left = None
     again = [one for one in rows if one.id not in sent.confirmed]
@@ -174,7 +174,7 @@ def test_relay_loses_no_rows_after_disconnect(
     with pytest.raises(redis.exceptions.ConnectionError):
         relay.step()
     assert lane.one("SELECT count(*) FROM core.inbox WHERE leased_until IS NULL AND dispatches = 0") == 30
-    until(lambda: length(redis_url, "q") == 12, 60, "what has passed is there")
+    until(lambda: length(redis_url, "q") == 12, 60, "the forwarded messages are queued")
     half_way.left = None
     assert relay.step() == 30
     assert drain_job_ids(redis_url) == jobs[:12] + jobs
@@ -195,9 +195,9 @@ def test_failing_queue_does_not_block_other_rows(publish: Callable[..., Publishe
         with contextlib.suppress(redis.exceptions.ResponseError):
             relay.step()
     assert Counter(drain_job_ids(redis_url)) == {"one": 1, "two": 1, "three": 1, "four": 1}
-    said = lane.error("bad") or ""
-    assert "WRONGTYPE" in said
-    assert "LPUSH" not in said, "the error must not quote the message"
+    error_text = lane.error("bad") or ""
+    assert "WRONGTYPE" in error_text
+    assert "LPUSH" not in error_text, "the error must not quote the message"
     assert lane.one("SELECT count(*) FROM core.inbox WHERE relay_error IS NULL AND leased_until > now()") == 4
 
 
@@ -244,7 +244,7 @@ def test_relay_loses_no_rows_when_server_is_killed(
     runs.start()
     try:
         for part in (1, 2, 3):
-            until(lambda: lane.one(LEASED) >= 700 * part, 60, "it is on its way")  # noqa: B023 – waited for here
+            until(lambda: lane.one(LEASED) >= 700 * part, 60, "publishing is under way")  # noqa: B023 – waited for here
             own_redis.kill()
             own_redis.start()
         until(lambda: lane.one(LEASED) == 3000, 60, "all are sent")

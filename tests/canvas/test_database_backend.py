@@ -21,7 +21,7 @@ def backend(database: str) -> str:
 
 
 @pytest.fixture
-def desk(broker_url: str, backend: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
+def producer(broker_url: str, backend: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
     (tmp_path / "points").mkdir()
     made = CanvasClient(broker_url, backend, state, tmp_path / "points")
     yield made
@@ -30,55 +30,55 @@ def desk(broker_url: str, backend: str, state: State, tmp_path: Path) -> Iterato
 
 @on_one_broker
 def test_chords_and_results_work_with_database_backend(
-    desk: CanvasClient, start_worker: Callable[..., Worker], backend: str, database: str, tmp_path: Path
+    producer: CanvasClient, start_worker: Callable[..., Worker], backend: str, database: str, tmp_path: Path
 ) -> None:
     worker = start_worker(
         result_backend=backend,
         task_track_started=True,
         result_chord_retry_interval=0.3,
         concurrency=3,
-        environment={"CANVAS": "1", failpoints.VARIABLE: str(desk.points)},
+        environment={"CANVAS": "1", failpoints.VARIABLE: str(producer.points)},
     )
-    s, first, alone, dead, switch = desk.s, new(), new(), new(), tmp_path / "switch"
-    desk.arm("after_commit", "process", first)
+    s, first, alone, dead, switch = producer.s, new(), new(), new(), tmp_path / "switch"
+    producer.arm("after_commit", "process", first)
     line = chain(
         group(s("step", 1, task_id=first), s("plain_step", 2), s("step", 3, how="retry")), s("total"), s("step")
     )
     result = line.apply_async()
-    desk.fired("after_commit")
+    producer.fired("after_commit")
     assert result.get(timeout=60) == 2 + 3 + 4 + 1
-    assert len(desk.runs("total")) == 1
+    assert len(producer.runs("total")) == 1
 
-    desk.arm("before_store", "process", alone)
+    producer.arm("before_store", "process", alone)
     assert s("step", 41, task_id=alone).apply_async().get(timeout=60) == 42
     for _ in range(2):
         # Count from the current value: the crash record and broker redeliveries are duplicates too.
         before = worker.text().count(f"duplicate job_id={alone}")
         s("step", 41, task_id=alone).apply_async()
         until(lambda n=before: worker.text().count(f"duplicate job_id={alone}") > n, 60, "a duplicate")
-    until(lambda: desk.app.AsyncResult(alone).state == "SUCCESS", 20, "not STARTED for ever")
-    assert desk.app.AsyncResult(alone).get(timeout=5) == 42
+    until(lambda: producer.app.AsyncResult(alone).state == "SUCCESS", 20, "not STARTED for ever")
+    assert producer.app.AsyncResult(alone).get(timeout=5) == 42
 
     body = s("total")
     body.set(link_error=[s("errback")])
     failed = chord([s("step", how="dead", switch=str(switch), task_id=dead), s("step", 5)], body).apply_async()
-    desk.fails(failed)
+    producer.fails(failed)
     switch.touch()
-    replay(database, dead, desk.state)
-    until(lambda: desk.app.AsyncResult(dead).state == "SUCCESS", 60, "the header's replay")
-    assert desk.app.AsyncResult(failed.id).state == "FAILURE"
-    until(lambda: desk.runs("errback"), 30, "the body's errback")
-    assert [run["got"] for run in desk.runs("errback")] == [failed.id]
-    assert len(desk.runs("total")) == 1
+    replay(database, dead, producer.state)
+    until(lambda: producer.app.AsyncResult(dead).state == "SUCCESS", 60, "the header's replay")
+    assert producer.app.AsyncResult(failed.id).state == "FAILURE"
+    until(lambda: producer.runs("errback"), 30, "the body's errback")
+    assert [run["got"] for run in producer.runs("errback")] == [failed.id]
+    assert len(producer.runs("total")) == 1
 
     # An unsendable body is dead-lettered, although `chord_unlock` is a plain task.
     unsent = chord([s("step", 1), s("step", 2)], s("total").set(expires="whenever", link_error=[s("errback")]))
     body = unsent.apply_async()
-    letter = until(lambda: desk.state.letter(body.id), 60, "the body's letter")
+    letter = until(lambda: producer.state.letter(body.id), 60, "the body's dead letter")
     assert (letter.reason, letter.task, letter.payload["args"]) == ("broker", "total", [[2, 3]])
     assert letter.payload["parent"]["task"] == "celery.chord_unlock"
-    desk.fails(body)
-    until(lambda: [run for run in desk.runs("errback") if run["got"] == body.id], 30, "the body's errback")
-    replay(database, body.id, desk.state)
-    until(lambda: desk.runs("total", body.id), 60, "the body")
-    assert [run["got"] for run in desk.runs("total", body.id)] == [[2, 3]]
+    producer.fails(body)
+    until(lambda: [run for run in producer.runs("errback") if run["got"] == body.id], 30, "the body's errback")
+    replay(database, body.id, producer.state)
+    until(lambda: producer.runs("total", body.id), 60, "the body")
+    assert [run["got"] for run in producer.runs("total", body.id)] == [[2, 3]]

@@ -12,7 +12,7 @@ from tests.rigs.workers import State, Worker, until
 
 
 @pytest.fixture
-def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
+def producer(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
     made = CanvasClient(broker_url, redis_url, state, tmp_path)
     yield made
     made.close()
@@ -26,7 +26,7 @@ def gate(broker_url: str) -> Iterator[Gate]:
 
 
 def test_callbacks_are_sent_after_broker_outage(
-    desk: CanvasClient, gate: Gate, start_worker: Callable[..., Worker], redis_url: str, broker_url: str
+    producer: CanvasClient, gate: Gate, start_worker: Callable[..., Worker], redis_url: str, broker_url: str
 ) -> None:
     """Publishing is retried. After `outage_hold` the message is requeued, and its redelivery sends the callback."""
     gate.open()
@@ -42,7 +42,7 @@ def test_callbacks_are_sent_after_broker_outage(
         environment={"CANVAS": "1"},
     )
     gate.shut()
-    s = desk.s
+    s = producer.s
     lead, gid = new(), new()
     line = chain(s("step", task_id=lead), s("plain_step"), s("step")).apply_async()
     until(lambda: worker.has_logged(f"a callback of job {lead} can't be sent now"), 60, "it is held")
@@ -57,8 +57,8 @@ def test_callbacks_are_sent_after_broker_outage(
     until(lambda: worker.text().count("duplicate job_id=") >= 2, 90, "both went back to the broker")
     gate.open()
     assert parts.get(timeout=90) == 5
-    until(lambda: desk.runs("errback"), 60, "the errback")
-    assert [run["got"] for run in desk.runs("errback")] == [failing.id]
-    assert len(desk.runs("total")) == 1
-    assert len(desk.runs("step")) == 4
-    assert len(desk.runs("plain_step")) == 1
+    until(lambda: producer.runs("errback"), 60, "the errback")
+    assert [run["got"] for run in producer.runs("errback")] == [failing.id]
+    assert len(producer.runs("total")) == 1
+    assert len(producer.runs("step")) == 4
+    assert len(producer.runs("plain_step")) == 1

@@ -30,14 +30,14 @@ EXCHANGE = "nobody-listens"
 
 
 @pytest.fixture
-def desk(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
+def producer(broker_url: str, redis_url: str, state: State, tmp_path: Path) -> Iterator[CanvasClient]:
     made = CanvasClient(broker_url, redis_url, state, tmp_path)
     yield made
     made.close()
 
 
 @pytest.fixture
-def worker(start_worker: Callable[..., Worker], redis_url: str, desk: CanvasClient) -> Worker:
+def worker(start_worker: Callable[..., Worker], redis_url: str, producer: CanvasClient) -> Worker:
     return start_worker(result_backend=redis_url, concurrency=3, environment={"CANVAS": "1"})
 
 
@@ -49,14 +49,14 @@ def operator(database: str) -> Iterator[Harness]:
     made.close()
 
 
-def letters(desk: CanvasClient, parent: str, count: int) -> list[Any]:
+def letters(producer: CanvasClient, parent: str, count: int) -> list[Any]:
     """Wait for exactly `count` dead letters of the callbacks of job `parent`, and return them."""
 
     def found() -> list[Any]:
         query = "SELECT * FROM core.dead_letters WHERE failures->0->'parent'->>'job_id' = :parent ORDER BY id"
-        return desk.state.sql(query, parent=parent)
+        return producer.state.sql(query, parent=parent)
 
-    until(lambda: len(found()) >= count, 60, f"{count} letters behind {parent}")
+    until(lambda: len(found()) >= count, 60, f"{count} dead letters for the callbacks of {parent}")
     assert len(found()) == count
     return found()
 
@@ -66,72 +66,72 @@ def replay(operator: Harness, letter: Any) -> None:
 
 
 def test_each_kind_of_unsendable_callback_is_dead_lettered(
-    desk: CanvasClient, worker: Worker, operator: Harness
+    producer: CanvasClient, worker: Worker, operator: Harness
 ) -> None:
-    check_link(desk, operator)
-    check_chain_resumes(desk, operator)
-    check_unserializable_result(desk, operator)
-    check_group_member(desk)
-    check_chord_body(desk, operator)
-    check_unserializable_chord_member(desk)
-    check_errback(desk)
-    check_plain_task(desk, operator)
-    check_conflicting_id(desk)
-    check_outside_prefix(desk, operator)
-    until(lambda: not desk.state.sql("SELECT 1 FROM core.inbox"), 60, "nothing is sent for ever")
+    check_link(producer, operator)
+    check_chain_resumes(producer, operator)
+    check_unserializable_result(producer, operator)
+    check_group_member(producer)
+    check_chord_body(producer, operator)
+    check_unserializable_chord_member(producer)
+    check_errback(producer)
+    check_plain_task(producer, operator)
+    check_conflicting_id(producer)
+    check_outside_prefix(producer, operator)
+    until(lambda: not producer.state.sql("SELECT 1 FROM core.inbox"), 60, "nothing is sent for ever")
 
 
-def check_link(desk: CanvasClient, operator: Harness) -> None:
-    s, lead = desk.s, new()
+def check_link(producer: CanvasClient, operator: Harness) -> None:
+    s, lead = producer.s, new()
     bad = s("step", 5).set(expires=INVALID_EXPIRES)
     one = s("step", task_id=lead).set(link=[s("step", add=1), bad, s("plain_step")])
     headers = {"harness_correlation_id": lead}
     for _ in range(2):
         one.clone().apply_async(headers=headers)
-    [letter] = letters(desk, lead, 1)
-    until(lambda: len(desk.of(lead)) >= 3, 60, "its neighbours")
-    assert {("step", 1), ("plain_step", 1)} <= set(desk.of(lead))
-    assert desk.state.fence(lead) == "done"
+    [letter] = letters(producer, lead, 1)
+    until(lambda: len(producer.of(lead)) >= 3, 60, "its neighbours")
+    assert {("step", 1), ("plain_step", 1)} <= set(producer.of(lead))
+    assert producer.state.fence(lead) == "done"
     assert (letter.reason, letter.task, letter.consumer, letter.queue) == ("broker", "step", "tests/step", "jobs")
     assert (letter.correlation_id, letter.payload["args"], letter.payload["step"]) == (lead, [1, 5], "link 1")
     assert letter.payload["parent"] == {"job_id": lead, "task": "step", "consumer": "tests/step"}
     assert (letter.error_type, letter.status) == ("ValueError", "pending_review")
-    until(lambda: letters(desk, lead, 1)[0].alerted_at, 30, "the project is told")
-    audit = desk.state.sql("SELECT * FROM core.audit_log WHERE letter_id = :id", id=letter.id)
+    until(lambda: letters(producer, lead, 1)[0].alerted_at, 30, "the dead letter is reported")
+    audit = producer.state.sql("SELECT * FROM core.audit_log WHERE letter_id = :id", id=letter.id)
     assert [(row.action, row.details["comes_after"]) for row in audit] == [("dead_lettered", lead)]
     replay(operator, letter)
-    until(lambda: desk.state.fence(letter.job_id) == "done", 60, "the replayed step")
-    assert [run["got"] for run in desk.runs("step", letter.job_id)] == [1]
+    until(lambda: producer.state.fence(letter.job_id) == "done", 60, "the replayed step")
+    assert [run["got"] for run in producer.runs("step", letter.job_id)] == [1]
     # Resending the job runs none of its job callbacks again.
-    before = len(desk.runs("step"))
+    before = len(producer.runs("step"))
     one.clone().apply_async(headers=headers)
     other = s("step", task_id=new()).apply_async()
     assert other.get(timeout=60) == 1
-    until(lambda: len(desk.runs("plain_step")) >= 2, 60, "the plain link of the duplicate")
-    assert len(desk.runs("step")) == before + 1
-    assert letters(desk, lead, 1)[0].resolved_at
+    until(lambda: len(producer.runs("plain_step")) >= 2, 60, "the plain link of the duplicate")
+    assert len(producer.runs("step")) == before + 1
+    assert letters(producer, lead, 1)[0].resolved_at
 
 
-def check_chain_resumes(desk: CanvasClient, operator: Harness) -> None:
-    s, lead = desk.s, new()
+def check_chain_resumes(producer: CanvasClient, operator: Harness) -> None:
+    s, lead = producer.s, new()
     line = chain(s("step", task_id=lead), s("step").set(expires=INVALID_EXPIRES), s("step", add=10)).apply_async()
-    [letter] = letters(desk, lead, 1)
-    until(lambda: desk.app.AsyncResult(line.id).state == "FAILURE", 30, "nobody waits for the end of the chain")
-    assert desk.runs("step", line.id) == []
+    [letter] = letters(producer, lead, 1)
+    until(lambda: producer.app.AsyncResult(line.id).state == "FAILURE", 30, "the chain's result is a failure")
+    assert producer.runs("step", line.id) == []
     replay(operator, letter)
-    until(lambda: desk.runs("step", line.id), 60, "the rest of the chain")
-    until(lambda: desk.app.AsyncResult(line.id).state == "SUCCESS", 30, "its result")
-    assert desk.app.AsyncResult(line.id).get(timeout=5) == 12
-    assert letters(desk, lead, 1)[0].resolved_at
+    until(lambda: producer.runs("step", line.id), 60, "the rest of the chain")
+    until(lambda: producer.app.AsyncResult(line.id).state == "SUCCESS", 30, "its result")
+    assert producer.app.AsyncResult(line.id).get(timeout=5) == 12
+    assert letters(producer, lead, 1)[0].resolved_at
 
 
-def check_unserializable_result(desk: CanvasClient, operator: Harness) -> None:
-    s, lead = desk.s, new()
+def check_unserializable_result(producer: CanvasClient, operator: Harness) -> None:
+    s, lead = producer.s, new()
     odd = s("step", how="unserialisable", task_id=lead).set(link=[s("step"), s("step", 7, si=True)])
     chain(odd, s("plain_step")).apply_async()
-    found = {letter.payload["step"]: letter for letter in letters(desk, lead, 2)}
+    found = {letter.payload["step"]: letter for letter in letters(producer, lead, 2)}
     assert set(found) == {"link 0", "chain"}, "a link that takes no result is sent"
-    until(lambda: [run for run in desk.runs("step") if run["got"] == 7], 30, "it ran")
+    until(lambda: [run for run in producer.runs("step") if run["got"] == 7], 30, "it ran")
     for letter in found.values():
         assert (letter.reason, bytes(letter.body)) == ("undecodable", b"")
         assert "nothing to replay" in letter.error_message
@@ -141,105 +141,105 @@ def check_unserializable_result(desk: CanvasClient, operator: Harness) -> None:
             replay(operator, letter)
 
 
-def check_group_member(desk: CanvasClient) -> None:
-    s, lead = desk.s, new()
+def check_group_member(producer: CanvasClient) -> None:
+    s, lead = producer.s, new()
     members = group(s("step", 1), s("step", 2).set(serializer="no such"), s("step", 3))
     s("step", task_id=lead).set(link=[members]).apply_async(headers={"harness_correlation_id": lead})
-    [letter] = letters(desk, lead, 1)
+    [letter] = letters(producer, lead, 1)
     assert letter.payload["args"] == [1, 2]
-    until(lambda: len(desk.of(lead)) >= 3, 60, "the other members")
-    assert len(desk.of(lead)) == 3
+    until(lambda: len(producer.of(lead)) >= 3, 60, "the other members")
+    assert len(producer.of(lead)) == 3
 
 
-def check_chord_body(desk: CanvasClient, operator: Harness) -> None:
-    s, first, second = desk.s, new(), new()
+def check_chord_body(producer: CanvasClient, operator: Harness) -> None:
+    s, first, second = producer.s, new(), new()
     body = s("total").set(expires=INVALID_EXPIRES, link_error=[s("errback")])
     result = chord([s("step", 1, task_id=first), s("step", 2, task_id=second)], body).apply_async()
-    desk.fails(result)
-    until(lambda: desk.state.letter(result.id), 60, "the body's letter")
-    letter = desk.state.letter(result.id)
+    producer.fails(result)
+    until(lambda: producer.state.letter(result.id), 60, "the body's dead letter")
+    letter = producer.state.letter(result.id)
     assert letter.failures[0]["parent"]["job_id"] in (first, second)
     assert (letter.reason, letter.payload["args"], letter.payload["step"]) == (
         "broker",
         [[2, 3]],
         "the body of the chord",
     )
-    until(lambda: [run for run in desk.runs("errback") if run["got"] == result.id], 60, "the body's errback")
+    until(lambda: [run for run in producer.runs("errback") if run["got"] == result.id], 60, "the body's errback")
     replay(operator, letter)
-    until(lambda: desk.runs("total", result.id), 60, "the body")
-    assert [run["got"] for run in desk.runs("total", result.id)] == [[2, 3]]
+    until(lambda: producer.runs("total", result.id), 60, "the body")
+    assert [run["got"] for run in producer.runs("total", result.id)] == [[2, 3]]
 
 
-def check_unserializable_chord_member(desk: CanvasClient) -> None:
-    s, odd = desk.s, new()
+def check_unserializable_chord_member(producer: CanvasClient) -> None:
+    s, odd = producer.s, new()
     result = chord([s("step", how="unserialisable", task_id=odd), s("step", 2)], s("total")).apply_async()
-    desk.fails(result)
-    [letter] = letters(desk, odd, 1)
+    producer.fails(result)
+    [letter] = letters(producer, odd, 1)
     assert (letter.job_id, letter.task, letter.reason) == (result.id, "total", "undecodable")
-    assert desk.state.fence(odd) == "done"
-    assert desk.runs("total", result.id) == []
+    assert producer.state.fence(odd) == "done"
+    assert producer.runs("total", result.id) == []
 
 
-def check_errback(desk: CanvasClient) -> None:
-    s, dead = desk.s, new()
+def check_errback(producer: CanvasClient) -> None:
+    s, dead = producer.s, new()
     bad = s("plain_errback").set(expires=INVALID_EXPIRES)
     s("step", how="dead", task_id=dead).set(link_error=[bad, s("errback")]).apply_async()
-    [letter] = letters(desk, dead, 1)
+    [letter] = letters(producer, dead, 1)
     assert (letter.task, letter.payload["step"], letter.payload["args"]) == ("plain_errback", "errback 0", [dead])
-    until(lambda: [run for run in desk.runs("errback") if run["got"] == dead], 60, "the other errback")
-    assert desk.state.letter(dead).reason == "permanent"
+    until(lambda: [run for run in producer.runs("errback") if run["got"] == dead], 60, "the other errback")
+    assert producer.state.letter(dead).reason == "permanent"
 
 
-def check_plain_task(desk: CanvasClient, operator: Harness) -> None:
-    s, lead = desk.s, new()
+def check_plain_task(producer: CanvasClient, operator: Harness) -> None:
+    s, lead = producer.s, new()
     s("step", task_id=lead).set(link=[s("plain_step", 5).set(expires=INVALID_EXPIRES)]).apply_async()
-    [letter] = letters(desk, lead, 1)
+    [letter] = letters(producer, lead, 1)
     assert (letter.service, letter.task, letter.consumer) == ("tests", "plain_step", "tests/outside:plain_step")
     replay(operator, letter)
-    until(lambda: desk.runs("plain_step", letter.job_id), 60, "it ran")
-    until(lambda: letters(desk, lead, 1)[0].resolved_at, 30, "its letter is closed")
-    assert desk.state.inbox(letter.job_id) is None, "the relay deletes the row"
-    assert desk.state.fence(letter.job_id) is None
-    assert len(desk.runs("plain_step", letter.job_id)) == 1
+    until(lambda: producer.runs("plain_step", letter.job_id), 60, "it ran")
+    until(lambda: letters(producer, lead, 1)[0].resolved_at, 30, "its dead letter is closed")
+    assert producer.state.inbox(letter.job_id) is None, "the relay deletes the row"
+    assert producer.state.fence(letter.job_id) is None
+    assert len(producer.runs("plain_step", letter.job_id)) == 1
 
 
-def check_conflicting_id(desk: CanvasClient) -> None:
+def check_conflicting_id(producer: CanvasClient) -> None:
     """A callback that reuses the ID of a finished or waiting job becomes a conflict and leaves that job alone."""
-    s, lead, report = desk.s, new(), new()
+    s, lead, report = producer.s, new(), new()
     assert s("step", 7, task_id=report).apply_async().get(timeout=60) == 8
     same = s("step", got=7, task_id=report, si=True).set(expires=INVALID_EXPIRES)
     other = s("step", 8, task_id=report, si=True).set(expires=INVALID_EXPIRES)
     for _ in range(2):
         s("step", task_id=lead).set(link=[same, other]).apply_async()
-    [letter] = letters(desk, lead, 1)
+    [letter] = letters(producer, lead, 1)
     assert letter.job_id.startswith(f"{report}#")
     assert (letter.reason, letter.payload["args"]) == ("conflict", [8])
-    assert [run["got"] for run in desk.runs("step", report)] == [7]
+    assert [run["got"] for run in producer.runs("step", report)] == [7]
 
     lead, waiting = new(), new()
     s("step", 7, task_id=waiting).set(countdown=4).apply_async()
-    until(lambda: desk.state.inbox(waiting), 60, "it waits")
+    until(lambda: producer.state.inbox(waiting), 60, "it waits")
     s("step", task_id=lead).set(
         link=[s("step", 8, task_id=waiting, si=True).set(expires=INVALID_EXPIRES)]
     ).apply_async()
-    [letter] = letters(desk, lead, 1)
+    [letter] = letters(producer, lead, 1)
     assert (letter.reason, letter.payload["args"]) == ("conflict", [8])
-    until(lambda: desk.state.fence(waiting) == "done", 60, "it runs")
-    assert [run["got"] for run in desk.runs("step", waiting)] == [7]
+    until(lambda: producer.state.fence(waiting) == "done", 60, "it runs")
+    assert [run["got"] for run in producer.runs("step", waiting)] == [7]
 
 
-def check_outside_prefix(desk: CanvasClient, operator: Harness) -> None:
+def check_outside_prefix(producer: CanvasClient, operator: Harness) -> None:
     """The replay of an unknown task whose name starts with `outside:` must not be closed as sent."""
     odd = new()
-    desk.s("outside:plain_step", task_id=odd).apply_async()
-    until(lambda: desk.state.inbox(odd), 60, "it waits for a worker that knows it")
-    desk.state.sql("UPDATE core.inbox SET attempts = 4, available_at = now() WHERE job_id = :id", id=odd)
-    letter = until(lambda: desk.state.letter(odd), 60, "its letter")
+    producer.s("outside:plain_step", task_id=odd).apply_async()
+    until(lambda: producer.state.inbox(odd), 60, "it waits for a worker that knows it")
+    producer.state.sql("UPDATE core.inbox SET attempts = 4, available_at = now() WHERE job_id = :id", id=odd)
+    letter = until(lambda: producer.state.letter(odd), 60, "its letter")
     assert letter.reason == "unknown_task"
     replay(operator, letter)
-    until(lambda: (row := desk.state.inbox(odd)) and row.failures, 60, "its copy is looked at, and waits")
-    assert desk.state.fence(odd) == "waiting"
-    desk.state.sql("DELETE FROM core.inbox WHERE job_id = :id", id=odd)
+    until(lambda: (row := producer.state.inbox(odd)) and row.failures, 60, "the replay is delivered and deferred")
+    assert producer.state.fence(odd) == "waiting"
+    producer.state.sql("DELETE FROM core.inbox WHERE job_id = :id", id=odd)
 
 
 on_redis = pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
@@ -250,25 +250,25 @@ def test_unroutable_callback_on_redis_is_recorded_once_despite_crashes(
     start_worker: Callable[..., Worker], broker_url: str, redis_url: str, state: State, tmp_path: Path
 ) -> None:
     """kombu drops unroutable messages. The process dies between writing the dead letter and acknowledging."""
-    desk = CanvasClient(broker_url, redis_url, state, tmp_path)
-    environment = {"CANVAS": "1", failpoints.VARIABLE: str(desk.points)}
+    producer = CanvasClient(broker_url, redis_url, state, tmp_path)
+    environment = {"CANVAS": "1", failpoints.VARIABLE: str(producer.points)}
     worker = start_worker(result_backend=redis_url, harness_relay="off", environment=environment)
-    s, lead = desk.s, new()
+    s, lead = producer.s, new()
     step_ids = [assign_ids({}, "tests/step", lead, "link", position)["options"]["task_id"] for position in range(3)]
     for step_id in step_ids[:2]:
-        desk.armed[step_id] = failpoints.arm(desk.points, "before_alert", "kill_process", step_id)
+        producer.armed[step_id] = failpoints.arm(producer.points, "before_alert", "kill_process", step_id)
     bad = s("step", 1).set(exchange="no-such-exchange", routing_key="x")
     s("step", task_id=lead).set(link=[bad.clone(), bad.clone(), bad.clone(), s("step", 2)]).apply_async()
-    found = letters(desk, lead, 3)
+    found = letters(producer, lead, 3)
     assert [letter.job_id for letter in found] == step_ids
     assert {(letter.reason, letter.error_type, letter.queue) for letter in found} == {("broker", "NoRoute", "jobs")}
-    until(lambda: all(desk.armed[one].fired for one in step_ids[:2]), 60, "both died")
-    until(lambda: [run for run in desk.runs("step") if run["got"] == 1], 60, "the last link, by the third delivery")
-    until(lambda: desk.app.AsyncResult(lead).state == "FAILURE", 60, "it is told to the end")
+    until(lambda: all(producer.armed[one].fired for one in step_ids[:2]), 60, "both died")
+    until(lambda: [run for run in producer.runs("step") if run["got"] == 1], 60, "the last link, by the third delivery")
+    until(lambda: producer.app.AsyncResult(lead).state == "FAILURE", 60, "the failure is stored")
     assert worker.alive
     assert len(state.letters()) == 3
     assert state.effects(lead) == 1
-    desk.close()
+    producer.close()
 
 
 on_rabbitmq = pytest.mark.parametrize(
@@ -281,7 +281,7 @@ def test_callback_rejected_by_rabbitmq_is_dead_lettered(
     start_worker: Callable[..., Worker], broker_url: str, redis_url: str, state: State, tmp_path: Path
 ) -> None:
     """Covers a missing exchange, a missing binding, an invalid priority, a full queue and a mismatched declaration."""
-    desk = CanvasClient(broker_url, redis_url, state, tmp_path)
+    producer = CanvasClient(broker_url, redis_url, state, tmp_path)
     with Connection(broker_url) as connection:
         channel = connection.default_channel
         limit = {"x-max-length": 1, "x-overflow": "reject-publish"}
@@ -293,7 +293,7 @@ def test_callback_rejected_by_rabbitmq_is_dead_lettered(
         harness_relay="off",
         environment={"CANVAS": "1"},
     )
-    s, lead = desk.s, new()
+    s, lead = producer.s, new()
     bad = {
         "missing": s("step", 1).set(exchange="no-such-exchange", routing_key="x"),
         "nowhere": s("step", 2).set(exchange=EXCHANGE, routing_key="x"),
@@ -303,7 +303,7 @@ def test_callback_rejected_by_rabbitmq_is_dead_lettered(
     }
     good = s("step", 5)
     s("step", task_id=lead).set(link=[*bad.values(), good]).apply_async()
-    found = {letter.payload["args"][1]: letter for letter in letters(desk, lead, 5)}
+    found = {letter.payload["args"][1]: letter for letter in letters(producer, lead, 5)}
     assert sorted(found) == [1, 2, 3, 4, 6]
     for letter in found.values():
         assert (letter.reason, bool(letter.body)) == ("broker", True), letter.error_message
@@ -312,9 +312,9 @@ def test_callback_rejected_by_rabbitmq_is_dead_lettered(
     assert "MessageNacked" in found[4].error_message
     assert "PRECONDITION_FAILED" in found[6].error_message
     assert found[1].queue == found[2].queue == "jobs", "a replay goes to the task's queue"
-    until(lambda: [run for run in desk.runs("step") if run["got"] == 1], 60, "the last link, after all of them")
+    until(lambda: [run for run in producer.runs("step") if run["got"] == 1], 60, "the last link, after all of them")
     assert not worker.has_logged("could not be sent"), "the parent is not redelivered"
-    desk.close()
+    producer.close()
 
 
 def test_unexpected_error_dead_letters_all_callbacks(
@@ -350,9 +350,9 @@ def test_callback_that_needs_unstored_result_is_dead_lettered(
     then = chain(sender.signature("credit", task_id=rest), sender.signature("credit", task_id=new()))
     for _ in range(3):
         sender.send_task("credit", task_id=lead, link=[link, unneeding], chain=[*reversed(then.tasks)])
-    until(lambda: state.settled(free), 60, "what needs no result is sent")
+    until(lambda: state.settled(free), 60, "the callback that needs no result is sent")
     for step in (linked, rest):
-        until(lambda step=step: state.letter(step), 60, "the letter of the step")
+        until(lambda step=step: state.letter(step), 60, "the step's dead letter")
         letter = state.letter(step)
         assert (letter.reason, letter.error_type) == ("undecodable", "ResultNotKept")
         assert "no result backend" in letter.error_message

@@ -35,7 +35,7 @@ def _cell(text: str) -> str:
 def written() -> str:
     """Return the table that is currently on the page."""
     found = PLACE.search(PAGE.read_text(encoding="utf-8"))
-    assert found is not None, "the page has lost the place of its table"
+    assert found is not None, "the page has no table markers"
     return found[0].removeprefix(found[1]).removesuffix(found[2])
 
 

@@ -38,15 +38,15 @@ def celery(folder: Path, database: str, *words: str) -> subprocess.CompletedProc
 
 def test_worker_exits_and_lists_every_broken_check(empty_database: str, tmp_path: Path) -> None:
     ended = celery(tmp_path, empty_database, "worker", "-P", "solo", "-c", "1")
-    said = ended.stdout + ended.stderr
+    printed = ended.stdout + ended.stderr
     assert ended.returncode != 0
     for line in (
         "same-consumer: The jobs pay and refund",
         "schema: The schema 'core'",
         "pool: The pool is solo",
     ):
-        assert line in said
-    assert "Traceback" not in said
+        assert line in printed
+    assert "Traceback" not in printed
 
 
 def test_command_fails_without_a_traceback(empty_database: str, tmp_path: Path) -> None:

@@ -207,7 +207,9 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
 
 
 @pytest.mark.parametrize(
-    ("name", "verdict", "broker", "conf", "jobs", "says"), CASES, ids=[f"{i}-{case[0]}" for i, case in enumerate(CASES)]
+    ("name", "verdict", "broker", "conf", "jobs", "fragment"),
+    CASES,
+    ids=[f"{i}-{case[0]}" for i, case in enumerate(CASES)],
 )
 def test_misconfiguration_is_reported(
     name: str,
@@ -215,13 +217,13 @@ def test_misconfiguration_is_reported(
     broker: str,
     conf: dict[str, Any],
     jobs: Callable[[Any], Any] | None,
-    says: str,
+    fragment: str,
     sound_database: str,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with checked_app(sound_database, NOWHERE[broker], conf, jobs) as checked:
         report = checked.report()
-        found = [row for row in report["findings"] if row["name"] == name and says in row["what"]]
+        found = [row for row in report["findings"] if row["name"] == name and fragment in row["what"]]
         assert [row["verdict"] for row in found] == [verdict], report
         assert found[0]["means"]
         assert found[0]["do"]
@@ -231,9 +233,9 @@ def test_misconfiguration_is_reported(
 
         refused, lines = start(checked, caplog)
         refuses = verdict == "broken" and CHECKS[name].start is AtStartup.exits
-        assert any(says in line for line in named(refused.splitlines(), name)) == refuses
+        assert any(fragment in line for line in named(refused.splitlines(), name)) == refuses
         logs = CHECKS[name].start is not AtStartup.skipped and not refuses
-        assert any(says in line for line in named(lines, name)) == logs
+        assert any(fragment in line for line in named(lines, name)) == logs
 
 
 @pytest.mark.parametrize("broker", ["redis", "amqp"])

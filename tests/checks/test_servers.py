@@ -52,12 +52,14 @@ def role(place: Place) -> Iterator[Callable[..., str]]:
     place.run(f"DROP OWNED BY {name}; DROP ROLE {name}")
 
 
-def assert_named(url: str, name: str, verdict: str, says: str, caplog: pytest.LogCaptureFixture, **conf: Any) -> None:
+def assert_named(
+    url: str, name: str, verdict: str, fragment: str, caplog: pytest.LogCaptureFixture, **conf: Any
+) -> None:
     """Assert that both the command and a starting worker report the finding."""
     with checked_app(url, "memory://", conf) as checked:
         report = checked.report()
         [found, *_] = [row for row in report["findings"] if row["name"] == name]
-        assert (found["verdict"], says in found["what"]) == (verdict, True), found
+        assert (found["verdict"], fragment in found["what"]) == (verdict, True), found
         assert (report["code"] == 1) == (verdict == "broken")
         refused, lines = start(checked, caplog)
         refuses = verdict == "broken" and CHECKS[name].start is AtStartup.exits
@@ -66,7 +68,7 @@ def assert_named(url: str, name: str, verdict: str, says: str, caplog: pytest.Lo
 
 
 @pytest.mark.parametrize(
-    ("name", "verdict", "clauses", "says"),
+    ("name", "verdict", "clauses", "fragment"),
     [
         ("synchronous-commit", "broken", ["SET synchronous_commit = off"], "is off for the role 'app_"),
         ("read-only", "broken", ["SET default_transaction_read_only = on"], "is on for the role"),
@@ -80,9 +82,14 @@ def assert_named(url: str, name: str, verdict: str, says: str, caplog: pytest.Lo
     ],
 )
 def test_unsafe_role_setting_is_reported(
-    name: str, verdict: str, clauses: list[str], says: str, role: Callable[..., str], caplog: pytest.LogCaptureFixture
+    name: str,
+    verdict: str,
+    clauses: list[str],
+    fragment: str,
+    role: Callable[..., str],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    assert_named(role(*clauses), name, verdict, says, caplog)
+    assert_named(role(*clauses), name, verdict, fragment, caplog)
 
 
 def test_receiver_needs_a_connection_too(role: Callable[..., str]) -> None:
@@ -216,11 +223,11 @@ def test_unavailable_database_is_reported(caplog: pytest.LogCaptureFixture) -> N
     assert_named("postgresql://me:secret@127.0.0.1:1/none", "database", "broken", "refused", caplog)
 
 
-@pytest.mark.parametrize(("hours", "verdict", "says"), [(0.1, "warning", "s ahead"), (-7, "broken", "s behind")])
+@pytest.mark.parametrize(("hours", "verdict", "fragment"), [(0.1, "warning", "s ahead"), (-7, "broken", "s behind")])
 def test_clock_skew_is_reported(
     hours: float,
     verdict: str,
-    says: str,
+    fragment: str,
     database: str,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
@@ -229,7 +236,7 @@ def test_clock_skew_is_reported(
     monkeypatch.setattr(
         server, "read_server", lambda *where, **how: real(*where, **how, clock=lambda: time.time() + hours * 3600)
     )
-    assert_named(database, "clock", verdict, says, caplog)
+    assert_named(database, "clock", verdict, fragment, caplog)
 
 
 def held(*seconds: float) -> dict[str, Any]:
@@ -239,7 +246,7 @@ def held(*seconds: float) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("name", "verdict", "says", "fault"),
+    ("name", "verdict", "fragment", "fault"),
     [
         ("postgresql-version", "broken", "PostgreSQL is 13.9", {"version": 130_009, "version_text": "13.9"}),
         ("read-only", "broken", "a standby", {"standby": True}),
@@ -255,13 +262,13 @@ def held(*seconds: float) -> dict[str, Any]:
     ],
 )
 def test_simulated_server_state_is_reported(
-    name: str, verdict: str, says: str, fault: dict[str, Any], sound_database: str, monkeypatch: pytest.MonkeyPatch
+    name: str, verdict: str, fragment: str, fault: dict[str, Any], sound_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = server.read_server
     monkeypatch.setattr(server, "read_server", lambda *where, **how: replace(real(*where, **how), **fault))
     with checked_app(sound_database, "memory://") as checked:
         found = checked.findings()[name]
-    assert (found["verdict"], says in found["what"]) == (verdict, True), found
+    assert (found["verdict"], fragment in found["what"]) == (verdict, True), found
 
 
 class Pooler(socketserver.ThreadingTCPServer):
@@ -310,51 +317,51 @@ def test_pooler_is_detected(database: str) -> None:
 
 
 @pytest.fixture
-def redis_patient(own_redis: Any, sound_database: str) -> Iterator[tuple[Redis, CheckedApp]]:
+def redis_app(own_redis: Any, sound_database: str) -> Iterator[tuple[Redis, CheckedApp]]:
     with Redis.from_url(own_redis.url) as client, checked_app(sound_database, own_redis.url) as checked:
         yield client, checked
 
 
-def test_redis_eviction_and_persistence_are_checked(redis_patient: tuple[Redis, CheckedApp]) -> None:
-    client, checked = redis_patient
+def test_redis_eviction_and_persistence_are_checked(redis_app: tuple[Redis, CheckedApp]) -> None:
+    client, checked = redis_app
 
-    def look(name: str) -> tuple[str, str]:
+    def check_now(name: str) -> tuple[str, str]:
         row = checked.findings()[name]
         return row["verdict"], row["what"]
 
     names = ("redis-eviction", "redis-persistence", "redis-append-only")
-    assert [look(name) for name in names] == [("ok", "")] * 3
-    assert look("redis-rights") == ("ok", "")
+    assert [check_now(name) for name in names] == [("ok", "")] * 3
+    assert check_now("redis-rights") == ("ok", "")
     assert checked.report()["code"] == 0
 
     client.config_set("maxmemory-policy", "allkeys-lru")
-    assert look("redis-eviction") == ("ok", "maxmemory-policy is allkeys-lru; there is no maxmemory yet.")
+    assert check_now("redis-eviction") == ("ok", "maxmemory-policy is allkeys-lru; there is no maxmemory yet.")
     client.config_set("maxmemory", 100_000_000)
-    assert look("redis-eviction") == ("broken", "maxmemory-policy is allkeys-lru; maxmemory is 100000000 bytes.")
+    assert check_now("redis-eviction") == ("broken", "maxmemory-policy is allkeys-lru; maxmemory is 100000000 bytes.")
     assert checked.report()["code"] == 1
     client.config_set("maxmemory-policy", "noeviction")
 
     client.config_set("appendfsync", "no")
-    assert look("redis-append-only")[0] == "warning"
+    assert check_now("redis-append-only")[0] == "warning"
     client.config_set("appendonly", "no")
-    assert look("redis-persistence")[0] == "broken"
+    assert check_now("redis-persistence")[0] == "broken"
     client.config_set("save", "60 1")
-    assert (look("redis-persistence")[0], look("redis-append-only")[0]) == ("ok", "warning")
+    assert (check_now("redis-persistence")[0], check_now("redis-append-only")[0]) == ("ok", "warning")
 
     client.execute_command("ACL", "SETUSER", "default", "-client|tracking")
-    assert look("redis-rights")[0] == "ok"
-    assert "tracking is unavailable" in look("redis-rights")[1]
+    assert check_now("redis-rights")[0] == "ok"
+    assert "tracking is unavailable" in check_now("redis-rights")[1]
 
     client.execute_command("ACL", "SETUSER", "default", "-config")
-    assert look("redis-persistence") == ("unknown", look("redis-persistence")[1])
-    assert "CONFIG failed" in look("redis-persistence")[1]
-    assert look("redis-eviction")[0] == "ok"  # INFO has the same information
+    assert check_now("redis-persistence") == ("unknown", check_now("redis-persistence")[1])
+    assert "CONFIG failed" in check_now("redis-persistence")[1]
+    assert check_now("redis-eviction")[0] == "ok"  # INFO has the same information
     client.execute_command("ACL", "SETUSER", "default", "-info")
-    assert look("redis-eviction")[0] == "unknown"
+    assert check_now("redis-eviction")[0] == "unknown"
 
 
 def test_unconsumed_redis_list_is_reported(redis_url: str, sound_database: str) -> None:
-    def look() -> list[str]:
+    def check_now() -> list[str]:
         return [row["what"] for row in checked.report()["findings"] if row["name"] == "unread-lists"]
 
     for options in ({}, {"global_keyprefix": "shop:"}):
@@ -364,10 +371,10 @@ def test_unconsumed_redis_list_is_reported(redis_url: str, sound_database: str) 
             checked.app.send_task("of.another.service", queue="theirs")
             with checked.app.connection_for_write() as connection:
                 connection.default_channel.client.execute_command("RPUSH", "no-messages", "x")
-            assert look() == [""]
+            assert check_now() == [""]
             for priority in (0, 0, 9):
                 pay.apply_async((1,), queue="biling", priority=priority)
-            assert look() == ["No worker reads the queue 'biling'. Messages in it: 3, the oldest for pay."]
+            assert check_now() == ["No worker reads the queue 'biling'. Messages in it: 3, the oldest for pay."]
 
 
 def test_running_workers_queues_override_the_configuration(redis_url: str, sound_database: str, tmp_path: Path) -> None:
@@ -390,7 +397,7 @@ RIGHTS = (
 
 
 @pytest.mark.parametrize(
-    ("rules", "said"),
+    ("rules", "expected_text"),
     [
         ("", ""),
         ("-eval -evalsha", "'eval'"),
@@ -402,30 +409,32 @@ RIGHTS = (
         ("resetkeys ~unacked* ~_kombu.*", "it needs"),
     ],
 )
-def test_missing_redis_permission_is_reported(own_redis: Any, sound_database: str, rules: str, said: str) -> None:
+def test_missing_redis_permission_is_reported(
+    own_redis: Any, sound_database: str, rules: str, expected_text: str
+) -> None:
     """A sufficient ACL passes, and an insufficient one names what is missing."""
     own_redis.client().execute_command("ACL", "SETUSER", "shop", "on", ">shop", *RIGHTS.split(), *rules.split())
     url = own_redis.url.replace(f":{own_redis.password}@", "shop:shop@")
     with checked_app(sound_database, url) as checked:
         found = checked.findings()["redis-rights"]
-    assert found["verdict"] == ("broken" if said else "ok"), found
-    assert said in found["what"]
+    assert found["verdict"] == ("broken" if expected_text else "ok"), found
+    assert expected_text in found["what"]
     assert not own_redis.client().keys("*_try*")
 
 
 def test_disabled_redis_heartbeats_are_reported(own_redis: Any, sound_database: str) -> None:
-    def look(url: str, **options: Any) -> tuple[str, str]:
+    def check_now(url: str, **options: Any) -> tuple[str, str]:
         both = {"visibility_timeout": 3600, **options}
         with checked_app(sound_database, url, {"broker_transport_options": both}) as checked:
             found = checked.findings()["redis-heartbeats"]
         return found["verdict"], found["what"]
 
     enough = "The visibility timeout is 3600 s; 360 s are enough for these jobs."
-    assert look(own_redis.url) == ("ok", "")
-    assert look(own_redis.url, heartbeat_timeout=0) == ("warning", f"heartbeat_timeout is 0. {enough}")
+    assert check_now(own_redis.url) == ("ok", "")
+    assert check_now(own_redis.url, heartbeat_timeout=0) == ("warning", f"heartbeat_timeout is 0. {enough}")
     rules = RIGHTS.replace("~unacked*", "~unacked ~unacked_index ~unacked_mutex").split()
     own_redis.client().execute_command("ACL", "SETUSER", "shop", "on", ">shop", *rules)
-    verdict, what = look(own_redis.url.replace(f":{own_redis.password}@", "shop:shop@"))
+    verdict, what = check_now(own_redis.url.replace(f":{own_redis.password}@", "shop:shop@"))
     assert verdict == "warning"
     assert "ermission" in what
     assert enough in what

@@ -105,15 +105,15 @@ def test_migrate_uses_configured_schema(empty_database: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "expected_text"),
     [
         (("--lock-timeout", "nan"), "is not a number of seconds"),
         (("--lock-timeout", "1e9"), "is not in the range"),
         (("--grants", ""), "--grants needs the name of a role"),
     ],
 )
-def test_migrate_rejects_invalid_options(shell: Shell, words: tuple[str, ...], said: str) -> None:
-    assert said in " ".join(shell("migrate", *words, code=2).stderr.split())
+def test_migrate_rejects_invalid_options(shell: Shell, words: tuple[str, ...], expected_text: str) -> None:
+    assert expected_text in " ".join(shell("migrate", *words, code=2).stderr.split())
 
 
 def test_non_utf8_argument_is_rejected(shell: Shell) -> None:
@@ -274,7 +274,7 @@ def test_relay_runs_until_signalled(database: str, tmp_path: Path) -> None:
     log, env = tmp_path / "log", os.environ | {"HARNESS_DATABASE_URL": database}
     relay = forked.Forked(["-A", "tests.cli.app", "harness", "relay"], ROOT, env, log)
     try:
-        until(lambda: re.search(r"relaying .*service 'billing'", log.read_text()), 60, "the relay says what it does")
+        until(lambda: re.search(r"relaying .*service 'billing'", log.read_text()), 60, "the relay logs its startup")
         # The line is logged just before the signal handlers are installed.
         until(lambda: not _has_default_sigterm(relay.pid), 30, "it waits for a signal")
         assert relay.poll() is None

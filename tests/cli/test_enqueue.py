@@ -22,7 +22,7 @@ def test_enqueue_creates_job(shell: Shell, place: Place) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("words", "code", "expected_text"),
     [
         (("nothing",), 1, "Its jobs: "),
         (("pay",), 1, "account"),
@@ -36,8 +36,8 @@ def test_enqueue_creates_job(shell: Shell, place: Place) -> None:
     ],
 )
 def test_enqueue_rejects_invalid_input(
-    shell: Shell, place: Place, words: tuple[str, ...], code: int, said: str
+    shell: Shell, place: Place, words: tuple[str, ...], code: int, expected_text: str
 ) -> None:
     shell("enqueue", "pay", "--args", "[7]", "--job-id", "taken")
-    assert said in " ".join(shell("enqueue", *words, code=code).stderr.split())
+    assert expected_text in " ".join(shell("enqueue", *words, code=code).stderr.split())
     assert place.one("SELECT count(*) FROM core.inbox") == 1

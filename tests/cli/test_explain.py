@@ -18,10 +18,10 @@ def get_advice(shell: Shell, letter_id: int) -> str:
 @pytest.mark.parametrize("reason", list(Reason))
 def test_every_reason_has_advice_and_complete_commands(place: Place, shell: Shell, reason: Reason) -> None:
     letter_id = place.dead("order-1", reason=reason)
-    told = get_advice(shell, letter_id)
-    assert ADVICE[reason].do in told
-    assert f"celery -A yourapp harness dead-letters replay {letter_id}\n" in told
-    assert f"celery -A yourapp harness dead-letters discard {letter_id} --note" in told
+    advice = get_advice(shell, letter_id)
+    assert ADVICE[reason].do in advice
+    assert f"celery -A yourapp harness dead-letters replay {letter_id}\n" in advice
+    assert f"celery -A yourapp harness dead-letters discard {letter_id} --note" in advice
     explained = " ".join(shell("explain", reason).stdout.split())
     assert ADVICE[reason].do in explained
     assert f"celery -A yourapp harness dead-letters causes --reason {reason}" in explained

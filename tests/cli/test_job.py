@@ -63,7 +63,7 @@ def test_job_describes_every_state(place: Place, shell: Shell) -> None:
     place.run("UPDATE core.inbox SET leased_until = now() + interval '5 minutes' WHERE job_id = 'sent'")
     place.wait("calls")
     place.run("UPDATE core.processed_jobs SET state = 'claimed' WHERE job_id = 'calls'")
-    for job_id, state, said in (
+    for job_id, state, printed in (
         ("paid", "done", "pay paid: done"),
         ("broke", "dead", f"dead letter {letter_id}, exhausted"),
         ("dropped", "discarded", f"dead letter {discarded} was discarded: sent twice"),
@@ -71,7 +71,7 @@ def test_job_describes_every_state(place: Place, shell: Shell) -> None:
         ("sent", "sent", "sent; queued in the broker"),
         ("calls", "claimed", "running an external call"),
     ):
-        assert said in shell("job", job_id).stdout.splitlines()[0]
+        assert printed in shell("job", job_id).stdout.splitlines()[0]
         [seen] = shell.json("job", job_id)
         assert seen["state"] == state
     shown = shell("job", "dropped").stdout
@@ -93,14 +93,14 @@ def test_job_shows_not_ready_state_and_conflicts(place: Place, shell: Shell) -> 
 
 
 def test_unknown_job_is_explained(shell: Shell) -> None:
-    said = " ".join(shell("job", "nobody", code=3).stderr.split())
+    printed = " ".join(shell("job", "nobody", code=3).stderr.split())
     for words in (
         "has no record of job nobody",
         "never sent",
         "more than 7d ago",
         "plain",
     ):
-        assert words in said
+        assert words in printed
     assert shell.json("job", "nobody", code=3) == []
     assert "harness job order-1" in shell("inbox", "order-1", code=3).stderr
 
@@ -176,8 +176,8 @@ def test_job_output_escapes_control_characters(place: Place, shell: Shell) -> No
 def test_job_id_is_rejected_as_dead_letter_id(shell: Shell) -> None:
     words: tuple[object, ...]
     for words in (("show", "order-2"), ("replay", "order-2"), ("discard", "order-2", "--note", "x"), ("show", 2**63)):
-        said = " ".join(shell("dead-letters", *words, code=2).stderr.replace("│", " ").split())
-        assert f"celery -A yourapp harness job {words[1]}" in said
+        printed = " ".join(shell("dead-letters", *words, code=2).stderr.replace("│", " ").split())
+        assert f"celery -A yourapp harness job {words[1]}" in printed
 
 
 def test_not_ready_spends_no_attempt(place: Place, shell: Shell) -> None:
@@ -207,29 +207,29 @@ def test_exit_codes_match_help(place: Place, shell: Shell) -> None:
 
 
 def test_read_command_outage_mentions_no_transaction() -> None:
-    away = Shell("postgresql://ann:x@127.0.0.1:1/none", outage_hold=0.1)
+    unavailable = Shell("postgresql://ann:x@127.0.0.1:1/none", outage_hold=0.1)
     for words in (("dead-letters", "list"), ("inbox",)):
-        said = away(*words, code=1).stderr
-        assert "?." not in said
-        assert "not committed" not in said
-    assert "not committed" in away("dead-letters", "discard", 1, "--note", "x", "--older", "1d", code=1).stderr
-    away.close()
+        printed = unavailable(*words, code=1).stderr
+        assert "?." not in printed
+        assert "not committed" not in printed
+    assert "not committed" in unavailable("dead-letters", "discard", 1, "--note", "x", "--older", "1d", code=1).stderr
+    unavailable.close()
 
 
 def test_error_names_database_driver() -> None:
     for driver in ("pg8000", "asyncpg"):
         shell = Shell(f"postgresql+{driver}://ann:secret@127.0.0.1:1/none")
-        said = shell("inbox", code=1).stderr
-        assert f"harness_database_url = …: names the driver {driver}; the harness uses psycopg2" in said
-        assert "postgresql://user:password@host:5432/database" in said, "the example is not masked"
-        assert "secret" not in said
+        printed = shell("inbox", code=1).stderr
+        assert f"harness_database_url = …: names the driver {driver}; the harness uses psycopg2" in printed
+        assert "postgresql://user:password@host:5432/database" in printed, "the example is not masked"
+        assert "secret" not in printed
         shell.close()
     # In the second URL, the driver would parse part of the password as the port.
     for url in ("mysql://ann:secret@127.0.0.1:1/none", "postgresql://ann:x@y:secret@127.0.0.1:1/none"):
         shell = Shell(url)
-        said = shell("inbox", code=1).stderr
-        assert "is not a PostgreSQL URL" in said
-        assert "secret" not in said
+        printed = shell("inbox", code=1).stderr
+        assert "is not a PostgreSQL URL" in printed
+        assert "secret" not in printed
         shell.close()
 
 
@@ -237,9 +237,9 @@ def test_password_in_the_query_of_the_url_is_not_shown(place: Place) -> None:
     user, password = place.database.url.username, place.database.url.password
     url = place.database.url.set(username=None, password=None).update_query_dict({"user": user, "password": password})
     shell = Shell(url.render_as_string(hide_password=False))
-    said = shell("migrate", "--check").stdout.replace("\n", "")  # long lines may wrap anywhere
-    assert "password=***" in said
-    assert str(password) not in said
+    printed = shell("migrate", "--check").stdout.replace("\n", "")  # long lines may wrap anywhere
+    assert "password=***" in printed
+    assert str(password) not in printed
     shell.close()
 
 
@@ -256,14 +256,14 @@ def test_missing_privileges_are_explained(place: Place) -> None:
     place.run("CREATE ROLE one_job_test LOGIN PASSWORD 'x'")
     try:
         url = place.database.url.set(username="one_job_test", password="x")
-        poor = Shell(url.render_as_string(hide_password=False))
-        said = poor("inbox", code=1).stderr
-        assert "permission denied for schema core" in said
-        assert "harness migrate --grants one_job_test" in said
-        checked = " ".join(poor("check", code=1).stdout.split())
+        unprivileged = Shell(url.render_as_string(hide_password=False))
+        printed = unprivileged("inbox", code=1).stderr
+        assert "permission denied for schema core" in printed
+        assert "harness migrate --grants one_job_test" in printed
+        checked = " ".join(unprivileged("check", code=1).stdout.split())
         assert "privileges: USAGE on schema core" in checked
         assert "harness migrate --grants one_job_test" in checked
-        poor.close()
+        unprivileged.close()
     finally:
         place.run("DROP ROLE one_job_test")
 
@@ -272,8 +272,8 @@ def test_cancel_rejects_job_with_callbacks(place: Place, shell: Shell) -> None:
     body = json.dumps([[], {"account": 7}, {"errbacks": [{"task": "told"}]}])
     place.wait("order-1")
     place.run("UPDATE core.inbox SET body = convert_to(:body, 'UTF8')", body=body)
-    said = " ".join(shell("inbox", "cancel", "order-1", "--note", "x", code=1).stderr.split())
-    assert "celery -A yourapp control revoke order-1" in said
+    printed = " ".join(shell("inbox", "cancel", "order-1", "--note", "x", code=1).stderr.split())
+    assert "celery -A yourapp control revoke order-1" in printed
     assert place.waiting("order-1") is not None
 
 

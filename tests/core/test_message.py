@@ -150,7 +150,7 @@ def test_digest_never_raises(value: object) -> None:
 
 
 def reject_constant(name: str) -> None:
-    raise AssertionError(f"{name} is no JSON")
+    raise AssertionError(f"{name} is not valid JSON")
 
 
 @given(ANYTHING)

@@ -161,15 +161,15 @@ def test_relay_connection_error_is_recorded_on_rows(
     db: Database, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("harness.relay.REFUSED_DELAY", 0.0)
-    away, sent = [ConnectionRefusedError("no broker")] * 3, list[str]()
+    connect_errors, sent = [ConnectionRefusedError("no broker")] * 3, list[str]()
 
     def connect() -> None:
-        if away:
-            raise away.pop()
+        if connect_errors:
+            raise connect_errors.pop()
 
     relay = Relay(db, store, "s", row_by_row(lambda row: sent.append(row.job_id)), Events(), connect=connect)
     assert relay.step() == 0
-    assert len(away) == 3, "it connects when there is something to send"
+    assert len(connect_errors) == 3, "it connects when there is something to send"
     with db.begin() as session:
         store.inbox.add(session, ARRIVAL)
     for _ in range(3):

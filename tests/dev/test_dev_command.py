@@ -118,8 +118,8 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
         # The configured servers are not used.
         assert environment["HARNESS_DATABASE_URL"].startswith("postgresql+psycopg2://harness:")
         assert environment["CELERY_RESULT_BACKEND"] == environment["CELERY_BROKER_URL"].removesuffix("/0") + "/1"
-        said = "not used  postgresql://127.0.0.1:1/0, redis://127.0.0.1:1/0  (pass --configured"
-        assert said in dev.output
+        expected_text = "not used  postgresql://127.0.0.1:1/0, redis://127.0.0.1:1/0  (pass --configured"
+        assert expected_text in dev.output
 
         # A job takes effect.
         send(environment, "one")
@@ -129,7 +129,7 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
         # So does an external message: the worker has started a receiver, which `harness check` reports.
         with Connection(environment["CELERY_BROKER_URL"]) as connection, connection.SimpleQueue("letters") as queue:
             queue.put({"value": "from outside"}, serializer="json", message_id="letter-1")
-        until(lambda: ("from outside",) in run_sql(database, "SELECT value FROM kept"), 60, "the message is taken in")
+        until(lambda: ("from outside",) in run_sql(database, "SELECT value FROM kept"), 60, "the message is ingested")
         checked = celery(["-A", "tests.dev.sourceapp", "harness", "check", "--json"], os.environ | environment, ROOT)
         findings = {row["name"]: row for row in json.loads(checked.stdout)["findings"]}
         seen = findings["receiver-seen"]
@@ -146,7 +146,7 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
         assert stopped == ["flower", "console", "beat", "worker", "valkey", "postgres"]
         assert gone(int(received[1]))
         assert dev.left_over() == []
-        assert " flower | " not in dev.output, "it has nothing to warn of"
+        assert " flower | " not in dev.output, "Flower logs no warnings"
         assert "WARNING/" not in dev.output, "nor has the worker"
         assert [file for file in (dev.data / "flower").iterdir() if file.name.startswith("memory")]
         assert not (dev.data / "env").exists()
@@ -220,8 +220,8 @@ def test_addresses_come_first_and_a_second_signal_kills(tmp_path: Path) -> None:
         dev.wait_for(r"worker \|.* ready\.")
         lines = [line.split("|")[0].strip() for line in dev.output.splitlines()]
         assert [name for name, _ in itertools.groupby(lines)][:3] == ["dev", "migrate", "dev"], dev.output
-        told = re.findall(r"dev \| (\w+) ", dev.output)
-        assert told == ["data", "postgres", "valkey", "worker", "beat", "shells"]
+        reported = re.findall(r"dev \| (\w+) ", dev.output)
+        assert reported == ["data", "postgres", "valkey", "worker", "beat", "shells"]
         environment = dev.environment()
         database = environment["HARNESS_DATABASE_URL"].replace("+psycopg2", "")
         run_sql(database, "CREATE TABLE kept (value text)")
@@ -241,7 +241,7 @@ def test_addresses_come_first_and_a_second_signal_kills(tmp_path: Path) -> None:
 def test_exited_worker_is_not_reported_as_ready(tmp_path: Path) -> None:
     run = supervisor._Run("no.such.app", tmp_path, 1, False, False, True)
     worker = run._celery("worker", "worker", mark=r" ready\.$")
-    assert worker.ready.wait(60), "nobody waits for the mark of a program that has ended"
+    assert worker.ready.wait(60), "waiting for readiness ends when the program exits"
     worker.wait(10)
     assert "exited with status " in run._await(worker, worker.ready.is_set)
     worker.stop(hurry=lambda: True)

@@ -282,7 +282,7 @@ def test_ports_are_below_the_ephemeral_range() -> None:
 def test_process_group_is_killed_only_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The group ID may be reused afterwards."""
     tree = ProcessTree(["/bin/sh", "-c", "sleep 60 & echo $!; wait"], folder=tmp_path, log=tmp_path / "log")
-    child = int(tree.wait_until((tmp_path / "log").read_text, 20, "it says its child's number"))
+    child = int(tree.wait_until((tmp_path / "log").read_text, 20, "the child's PID is logged"))
     tree.kill_all()
     assert tree.returncode == -signal.SIGKILL
     assert gone(child)

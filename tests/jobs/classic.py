@@ -108,8 +108,8 @@ def _errbacks(app: Celery) -> None:
     @app.task(name="documented", shared=False)
     def documented(request, exc, traceback, label="", **more):  # type: ignore[no-untyped-def]
         """The signature from Celery's documentation."""
-        told = [request.id, request.task, list(request.args or ()), repr(exc), "classic.py" in traceback, label]
-        app.backend.client.rpush(more.get("key") or request.id, json.dumps(told))
+        reported = [request.id, request.task, list(request.args or ()), repr(exc), "classic.py" in traceback, label]
+        app.backend.client.rpush(more.get("key") or request.id, json.dumps(reported))
 
     @app.task(name="typed", shared=False)
     def typed(request: Context, exc: Exception, traceback: str) -> None:

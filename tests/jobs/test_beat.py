@@ -86,7 +86,7 @@ def test_each_run_happens_once_with_two_beats_or_lost_schedule(
     shutil.rmtree(tmp_path / "one")
     before = slots()
     last = start_beat(worker, "one")
-    until(lambda: slots() >= before + 2, 180, "it goes on without its file")
+    until(lambda: slots() >= before + 2, 180, "beat continues without its file")
     end(last)
     time.sleep(0.5)
     rows = state.sql("SELECT job_id, count(*) AS n FROM ledger GROUP BY 1")

@@ -70,7 +70,7 @@ def test_shared_task_cannot_be_decorated_again() -> None:
 
 
 @pytest.mark.parametrize(
-    ("what", "says"),
+    ("what", "fragment"),
     [
         (functools.partial(credit, n=1), "a partial has no name"),
         (Holder, "cannot decorate the class Holder"),
@@ -82,8 +82,8 @@ def test_shared_task_cannot_be_decorated_again() -> None:
         (7, "function, got 7"),
     ],
 )
-def test_non_function_is_rejected(harness: Harness, what: Any, says: str) -> None:
-    with pytest.raises(UsageError, match=says):
+def test_non_function_is_rejected(harness: Harness, what: Any, fragment: str) -> None:
+    with pytest.raises(UsageError, match=fragment):
         harness.job(shared=False)(what)
 
 
@@ -161,7 +161,7 @@ def test_custom_attributes_and_methods_are_allowed(app: Celery, harness: Harness
 
 
 @pytest.mark.parametrize(
-    ("given", "says"),
+    ("given", "fragment"),
     [
         ({"policy": "slow"}, "harness_policies"),
         ({"permanent": "ValueError"}, "exception types"),
@@ -189,8 +189,8 @@ def test_custom_attributes_and_methods_are_allowed(app: Celery, harness: Harness
         ({"remember": timedelta.max}, "to a hundred years"),
     ],
 )
-def test_invalid_option_value_is_rejected(harness: Harness, given: dict[str, Any], says: str) -> None:
-    with pytest.raises(UsageError, match=says):
+def test_invalid_option_value_is_rejected(harness: Harness, given: dict[str, Any], fragment: str) -> None:
+    with pytest.raises(UsageError, match=fragment):
         harness.job(name="kind", shared=False, **given)(credit)
 
 

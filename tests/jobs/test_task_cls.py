@@ -66,7 +66,7 @@ def test_exception_passed_to_retry_becomes_job_error(project: Celery, worker: Wo
         assert "tests/jobs/classic.py" in letter.traceback
     first = sent[0]
     project.tasks["pay"].apply_async(("declined",), task_id=first.id)
-    until(lambda: worker.has_logged(f" stale job_id={first.id}"), 20, "it has come again")
+    until(lambda: worker.has_logged(f" stale job_id={first.id}"), 20, "the job is redelivered")
     project.backend.remove_pending_result(first)
     with pytest.raises(Declined):
         project.AsyncResult(first.id).get(timeout=10)
@@ -103,14 +103,14 @@ def test_task_states_and_request_match_celery(project: Celery, worker: Worker, s
 
 def test_errback_jobs_run_once_with_each_supported_signature(project: Celery, state: State) -> None:
     """Covers the errbacks of a job, a plain task and a chord."""
-    tasks, told = project.tasks, project.backend.client
+    tasks, redis_client = project.tasks, project.backend.client
     forms = [tasks["documented"].s(), tasks["typed"].s(), tasks["by_id"].s()]
     forms += [tasks["documented"].s("stored"), tasks["by_id"].s(label="named")]
     declined = "Declined('visa', 7)"
 
     def heard(key: str, most: int) -> list[Any]:
-        until(lambda: told.llen(key) >= most, 30, f"all errbacks of {key}")
-        return sorted((json.loads(one) for one in told.lrange(key, 0, -1)), key=str)
+        until(lambda: redis_client.llen(key) >= most, 30, f"all errbacks of {key}")
+        return sorted((json.loads(one) for one in redis_client.lrange(key, 0, -1)), key=str)
 
     for task in ("pay", "plainly_fails"):
         failed = tasks[task].apply_async(("declined",), link_error=forms).id

@@ -43,7 +43,7 @@ class Receiver:
     def start(self) -> Receiver:
         """Start the receiver and wait until it is consuming."""
         process = self.launch()
-        until(lambda: self.says("receive: ready") or process.poll() is not None, 60, f"ready, see {self.log}")
+        until(lambda: self.count_logged("receive: ready") or process.poll() is not None, 60, f"ready, see {self.log}")
         assert process.poll() is None, self.text()[-3000:]
         return self
 
@@ -51,7 +51,7 @@ class Receiver:
         """Return the log since the receiver started."""
         return self.log.read_bytes()[self.offset :].decode(errors="replace")
 
-    def says(self, part: str) -> int:
+    def count_logged(self, part: str) -> int:
         return self.text().count(part)
 
     @property

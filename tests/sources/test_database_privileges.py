@@ -42,17 +42,17 @@ def test_missing_privileges_are_reported(broker_url: str, database: str, role: s
         state.sql(f"GRANT USAGE ON SCHEMA core TO {role}")
         state.sql(f"GRANT SELECT ON ALL TABLES IN SCHEMA core TO {role}")
         receiver.launch()
-        until(lambda: receiver.says("the database rejects writes, holding"), 60)
-        assert receiver.says("permission denied for")
-        assert receiver.says("harness migrate --grants ROLE")
+        until(lambda: receiver.count_logged("the database rejects writes, holding"), 60)
+        assert receiver.count_logged("permission denied for")
+        assert receiver.count_logged("harness migrate --grants ROLE")
         time.sleep(6)
-        assert receiver.says("the database rejects writes, holding") < 5, "no hot loop"
+        assert receiver.count_logged("the database rejects writes, holding") < 5, "no hot loop"
         assert (_count(state, "inbox"), _count(state, "dead_letters")) == (0, 0)
         assert receiver.alive
-        assert not receiver.says("holding 3 messages"), "what the broker gives again is in its hand already"
+        assert not receiver.count_logged("holding 3 messages"), "a redelivered message is not held twice"
         for statement in grants("core", role):
             state.sql(statement)
-        until(lambda: (_count(state, "inbox"), _count(state, "dead_letters")) == (1, 1), 60, "it goes on by itself")
+        until(lambda: (_count(state, "inbox"), _count(state, "dead_letters")) == (1, 1), 60, "the receiver resumes")
         raw_broker.empty(60)
         assert receiver.stop() == 0
         assert "Traceback" not in receiver.text()

@@ -82,7 +82,7 @@ def test_dead_letter_topic_is_drained(database: str, monkeypatch: pytest.MonkeyP
         )
         assert json.loads(bytes(a.headers)) == {"own": "kept", "task": "theirs"}
         assert f"{ORDERS}: delivered 5 times, published 2026-05-04T03:12:40Z" in a.error_message
-        assert letters["b"].consumer == "s/receive:source1", "nobody says whose it was"
+        assert letters["b"].consumer == "s/receive:source1", "its original source is unknown"
         assert [bytes(one.body) for one in letters.values() if one.job_id not in "ab"] == [b"<garbage/>"]
     server.close()
 

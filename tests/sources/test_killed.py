@@ -29,7 +29,7 @@ def test_each_message_is_in_the_inbox_once(broker_url: str, database: str, tmp_p
     finally:
         receiver.kill()
     assert state.sql("SELECT count(*) FROM core.inbox")[0][0] == TIMES
-    assert not receiver.says("received job_id=")
+    assert not receiver.count_logged("received job_id=")
     raw_broker.close()
     state.close()
 
@@ -45,7 +45,7 @@ def test_message_survives_a_receiver_killed_during_fetch(broker_url: str, databa
         first.kill()
         assert state.sql("SELECT count(*) FROM core.inbox")[0][0] == 0
         second.start()
-        until(lambda: state.inbox("o-handed"), 60, "it comes again")
+        until(lambda: state.inbox("o-handed"), 60, "the message is redelivered")
     finally:
         first.kill()
         second.kill()

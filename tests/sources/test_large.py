@@ -51,7 +51,7 @@ def test_large_messages_use_bounded_memory(rabbitmq_url: str, database: str, tmp
         until(lambda: state.sql("SELECT count(*) FROM core.inbox")[0][0] == 5, 120, "each is a job")
         assert peak(receiver) - idle < (MAX_HELD_BYTES // 8 + len(large)) * EACH, "not for all five"
         send(rabbitmq_url, too_large=too_large)
-        until(lambda: state.sql("SELECT 1 FROM core.dead_letters"), 120, "it is a letter")
+        until(lambda: state.sql("SELECT 1 FROM core.dead_letters"), 120, "it is dead-lettered")
         assert peak(receiver) - idle < len(too_large) * EACH
         [letter] = state.sql(
             "SELECT reason, error_message, length(body) AS size, sha256(body) = :digest AS same "
@@ -77,13 +77,13 @@ def test_oversized_message_is_truncated(broker_url: str, database: str, tmp_path
     try:
         kept, cut = body(1_900_000), body(2_100_000)
         send(broker_url, kept=kept, cut=cut, small=body(20))
-        until(lambda: len(state.letters()) == 2, 60, "both are letters")
-        until(lambda: state.inbox("small"), 60, "and the receiver goes on")
+        until(lambda: len(state.letters()) == 2, 60, "both are dead-lettered")
+        until(lambda: state.inbox("small"), 60, "the receiver continues")
         whole, beginning = state.letter("kept"), state.letter("cut")
         assert bytes(whole.body) == kept
         assert (bytes(beginning.body), beginning.reason) == (cut[:1_000_000], "undecodable")
-        told = json.loads(bytes(beginning.headers))["harness_cut"]
-        assert told == {"bytes": len(cut), "sha256": hashlib.sha256(cut).hexdigest()}
+        truncation = json.loads(bytes(beginning.headers))["harness_cut"]
+        assert truncation == {"bytes": len(cut), "sha256": hashlib.sha256(cut).hexdigest()}
         raw_broker.empty(60)
         assert receiver.alive
     finally:

@@ -33,22 +33,22 @@ def test_receiver_survives_database_and_broker_outages(
         for number in range(20):
             raw_broker.send(message(f"o{number}"))
         raw_broker.send(Raw(b"garbage"), "own")
-        until(lambda: receiver.says("the database is unavailable, holding"), 60)
+        until(lambda: receiver.count_logged("the database is unavailable, holding"), 60)
         spent = _cpu(receiver)
-        until(lambda: receiver.says("the database is unavailable") >= 1 and not own_postgres.running, 5)
+        until(lambda: receiver.count_logged("the database is unavailable") >= 1 and not own_postgres.running, 5)
         time.sleep(5)
         assert _cpu(receiver) - spent < 1.5
-        assert receiver.says("the database is unavailable") < 6
+        assert receiver.count_logged("the database is unavailable") < 6
         if raw_broker.amqp:
             assert not _redelivered(servers, broker_url)
         own_postgres.start()
-        until(lambda: _rows(state) == 21 and len(state.letters()) == 1, 90, "it goes on by itself")
+        until(lambda: _rows(state) == 21 and len(state.letters()) == 1, 90, "the receiver resumes")
 
         proxy.aim("tcp://127.0.0.1:1")  # nothing listens there
         proxy.cut_all()
-        until(lambda: receiver.says("the broker is unavailable") >= 2, 60, "it has tried in vain")
+        until(lambda: receiver.count_logged("the broker is unavailable") >= 2, 60, "reconnecting has failed")
         proxy.aim(broker_url)
-        until(lambda: receiver.says("receive: ready") >= 2, 90, "it has connected again")
+        until(lambda: receiver.count_logged("receive: ready") >= 2, 90, "it has connected again")
         raw_broker.send(message("o1"))
         raw_broker.send(message("last"))
         until(lambda: state.inbox("last"), 60)

@@ -55,7 +55,7 @@ def test_quorum_queue_is_ingested_once(
     names = [f"q{number:03}" for number in range(200)]
     send(rabbitmq_url, "quorum", names)
     first = receiving("quorum")
-    until(lambda: first.says("received job_id=q") > 20, 60)
+    until(lambda: first.count_logged("received job_id=q") > 20, 60)
     first.kill()
     second = receiving("quorum")
     until(lambda: len(_ids(state)) >= len(names), 60)
@@ -73,12 +73,12 @@ def test_stream_is_rejected(receiving: Callable[..., Receiver], rabbitmq_url: st
     state = State(database)
     make(rabbitmq_url, source, "stream")
     receiver = receiving(source, "orders")
-    until(lambda: receiver.says("receive: ready"), 60)
+    until(lambda: receiver.count_logged("receive: ready"), 60)
     # Each message arrives while the receiver is still querying the broker about the previous one.
     send(rabbitmq_url, source, [f"s{number}" for number in range(100)], pause=0.001)
-    said = f"source {source} cannot consume from queue {source}: a RabbitMQ stream does not track"
-    until(lambda: receiver.says(said), 60)
-    assert receiver.says("Use another queue") == 1
+    expected_text = f"source {source} cannot consume from queue {source}: a RabbitMQ stream does not track"
+    until(lambda: receiver.count_logged(expected_text), 60)
+    assert receiver.count_logged("Use another queue") == 1
     send(rabbitmq_url, "orders", ["o1"])
     until(lambda: _ids(state) == ["o1"], 60)
     assert receiver.alive
@@ -91,7 +91,7 @@ def test_receiver_ignores_stream_header_on_classic_queue(
 ) -> None:
     state, raw_broker = State(database), RawBroker(rabbitmq_url, "orders")
     receiver = receiving("orders")
-    until(lambda: receiver.says("receive: ready"), 60)
+    until(lambda: receiver.count_logged("receive: ready"), 60)
     names = [f"o{number:02}" for number in range(50)]
     for name in names:
         raw = message(name)

@@ -16,9 +16,9 @@ from tests.sources.running import Receiver, message
 def test_message_is_ingested_once(place: ReceiverRig) -> None:
     for name in ("a1", "a2", "a1", "a3", "a1"):
         place.raw_broker.send(message(name))
-    until(lambda: place.receiver.says("received_before job_id=a1") == 2, 60)
+    until(lambda: place.receiver.count_logged("received_before job_id=a1") == 2, 60)
     until(lambda: place.ids("a") == ["a1", "a2", "a3"], 60)
-    assert place.receiver.says("received job_id=a") == 3
+    assert place.receiver.count_logged("received job_id=a") == 3
     place.raw_broker.empty()
 
 
@@ -148,15 +148,15 @@ def test_reused_id_becomes_a_conflict(place: ReceiverRig) -> None:
     raw_broker.send(message("x", "coffee"))
     raw_broker.send(message("x", "tea", count=1))  # the default, passed explicitly
     raw_broker.send(message("x", "coffee"))
-    until(lambda: place.receiver.says("received_before job_id=x") == 2, 60)
+    until(lambda: place.receiver.count_logged("received_before job_id=x") == 2, 60)
     [letter] = state.sql("SELECT * FROM core.dead_letters WHERE reason = 'conflict'")
     assert letter.job_id.startswith("x#")
     assert json.loads(bytes(letter.body))[1] == {"item": "coffee"}
     assert letter.payload == {"args": [], "kwargs": {"item": "coffee"}}
     assert (state.fence(letter.job_id), state.fence("x")) == ("dead", None)
     assert json.loads(bytes(state.inbox("x").body))[1] == {"item": "tea"}
-    assert place.receiver.says("dead job_id=x#") == 1
-    assert place.receiver.says("reason=conflict") == 1
+    assert place.receiver.count_logged("dead job_id=x#") == 1
+    assert place.receiver.count_logged("reason=conflict") == 1
 
 
 def test_unreadable_messages_with_one_id_get_separate_dead_letters(place: ReceiverRig) -> None:
@@ -177,7 +177,7 @@ def test_concurrent_receivers_ingest_each_message_once(place: ReceiverRig) -> No
     for receiver in more:
         receiver.launch()
     for receiver in more:
-        until(lambda receiver=receiver: receiver.says("receive: ready"), 60)
+        until(lambda receiver=receiver: receiver.count_logged("receive: ready"), 60)
     try:
         names = [f"m{uuid4().hex}" for _ in range(300)]
         for number, name in enumerate(names):
@@ -189,8 +189,8 @@ def test_concurrent_receivers_ingest_each_message_once(place: ReceiverRig) -> No
         place.raw_broker.empty()
         assert len(place.ids("m")) == len(set(place.ids("m"))) == 400
         everybody = (place.receiver, *more)
-        until(lambda: sum(receiver.says("received job_id=m") for receiver in everybody) >= 400, 30)
-        assert sum(receiver.says("received job_id=m") for receiver in everybody) == 400
+        until(lambda: sum(receiver.count_logged("received job_id=m") for receiver in everybody) >= 400, 30)
+        assert sum(receiver.count_logged("received job_id=m") for receiver in everybody) == 400
         assert [receiver.stop() for receiver in more] == [0, 0]
     finally:
         for receiver in more:
@@ -206,7 +206,7 @@ def test_github_deliveries_are_deduplicated(place: ReceiverRig) -> None:
         place.raw_broker.send(Raw(json.dumps(delivery["payload"]).encode(), headers), "github")
     sql = "SELECT * FROM core.inbox WHERE task = 'webhook'"
     until(lambda: len(place.state.sql(sql)) >= len(deliveries), 60)
-    until(lambda: place.receiver.says("source=github state=waiting") >= len(deliveries), 60)
+    until(lambda: place.receiver.count_logged("source=github state=waiting") >= len(deliveries), 60)
     rows = {row.job_id: row for row in place.state.sql(sql)}
     assert rows.keys() == {delivery["id"] for delivery in deliveries}
     for delivery in deliveries:

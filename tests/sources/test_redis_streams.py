@@ -108,7 +108,7 @@ def test_backlog_reports_count_and_age(stream: Stream) -> None:
     assert backlog().messages == 3
     intake = stream.receiver()
     stream.step(intake)
-    assert (backlog().messages, 3600 <= backlog().age < 3700) == (3, True), "read, but not taken in"
+    assert (backlog().messages, 3600 <= backlog().age < 3700) == (3, True), "read but not ingested"
     while stream.pending() or backlog().messages:
         intake.settle()
         stream.step(intake)
@@ -120,7 +120,7 @@ def test_dead_consumers_entries_are_reclaimed(stream: Stream) -> None:
     dead = stream.receiver()
     assert len(stream.step(dead)) == 1
     alive = stream.receiver()
-    assert stream.step(alive, min_idle=30) == [], "it may still be at work"
+    assert stream.step(alive, min_idle=30) == [], "its consumer may still be running"
     [held] = stream.step(alive, min_idle=0)
     assert (held.handle.deliveries, held.handle.consumer) == (1, dead.subscription.consumer)  # type: ignore[attr-defined]
     assert alive.settle()

@@ -44,7 +44,7 @@ def test_published_github_and_slack_examples_verify() -> None:
         "x-slack-request-timestamp": "1531420618",
     }
     assert fits(slack, headers, SLACK_BODY)
-    assert not fits(replace(slack, tolerance=300), headers, SLACK_BODY), "it is of 2018"
+    assert not fits(replace(slack, tolerance=300), headers, SLACK_BODY), "the timestamp is from 2018"
     assert not fits(slack, headers | {"x-slack-request-timestamp": "1531420619"}, SLACK_BODY)
 
 

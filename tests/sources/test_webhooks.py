@@ -179,10 +179,10 @@ def test_body_is_read_no_further_than_its_limit(database: str) -> None:
 
 
 def test_outage_returns_503_and_overload_429(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    away = make("postgresql://nobody@127.0.0.1:1/none")
-    status, headers, text = one(away.webhooks())
+    unavailable = make("postgresql://nobody@127.0.0.1:1/none")
+    status, headers, text = one(unavailable.webhooks())
     assert (status, headers["retry-after"], "Retry later" in text) == (503, "10", True)
-    away.close()
+    unavailable.close()
     monkeypatch.setattr(webhooks, "MAX_REQUESTS", 0)
     status, headers, _ = one(harness.webhooks())
     assert (status, headers["retry-after"]) == (429, "2")

@@ -65,7 +65,7 @@ def test_tests_own_writes_survive_a_failed_attempt(harness_jobs: Jobs, bank: Any
 
 
 @pytest.mark.parametrize(
-    ("name", "arguments", "says"),
+    ("name", "arguments", "fragment"),
     [
         ("commits", {}, "may not commit"),
         ("swallows", {}, "aborted the whole transaction"),
@@ -76,11 +76,11 @@ def test_tests_own_writes_survive_a_failed_attempt(harness_jobs: Jobs, bank: Any
     ],
 )
 def test_transaction_is_guarded_as_in_a_worker(
-    harness_jobs: Jobs, bank: Any, harness_session: Session, name: str, arguments: dict[str, str], says: str
+    harness_jobs: Jobs, bank: Any, harness_session: Session, name: str, arguments: dict[str, str], fragment: str
 ) -> None:
     harness_session.execute(text("INSERT INTO ledger (job_id, note) VALUES ('mine', 'before')"))
     harness_jobs.run(getattr(bank, name), **arguments)
-    harness_jobs.assert_dead(name, reason=Reason.permanent, error=says)
+    harness_jobs.assert_dead(name, reason=Reason.permanent, error=fragment)
     assert len(notes(harness_session)) == 1
 
 

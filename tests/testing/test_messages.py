@@ -18,14 +18,14 @@ def bank(harness: Harness) -> Any:
 
 
 def test_assert_enqueued_lists_sent_messages(harness_jobs: Jobs, bank: Any) -> None:
-    with pytest.raises(AssertionError) as told:
+    with pytest.raises(AssertionError) as raised:
         harness_jobs.assert_enqueued(bank.credit)
-    assert str(told.value) == "credit was not sent. Sent messages: none."
+    assert str(raised.value) == "credit was not sent. Sent messages: none."
     bank.credit.apply_async(kwargs={"points": 5}, task_id="order-1")
     bank.plain.apply_async((1,), task_id="other", queue="slow")
-    with pytest.raises(AssertionError) as told:
+    with pytest.raises(AssertionError) as raised:
         harness_jobs.assert_enqueued(bank.credit, kwargs={"points": 6}, queue="bank")
-    assert str(told.value) == (
+    assert str(raised.value) == (
         "credit with kwargs={'points': 6}, queue='bank' was not sent. Sent messages:\n"
         "  credit(points=5) as 'order-1' to queue 'bank'\n"
         "  plain(1) as 'other' to queue 'slow'"
@@ -40,9 +40,9 @@ def test_assert_enqueued_lists_sent_messages(harness_jobs: Jobs, bank: Any) -> N
 
 def test_assert_deferred_and_assert_dead_list_stored_jobs(harness_jobs: Jobs, bank: Any, harness: Harness) -> None:
     service = harness.settings.service
-    with pytest.raises(AssertionError) as told:
+    with pytest.raises(AssertionError) as raised:
         harness_jobs.assert_dead(bank.fails, reason="exhausted")
-    assert str(told.value) == "fails with reason='exhausted' is not a dead letter. Stored jobs: none."
+    assert str(raised.value) == "fails with reason='exhausted' is not a dead letter. Stored jobs: none."
     with steady_jitter(0):
         harness_jobs.run(bank.fails, job_id="b")
     harness_jobs.run(bank.credit, job_id="a")
@@ -63,10 +63,10 @@ def test_assert_deferred_and_assert_dead_list_stored_jobs(harness_jobs: Jobs, ba
         (lambda: harness_jobs.assert_deferred("credit"), "credit is not deferred"),
         (lambda: harness_jobs.assert_done(job_id="c"), "any job with job_id='c' is not done"),
     ):
-        with pytest.raises(AssertionError) as told:
+        with pytest.raises(AssertionError) as raised:
             call()
-        assert text in str(told.value)
-        assert rows in str(told.value)
+        assert text in str(raised.value)
+        assert rows in str(raised.value)
 
 
 def test_every_fail_point_is_documented() -> None:

@@ -104,14 +104,14 @@ def test_channel_settings_are_validated() -> None:
         True,
     ]
     hook = {"type": "webhook", "url": "https://example.com"}
-    for alerts_, said in (
+    for alerts_, expected_text in (
         ([{"type": "betterstack", "token": "a-secret", "email": "a@example.com"}], "give the variable's name"),
         ([{"type": "apprise", "url": "slack://a-secret"}], "give the variable's name"),
         ([{"type": "webhook"}], "needs url"),
         ([{"type": "webhok", "url": "a-secret"}], "'webhook', 'betterstack' or 'apprise'"),
         ([hook, hook], "two channels are called webhook"),
     ):
-        with pytest.raises(ConfigError, match=said) as refused:
+        with pytest.raises(ConfigError, match=expected_text) as refused:
             settings(alerts=alerts_)
         assert "a-secret" not in str(refused.value)
     with pytest.raises(ConfigError, match="not a time zone"):
@@ -162,7 +162,7 @@ def test_signatures_follow_standard_webhooks(place: Place, make: Make) -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "said", "pause"),
+    ("answer", "expected_text", "pause"),
     [
         (500, "HTTP 500", 5),
         (409, "HTTP 409", 5),
@@ -175,7 +175,7 @@ def test_signatures_follow_standard_webhooks(place: Place, make: Make) -> None:
     ],
 )
 def test_failed_delivery_is_retried_with_the_same_key(
-    place: Place, make: Make, monkeypatch: pytest.MonkeyPatch, answer: Answer, said: str, pause: float
+    place: Place, make: Make, monkeypatch: pytest.MonkeyPatch, answer: Answer, expected_text: str, pause: float
 ) -> None:
     monkeypatch.setattr(channels, "IO_TIMEOUT", 0.3)
     with Receiver(answers=[answer]) as hook:
@@ -185,9 +185,9 @@ def test_failed_delivery_is_retried_with_the_same_key(
         [[error, left]] = place.run(
             "SELECT error, extract(epoch FROM next_at - now())::float8 FROM core.alert_deliveries"
         )
-        assert said in error
+        assert expected_text in error
         assert pause - 2 < left <= 2 * pause
-        assert run(harness) == {"sent": 0, "failed": 0}, "not before its time"
+        assert run(harness) == {"sent": 0, "failed": 0}, "the retry is not due yet"
         later(place, left + 1)
         assert run(harness) == {"sent": 1, "failed": 0}
         first, second = hook.requests
@@ -304,7 +304,7 @@ def test_mutes_quiet_hours_and_severity_suppress_notifications(place: Place, mak
         assert run(harness) == {"sent": 0, "failed": 0}
         with harness.database.begin() as session:
             harness.store.alerts.mute(session, SERVICE, "", "ann", "done", 0)
-        assert run(harness) == {"sent": 1, "failed": 0}, "it is told when the mute is over"
+        assert run(harness) == {"sent": 1, "failed": 0}, "the notification is sent after the mute ends"
         morning = make(webhook(hook), alert_severity=severity)
         assert run(morning) == {"sent": 1, "failed": 0}
 

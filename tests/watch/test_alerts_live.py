@@ -26,21 +26,21 @@ def test_dead_letter_opens_an_alert_and_replay_closes_it(
 ) -> None:
     with Receiver() as hook:
 
-        def told(event: str) -> bool:
+        def was_notified(event: str) -> bool:
             return any(request.json["type"] == event for request in hook.requests)
 
         start_worker(concurrency=1, harness_watch="worker", harness_alerts=[{"type": "webhook", "url": hook.url}])
         until(lambda: state.sql("SELECT 1 FROM core.presence WHERE role = 'watch'"), 60, "the watch process")
         sender.send_task("last_try", kwargs={"switch": str(tmp_path / "switch")}, task_id="order-1", queue="jobs")
         [letter] = until(state.letters, 30, "the dead letter")
-        until(lambda: told("alert.opened"), 30, "the alert")
+        until(lambda: was_notified("alert.opened"), 30, "the alert")
         seconds = time.time() - letter.created_at.timestamp()
         print(f"alert after {seconds:.1f} s")
         assert hook.requests[0].json["data"]["title"].startswith("last_try: 1 dead letter, ValueError")
         own = Database(database)
         replay(own, Store.of("core"), "tests", letter.id, "ann", Events())
         own.dispose()
-        until(lambda: told("alert.closed"), 30, "the end of the alert")
+        until(lambda: was_notified("alert.closed"), 30, "the end of the alert")
         assert len(hook.requests) == 2
 
 

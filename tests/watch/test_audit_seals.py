@@ -197,7 +197,7 @@ def tamper(place: Place) -> dict[str, object]:
     place.run("ALTER TABLE core.audit_messages DISABLE TRIGGER USER")
     all_kinds = TAMPERING | TAMPERING_WITH_MESSAGES
     missed = dict[str, object]()
-    for kind, (statement, said) in all_kinds.items():
+    for kind, (statement, printed) in all_kinds.items():
         place.run("TRUNCATE core.audit_log, core.audit_seals, core.audit_messages, core.dead_letters RESTART IDENTITY")
         head = fill(place)
         if kind in TAMPERING_WITH_MESSAGES:
@@ -211,10 +211,10 @@ def tamper(place: Place) -> dict[str, object]:
         act(place, "afterwards")
         seal(place)
         found, with_head = verify(place), verify(place, head)
-        if said is None:
+        if printed is None:
             is_found = not found.named and [each.partition(":")[0] for each in with_head.named] == [f"head {head}"]
         else:
-            is_found = bool(found.named) and found.named[0].startswith(said)
+            is_found = bool(found.named) and found.named[0].startswith(printed)
         if not is_found:
             missed[kind] = found.named, with_head.named
     return missed
@@ -244,7 +244,7 @@ def test_late_commit_is_sealed_in_its_place(place: Place, monkeypatch: pytest.Mo
     with place.database.begin() as late:
         write(place, late, "late")
         act(place, "b")
-        assert seal(place) == 1, "only what stands before the row that is under way"
+        assert seal(place) == 1, "only rows before the uncommitted one are sealed"
         assert seal(place) == 0
         assert verify(place).waiting == 1
     assert seal(place) == 2
@@ -350,9 +350,9 @@ def test_row_suffices_after_its_dead_letter_is_gone(place: Place, shell: Shell) 
         "w1@host",
     )
     assert (bytes.fromhex(row["body"]), row["failures"]) == (letter.message.body, letter.failures)
-    said = shell("audit", "show", 1).stdout
-    assert "order-4711" in said
-    assert "Timeout: no answer" in said
+    printed = shell("audit", "show", 1).stdout
+    assert "order-4711" in printed
+    assert "Timeout: no answer" in printed
     assert "no entry 99" in shell("audit", "show", 99, code=1).stderr
 
     assert "erased 1 message" in shell("audit", "erase", 1, "--reason", "he asked", "--actor", "bob").stdout
@@ -466,8 +466,8 @@ def test_verify_exit_code_reports_tampering(place: Place, shell: Shell) -> None:
     assert "head none" in shell("audit", "verify").stdout
     head = fill(place)
     act(place, "h")
-    said = shell("audit", "verify", "--head", head).stdout
-    assert said == f"no differences: 6 sealed rows, 1 not sealed yet\nhead {head}\n"
+    printed = shell("audit", "verify", "--head", head).stdout
+    assert printed == f"no differences: 6 sealed rows, 1 not sealed yet\nhead {head}\n"
     assert "sealed 1 row" in shell("audit", "seal").stdout
     assert "not found in the chain" in shell("audit", "verify", "--head", "0" * 64, code=1).stdout
     assert "is not a chain head" in shell("audit", "verify", "--head", "abc", code=2).stderr
@@ -534,7 +534,7 @@ def test_export_is_checked_by_the_script_of_the_docs(place: Place, shell: Shell)
     last["message"]["body"] = ""
     assert check([*with_messages[:-1], json.dumps(last)]).stderr.startswith("row 9 ")
     assert check(shell("audit", "export", "--after", 2).stdout.splitlines()).returncode == 0
-    for wrong, said in (
+    for wrong, printed in (
         ([lines[0].replace("ann", "bob"), *lines[1:]], "row 1 "),
         ([*lines[:3], *lines[4:]], "row 6 "),
         ([lines[1], lines[0], *lines[2:]], "row 1 "),
@@ -542,7 +542,7 @@ def test_export_is_checked_by_the_script_of_the_docs(place: Place, shell: Shell)
     ):
         done = check(wrong)
         assert done.returncode == 1
-        assert done.stderr.startswith(said), done.stderr
+        assert done.stderr.startswith(printed), done.stderr
     place.run("ALTER TABLE core.audit_log DISABLE TRIGGER audit_log_append_only")
     place.run("DELETE FROM core.audit_log WHERE id = 2")
     assert check(shell("audit", "export").stdout.splitlines()).stderr.startswith("row 2 ")

@@ -19,10 +19,10 @@ def test_health_reports_each_component(place: Place, empty_database: str) -> Non
         assert shell("health").stdout.startswith("ok    database: reachable\n")
     finally:
         shell.close()
-    away = Shell("postgresql://anna:secret@127.0.0.1:1/x")
-    text = away("health", code=1).stdout
+    unavailable = Shell("postgresql://anna:secret@127.0.0.1:1/x")
+    text = unavailable("health", code=1).stdout
     assert ("FAIL  database: " in text, "ok    broker" in text, "secret" in text) == (True, True, False)
-    away.close()
+    unavailable.close()
     empty = Shell(empty_database)
     assert "FAIL  tables: missing" in empty("health", code=1).stdout
     empty.close()

@@ -33,7 +33,7 @@ from tests.rigs.workers import until
 
 ROOT = Path(__file__).resolve().parents[2]
 #: An unreachable server.
-AWAY = "127.0.0.1:1"
+UNREACHABLE = "127.0.0.1:1"
 #: The metrics that every scrape includes.
 SCRAPE = ("harness_scrape_success", "harness_scrape_failures_total")
 Make = Callable[..., ServiceMetrics]
@@ -223,7 +223,7 @@ def test_second_scrape_is_answered_from_memory(place: Place, make: Make, monkeyp
 def test_unavailable_server_is_omitted(
     place: Place, make: Make, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    no_database = make(f"postgresql://me:secret@{AWAY}/x")
+    no_database = make(f"postgresql://me:secret@{UNREACHABLE}/x")
     for times in (1.0, 2.0):
         scrape = Scrape(no_database)
         sources = {"harness_source_messages", "harness_source_oldest_age_seconds"}
@@ -236,7 +236,7 @@ def test_unavailable_server_is_omitted(
 
     monkeypatch.setattr(metrics, "SCRAPE_TIMEOUT", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        for broker in (f"redis://{AWAY}", f"amqp://127.0.0.1:{silent.getsockname()[1]}"):
+        for broker in (f"redis://{UNREACHABLE}", f"amqp://127.0.0.1:{silent.getsockname()[1]}"):
             begun = time.monotonic()
             scrape = Scrape(make(place.url, broker))
             assert time.monotonic() - begun < 5
@@ -263,8 +263,8 @@ def test_older_schema_omits_unsupported_metrics(place: Place, make: Make) -> Non
 def test_reference_lists_every_scraped_metric(place: Place, make: Make) -> None:
     page = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8").partition("## Worker metrics")[0]
     rows = re.findall(r"^\| `(\w+)` \| (.*?) \|", page, re.M)
-    told = {name: set(re.findall(r"`(\w+)`", labels)) for name, labels in rows}
-    assert told == {name: set(labels) for name, labels, _ in Scrape(make(place.url)).samples}
+    documented = {name: set(re.findall(r"`(\w+)`", labels)) for name, labels in rows}
+    assert documented == {name: set(labels) for name, labels, _ in Scrape(make(place.url)).samples}
 
 
 def test_command_prints_the_metrics(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -278,9 +278,9 @@ def test_command_prints_the_metrics(place: Place, monkeypatch: pytest.MonkeyPatc
     assert wanted in text
     assert wanted in openmetrics
     shell.close()
-    away = Shell(f"postgresql://{AWAY}/x")
-    assert 'harness_scrape_success{part="inbox",service="billing"} 0.0' in away("metrics", code=4).stdout
-    away.close()
+    unavailable = Shell(f"postgresql://{UNREACHABLE}/x")
+    assert 'harness_scrape_success{part="inbox",service="billing"} 0.0' in unavailable("metrics", code=4).stdout
+    unavailable.close()
     monkeypatch.setattr("harness.cli.serve.find_spec", lambda name: None)
     assert "pip install 'celery-job-harness[metrics]'" in shell("metrics", code=1).stderr
 

@@ -124,8 +124,8 @@ def test_worker_serves_its_metrics_and_health(
     assert examples[0].labels["job_id"].startswith("job ")
     assert port.value("harness_pool_processes") == 1
     page = (ROOT / "docs/reference/metrics.md").read_text().partition("## Worker metrics")[2].partition("\n## ")[0]
-    told = {name.removesuffix("_total") for name in re.findall(r"^\| `(\w+)` \|", page, re.M)}
-    assert told == {family.name for family in read_openmetrics(port.get("/metrics")[1])}
+    documented = {name.removesuffix("_total") for name in re.findall(r"^\| `(\w+)` \|", page, re.M)}
+    assert documented == {family.name for family in read_openmetrics(port.get("/metrics")[1])}
     assert port.get("/live")[0] == 200
     until(lambda: port.get("/ready")[0] == 200, 60, "the relay beats")
     assert json.loads(port.get("/ready")[1])["broker"] == "reachable"

@@ -15,7 +15,7 @@ def sweep(place: Place) -> int:
 
 def test_unreported_dead_letter_is_reported_once(place: Place) -> None:
     letter_id = place.dead("a", tenant="t1", correlation_id="corr")
-    assert (sweep(place), place.emitted) == (0, []), "its own process still has the time to"
+    assert (sweep(place), place.emitted) == (0, []), "its own process may still report it"
     place.run(LATER)
     assert sweep(place) == 1
     [event] = place.emitted

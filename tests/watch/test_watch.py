@@ -23,7 +23,7 @@ NOTHING = "postgresql://nobody@127.0.0.1:9/none"
 def test_failing_chore_is_logged_once_and_delays_no_other(caplog: pytest.LogCaptureFixture) -> None:
     done, stop = list[str](), threading.Event()
 
-    def away(_: object) -> None:
+    def unavailable(_: object) -> None:
         done.append("away")
         raise DatabaseUnavailable("no server")
 
@@ -36,7 +36,7 @@ def test_failing_chore_is_logged_once_and_delays_no_other(caplog: pytest.LogCapt
         if done.count("counts") == 5:
             stop.set()
 
-    chores = tuple(Chore(run.__name__, 0.01, run) for run in (away, breaks, counts))
+    chores = tuple(Chore(run.__name__, 0.01, run) for run in (unavailable, breaks, counts))
     harness = Harness(Celery("watched", set_as_current=False), database_url=NOTHING)
     with caplog.at_level(logging.WARNING, "harness"):
         watch(harness, stop, chores)

@@ -21,15 +21,15 @@ def test_sweep_reports_dead_letter_of_killed_process(
 ) -> None:
     (points := tmp_path / "points").mkdir()
     worker = start_worker(environment={failpoints.VARIABLE: str(points)})
-    job_id, told = uuid4().hex, uuid4().hex
+    job_id, reported = uuid4().hex, uuid4().hex
     failpoints.arm(points, "verdict_after_commit", "kill_process", job_id)
-    for each in (job_id, told):
+    for each in (job_id, reported):
         sender.send_task("permanent", task_id=each)
-    until(lambda: all(state.letter(each) for each in (job_id, told)), 30, "both are dead")
-    until(lambda: state.letter(told).alerted_at, 30, "the healthy process has told of its letter")
+    until(lambda: all(state.letter(each) for each in (job_id, reported)), 30, "both are dead")
+    until(lambda: state.letter(reported).alerted_at, 30, "the healthy process has reported its dead letter")
     until(lambda: state.sql("SELECT 1 FROM core.dead_letters WHERE alerted_at IS NULL"), 5, "the killed one has not")
     state.sql("UPDATE core.dead_letters SET updated_at = now() - interval '2 minutes'")
     assert not worker.has_logged(f"dead job_id={job_id}")
     sender.send_task("harness.alert")
     until(lambda: worker.has_logged(f"dead job_id={job_id}"), 30, "the sweep reports it")
-    assert worker.text().count(f"dead job_id={told}") == 1
+    assert worker.text().count(f"dead job_id={reported}") == 1

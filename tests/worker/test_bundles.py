@@ -141,7 +141,7 @@ def test_batch_failure_costs_other_jobs_no_attempt(
         assert len(rows) == state.sql("SELECT count(*) FROM ledger")[0][0] == sent
         assert tuple(rows[bad[0]][1:]) in expected, what
         assert {rows[job_id][1] for job_id in good} == {"1"}, what
-        assert {rows[job_id][0] for job_id in good} != {"1"}, f"some have gone together beside one that {what}"
+        assert {rows[job_id][0] for job_id in good} != {"1"}, f"some jobs were batched despite one that {what}"
     assert state.letters() == []
     until(lambda: state.sql("SELECT count(*) FROM core.inbox")[0][0] == 0, 30, "nothing left")
 

@@ -78,7 +78,11 @@ def test_final_failure_is_reported_once(
     jobs[other] = ("credit", {"points": 2}, "conflict", "DeadLettered", "conflict: ")
     for job_id in jobs:
         if job_id.startswith("dies-"):
-            until(lambda job_id=job_id: worker.has_logged(f"stale job_id={job_id}"), 20, "another process looks again")
+            until(
+                lambda job_id=job_id: worker.has_logged(f"stale job_id={job_id}"),
+                20,
+                "another process rechecks the job",
+            )
     raw_broker.empty()
 
     for job_id, (_, kwargs, reason, kind, text) in jobs.items():
@@ -88,7 +92,11 @@ def test_final_failure_is_reported_once(
             expected = {"on_failure": 1}
         if reason in ("expired", "revoked"):
             expected["task_revoked"] = 1
-        until(lambda job_id=job_id, names_=expected: names(told_to, job_id) >= Counter(names_), 10, f"{job_id} is told")
+        until(
+            lambda job_id=job_id, names_=expected: names(told_to, job_id) >= Counter(names_),
+            10,
+            f"{job_id} is reported",
+        )
         got = names(told_to, job_id)
         got.pop("on_retry", None), got.pop("task_retry", None)
         assert got == expected, job_id
@@ -129,7 +137,7 @@ def test_failed_attempt_reports_retry_but_wait_does_not(
     for job_id, (*_, expected) in jobs.items():
         until(lambda job_id=job_id: state.settled(job_id), 30, f"{job_id} is done")
         assert state.fence(job_id) == "done", job_id
-        until(lambda job_id=job_id, all_=expected: names(told_to, job_id) >= Counter(all_), 10, f"{job_id} is told")
+        until(lambda job_id=job_id, all_=expected: names(told_to, job_id) >= Counter(all_), 10, f"{job_id} is reported")
     assert {job_id: names(told_to, job_id) for job_id in jobs} == {
         job_id: expected for job_id, (*_, expected) in jobs.items()
     }

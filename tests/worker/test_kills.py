@@ -63,7 +63,9 @@ def watched(state: State) -> Iterator[None]:
     """Check at every commit that effects and fences match."""
     state.sql(WATCH)
     state.sql("INSERT INTO ledger (job_id) VALUES ('half')")
-    assert [tuple(row) for row in state.sql("SELECT * FROM broken")] == [("half", 1, None)], "it finds what is broken"
+    assert [tuple(row) for row in state.sql("SELECT * FROM broken")] == [("half", 1, None)], (
+        "the check detects a violation"
+    )
     state.sql("DELETE FROM ledger")
     state.sql("DELETE FROM broken")
     yield

@@ -132,7 +132,7 @@ def place(
         yield WorkerRig(worker, raw_broker, sender, state, harness)
         assert worker.alive
         worker.stop()
-        assert raw_broker.left() == 0, "what was unacknowledged has come back"
+        assert raw_broker.left() == 0, "an unacknowledged message was requeued"
     finally:
         worker.stop()
         sender.close()
@@ -169,7 +169,7 @@ def test_every_malformed_message_becomes_a_dead_letter(place: WorkerRig) -> None
     letters = {}
     for name, (raw, reason) in sent.items():
         job_id = raw.headers["id"]
-        letter = letters[name] = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
+        letter = letters[name] = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"dead letter of {name}")
         assert letter.reason == reason, (name, letter.reason, letter.error_message)
         assert (letter.attempts, letter.task) == (1, "credit"), name
         assert letter.error_message, name
@@ -183,7 +183,7 @@ def test_every_malformed_message_becomes_a_dead_letter(place: WorkerRig) -> None
             # Replay drops the unreadable parts of these.
             until(lambda job_id=job_id: place.state.effects(job_id) == 1, 30, f"{name} runs when it is replayed")
             continue
-        until(lambda job_id=job_id: place.state.letter(job_id).status == "pending_review", 30, f"{name} comes back")
+        until(lambda job_id=job_id: place.state.letter(job_id).status == "pending_review", 30, f"{name} fails again")
         assert place.state.letter(job_id).replays == 1
         assert_exact(place.state.letter(job_id), raw)
     place.assert_still_consuming()
@@ -209,7 +209,7 @@ def test_anonymous_message_is_identified_by_its_bytes(place: WorkerRig) -> None:
         place.raw_broker.send(raw)
     for name, raw in cases.items():
         job_id = "sha256:" + sha256(raw.body).hexdigest()
-        letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
+        letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"dead letter of {name}")
         assert letter.reason == UNDECODABLE, name
         assert_exact(letter, raw)
     odd = {
@@ -222,7 +222,7 @@ def test_anonymous_message_is_identified_by_its_bytes(place: WorkerRig) -> None:
     for headers, _ in odd.values():
         place.raw_broker.send(Raw(body(), headers))
     for name, (headers, job_id) in odd.items():
-        letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
+        letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"dead letter of {name}")
         assert letter.reason == UNDECODABLE, name
         assert_exact(letter, Raw(body(), headers))
     place.assert_still_consuming()
@@ -268,9 +268,9 @@ def test_protocol_1(place: WorkerRig) -> None:
     assert_exact(letters[1], expired_raw)
     place.replay(*letters)
     until(lambda: place.state.effects(expired) == 1, 30, "the expired one runs when it is replayed")
-    until(lambda: place.state.letter(dead).status == "pending_review", 30, "the dead one comes back")
+    until(lambda: place.state.letter(dead).status == "pending_review", 30, "the dead job fails again")
     assert_exact(place.state.letter(dead), dead_raw)
-    until(lambda: place.state.effects(waits) == 1, 30, "runs when its time has come")
+    until(lambda: place.state.effects(waits) == 1, 30, "the job runs once it is due")
     assert place.state.sql("SELECT now() >= :soon", soon=soon)[0][0]
     place.assert_still_consuming()
 
@@ -331,7 +331,7 @@ def test_worker_survives_garbage_in_redis_list(place: WorkerRig) -> None:
         place.raw_broker.channel.client.lpush("jobs", item)
     for name, item in items.items():
         job_id = "sha256:" + sha256(item).hexdigest()
-        letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
+        letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"dead letter of {name}")
         assert (letter.reason, bytes(letter.body), letter.queue) == (UNDECODABLE, item, "jobs"), name
     place.assert_still_consuming()
 
@@ -350,7 +350,7 @@ def test_worker_survives_undecodable_amqp_properties(place: WorkerRig) -> None:
         place.raw_broker.send(raw)
     for name, raw in sent.items():
         job_id = "sha256:" + sha256(raw.body).hexdigest()
-        letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"letter of {name}")
+        letter = until(lambda job_id=job_id: place.state.letter(job_id), 30, f"dead letter of {name}")
         assert (letter.reason, bytes(letter.body)) == (UNDECODABLE, raw.body), name
         if raw.body:
             headers = codec.loads(bytes(letter.headers))

@@ -123,8 +123,10 @@ def test_sentry_has_one_event_per_dead_letter(
     assert len(letters) == 11
     until(lambda: len(events_in(sentry)) >= len(letters), 10, "the events")
     events = events_in(sentry)
-    said = [(event.get("tags"), event.get("logger"), event.get("logentry"), event.get("message")) for event in events]
-    assert len(events) == len(letters), said
+    summaries = [
+        (event.get("tags"), event.get("logger"), event.get("logentry"), event.get("message")) for event in events
+    ]
+    assert len(events) == len(letters), summaries
     by_job = {event["tags"]["job_id"]: event for event in events}
     assert by_job.keys() == letters.keys()
     for job_id, letter in letters.items():
@@ -202,7 +204,7 @@ def test_log_has_one_line_per_event_and_no_payload(
     until(lambda: len(state.letters()) == 4 + len(malformed), 30, "letters")
     for name in ("returns", "retried", "eta"):
         until(lambda name=name: state.fence(ids[name]) == "done", 30, name)
-    until(lambda: state.inbox(ids["leaks"]), 20, "waits for its second try")
+    until(lambda: state.inbox(ids["leaks"]), 20, "the job awaits its second attempt")
     again = {"harness_correlation_id": "corr-returns"}
     sender.send_task("returns", kwargs={"secret": secret}, task_id=ids["returns"], headers=again)
     until(lambda: worker.has_logged("duplicate job_id="), 20, "the duplicate's line")
@@ -211,7 +213,7 @@ def test_log_has_one_line_per_event_and_no_payload(
     text = worker.text()
 
     assert text.count("received") > len(jobs), "Celery's own lines are there"
-    assert not re.search(r"Task returns\S* succeeded", text), "the harness's own line says it"
+    assert not re.search(r"Task returns\S* succeeded", text), "the harness's log line replaces Celery's"
     assert re.search(rf"completed job_id={ids['returns']} task=returns ", text)
     assert re.search(rf"Task leaks\[{ids['permanent']}\] raised expected: harness\S*Permanent", text)
     leaking = [line for line in text.splitlines() if secret in line]

@@ -25,13 +25,13 @@ def test_cli_reports_running_and_waiting_jobs(
         return celery(["-A", worker.app, "harness", *words], worker.environment, ROOT)
 
     sender.send_task("credit", task_id="later", countdown=3600)
-    until(lambda: state.inbox("later"), 30, "the inbox keeps what is due later")
+    until(lambda: state.inbox("later"), 30, "the delayed job is in the inbox")
     done = harness("inbox", "cancel", "later", "--note", "not needed")
     assert re.fullmatch(r"job later is cancelled: dead letter \d+\n", done.stdout)
-    assert done.stderr == "", "the answer stands alone"
+    assert done.stderr == "", "nothing is written to stderr"
 
     sender.send_task("credit", kwargs={"pause": 20}, task_id="long")
-    until(lambda: "running on" in harness("job", "long").stdout, 15, "the worker says what it is doing")
+    until(lambda: "running on" in harness("job", "long").stdout, 15, "the worker reports the running job")
     sender.send_task("credit", task_id="next")
     assert re.fullmatch(r"long: running on tests\d+@test \(first attempt\)\n", harness("job", "long").stdout)
     behind = harness("job", "next").stderr

@@ -75,7 +75,7 @@ def test_jobs_survive_postgres_outage_under_load(
     assert own_state.letters() == []
     text = worker.text()
     deferred = [line for line in text.splitlines() if " deferred job_id=" in line]
-    assert [line for line in deferred if "error_type=Busy" not in line] == [], "no try was spent"
+    assert [line for line in deferred if "error_type=Busy" not in line] == [], "no attempt was consumed"
     # Only the two held jobs may be delivered again, after the visibility timeout or a recount.
     assert text.count("] received") <= len(sent) + 10
     assert len(text.splitlines()) <= 4 * len(sent) + 200
@@ -89,7 +89,7 @@ def test_postgres_outage_does_not_count_towards_time_limit(
     job_id = uuid4().hex
     own_postgres.kill()
     sender.send_task("credit", task_id=job_id, time_limit=8, soft_time_limit=6)
-    until(lambda: worker.text().count("database unavailable, holding the message") > 1, 60, "it was given out again")
+    until(lambda: worker.text().count("database unavailable, holding the message") > 1, 60, "it was redelivered")
     time.sleep(5)
     own_postgres.start()
     until(lambda: own_state.settled(job_id), 60, "the job ends")
@@ -108,11 +108,13 @@ def test_postgres_killed_before_crash_is_recorded(
     worker = start_on(broker_url, own_database)
     job_id = uuid4().hex
     sender.send_task("kills_child", kwargs={"times": 1, "pause": 1.5}, task_id=job_id)
-    at_work = "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE 'INSERT INTO ledger%'"
-    until(lambda: own_state.sql(at_work), 20, "its last statement is done")
+    running_query = (
+        "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE 'INSERT INTO ledger%'"
+    )
+    until(lambda: own_state.sql(running_query), 20, "its last statement is done")
     own_postgres.kill()
     until(lambda: worker.has_logged("exited with 'signal 9 (SIGKILL)'"), 20, "the child died")
-    until(lambda: worker.has_logged("database unavailable, holding the message"), 20, "the verdict is held")
+    until(lambda: worker.has_logged("database unavailable, holding the message"), 20, "the message is held")
     own_postgres.start()
     until(lambda: own_state.settled(job_id), 60, "the job ends")
     assert (own_state.fence(job_id), own_state.effects(job_id)) == ("done", 1)
@@ -163,8 +165,8 @@ def test_running_job_and_due_retry_survive_broker_outage(
     with Connection(own_broker.url, transport_options={"confirm_publish": True}) as connection:
         connection.SimpleQueue("others").put("kept")
     sender.send_task("credit", kwargs={"pause": 2.0}, task_id=working)
-    at_work = "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE '%INTO ledger%'"
-    until(lambda: state.sql(at_work), 20, "the job is at work")
+    running_query = "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE '%INTO ledger%'"
+    until(lambda: state.sql(running_query), 20, "the job is running")
     url, pid, noticed = own_broker.url, own_broker.pid, worker.text().count("Connection to broker lost")
     own_broker.kill()
     assert not own_broker.running
@@ -246,7 +248,7 @@ def test_blocked_duplicate_is_deferred_without_an_attempt(
     with state.block_handlers():
         for _ in range(2):
             sender.send_task("credit", task_id=job_id)
-        row = until(lambda: state.inbox(job_id), 20, "the second copy is put off")
+        row = until(lambda: state.inbox(job_id), 20, "the duplicate is deferred")
         assert (row.attempts, row.failures) == (0, [])
         assert state.effects(job_id) == 0
     assert time.monotonic() - started >= 3, "not before fence_wait"

@@ -97,8 +97,10 @@ def test_soft_limit_at_or_above_hard_limit_is_ignored(
 def test_death_just_before_time_limit_counts_as_crash(sender: Celery, state: State, worker: Worker) -> None:
     job_id = uuid4().hex
     sender.send_task("kills_child", kwargs={"times": 1, "pause": 0.5}, task_id=job_id, time_limit=1)
-    at_work = "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE 'INSERT INTO ledger%'"
-    until(lambda: state.sql(at_work), 20, "it is at work")
+    running_query = (
+        "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE 'INSERT INTO ledger%'"
+    )
+    until(lambda: state.sql(running_query), 20, "the job is running")
     assert worker.process is not None
     os.kill(worker.process.pid, signal.SIGSTOP)
     # When the parent resumes, the limit has passed and the child is dead. It checks the limit first.
@@ -112,11 +114,11 @@ def test_death_just_before_time_limit_counts_as_crash(sender: Celery, state: Sta
 def test_late_exit_status_is_noticed() -> None:
     """The pool checks when the child's pipe closes, and otherwise not for another five seconds."""
     dying, well = SimpleNamespace(_sentinel_poll=None), SimpleNamespace(_sentinel_poll=7)
-    looks, timers = [], list[Any]()
+    polls, timers = [], list[Any]()
 
     def maintain_pool() -> None:
-        looks.append(1)
-        if len(looks) == 3:
+        polls.append(1)
+        if len(polls) == 3:
             pool._pool.remove(dying)
 
     pool = type("Pool", (), {"_pool": [dying, well], "maintain_pool": lambda self: maintain_pool()})()
@@ -125,10 +127,10 @@ def test_late_exit_status_is_noticed() -> None:
         detect_dead_processes(SimpleNamespace(_pool=pool), hub)
     pool.maintain_pool()
     while timers:
-        after, look, *arguments = timers.pop()
+        after, callback, *arguments = timers.pop()
         assert after < 0.1
-        look(*arguments)
-    assert len(looks) == 3
+        callback(*arguments)
+    assert len(polls) == 3
 
 
 @pytest.mark.usefixtures("worker")

@@ -60,25 +60,25 @@ def test_paused_jobs_wait_and_run_once(
     worker.kill()
     worker = start_worker()
     resume(harness, What.job, "credit", actor="ann")
-    until(lambda: all(state.settled(each) for each in held), 60, "they go on")
+    until(lambda: all(state.settled(each) for each in held), 60, "the jobs resume")
     assert [state.effects(each) for each in held] == [1] * 5
 
     # A queue that is paused while the worker runs.
     begun = time.monotonic()
     pause(harness, What.queue, "jobs", reason="maintenance", actor="ann")
-    until(lambda: worker.has_logged("queue jobs is paused"), 60, "the worker has heard of it")
+    until(lambda: worker.has_logged("queue jobs is paused"), 60, "the worker has noticed the pause")
     print(f"in force after {time.monotonic() - begun:.1f} s")
     left = [uuid4().hex for _ in range(5)]
     for job_id in left:
         sender.send_task("credit", task_id=job_id)
     children = psutil.Process(worker.process.pid).children()  # type: ignore[union-attr]
     os.kill(min(children, key=lambda child: (child.create_time(), child.pid)).pid, signal.SIGKILL)
-    until(lambda: worker.has_logged("the relay has ended; starting another one"), 60, "its relay is there again")
+    until(lambda: worker.has_logged("the relay has ended; starting another one"), 60, "the relay is restarted")
     time.sleep(1.5)  # long enough for a consumer to have taken them
     assert [(state.fence(each), state.inbox(each)) for each in left] == [(None, None)] * 5
     fresh = start_worker()
     time.sleep(1.0)
-    assert [state.fence(each) for each in left] == [None] * 5, "one that starts leaves it alone from the beginning"
+    assert [state.fence(each) for each in left] == [None] * 5, "a new worker does not consume the paused queue"
     resume(harness, What.queue, "jobs", actor="ann")
     until(lambda: all(state.settled(each) for each in left), 60, "they run")
     assert [state.effects(each) for each in left] == [1] * 5

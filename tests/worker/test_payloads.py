@@ -116,7 +116,7 @@ def test_dead_letter_and_replay_preserve_bytes(
         sent[job_id] = whole, reason
         raw_broker.send(whole)
     for job_id in sent:
-        until(lambda job_id=job_id: state.letter(job_id), 60, f"letter of {job_id}")
+        until(lambda job_id=job_id: state.letter(job_id), 60, f"dead letter of {job_id}")
     raw_broker.empty()
     assert worker.alive
     worker.stop()
@@ -164,7 +164,7 @@ def test_second_dead_letter_preserves_bytes(raw_broker: RawBroker, state: State,
         return letter if letter.status == "pending_review" and letter.replays == 1 and letter.lineage else None
 
     for job_id, raw in sent.items():
-        letter = until(lambda job_id=job_id: back(job_id), 30, f"{job_id} comes back")
+        letter = until(lambda job_id=job_id: back(job_id), 30, f"{job_id} fails again")
         assert letter.id == first[job_id].id
         assert exact(letter) == (raw.body, raw.content_type, raw.content_encoding, raw.headers), job_id
         assert state.inbox(job_id) is None

@@ -26,7 +26,7 @@ def test_unknown_task_waits_for_an_upgraded_worker(
     sender.send_task("new", task_id=job_id)
     until(lambda: state.effects(job_id) == 1, 20)
     state.sql("UPDATE core.inbox SET available_at = now()")
-    until(lambda: state.inbox(job_id) is None, 30, "the waiting copy is a duplicate")
+    until(lambda: state.inbox(job_id) is None, 30, "the waiting row is removed as a duplicate")
     assert state.effects(job_id) == 1
     fences = state.sql("SELECT consumer, state FROM core.processed_jobs WHERE job_id = :id", id=job_id)
     assert [tuple(fence) for fence in fences] == [("tests/new-stable-name", "done")]
@@ -45,7 +45,7 @@ def test_unknown_plain_task_is_handed_over_once(
     new = start_worker(concurrency=1, harness_lease=1.0, environment={"CANVAS": "1"})
     state.sql("UPDATE core.inbox SET available_at = now()")
     until(lambda: state.effects(job_id), 60, "it runs")
-    until(lambda: state.inbox(job_id) is None, 30, "its row goes")
+    until(lambda: state.inbox(job_id) is None, 30, "its row is removed")
     assert state.fence(job_id) is None
     sender.send_task("credit", task_id=uuid4().hex, countdown=2)
     until(lambda: new.has_logged("completed job_id="), 60, "longer than a lease")

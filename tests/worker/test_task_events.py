@@ -22,16 +22,16 @@ class Job:
     def __init__(self) -> None:
         self.state, self.clock = State(), 0
 
-    def tell(self, event: MonitorEvent) -> None:
+    def emit(self, event: MonitorEvent) -> None:
         self.clock += 1
         about: dict[str, Any] = {"hostname": "w", "timestamp": self.clock, "local_received": self.clock}
         self.state.event({"type": event.type, "uuid": "j", "clock": self.clock, **about, **event.fields})
 
     def delivered(self, outcome: Outcome, *, replay: bool = False) -> Any:
         for event in (*([RETRIED] if replay else []), MonitorEvent("task-received"), MonitorEvent("task-started")):
-            self.tell(event)
+            self.emit(event)
         error = ValueError("boom") if isinstance(outcome, (Dead, Deferred)) else None
-        self.tell(monitor_event(outcome, error, "7" if isinstance(outcome, Completed) else "", 0.1))
+        self.emit(monitor_event(outcome, error, "7" if isinstance(outcome, Completed) else "", 0.1))
         return self.state.tasks["j"]
 
 
@@ -60,7 +60,7 @@ def test_event_state_matches_database(deliveries: list[Outcome], state: str) -> 
         shown = job.delivered(outcome)
     assert shown.state == state
     if any(isinstance(outcome, (Dead, Deferred)) for outcome in deliveries):
-        assert shown.exception == "ValueError('boom')", "a copy that does not know it leaves it"
+        assert shown.exception == "ValueError('boom')", "an event without an error keeps the previous one"
     if state == "SUCCESS":
         assert shown.result == "7", "a duplicate leaves the first run's"
 
@@ -72,14 +72,14 @@ def test_replay_resets_event_state(dead: Dead) -> None:
         job.delivered(dead)
         assert job.delivered(outcome, replay=True).state == state
     job.delivered(dead)
-    job.tell(RETRIED)
-    job.tell(MonitorEvent("task-received"))
+    job.emit(RETRIED)
+    job.emit(MonitorEvent("task-received"))
     assert job.state.tasks["j"].state == "RECEIVED"
 
 
 def test_retry_event_includes_next_attempt_time() -> None:
-    told = monitor_event(DEFERRED, None, "", 0.0).fields["eta"]
-    assert abs(datetime.fromisoformat(told) - datetime.now(UTC) - timedelta(seconds=30)) < timedelta(seconds=20)
+    reported_eta = monitor_event(DEFERRED, None, "", 0.0).fields["eta"]
+    assert abs(datetime.fromisoformat(reported_eta) - datetime.now(UTC) - timedelta(seconds=30)) < timedelta(seconds=20)
     assert monitor_event(Deferred(1, 1e15, BOOM, True), None, "", 0.0).fields["eta"] is None
 
 

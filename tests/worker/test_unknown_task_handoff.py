@@ -43,9 +43,9 @@ class Old:
             assert store.fence.take(session, KEY, fence, relayed=False, digest=None, wait_ms=1000)
             number = None
             if letter is not None:
-                told = [_failure(Kind.transient)]
+                history = [_failure(Kind.transient)]
                 number = store.dead_letters.write(
-                    session, arrival, reason=letter, attempts=1, deliveries=1, failures=told, payload=None
+                    session, arrival, reason=letter, attempts=1, deliveries=1, failures=history, payload=None
                 )
             store.inbox.add(session, arrival, failures=failures, attempts=len(failures), letter_id=number)
 

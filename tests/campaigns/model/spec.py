@@ -99,7 +99,7 @@ class State(NamedTuple):
     producers: int = 0  # producers that have not begun their transaction
     enqueuing: str = ""  # the active producer's step: "open" or "late publish" (known bad)
     wanted: bool = True  # a producer has committed the job (checker only)
-    looks: int = 0  # operators who have read the state but not yet acted (known-bad replay only)
+    pending_replays: int = 0  # operators who have read the state but not yet acted (known-bad replay only)
     crashes: int = 0  # the remaining fault budget
     duplicates: int = 0
     losses: int = 0
@@ -179,7 +179,9 @@ class World:
 
 def quiet(s: State) -> bool:
     """Whether no message, delivery, open transaction or inbox row remains."""
-    return not (s.queue or s.active or s.detached or s.relay or s.row or s.looks or s.producers or s.enqueuing)
+    return not (
+        s.queue or s.active or s.detached or s.relay or s.row or s.pending_replays or s.producers or s.enqueuing
+    )
 
 
 def recorded(s: State) -> bool:

@@ -160,9 +160,17 @@ def _operator_steps(s: State, world: World) -> Iterator[Step]:
                 yield "operator: replay finds the job done", change(fewer, letter="resolved"), True
     else:
         if s.replays and s.letter == "pending":
-            yield "operator: decides to replay", change(s, replays=s.replays - 1, looks=s.looks + 1), True
-        if s.looks:
-            yield "operator: replays without checking the fence", replay(s, world)._replace(looks=s.looks - 1), False
+            yield (
+                "operator: decides to replay",
+                change(s, replays=s.replays - 1, pending_replays=s.pending_replays + 1),
+                True,
+            )
+        if s.pending_replays:
+            yield (
+                "operator: replays without checking the fence",
+                replay(s, world)._replace(pending_replays=s.pending_replays - 1),
+                False,
+            )
     settled = s.fence == "done" and s.row is None and s.letter not in ("pending", "replayed")
     if settled and (quiet(s) or not world.variant.prune_waits):
         yield "prune the fence", change(s, fence="", pruned=True), True

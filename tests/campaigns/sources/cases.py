@@ -255,7 +255,11 @@ def database_away(rig: Rig) -> FailureCounts:
     traffic = Traffic("away")
     with rig.database_away():
         rig.sender.send(traffic.mixed(20))
-        until(lambda: rig.receiver.says("unavailable") or rig.receiver.says("refused"), 30, "the outage is logged")
+        until(
+            lambda: rig.receiver.count_logged("unavailable") or rig.receiver.count_logged("refused"),
+            30,
+            "the outage is logged",
+        )
         assert rig.sender.left() > 0
     assert rig.receiver.alive
     return rig.account(traffic)
@@ -292,7 +296,7 @@ def contents_in_s3(rig: Rig) -> FailureCounts:
     counts = rig.account(traffic)
     contents.close()
     rig.sender.send(traffic.make(30, report="s" * 5000))  # more than one batch
-    until(lambda: rig.receiver.says("Could not upload to"), 30, "the outage is logged")
+    until(lambda: rig.receiver.count_logged("Could not upload to"), 30, "the outage is logged")
     assert rig.sender.left() > 0
     contents.start()
     counts += rig.account(traffic)

@@ -49,15 +49,16 @@ NOVELTY = "ALTER TABLE {schema}.processed_jobs ADD COLUMN novelty integer"
 def test_timeout_names_the_blocking_session(place: Place, next_release: Callable[[str], None]) -> None:
     next_release(NOVELTY)
     workers = Workers(place)
-    with report(place.url) as pid, workers.at_work():
+    with report(place.url) as pid, workers.running():
         with pytest.raises(MigrationBlocked, match="in 3 tries") as raised:
             migrations.upgrade(place.url, timeouts=QUICK)
         assert [blocker.pid for blocker in raised.value.blockers] == [pid]
-        said = str(raised.value)
+        error_text = str(raised.value)
         assert (
-            f"pid {pid}, application 'quarterly report', user harness, idle in transaction, transaction since" in said
+            f"pid {pid}, application 'quarterly report', user harness, idle in transaction, transaction since"
+            in error_text
         )
-        assert f"SELECT pg_terminate_backend({pid})" in said
+        assert f"SELECT pg_terminate_backend({pid})" in error_text
     assert 0 < workers.longest < 1.5  # blocked for half a second, until the migration backs off
     assert migrations.current_revision(place.url) != "9001"
     assert place.run("SELECT 1 FROM information_schema.columns WHERE column_name = 'novelty'") == []

@@ -42,10 +42,10 @@ def docstring(revision: str, scripts: Path) -> str:
 
 def declared_locks(revision: str, scripts: Path) -> set[tuple[str, str]]:
     """Return the locks that the migration's docstring declares. Fail if it has no declaration."""
-    said = re.search(r"^Locks: (.+?)(?:\n\n|\Z)", docstring(revision, scripts), re.DOTALL | re.MULTILINE)
-    assert said, f'{revision}: no paragraph "Locks: …" in its docstring'
-    found = {(match[1], match[2]) for match in _STATED.finditer(" ".join(said[1].split()))}
-    assert found or said[1].startswith("none"), f"{revision}: neither a lock nor none: {said[1]}"
+    declaration = re.search(r"^Locks: (.+?)(?:\n\n|\Z)", docstring(revision, scripts), re.DOTALL | re.MULTILINE)
+    assert declaration, f'{revision}: no paragraph "Locks: …" in its docstring'
+    found = {(match[1], match[2]) for match in _STATED.finditer(" ".join(declaration[1].split()))}
+    assert found or declaration[1].startswith("none"), f"{revision}: neither a lock nor none: {declaration[1]}"
     return found
 
 
@@ -95,7 +95,7 @@ class Workers:
         self._stop = threading.Event()
 
     @contextmanager
-    def at_work(self) -> Iterator[None]:
+    def running(self) -> Iterator[None]:
         works = (self._job, self._relay, self._defer, self._measure_waits)
         threads = [threading.Thread(target=self._loop, args=(work,)) for work in works]
         for thread in threads:
@@ -104,7 +104,7 @@ class Workers:
             until(lambda: self.count > 30, 120, "they work")
             yield
             before = self.count
-            until(lambda: self.count > before + 30, 120, "they go on")
+            until(lambda: self.count > before + 30, 120, "the workers continue")
         finally:
             self._stop.set()
             for thread in threads:
@@ -181,7 +181,7 @@ def test_workers_continue_during_migrations(empty_database: str, next_release: C
     fill(place)
     next_release("ALTER TABLE {schema}.processed_jobs ADD COLUMN novelty integer NOT NULL DEFAULT 0")
     workers = Workers(place)
-    with workers.at_work():
+    with workers.running():
         migrations.upgrade(place.url)
     assert migrations.current_revision(place.url) == "9001"
     assert workers.longest < LONGEST
@@ -212,6 +212,6 @@ def test_declared_lock_is_parsed(next_release: Callable[..., Path]) -> None:
 def test_migration_that_blocks_workers_is_detected(place: Place, next_release: Callable[..., Path]) -> None:
     next_release(f"LOCK TABLE {{schema}}.processed_jobs; SELECT pg_sleep({LONGEST + 0.5})")
     workers = Workers(place)
-    with workers.at_work():
+    with workers.running():
         migrations.upgrade(place.url)
     assert workers.longest > LONGEST

@@ -127,7 +127,7 @@ def test_documented_grants_are_sufficient(
 
 def test_grants_are_minimal_and_complete(place: Place) -> None:
     """Every table has a GRANT, and none allows modifying the audit log."""
-    said = grants("core", "worker")
+    granted = grants("core", "worker")
     tables = {name for (name,) in place.run("SELECT tablename FROM pg_tables WHERE schemaname = 'core'")}
-    assert {match[1] for match in re.finditer(r" ON core\.(\w+) TO", "\n".join(said))} == tables
-    assert [line for line in said if "UPDATE" in line and "audit" in line] == []
+    assert {match[1] for match in re.finditer(r" ON core\.(\w+) TO", "\n".join(granted))} == tables
+    assert [line for line in granted if "UPDATE" in line and "audit" in line] == []

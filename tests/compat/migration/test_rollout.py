@@ -91,7 +91,7 @@ def test_rollout_under_load(empty_database: str, redis_url: str, tmp_path: Path)
             send()
             newer.migrate(empty_database, schema="jobs")
             send()
-            until(lambda: len(old.query("SELECT 1 FROM core.processed_jobs")) > 20, 120, "the old one goes on")
+            until(lambda: len(old.query("SELECT 1 FROM core.processed_jobs")) > 20, 120, "the old worker continues")
         send()
         for scene in (old, new):
             assert "novelt" not in scene.text()

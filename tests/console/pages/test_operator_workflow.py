@@ -24,7 +24,7 @@ def ask(page: Page, name: str) -> None:
 def test_incident_workflow(console: Console, browser: Browser) -> None:
     night = console.night
     page = browser.open(console.link(), width=1280, height=1400)
-    heading, lead, told = page.locator("h1"), page.locator(".lead").first, page.locator("#told")
+    heading, lead, notice = page.locator("h1"), page.locator(".lead").first, page.locator("#told")
 
     # Triage from the overview.
     expect(heading).to_have_text("3 problems need attention")
@@ -38,9 +38,9 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
 
     # The ledger has recovered. The probe's result appears without a reload.
     act(page, "Replay 10 as a probe")
-    expect(told).to_contain_text("Replaying 10: 0 succeeded, 10 to go")
+    expect(notice).to_contain_text("Replaying 10: 0 succeeded, 10 to go")
     assert night.work() == 10
-    expect(told).to_contain_text("Replayed 10: 10 succeeded.")
+    expect(notice).to_contain_text("Replayed 10: 10 succeeded.")
     night.hour_later()
     expect(lead).to_contain_text("Probe worked")
 
@@ -54,10 +54,10 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     page.get_by_label("Note for the audit log").fill("Ledger is back, INC-812")
     page.get_by_label("Rate").select_option("Unlimited")
     act(page, "Replay 140")
-    expect(told).to_contain_text("Replaying 140")
+    expect(notice).to_contain_text("Replaying 140")
     while night.work():
         pass
-    expect(told).to_contain_text("Replayed 140: 140 succeeded.")
+    expect(notice).to_contain_text("Replayed 140: 140 succeeded.")
     expect(lead).to_contain_text("None of its dead letters is open")
 
     # An external call with an unknown outcome, which the provider confirms.
@@ -76,13 +76,13 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     page.get_by_label("copies").fill("many")
     page.get_by_label("Reason").fill("The month was wrong")
     act(page, "Review changes")
-    expect(told).to_contain_text("Invalid arguments. copies")
+    expect(notice).to_contain_text("Invalid arguments. copies")
     expect(page.get_by_label("Reason")).to_have_value("The month was wrong")
     page.get_by_label("copies").fill("2")
     page.get_by_label("month").fill("2026-12")
     act(page, "Review changes")
     act(page, "Replay as a new job")
-    expect(told).to_contain_text("A new job with these arguments is in the inbox")
+    expect(notice).to_contain_text("A new job with these arguments is in the inbox")
     assert [trouble[:3] for trouble in browser.page_errors] == ["409"]
     browser.page_errors.clear()
 
@@ -94,7 +94,7 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     expect(lead).to_contain_text("Blocked. 18 jobs of account-4711 have been waiting behind it")
     browser.shot(page, "console-dead-letter")
     act(page, "Replay")
-    expect(told).to_contain_text("Replayed. The job is in the inbox")
+    expect(notice).to_contain_text("Replayed. The job is in the inbox")
     assert night.work() == 1
     expect(lead).to_contain_text("Succeeded")
     page.get_by_role("link", name="Inbox").click()
@@ -108,14 +108,14 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     browser.shot(page, "console-job")
 
     page.get_by_role("link", name="Audit").click()
-    for said in ("Charged, ch_3Nq8 at the provider (Ann)", "Ledger is back, INC-812"):
-        expect(page.get_by_role("cell", name=said).first).to_be_visible()
+    for expected_text in ("Charged, ch_3Nq8 at the provider (Ann)", "Ledger is back, INC-812"):
+        expect(page.get_by_role("cell", name=expected_text).first).to_be_visible()
     browser.assert_quiet()
 
 
 def test_postpone_run_now_cancel_and_pause(console: Console, browser: Browser) -> None:
     page = browser.open(console.link(), width=1280, height=900)
-    heading, told = page.locator("h1"), page.locator("#told")
+    heading, notice = page.locator("h1"), page.locator("#told")
     page.goto(f"{console.url}/jobs?id=reminder-7")
     ask(page, "Postpone…")
     page.get_by_label("Until").select_option("In 8 hours")
@@ -135,7 +135,7 @@ def test_postpone_run_now_cancel_and_pause(console: Console, browser: Browser) -
     page.get_by_label("Name").fill("billing.nothing")
     page.get_by_label("Reason").fill("Ledger is down, INC-812")
     act(page, "Pause")
-    expect(told).to_contain_text("The app has no job")
+    expect(notice).to_contain_text("The app has no job")
     expect(page.get_by_label("Reason")).to_have_value("Ledger is down, INC-812")
     page.get_by_label("Name").fill("billing.credit_points")
     act(page, "Pause")

@@ -25,7 +25,9 @@ def app(night: Night) -> Iterator[Any]:
 
 
 @contextmanager
-def somebody(app: Any, night: Night, *permissions: Permission, tenants: set[str] | None = None) -> Iterator[TestClient]:
+def signed_in(
+    app: Any, night: Night, *permissions: Permission, tenants: set[str] | None = None
+) -> Iterator[TestClient]:
     with night.place.database.begin() as session:
         options = {"permissions": permissions, "tenants": tenants, "clearance": 3}
         token = night.store.tokens.create(session, SERVICE, "Ben", **options)
@@ -51,7 +53,7 @@ def pages(night: Night) -> dict[str, str]:
 
 
 def test_viewer_sees_no_payloads_or_buttons(app: Any, night: Night) -> None:
-    with somebody(app, night, Permission.view) as ben:
+    with signed_in(app, night, Permission.view) as ben:
         for name, path in pages(night).items():
             answer = ben.get(path)
             assert answer.status_code == 200, (name, answer.text)
@@ -66,7 +68,7 @@ def test_viewer_sees_no_payloads_or_buttons(app: Any, night: Night) -> None:
 
 
 def test_pages_hide_other_tenants(app: Any, night: Night) -> None:
-    with somebody(app, night, Permission.view, Permission.view_payload, tenants={"initech"}) as ben:
+    with signed_in(app, night, Permission.view, Permission.view_payload, tenants={"initech"}) as ben:
         shown = ben.get("/causes").text
         assert "25 dead letters, 1 cause" in shown
         assert "acme" not in shown + ben.get("/dead-letters").text + ben.get("/").text
@@ -77,7 +79,7 @@ def test_pages_hide_other_tenants(app: Any, night: Night) -> None:
 
 def test_forms_enforce_permissions(app: Any, night: Night) -> None:
     [letter] = night.letters["payment"]
-    with somebody(app, night, Permission.view, Permission.view_payload) as ben:
+    with signed_in(app, night, Permission.view, Permission.view_payload) as ben:
         assert ben.post(f"/dead-letters/{letter}", data={"act": "replay"}).status_code == 403
         assert ben.post(f"/dead-letters/{letter}", data={"act": "discard", "reason": "x"}).status_code == 403
         assert ben.post(f"/dead-letters/{letter}", data={"act": "no such"}).status_code == 404
@@ -88,7 +90,7 @@ def test_unsafe_replay_is_individual_and_needs_reason(app: Any, night: Night) ->
     """A conflict runs in addition to the first job, and a job with an unknown outcome may have run."""
     conflict, unknown = night.place.dead("order-1#83b99b98", reason=Reason.conflict), night.letters["order"][0]
     waiting = "SELECT count(*) FROM core.inbox WHERE job_id LIKE 'order-1#%'"
-    with somebody(app, night, *Permission) as ben:
+    with signed_in(app, night, *Permission) as ben:
         page = f"/dead-letters/{conflict}"
         assert "Run it as well…" in ben.get(page).text
         assert "both will take effect" in ben.get(f"{page}?do=beside").text
@@ -102,7 +104,7 @@ def test_unsafe_replay_is_individual_and_needs_reason(app: Any, night: Night) ->
 
 def test_resubmitted_form_is_idempotent(app: Any, night: Night) -> None:
     cause = night.place.one("SELECT id FROM core.causes WHERE task = 'billing.export_ledger'")
-    with somebody(app, night, *Permission) as ann:
+    with signed_in(app, night, *Permission) as ann:
         form = {"act": "note", "reason": "Asked the ledger team", "once": "a1"}
         sent = [ann.post(f"/causes/{cause}", data=form) for _ in range(2)]
         assert [(each.status_code, each.headers["location"]) for each in sent] == [
@@ -112,7 +114,7 @@ def test_resubmitted_form_is_idempotent(app: Any, night: Night) -> None:
 
 
 def test_pages_escape_untrusted_strings(app: Any, night: Night) -> None:
-    with somebody(app, night, *Permission) as ann:
+    with signed_in(app, night, *Permission) as ann:
         for path in (
             "/causes",
             "/dead-letters?job=billing.import_csv",

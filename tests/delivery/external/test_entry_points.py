@@ -35,7 +35,7 @@ def harness(database: str) -> Iterator[Harness]:
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "fragment"),
     [
         ({"effects": "external"}, "time_limit=None"),
         ({"effects": "external", "time_limit": 0}, "time_limit=0"),
@@ -45,8 +45,8 @@ def harness(database: str) -> Iterator[Harness]:
         ({"unknown": (OSError,)}, "unknown= is for jobs"),
     ],
 )
-def test_invalid_options_are_rejected_at_definition(harness: Harness, options: dict[str, Any], says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_options_are_rejected_at_definition(harness: Harness, options: dict[str, Any], fragment: str) -> None:
+    with pytest.raises(ConfigError, match=fragment):
 
         @harness.job(name="wrong", shared=False, **options)
         def wrong() -> None: ...
@@ -85,9 +85,9 @@ def test_unknown_outcome_is_never_replayed_automatically(place: Place) -> None:
 def test_filtered_replay_skips_unknown_outcomes(place: Place, shell: Shell) -> None:
     unknown, other = place.dead("a", reason=Reason.outcome_unknown), place.dead("b")
     late = place.dead("c", reason=Reason.too_old)
-    said = shell("dead-letters", "replay", "--task", "pay", "--dry-run")
-    assert f"would replay 1 dead letter: {other};" in said.stdout
-    assert "2 dead letters skipped: outcome_unknown, too_old, conflict must be selected" in said.stderr
+    printed = shell("dead-letters", "replay", "--task", "pay", "--dry-run")
+    assert f"would replay 1 dead letter: {other};" in printed.stdout
+    assert "2 dead letters skipped: outcome_unknown, too_old, conflict must be selected" in printed.stderr
     assert shell.json("dead-letters", "replay", "--task", "pay", "--yes")["replayed"] == 1
     assert place.state("a") is FenceState.DEAD
     named = shell.json("dead-letters", "replay", "--reason", "outcome_unknown", "--dry-run")

@@ -63,9 +63,9 @@ def test_lost_process_or_connection_never_repeats_the_call(
     assert seen == CASES
     unknown = {job_id for case, job_id in jobs.items() if CASES[case][0] == "dead"}
     letters = state.letters()
-    assert sorted(letter.job_id for letter in letters) == sorted(unknown), "one letter each"
+    assert sorted(letter.job_id for letter in letters) == sorted(unknown), "one dead letter each"
     assert {letter.reason for letter in letters} == {"outcome_unknown"}
-    assert {letter.payload["kwargs"]["url"] for letter in letters} == {service.url}, "a person sees what was called"
+    assert {letter.payload["kwargs"]["url"] for letter in letters} == {service.url}, "the payload shows the URL"
 
 
 def test_killed_worker_never_repeats_the_call(
@@ -83,7 +83,7 @@ def test_killed_worker_never_repeats_the_call(
         send(during)
         send(before, before=60)
         send(behind)  # waits behind the three
-        until(lambda: calls("brief", during) and state.fence(before) == "claimed", 60, "the others are at work")
+        until(lambda: calls("brief", during) and state.fence(before) == "claimed", 60, "the other jobs are running")
         assert [state.fence(job_id) for job_id in (before, during, after)] == ["claimed"] * 3
         worker.kill()
     worker.start()
@@ -125,11 +125,11 @@ def test_worker_suspended_past_deadline_cannot_commit(
         until(lambda: state.letter(job_id), 60, f"the claim is given up; see {other.log}")
         assert state.letter(job_id).reason == "outcome_unknown"
         os.kill(client, signal.SIGCONT)
-        until(lambda: state.letter(job_id).lineage, 60, "it has come to its end, and the letter says so")
+        until(lambda: state.letter(job_id).lineage, 60, "the dead letter records the late result")
     finally:
         os.kill(worker.process.pid, signal.SIGCONT)
     assert [event["event"] for event in state.letter(job_id).lineage] == ["came_late"]
-    until(lambda: worker.has_logged("after its claim had been given up"), 30, "it is told loudly")
+    until(lambda: worker.has_logged("after its claim had been given up"), 30, "the late result is logged")
     assert (state.fence(job_id), state.effects(job_id), calls("stopped", job_id)) == ("dead", 0, 1)
     time.sleep(0.5)
     assert len(state.letters()) == 1

@@ -33,12 +33,12 @@ def test_replay_waits_for_remote_call_of_later_job(
     letter = until(lambda: state.letter(first), 60, f"it is dead; see {worker.log}")
     with service.held():
         enqueue("charge", second)
-        until(lambda: calls("charge", second), 60, f"the younger one is at its call; see {worker.log}")
+        until(lambda: calls("charge", second), 60, f"the later job is making its call; see {worker.log}")
         operate(worker, "replay", str(letter.id), "--note", "looked at")
         until(
             lambda: state.inbox(first) is None or state.inbox(first).relay_error == WAITS_ITS_TURN,
             60,
-            f"the replay stands back, or has run; see {worker.log}",
+            f"the replay is held or has run; see {worker.log}",
         )
         assert (state.fence(first), state.fence(second)) == ("waiting", "claimed"), "it has not begun"
         assert (calls(older, first), state.effects(first)) == (0, 0)

@@ -109,7 +109,7 @@ def test_abandoned_claim_holds_key_until_dead_lettered(lane: Lane, spec: JobSpec
         assert (lane.relay(), lane.repair_order(), lane.relay()) == ([], 0, [])
         lane.discard(outcome.dead_letter_id)
     assert lane.relay() == ["b"]
-    assert lane.ran == [], "nobody called a again"
+    assert lane.ran == [], "a was not called again"
 
 
 @pytest.mark.parametrize("spec", [CALLS, CALLS_AND_BLOCKS], ids=["goes on", "blocks"])
@@ -131,8 +131,8 @@ def test_expired_claim_is_dead_lettered_before_replay(lane: Lane, spec: JobSpec)
     assert lane.ran == ["a", "a"]
 
 
-@pytest.mark.parametrize("at_work", [False, True])
-def test_dead_lettering_a_claim_does_not_wait_for_its_turn(lane: Lane, at_work: bool) -> None:
+@pytest.mark.parametrize("running", [False, True])
+def test_dead_lettering_a_claim_does_not_wait_for_its_turn(lane: Lane, running: bool) -> None:
     """Earlier jobs do not delay it, whether they are running or awaiting a retry."""
     letter = seed_key_with_dead_letter(lane)
     crash_during_call(lane, "b")
@@ -146,13 +146,13 @@ def test_dead_lettering_a_claim_does_not_wait_for_its_turn(lane: Lane, at_work: 
         assert lane.relay() == ["b"]
         dead(lane.run("b", spec=CALLS))
 
-    if at_work:
+    if running:
         expire_claim(lane, "b")
         assert isinstance(lane.run("a", then=file, spec=CALLS), Completed)
     else:
         lane.all("UPDATE core.inbox SET available_at = now() + interval '1 day' WHERE job_id = 'a'")
         file()
-    assert (lane.row("b"), lane.ran) == (None, ["a", "a"] if at_work else ["a"])
+    assert (lane.row("b"), lane.ran) == (None, ["a", "a"] if running else ["a"])
 
 
 def test_claimed_job_is_in_flight(lane: Lane) -> None:

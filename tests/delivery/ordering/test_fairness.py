@@ -39,7 +39,7 @@ def test_every_tenant_and_every_job_has_its_share(lane: Lane) -> None:
     many(lane, "other job", 40, consumer="s/other")
     sent = marks(lane.relay(batch=100))
     assert sent == {"big": 25, "small": 3, "none": 25, "other job": 25}
-    assert sum(sent.values()) < 100, "what one lane had not is left for the next batch"
+    assert sum(sent.values()) < 100, "a lane's unused share is left for the next batch"
     sent = marks(lane.relay(batch=100))
     assert sent["big"] >= 33
 

@@ -192,16 +192,16 @@ def test_nothing_is_committed_before_a_job_that_was_sent(pooled: Lane, isolation
     may_go_on = threading.Event()
 
     def produce(number: int) -> None:
-        dice = random.Random(number)
+        rng = random.Random(number)
         try:
             while time.monotonic() < ends:
                 may_go_on.wait(1)
                 with pooled.transaction() as user:
                     user = user.execution_options(isolation_level=isolation)
-                    for _ in range(dice.randint(1, 3)):
-                        pooled.put_on(user, f"{number} {dice.random()}", key=dice.choice("kl"))
-                        time.sleep(dice.choice((0, 0.001, 0.01, 0.04)))
-                    user.commit() if dice.random() < 0.8 else user.rollback()
+                    for _ in range(rng.randint(1, 3)):
+                        pooled.put_on(user, f"{number} {rng.random()}", key=rng.choice("kl"))
+                        time.sleep(rng.choice((0, 0.001, 0.01, 0.04)))
+                    user.commit() if rng.random() < 0.8 else user.rollback()
         except BaseException as error:
             errors.append(error)
 

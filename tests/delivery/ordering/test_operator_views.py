@@ -53,11 +53,11 @@ def test_jobs_restored_from_another_server_are_reported(lane: Lane) -> None:
     blocked(lane)
     for table in ("inbox", "order_places"):
         lane.all(f"UPDATE core.{table} SET sequence = sequence + 1000000000")
-    assert looked(lane).positions_ahead == 3
+    assert inspect_server(lane).positions_ahead == 3
     code, text = command(lane, "reorder")
     assert (code, "3 positions of another server found; nothing was done" in text) == (0, True)
     assert "3 positions renumbered" in command(lane, "reorder", "--yes")[1]
-    assert looked(lane).positions_ahead == 0
+    assert inspect_server(lane).positions_ahead == 0
 
 
 def test_blocking_transaction_is_named(lane: Lane) -> None:
@@ -66,7 +66,7 @@ def test_blocking_transaction_is_named(lane: Lane) -> None:
         pid = foreign.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
         lane.put_on(foreign, "before")
         lane.put("a", "b")
-        [key] = looked(lane).held_keys
+        [key] = inspect_server(lane).held_keys
         assert (key.ordering_key, key.job_id, key.waiting) == ("k", "a", 2)
         text = command(lane, "inbox", "--blocked")[1]
         assert f"t a: waits for pid {pid}, user harness, quarterly report, idle in transaction, open for " in text
@@ -77,8 +77,8 @@ def test_blocking_transaction_is_named(lane: Lane) -> None:
         assert transaction["open_for"] > 0
         assert datetime.fromisoformat(transaction["query_start"]) <= datetime.now(UTC)
         foreign.rollback()
-    assert looked(lane).held_keys == ()
+    assert inspect_server(lane).held_keys == ()
 
 
-def looked(lane: Lane) -> Server:
+def inspect_server(lane: Lane) -> Server:
     return server.read_server(lane.database, "core", SERVICE, thorough=True)

@@ -63,12 +63,12 @@ def test_listener_reconnects(lane: Lane, listener: WakeUp, monkeypatch: pytest.M
 def test_listener_falls_back_to_polling(database: str) -> None:
     from harness.db.database import Database
 
-    nobody = Database("postgresql://nobody:x@127.0.0.1:1/nothing")
-    listener = WakeUp(nobody, "core", "s")
+    unreachable = Database("postgresql://nobody:x@127.0.0.1:1/nothing")
+    listener = WakeUp(unreachable, "core", "s")
     began = time.monotonic()
     assert not listener.wait(0.3)
     assert time.monotonic() - began >= 0.25
-    nobody.dispose()
+    unreachable.dispose()
 
 
 def test_completion_notifies_only_if_a_successor_waits(lane: Lane, listener: WakeUp) -> None:
@@ -79,7 +79,7 @@ def test_completion_notifies_only_if_a_successor_waits(lane: Lane, listener: Wak
     lane.relay()
     lane.run("free")
     lane.run("alone")
-    assert not listener.wait(0.2), "nobody waits behind these"
+    assert not listener.wait(0.2), "these jobs have no successors"
     lane.run("a")
     assert listener.wait(30.0)
     assert lane.relay() == ["b"]
@@ -92,12 +92,12 @@ def test_freed_capacity_notifies_only_if_a_job_waits(lane: Lane, listener: WakeU
     lane.put("a", "b", "c", key=None)
     assert sorted(lane.relay(caps=caps)) == ["a", "b", "free", "waits"]
     lane.run("free", spec=replace(GOES_ON, task="free", consumer="s/free"))
-    assert not listener.wait(0.2), "there is no limit to these"
+    assert not listener.wait(0.2), "these jobs have no in-flight limit"
     lane.run("a")
     assert listener.wait(30.0)
     assert lane.relay(caps=caps) == ["c"]
     lane.run("b")
-    assert not listener.wait(0.2), "nobody waits for the room"
+    assert not listener.wait(0.2), "no job is waiting for capacity"
     lane.put("later", "much later", key=None)
     lane.all("UPDATE core.inbox SET available_at = now() + interval '1 hour' WHERE job_id LIKE '%later'")
     lane.run("c")
@@ -125,7 +125,7 @@ def test_capacity_check_reads_bounded_rows(lane: Lane, listener: WakeUp) -> None
     [plan] = lane.one(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}")
     assert plan["Plan"]["Shared Hit Blocks"] + plan["Plan"]["Shared Read Blocks"] < 200
     lane.store.wake.slot_freed(lane.database, "s", "s/1")
-    assert listener.wait(30.0), "more than are looked at: one may be due"
+    assert listener.wait(30.0), "a row beyond the scan limit may be due"
     while listener.wait(0.5):  # notifications may arrive late on a busy machine
         pass
     lane.store.wake.slot_freed(lane.database, "s", "s/none")

@@ -138,7 +138,7 @@ def check_warm_shutdown(stack: Stack) -> None:
         cursor.execute("SELECT * FROM accounts FOR UPDATE")
         send(stack, "three")
         blocked = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-        until(lambda: run_sql(stack.database, blocked), SLOW, "the job is at work")
+        until(lambda: run_sql(stack.database, blocked), SLOW, "the job is running")
         assert catches_sigterm(worker.pid)
         worker.send_signal(signal.SIGTERM)
         until(lambda: "Warm shutdown" in stack.text("worker"), SLOW)

@@ -144,7 +144,7 @@ def test_services_wait_for_their_dependencies(name: str) -> None:
 
 def test_timeouts_exceed_the_task_time_limit() -> None:
     worker, postgres = SERVICES["worker"], SERVICES["postgres"]
-    assert seconds(worker["stop_grace_period"]) > HARD_LIMIT, "a job in hand may end"
+    assert seconds(worker["stop_grace_period"]) > HARD_LIMIT, "a running job has time to finish"
     settings = dict(word.split("=", 1) for word in postgres["command"] if "=" in word)
     assert seconds(settings["idle_in_transaction_session_timeout"]) > HARD_LIMIT
     [content] = [config["content"] for config in COMPOSE["configs"].values()]

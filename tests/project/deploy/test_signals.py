@@ -42,7 +42,7 @@ def start_busy_worker(state: State, rabbitmq_url: str, start: Callable[[], Worke
     seen = (
         "SELECT 1 FROM pg_locks l JOIN pg_class c ON c.oid = l.relation WHERE c.relname = 'ledger' AND l.mode ~ '^Row'"
     )
-    until(lambda: state.sql(seen), 120, "the job is at work")
+    until(lambda: state.sql(seen), 120, "the job is running")
     return job_id, worker
 
 

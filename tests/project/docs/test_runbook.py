@@ -91,6 +91,6 @@ def test_troubleshooting_quotes_real_messages(place: Place) -> None:
     assert "refused: Dead letter … is already being replayed" in text
     assert "no dead letter matches" in shell("dead-letters", "list", "--task", "none").stdout
     shell.close()
-    away = Shell("postgresql://ann:x@127.0.0.1:1/none", outage_hold=0.1)
-    assert "PostgreSQL is unavailable at" in away("dead-letters", "list", code=1).stderr
+    unavailable = Shell("postgresql://ann:x@127.0.0.1:1/none", outage_hold=0.1)
+    assert "PostgreSQL is unavailable at" in unavailable("dead-letters", "list", code=1).stderr
     assert "PostgreSQL is unavailable at …" in text

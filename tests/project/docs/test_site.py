@@ -90,11 +90,11 @@ def test_picture_is_accessible_in_both_themes(picture: Path) -> None:
     root = ET.fromstring(picture.read_text(encoding="utf-8"))
     svg = "{http://www.w3.org/2000/svg}"
     assert root.get("role") == "img"
-    told = {root.find(f"{svg}title"), root.find(f"{svg}desc")}
-    assert {element.get("id") for element in told if element is not None} == set(
+    alternatives = {root.find(f"{svg}title"), root.find(f"{svg}desc")}
+    assert {element.get("id") for element in alternatives if element is not None} == set(
         (root.get("aria-labelledby") or "").split()
     )
-    assert all(element is not None and element.text for element in told)
+    assert all(element is not None and element.text for element in alternatives)
     style = root.findtext(f"{svg}style") or ""
     assert "prefers-color-scheme: dark" in style
     assert 'data-md-color-scheme="slate"' in style

@@ -16,7 +16,7 @@ import pytest
 from tests.project.docs.pages import DOCS, Block, blocks, normalize
 from tests.rigs import forked
 
-PATIENCE = 180.0
+TIMEOUT = 180.0
 
 
 class Reader:
@@ -46,7 +46,7 @@ class Reader:
         *first, last = block.lines
         before = "".join(self.run(line) for line in first)
         out = before + self.run(last)
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         while expected is not None and normalize(out) != normalize(expected) and time.monotonic() < deadline:
             assert re.search(r"(points|list)$", last), f"{out}\nis not\n{expected}"
             out = before + self.run(last)
@@ -62,7 +62,7 @@ class Reader:
         # Skip Flower, whose fixed port may be in use.
         process = forked.Forked([*words, "--no-flower", "--no-console"], self.folder, self.env, log, programs=3)
         try:
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + TIMEOUT
             while "ready." not in log.read_text():
                 assert process.poll() is None, log.read_text()
                 assert time.monotonic() < deadline, log.read_text()

@@ -48,17 +48,17 @@ class Site:
         #: Whether pages are opened in a browser for this broker.
         self.shows = env["CELERY_BROKER_URL"].startswith("redis")
 
-    def send(self, story: str, task: str, **more: Any) -> str:
+    def send(self, scenario: str, task: str, **more: Any) -> str:
         """Send a job and record its ID for the scenario."""
-        job_id = self.ids.setdefault(story, f"order-{1000 + len(self.ids)}")
+        job_id = self.ids.setdefault(scenario, f"order-{1000 + len(self.ids)}")
         # Celery's event state moves a job from RETRY back to PENDING if the producer's event arrives last.
-        self.client.conf.task_send_sent_event = story == "succeeded"
+        self.client.conf.task_send_sent_event = scenario == "succeeded"
         self.client.send_task(task, task_id=job_id, queue="shop", **more)
         return job_id
 
-    def get_task_info(self, story: str) -> dict[str, Any]:
+    def get_task_info(self, scenario: str) -> dict[str, Any]:
         """Return Flower's record of the scenario's job, which is empty if it has none."""
-        return self._asked(f"api/task/info/{self.ids[story]}")
+        return self._asked(f"api/task/info/{self.ids[scenario]}")
 
     def has_seen_worker(self) -> bool:
         """Whether Flower has seen a worker. It misses events sent before then."""
@@ -81,14 +81,14 @@ class Site:
                 return {}
             raise
 
-    def await_state(self, story: str, state: str, since: float = 0.0) -> dict[str, Any]:
+    def await_state(self, scenario: str, state: str, since: float = 0.0) -> dict[str, Any]:
         """Wait until Flower reports the state from an event no older than `since`."""
 
         def is_so() -> dict[str, Any]:
-            known = self.get_task_info(story)
+            known = self.get_task_info(scenario)
             return known if known.get("state") == state and known[TIMES[state]] >= since else {}
 
-        found: dict[str, Any] = until(is_so, 120, f"{state} of {story}")
+        found: dict[str, Any] = until(is_so, 120, f"{state} of {scenario}")
         return found
 
     def harness(self, *words: str) -> Any:
@@ -97,9 +97,9 @@ class Site:
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 
-    def letter(self, story: str) -> dict[str, Any]:
+    def letter(self, scenario: str) -> dict[str, Any]:
         """Return the output of `dead-letters show` for the scenario's job."""
-        found: dict[str, Any] = self.harness("dead-letters", "show", str(self.state.letter(self.ids[story]).id))
+        found: dict[str, Any] = self.harness("dead-letters", "show", str(self.state.letter(self.ids[scenario]).id))
         return found
 
     def open(self, browser: Browser, path: str = "", **more: Any) -> Page:
@@ -170,7 +170,7 @@ def _run_scenarios(site: Site) -> None:
         producer.publish(
             FOREIGN, exchange="", routing_key="shop", content_type="application/json", content_encoding="utf-8"
         )
-    for story in ("runs", "runs, too"):
-        site.send(story, "shop.import_orders", kwargs={"seconds": 8})
+    for scenario in ("runs", "runs, too"):
+        site.send(scenario, "shop.import_orders", kwargs={"seconds": 8})
     # Both processes are busy, so the job expires inside the worker. RabbitMQ would drop it if it expired in the queue.
     site.send("expired", "shop.credit_points", kwargs={"account_id": 2, "points": 1}, expires=5)

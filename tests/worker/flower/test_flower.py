@@ -85,32 +85,32 @@ def shoot(browser: Browser, page: Page, name: str) -> None:
 def test_flower_shows_state_error_and_id(site: Site, browser: Browser) -> None:
     page = site.open(browser, "healthcheck", width=820, height=1600) if site.shows else None
     seen = {}
-    for story, (state, error) in SHOWN.items():
-        known = site.await_state(story, state)
-        if story == "succeeded":
+    for scenario, (state, error) in SHOWN.items():
+        known = site.await_state(scenario, state)
+        if scenario == "succeeded":
             # The producer's event may come after those of the worker.
-            until(lambda story=story: site.get_task_info(story).get("sent"), 60, "the event of the producer")
-            known = site.get_task_info(story)
+            until(lambda scenario=scenario: site.get_task_info(scenario).get("sent"), 60, "the event of the producer")
+            known = site.get_task_info(scenario)
         if page:
-            page.goto(f"{site.url}/task/{site.ids[story]}")
-        says = seen[story] = shown(page) if page else get_task_info(known)
-        assert (says["UUID"], says["Status"]) == (site.ids[story], state), story
-        assert says["Exception"].startswith(error), (story, says)
-        assert bool(says["Exception"]) == bool(error), (story, says)
-        assert bool(says["ETA"]) == (state == "RETRY"), (story, says)
-        assert bool(says["Sent"]) == (story == "succeeded"), story
-        if page and story in ("dead", "retried"):
-            shoot(browser, page, f"flower-{story}")
+            page.goto(f"{site.url}/task/{site.ids[scenario]}")
+        displayed = seen[scenario] = shown(page) if page else get_task_info(known)
+        assert (displayed["UUID"], displayed["Status"]) == (site.ids[scenario], state), scenario
+        assert displayed["Exception"].startswith(error), (scenario, displayed)
+        assert bool(displayed["Exception"]) == bool(error), (scenario, displayed)
+        assert bool(displayed["ETA"]) == (state == "RETRY"), (scenario, displayed)
+        assert bool(displayed["Sent"]) == (scenario == "succeeded"), scenario
+        if page and scenario in ("dead", "retried"):
+            shoot(browser, page, f"flower-{scenario}")
     # An unknown task becomes a dead letter after a minute or two.
     passing = {site.ids["unknown"]}
     letters = {letter["job_id"]: letter for letter in site.harness("dead-letters", "list")["dead_letters"]}
-    dead = {site.ids[story]: story for story, (state, _) in SHOWN.items() if state in ("FAILURE", "REVOKED")}
+    dead = {site.ids[scenario]: scenario for scenario, (state, _) in SHOWN.items() if state in ("FAILURE", "REVOKED")}
     assert letters.keys() - passing == dead.keys()
-    for job_id, story in dead.items():
+    for job_id, scenario in dead.items():
         letter = letters[job_id]
-        assert letter["error_message"].splitlines()[0] in seen[story]["Exception"], story
-        assert letter["error_type"].rpartition(".")[2] in seen[story]["Exception"], story
-    waiting = {site.ids[story] for story, (state, _) in SHOWN.items() if state == "RETRY"}
+        assert letter["error_message"].splitlines()[0] in seen[scenario]["Exception"], scenario
+        assert letter["error_type"].rpartition(".")[2] in seen[scenario]["Exception"], scenario
+    waiting = {site.ids[scenario] for scenario, (state, _) in SHOWN.items() if state == "RETRY"}
     assert {entry[0] for entry in site.state.sql("SELECT job_id FROM core.inbox")} | passing == waiting
 
 
@@ -122,16 +122,16 @@ def test_duplicate_does_not_change_state(site: Site, browser: Browser) -> None:
         "waits for its eta": ("shop.credit_points", {"account_id": 3, "points": 1}),
     }
     page = site.open(browser, "healthcheck")
-    for story, (task, kwargs) in copies.items():
-        state, error = SHOWN[story]
-        before, since = site.await_state(story, state), time.time()
-        site.send(story, task, kwargs=kwargs)
-        site.await_state(story, state, since)
-        page.goto(f"{site.url}/task/{site.ids[story]}")
-        says = shown(page)
-        assert says["Status"] == state
-        assert says["Exception"].startswith(error)
-        assert says["Result"] == str(before["result"]), "that of the run that took effect"
+    for scenario, (task, kwargs) in copies.items():
+        state, error = SHOWN[scenario]
+        before, since = site.await_state(scenario, state), time.time()
+        site.send(scenario, task, kwargs=kwargs)
+        site.await_state(scenario, state, since)
+        page.goto(f"{site.url}/task/{site.ids[scenario]}")
+        displayed = shown(page)
+        assert displayed["Status"] == state
+        assert displayed["Exception"].startswith(error)
+        assert displayed["Result"] == str(before["result"]), "that of the run that took effect"
     assert site.state.sql("SELECT count(*) FROM credits WHERE account_id IN (3, 7)")[0][0] == 1
 
 
@@ -143,15 +143,15 @@ def test_replay_outcome_is_shown(site: Site, browser: Browser) -> None:
     site.harness("dead-letters", "replay", str(letter["dead_letter_id"]))
     known = site.await_state("replayed", "FAILURE", since)
     assert known["retried"] >= since, "it was no longer shown as a failure while it waited"
-    until(lambda: site.letter("replayed")["status"] == "pending_review", 30, "the letter is open again")
+    until(lambda: site.letter("replayed")["status"] == "pending_review", 30, "the dead letter is reopened")
 
     site.state.sql("INSERT INTO customers VALUES (8)")
     site.harness("dead-letters", "replay", str(letter["dead_letter_id"]))
     site.await_state("replayed", "SUCCESS", since)
     page = site.open(browser, f"task/{letter['job_id']}", width=820, height=1600)
-    says = shown(page)
-    assert (says["Status"], says["UUID"]) == ("SUCCESS", letter["job_id"])
-    assert says["Result"] == "'account of 8'"
+    displayed = shown(page)
+    assert (displayed["Status"], displayed["UUID"]) == ("SUCCESS", letter["job_id"])
+    assert displayed["Result"] == "'account of 8'"
     assert site.state.letter(letter["job_id"]) is None
     shoot(browser, page, "flower-replayed")
 
@@ -181,7 +181,7 @@ def test_task_list_filters_sorts_and_searches(site: Site, browser: Browser) -> N
 
     # Beat adds tasks every minute.
     page.get_by_role("searchbox").fill("name:shop")
-    ours = {site.ids[story] for story in SHOWN if story != "foreign"}
+    ours = {site.ids[scenario] for scenario in SHOWN if scenario != "foreign"}
     soon(lambda: ours <= set(cells(2)), "a row for each job")
     browser.shot(page, "flower-tasks")
     for button, state in (("Retried", "RETRY"), ("Failed", "FAILURE"), ("Succeeded", "SUCCESS")):
@@ -219,21 +219,21 @@ def test_revoke_and_terminate(site: Site, browser: Browser) -> None:
     running = site.send("terminated", "shop.import_orders", kwargs={"seconds": 120})
     waiting = site.send("revoked while it waits", "shop.charge_card", kwargs={"order": "4712"})
     page = site.open(browser) if site.shows else None
-    for story, state, button, request in (
+    for scenario, state, button, request in (
         ("terminated", "STARTED", "Terminate", "?terminate=true"),
         ("revoked while it waits", "RETRY", "Revoke", ""),
     ):
-        site.await_state(story, state)
+        site.await_state(scenario, state)
         if page:
-            page.goto(f"{site.url}/task/{site.ids[story]}")
+            page.goto(f"{site.url}/task/{site.ids[scenario]}")
             page.get_by_role("button", name=button).click()
             expect(page.locator("#toast-container")).to_contain_text("evoke")
         else:  # what the button sends
-            site.text(f"api/task/revoke/{site.ids[story]}{request}", "POST")
+            site.text(f"api/task/revoke/{site.ids[scenario]}{request}", "POST")
     # Workers check for revocation at the next attempt, so make it due now.
     site.state.sql("UPDATE core.inbox SET available_at = now() WHERE job_id = :id", id=waiting)
-    for job_id, story in ((running, "terminated"), (waiting, "revoked while it waits")):
-        site.await_state(story, "REVOKED")
+    for job_id, scenario in ((running, "terminated"), (waiting, "revoked while it waits")):
+        site.await_state(scenario, "REVOKED")
         if page:
             page.goto(f"{site.url}/task/{job_id}")
             assert shown(page)["Status"] == "REVOKED"
