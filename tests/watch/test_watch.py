@@ -23,8 +23,8 @@ NOTHING = "postgresql://nobody@127.0.0.1:9/none"
 def test_failing_chore_is_logged_once_and_delays_no_other(caplog: pytest.LogCaptureFixture) -> None:
     done, stop = list[str](), threading.Event()
 
-    def unavailable(_: object) -> None:
-        done.append("away")
+    def outage(_: object) -> None:
+        done.append("outage")
         raise DatabaseUnavailable("no server")
 
     def breaks(_: object) -> None:
@@ -36,13 +36,13 @@ def test_failing_chore_is_logged_once_and_delays_no_other(caplog: pytest.LogCapt
         if done.count("counts") == 5:
             stop.set()
 
-    chores = tuple(Chore(run.__name__, 0.01, run) for run in (unavailable, breaks, counts))
+    chores = tuple(Chore(run.__name__, 0.01, run) for run in (outage, breaks, counts))
     harness = Harness(Celery("watched", set_as_current=False), database_url=NOTHING)
     with caplog.at_level(logging.WARNING, "harness"):
         watch(harness, stop, chores)
-    assert min(map(done.count, ("away", "breaks", "counts"))) >= 4
+    assert min(map(done.count, ("outage", "breaks", "counts"))) >= 4
     assert [record.getMessage() for record in caplog.records] == [
-        "watch: away is postponed, PostgreSQL is unavailable: no server",
+        "watch: outage is postponed, PostgreSQL is unavailable: no server",
         "watch: breaks failed; retrying every 0.01 s",
     ]
 

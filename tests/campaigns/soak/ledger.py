@@ -102,7 +102,7 @@ def _check_job(entry: Entry, rows: dict[str, Any], findings: Findings) -> None:
         findings.stuck.append(description)
     if entry.kind.task == "outside":
         _check_calls(description, row, findings)
-    end = "one effect" if row.effects else "a letter"
+    end = "one effect" if row.effects else "a dead letter"
     findings.ends[end] += 1
     if row.open and entry.kind.good:
         findings.given_up[str(row.reason)] += 1

@@ -71,7 +71,7 @@ class Machine(RuleBasedStateMachine):
             except DatabaseUnavailable:
                 result = ("away",)
         if plan is not None and plan.fired:
-            self.seen[f"fault {plan.kind}{' at work' if plan.in_handler else ''}"] += 1
+            self.seen[f"fault {plan.kind}{' in handler' if plan.in_handler else ''}"] += 1
             ends = [
                 (world, expected)
                 for world, expected, _ in outcomes_with_fault(operation, self.world, plan.kind, plan.in_handler)
@@ -263,9 +263,7 @@ class Machine(RuleBasedStateMachine):
             return model.deliver(one, own, does, rival=lambda concurrent: concurrent.deliver(two, own, rival))
 
         self.act(real, operation)
-        self.seen["side by side" if one.content == two.content else "side by side, another content"] += len(
-            rival_results
-        )
+        self.seen["concurrent duplicate" if one.content == two.content else "concurrent conflict"] += len(rival_results)
         if not rival_results and two.content != one.content:
             self.broker.append(two)
 
