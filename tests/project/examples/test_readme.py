@@ -75,9 +75,6 @@ def write_django_shop(folder: Path) -> None:
 def test_example_deduplicates_and_replays(write_shop, empty_database: str, broker_url: str, tmp_path: Path) -> None:
     write_shop(tmp_path)
     (tmp_path / "calls.py").write_text(f"from shop import credit_points\n\n{marked('calls')}")
-    (tmp_path / "fail.py").write_text(
-        'from shop import credit_points\n\ncredit_points.apply_async((8, 20), task_id="order-3")\n'
-    )
     environment = os.environ | {"DATABASE_URL": empty_database, "CELERY_BROKER_URL": broker_url}
     log = tmp_path / "worker.log"
 
@@ -96,15 +93,14 @@ def test_example_deduplicates_and_replays(write_shop, empty_database: str, broke
     worker = forked.Forked([*start, "-c", "1", "-l", "INFO"], tmp_path, environment, log)
     try:
         run("calls.py")
-        run("fail.py")
-        until(lambda: " dead job_id=order-3 " in log.read_text() or worker.poll() is not None, 60, "a dead letter")
+        until(lambda: " dead job_id=order-2 " in log.read_text() or worker.poll() is not None, 60, "a dead letter")
         assert worker.poll() is None, log.read_text()[-3000:]
         until(lambda: " duplicate job_id=order-1 " in log.read_text(), 60, "a duplicate")
         assert points() == [(7, 50)]
 
-        job, causes, replay = commands("When a job fails")
-        assert "there is no account 8" in run(*job)
-        assert "there is no account 8" in run(*causes)
+        job, listing, show, replay = commands("When a job fails")
+        for command in (job, listing, show):
+            assert "there is no account 8" in run(*command)
         run_sql(empty_database, "INSERT INTO accounts VALUES (8, 0)")
         run(*replay)
         until(lambda: points() == [(7, 50), (8, 20)], 60, "the replay")
