@@ -164,7 +164,8 @@ class Settings(BaseModel):
     schema_name: str = Field("core", alias="schema", description="The PostgreSQL schema of the tables.")
     pool_size: PositiveInt = Field(1, description="Idle connections per process. Raised to fit the threads pool.")
     track: tuple[str, ...] = Field(
-        (), description="Glob patterns of the plain tasks whose final failures become dead letters. `!` excludes."
+        (),
+        description="Glob patterns of plain tasks whose final failures become dead letters. A leading `!` excludes.",
     )
     track_timeout: float = Field(
         60.0, ge=1, le=DAY, description="Seconds of silence after which a worker's tracked tasks are presumed lost."
@@ -176,7 +177,9 @@ class Settings(BaseModel):
     max_deliveries: PositiveInt = Field(
         5, description="Maximum deliveries without an outcome before a job is dead-lettered as `crashed`."
     )
-    policies: Mapping[str, Policy] = Field({}, description="A retry policy per queue.")
+    policies: Mapping[str, Policy] = Field(
+        {}, description="Maps a queue to a `Policy`, which overrides those of its jobs."
+    )
     retry_bugs: bool = Field(
         False,
         description="Retry a `NameError` or a call with wrong arguments, instead of failing immediately.",
@@ -192,7 +195,7 @@ class Settings(BaseModel):
         16,
         ge=1,
         le=255,
-        description="Maximum short jobs dispatched to a pool process together, up to 255. 1 disables all batching.",
+        description="Maximum short jobs sent to a pool process together (1 to 255). 1 disables all batching.",
     )
     passive_receivers: tuple[str, ...] = Field(
         (),
@@ -200,9 +203,11 @@ class Settings(BaseModel):
         "observe. Other receivers prevent `together=` and `Batch` jobs from sharing a transaction.",
     )
     lease: PositiveFloat = Field(
-        300.0, description="Seconds before a published row is published again. Doubles each time."
+        300.0, description="Seconds before the relay resends a job that has no outcome yet. Doubles each time."
     )
-    lease_longest: PositiveFloat = Field(6 * 3600.0, description="Maximum lease, in seconds.")
+    lease_longest: PositiveFloat = Field(
+        6 * 3600.0, description="Upper limit of `harness_lease` as it doubles, in seconds."
+    )
     receive: Literal["worker", "off"] = Field(
         "worker", description="Whether each worker starts a receiver for the app's sources."
     )
@@ -294,7 +299,7 @@ class Settings(BaseModel):
         (), description="The channels that alerts are sent to: see [alerts](../howto/alerts.md)."
     )
     alert_severity: Mapping[str, Literal["urgent", "normal", "off"]] = Field(
-        {}, description="Maps a reason or consumer to `urgent` (the default), `normal` or `off`."
+        {}, description="Maps a reason, task or consumer to `urgent` (the default), `normal` or `off`."
     )
     alert_quiet: QuietHours | None = Field(
         None, description="Quiet hours for non-urgent alerts, as `{start, end, zone}`."

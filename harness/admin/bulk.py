@@ -27,7 +27,7 @@ from harness.store.store import Store
 
 log = logging.getLogger("harness")
 #: Maximum number of dead letters in one operation.
-MOST = 100_000
+MAX_BULK = 100_000
 #: Seconds of work per call of `drive`. The watch process's other tasks wait meanwhile.
 SLICE = 2.0
 #: Dead letters per transaction.
@@ -120,7 +120,7 @@ def drive(database: Database, store: Store, service: str, events: Events) -> int
 
 
 def _credit(operation: Leased, rate: float) -> float:
-    """Return the seconds of unused rate, capped so that a pause is not followed by a burst."""
+    """Return how many seconds an operation is behind its rate, capped so that a pause is not followed by a burst."""
     return min(operation.behind, max(0.0, SLICE - 1 / rate))
 
 

@@ -63,8 +63,15 @@ class Identity:
     def combine(cls, name: str, roles: Sequence[Identity]) -> Identity:
         """Return an identity with several roles, each limited to its own tenants and clearance.
 
-        A role without operations only describes a scope. It supplies the tenants of roles that list none, and if it
-        lists no tenants either, a clearance for all roles.
+        A role with no permission other than `platform` grants no operations. Instead, it supplies the tenants of the
+        roles that list none. If it lists no tenants itself, its clearance is the minimum for all roles.
+
+        Args:
+            name: The actor recorded in the audit log.
+            roles: One identity per role.
+
+        Returns:
+            The combined identity.
         """
         scopes = [role for role in roles if role.permissions <= {Permission.platform}]
         floor = max((role.clearance for role in scopes if role.tenants == frozenset()), default=0)

@@ -329,7 +329,7 @@ def _each(
 
 
 def _with_retries(apply: Callable[[], Done]) -> Done:
-    """Retry through a stale connection or a short database restart."""
+    """Retry a call that fails on a stale connection or during a short database restart."""
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
         wait=tenacity.wait_exponential(multiplier=0.2),
@@ -374,9 +374,9 @@ def lock_dead_letter(
             if letter is None:
                 raise NoSuchDeadLetter(f"Dead letter {letter_id} has just been pruned.")
             if letter.resolved_at is not None:
-                how = "discarded" if letter.status == "discarded" else "resolved: its job has succeeded"
+                how = "discarded" if letter.status == "discarded" else "its job succeeded, or its task was resent"
                 raise DeadLetterClosed(
-                    f"Dead letter {letter_id} was closed at {letter.resolved_at:%Y-%m-%d %H:%M}, {how}."
+                    f"Dead letter {letter_id} was closed at {letter.resolved_at:%Y-%m-%d %H:%M %Z} ({how})."
                 )
             if in_inbox:
                 raise AlreadyReplayed(

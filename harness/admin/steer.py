@@ -34,9 +34,9 @@ from harness.store.pauses import RATE, Pause, What, scoped_name
 from harness.store.tables import ALL_TENANTS, Tenants
 
 #: Maximum number of active pauses. Every worker keeps them in memory.
-MOST = 200
-#: Maximum length of a paused name.
-LONGEST = 500
+MAX_PAUSES = 200
+#: Maximum length of the name of a paused task, queue, tenant or key.
+MAX_NAME_LENGTH = 500
 #: Called inside an action's transaction with its result.
 Then = Callable[[Session, Any], None]
 
@@ -63,8 +63,14 @@ def pause(
     """Pause a job, queue, tenant or ordering key, or update its pause. Workers apply it within 5 seconds.
 
     Args:
+        harness: The app's harness.
+        what: `What.job`, `What.queue`, `What.tenant` or `What.key`. Import `What` from this module.
+        name: The name of the task, queue, tenant or key.
+        reason: The explanation, for the audit log.
+        actor: The operator's name, for the audit log.
         until: A time, or seconds from now. None pauses until `resume`.
         rate: Throttle a job to this many per second instead of stopping it.
+        then: Called with the session and the result, inside the transaction.
 
     Returns:
         The active pause.
@@ -77,8 +83,8 @@ def pause(
         raise ReasonMissing("A reason is required to pause.")
     if rate is not None and (what is not What.job or not 0 < rate < 1e6):
         raise Refused("rate applies only to jobs, and must be between 0 and 1,000,000 per second.")
-    if not name or len(name) > LONGEST:
-        raise Refused(f"The name must have 1 to {LONGEST} characters.")
+    if not name or len(name) > MAX_NAME_LENGTH:
+        raise Refused(f"The name must have 1 to {MAX_NAME_LENGTH} characters.")
     if what is What.job and name not in harness.app.tasks:
         raise Refused(f"The app has no job {name!r}. To list them: celery -A yourapp inspect registered")
     with harness.database.begin("pause") as session:
@@ -86,8 +92,8 @@ def pause(
         service = harness.settings.service
         known = harness.store.pauses.in_force(session, service)
         others = [each for each in known if (each.what, scoped_name(each.name, each.tenant)) != (what, name)]
-        if len(others) >= MOST:
-            raise Refused(f"At most {MOST} pauses can be active. Pause the job or the queue instead.")
+        if len(others) >= MAX_PAUSES:
+            raise Refused(f"At most {MAX_PAUSES} pauses can be active. Pause the job or the queue instead.")
         created = harness.store.pauses.put(
             session, service, what, name, reason=reason.strip(), actor=actor, until=until, rate=rate
         )
@@ -114,6 +120,7 @@ def resume(
     """End a pause.
 
     Args:
+        harness, what, name, actor, reason, then: As for `pause`.
         rate: Held jobs to release per second.
 
     Returns:
@@ -121,6 +128,8 @@ def resume(
 
     Raises:
         NothingToResume: There is no such pause.
+        Refused: `rate` is out of range.
+        DatabaseUnavailable: PostgreSQL is unreachable.
     """
     if not 0 < rate < 1e6:
         raise Refused("rate must be between 0 and 1,000,000 per second.")
@@ -191,17 +200,22 @@ def run_now(
     """Make waiting jobs due now.
 
     Args:
-        job_ids: Only jobs with these IDs.
-        task: Only jobs of this task.
+        harness, actor, reason, then: As for `pause`.
+        job_ids: Selects only jobs with these IDs.
+        task: Selects only jobs of this task.
+        tenants: Selects only jobs of these tenants.
 
     Returns:
         The IDs of the jobs that were waiting.
+
+    Raises:
+        DatabaseUnavailable: PostgreSQL is unreachable.
     """
     return _reschedule(harness, Action.run_now, actor, 0.0, job_ids, task, tenants, reason, then)
 
 
 def resend(harness: Runtime, actor: str, *, queue: str | None = None) -> list[str]:
-    """Have the relay publish every job that is waiting in the broker again, after the broker has lost its messages.
+    """Make published jobs due again, so that the relay resends the messages that a broker has lost.
 
     Args:
         harness: The service's harness.
@@ -238,10 +252,14 @@ def postpone(
     """Delay waiting jobs without using an attempt.
 
     Args:
+        harness, job_ids, actor, task, tenants, reason, then: As for `run_now`.
         until: A time, or seconds from now.
 
     Returns:
         The IDs of the jobs changed. Published and running jobs are skipped.
+
+    Raises:
+        DatabaseUnavailable: PostgreSQL is unreachable.
     """
     return _reschedule(harness, Action.postponed, actor, until, job_ids, task, tenants, reason, then)
 
@@ -291,11 +309,17 @@ def cancel(
 ) -> list[Dead]:
     """Turn a waiting job into a `revoked` dead letter, which can be replayed.
 
+    Args:
+        harness, actor, reason, task, tenants: As for `run_now`.
+        job_id: The job's ID.
+        then: Called with the session, inside the last transaction.
+
     Returns:
-        One outcome per consumer. Each has its own transaction, and `then` runs in the last.
+        One outcome for each task that has a job with this ID. Each commits separately.
 
     Raises:
         Refused: The reason is empty, or the job is not waiting or has callbacks.
+        DatabaseUnavailable: PostgreSQL is unreachable.
     """
     if not reason.strip():
         raise ReasonMissing("A reason is required to cancel a job.")

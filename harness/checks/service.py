@@ -50,7 +50,7 @@ def celery_settings(facts: Facts) -> Iterator[Observation]:
     "`harness_service`, the app's name",
     Diagnosis(
         Severity.warning,
-        means="Rows are kept apart by service. Two apps without a name would send, replay and prune each other's jobs.",
+        means="The service name scopes rows. Two apps without a name would send, replay and prune each other's jobs.",
         do='Name the app, Celery("billing"), or set harness_service.',
     ),
 )

@@ -74,7 +74,7 @@ def _delivery(delivery: dict[str, Any]) -> str:
 def retry(ids: tuple[int, ...]) -> None:
     """Resend undelivered notifications now.
 
-    Applies to the alerts ID..., or to all. They are otherwise retried every few minutes.
+    Applies to the given alerts, or to all. They are otherwise retried every few minutes.
     """
     count = current_admin().retry_alerts(ids)
     if not count:
@@ -88,7 +88,7 @@ def retry(ids: tuple[int, ...]) -> None:
 @click.option("--reason", required=True, help="The reason, for the audit log.")
 @actor_option
 def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
-    """Mute the alerts ID..., or all alerts, for a time.
+    """Mute the given alerts, or all alerts, for a time.
 
     Alerts that are still open are sent when the mute ends.
     """
@@ -100,7 +100,7 @@ def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
 @ids_argument
 @actor_option
 def unmute(ids: tuple[int, ...], actor: str) -> None:
-    """Unmute the alerts ID..., or end a service-wide mute."""
+    """Unmute the given alerts, or end a service-wide mute."""
     _mute(ids, 0.0, "ended", actor)
     write_line(f"{pluralize(len(ids), 'alert') if ids else 'the service'} no longer muted")
 

@@ -29,7 +29,13 @@ PORT = 8100
 
 @click.group(invoke_without_command=True, epilog=EXIT_CODES)
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address to bind; 0.0.0.0 for all.")
-@click.option("--port", type=click.IntRange(0, 65_535), default=PORT, show_default=True, help="0 picks a free port.")
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65_535),
+    default=PORT,
+    show_default=True,
+    help="The port to bind; 0 picks a free one.",
+)
 @click.pass_context
 def console(ctx: click.Context, host: str, port: int) -> None:
     """Serve the web console and HTTP API.
@@ -73,7 +79,9 @@ def token() -> None:
 )
 @click.option("--tenant", "tenants", multiple=True, help="Grant access to this tenant. Repeatable.")
 @click.option("--all-tenants", is_flag=True, help="Grant access to all tenants. Jobs without one need `platform`.")
-@click.option("--clearance", type=click.IntRange(0, HIGHEST), default=0, show_default=True, help="See harness_levels.")
+@click.option(
+    "--clearance", type=click.IntRange(0, HIGHEST), default=0, show_default=True, help="The highest visible data level."
+)
 @click.option("--expires", type=Duration(), help="The token's lifetime: 12h, 90d.")
 @actor_option
 @json_option

@@ -492,8 +492,8 @@ def prune(ctx: click.Context, actor: str, as_json: bool) -> None:
 def replay_sweep(ctx: click.Context, actor: str, as_json: bool) -> None:
     """Replay the dead letters that can_replay allows.
 
-    Those past max_age or max_replays are surfaced for an operator instead. This also runs every harness_replay_every
-    seconds. Exit code 4 means that a gate raised.
+    Those past max_age or max_replays are left for an operator instead. This also runs every harness_replay_every
+    seconds. Exit code 4 means that a can_replay function raised.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()

@@ -60,6 +60,8 @@ class _Inbox(click.Group):
 def inbox(ctx: click.Context, limit: int, blocked: bool, as_json: bool) -> None:
     """List retries and scheduled jobs, next due first.
 
+    The "due" column shows:
+
     \b
     now, in 5m               when the relay will publish it
     sent, again in 5m        queued or running; republished then if it has no outcome

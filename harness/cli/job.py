@@ -180,7 +180,7 @@ def _report_unknown(harness: Harness, job_id: str, held: dict[str, str]) -> None
 
 def why_unknown(count: int | None, details: str, remembered: str) -> str:
     """Explain why a job is unknown. `count` is the number of queued messages, if known, and `details` lists them."""
-    rest = f"it was never sent, completed more than {remembered} ago, or is a plain task, which leaves no record."
+    rest = f"it was never sent, completed more than {remembered} ago, or is a plain task with no dead letter."
     if count == 0:
         return f"The queues of this app are empty ({details}). So most likely {rest}"
     return f"{'Most likely' if count else 'Perhaps'} it is still queued ({details}). Otherwise {rest}"

@@ -85,7 +85,7 @@ class HarnessGroup(click.Group):
             # The harness's URL is validated with the settings, so this one is the application's.
             fail(f"SQLAlchemy raised an error while loading the app: {error}")
         except UnicodeEncodeError as error:
-            if error.encoding != "utf-8":  # the terminal's
+            if error.encoding != "utf-8":  # the terminal cannot encode the output
                 raise
             # Python represents arguments in another encoding with lone surrogates.
             fail(f"{one_line(repr(error.object))} cannot be searched or stored: it is not UTF-8.")

@@ -135,7 +135,7 @@ class _Tables:
         else:
             works = " (this release's workers start on it, with a warning)" if status is SchemaStatus.BEHIND else ""
             fail(
-                f"{self.where} is at {current or 'nothing'}{works}, this release needs {newest}: "
+                f"{self.where} {_describe(current)}{works}, this release needs {newest}: "
                 "celery -A yourapp harness migrate"
             )
         return OK if good else FAILED
@@ -161,7 +161,7 @@ class _Tables:
         else:
             fail(
                 f"--down {down} drops tables or columns of {self.where}, with their fences and dead letters. Jobs "
-                "could run a second time, and evidence would be lost. Nothing was done. If you want that, add --yes."
+                "could run a second time, and failures would be lost. Nothing was done. To confirm, add --yes."
             )
         after = self.revision()
         if self.as_json:
@@ -175,9 +175,13 @@ class _Tables:
         try:
             migrate()
         except MigrationBlocked as blocked:
-            fail(f"{blocked} It is at {self.revision() or 'nothing'} now.", BLOCKED)
+            fail(f"{blocked} It {_describe(self.revision())} now.", BLOCKED)
         except CommandError as error:
             fail(
-                f"{self.where} is at {before or 'nothing'}, which cannot be migrated to {wanted}: {error}. An unknown "
+                f"{self.where} {_describe(before)} and cannot be migrated to {wanted}: {error}. An unknown "
                 "revision belongs to a newer release of celery-job-harness: install that one."
             )
+
+
+def _describe(revision: str | None) -> str:
+    return f"is at {revision}" if revision else "has no tables"

@@ -42,7 +42,7 @@ def relay(loglevel: str) -> None:
 @click.option("--http", is_flag=True, help="Serve the webhook sources only.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="With --http: the address; 0.0.0.0 for all.")
 @click.option(
-    "--port", type=click.IntRange(0, 65_535), default=8080, show_default=True, help="With --http; 0 picks a free port."
+    "--port", type=click.IntRange(0, 65_535), default=8080, show_default=True, help="The --http port; 0 picks any."
 )
 @click.option("--loglevel", type=LEVELS, default="info", show_default=True)
 def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel: str) -> None:

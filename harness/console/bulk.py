@@ -12,7 +12,7 @@ from fastapi.encoders import jsonable_encoder
 from fastapi.responses import JSONResponse
 from pydantic import Field
 
-from harness.admin.bulk import MOST
+from harness.admin.bulk import MAX_BULK
 from harness.admin.errors import NotFound
 from harness.admin.identity import Permission
 from harness.console.access import CurrentAdmin
@@ -32,10 +32,10 @@ class Bulk(Body):
     """
 
     action: Annotated[Literal["replay", "retry", "discard"], ANY_CASE]
-    expect: Annotated[int, Field(ge=1, le=MOST)]
+    expect: Annotated[int, Field(ge=1, le=MAX_BULK)]
     newest: Id | None = None
-    limit: Annotated[int, Field(ge=1, le=MOST)] | None = None
-    ids: Annotated[list[Id], Field(min_length=1, max_length=MOST)] | None = None
+    limit: Annotated[int, Field(ge=1, le=MAX_BULK)] | None = None
+    ids: Annotated[list[Id], Field(min_length=1, max_length=MAX_BULK)] | None = None
     rate: Annotated[float, Field(gt=0, le=10_000, allow_inf_nan=False)] | None = 10.0
     stop_after: Annotated[int, Field(ge=1, lt=2**31)] | None = 5
     note: Text | None = None

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from harness.admin import steer
-from harness.admin.bulk import MOST, FewerLeft
+from harness.admin.bulk import MAX_BULK, FewerLeft
 from harness.admin.errors import NotFound, requiring_audit
 from harness.admin.identity import Permission
 from harness.admin.replay import Result, check_reason
@@ -174,7 +174,7 @@ def _discard_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
 # -- bulk operations and causes ----------------------------------------------------------------------------------------
 
 
-def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest, limit: int = MOST) -> str:
+def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest, limit: int = MAX_BULK) -> str:
     """Start an operation on a cause, or on a list's filter, limited to the dead letters that the form showed."""
     view.reader.require(Permission(wanted.action), Permission.bulk)
     if view.path.startswith("/causes/"):
@@ -202,7 +202,7 @@ def _probe(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _replay_all(view: View, form: Form, ids: Sequence[int]) -> str:
-    rate, stop_after = (min(_number(form, name) or 0, MOST) or None for name in ("rate", "stop"))
+    rate, stop_after = (min(_number(form, name) or 0, MAX_BULK) or None for name in ("rate", "stop"))
     return _start_bulk(view, form, ids, BulkRequest("replay", form.get("reason", "").strip() or None, rate, stop_after))
 
 

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
-from harness.admin.bulk import MOST as MAX_BULK
+from harness.admin.bulk import MAX_BULK
 from harness.admin.identity import Permission
 from harness.admin.reader import MAX_COUNT
 from harness.admin.records import Details, Page, Row
@@ -200,7 +200,7 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
 
 
 def _brief(status: Status, cause: Cause) -> Status:
-    """Omit a quiet cause's time, which has its own column."""
+    """Return a status for the list, without a quiet cause's time, which has its own column."""
     return replace(status, brief="") if cause.state is State.quiet else status
 
 

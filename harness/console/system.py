@@ -31,7 +31,7 @@ DAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Satur
 DESCRIPTIONS: dict[str, str] = {
     Action.dead_lettered: "wrote {}",
     Action.replayed: "replayed {}",
-    Action.resolved: "closed {}: its job has succeeded",
+    Action.resolved: "resolved {}",
     Action.superseded: "closed {} as superseded",
     Action.surfaced: "flagged {} for review",
     Action.discarded: "discarded {}",

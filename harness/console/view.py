@@ -79,8 +79,8 @@ class Rendering:
 class View:
     """One request for a page.
 
-    `root` is the mount path and `path` is relative to it. `notice` is a notice, and `given` the input of a redisplayed
-    form. `live` is set when rendering for the stream, and `can_sign_out` when there is a session to sign out of.
+    `root` is the mount path and `path` is relative to it. `notice` reports an action's result, and `given` holds the
+    input of a redisplayed form. `live` is set when rendering for the stream, and `can_sign_out` if there is a session.
     """
 
     reader: Admin

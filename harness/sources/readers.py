@@ -18,7 +18,7 @@ from harness.sources.incoming import Incoming
 
 FORM = "application/x-www-form-urlencoded"
 _CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([\w.:-]{1,40})""", re.I | re.A)
-#: HTTP libraries add these labels by default, also to UTF-8. Real text in them is almost never valid UTF-8.
+#: Charsets that HTTP libraries declare by default, even for UTF-8. Text that really uses one is rarely valid UTF-8.
 _DEFAULT_LABELS = ("ascii", "iso8859-1", "cp1252")
 _NOT_CHARSETS = ("idna", "punycode", "unicode-escape", "raw-unicode-escape")
 _MAX_FORM_FIELDS = 1000
@@ -57,7 +57,10 @@ class Delivered:
     protocol: str = ""
 
     def text(self) -> str:
-        """Decode the body by its charset, else its content encoding, else as UTF-8, dropping a byte order mark.
+        """Decode the body with its charset or content encoding, or as UTF-8 if it has neither.
+
+        Returns:
+            The text, without a byte order mark.
 
         Raises:
             Unreadable: The body is not valid in that encoding.
@@ -67,7 +70,9 @@ class Delivered:
     def json(self) -> Any:
         """Parse the body as JSON.
 
-        A URL-encoded form becomes an object of its fields, unless its only field is `payload`, which is parsed as JSON.
+        Returns:
+            The parsed value. A URL-encoded form becomes a dictionary of its fields, unless its only field is `payload`,
+            which is parsed as JSON.
 
         Raises:
             Unreadable: The body is not valid JSON.
@@ -140,7 +145,7 @@ ROOTS = ("headers", "properties", "body", "text", "bytes", "routing_key")
 
 @dataclass(frozen=True, kw_only=True)
 class Fields:
-    """Read a message by paths: `Fields(id="headers.X-Id", arguments={"order": "body"}, tenant="body.account.id")`.
+    """Map fields to a job: `Fields(id="headers.X-Id", arguments={"order": "body"}, tenant="body.account.id")`.
 
     A path is `headers.<name>` (case-insensitive), `properties.<name>`, `body` (parsed as JSON), `body.<key>.<index>…`,
     `text`, `bytes`, `routing_key` or a function of the `Delivered` message.

@@ -37,16 +37,18 @@ class Hmac:
         separator: Separates several signatures in the header, of which one must match.
         encoding: The signature's encoding.
         algorithm: A `hashlib` algorithm.
-        timestamp: The header with the signing time in Unix seconds. If it ends in `=`, a part of the signature header.
+        timestamp: The header with the signing time in Unix seconds. A value such as `"t="` names a part of the
+            signature header instead.
         tolerance: The allowed clock difference in seconds.
         before: A template that is signed before the body, such as `"{timestamp}."`. Other names in braces are headers.
         id: The path of the message ID, as in `Fields`.
-        greeting: Answers the sender's setup request, which is not ingested.
+        greeting: A function `(headers, body)` that returns the response to a setup request, which is not ingested, or
+            None for any other request.
         resend_window: How long the sender may repeat a message. The job's fences are retained at least a day longer.
         retry_headers: Headers that change between retries, in addition to the signature and timestamp.
         retry_counter: The JSON key of a small counter in the body that changes between retries.
         aliases: Maps alternative header names to the ones used above, in lower case.
-        form: The sender may post its JSON as a URL-encoded form.
+        form: Whether the sender may post its JSON as a URL-encoded form.
 
     Raises:
         UsageError: An argument is invalid.

@@ -24,7 +24,7 @@ KEPT = 86_400.0
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A token or session as it is stored. `session_of`: None for a token."""
+    """A stored token or session. `session_of` is None for a token."""
 
     id: int
     name: str

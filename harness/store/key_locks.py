@@ -150,7 +150,7 @@ class Transaction:
         who = f"prepared transaction {self.prepared}" if self.pid is None else f"pid {self.pid}"
         about = [who, f"user {self.user}", self.application_name, self.state]
         about += [] if self.open_for is None else [f"open for {self.open_for:.0f} s"]
-        about += [] if self.query_start is None else [f"last query since {self.query_start[:19]}"]
+        about += [] if self.query_start is None else [f"last query started {self.query_start[:19]}"]
         return ", ".join(one for one in about if one)
 
 

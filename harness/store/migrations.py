@@ -162,7 +162,7 @@ class Blocker:
             return f"{who} (seeing its activity requires pg_read_all_stats)"
         return (
             f"{who}, {self.state}, transaction since {_time(self.transaction_start)}, "
-            f"last query since {_time(self.query_start)}"
+            f"last query started {_time(self.query_start)}"
         )
 
 

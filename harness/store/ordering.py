@@ -359,7 +359,7 @@ class Wake:
         """
         sql = self._repair[self.order.has_places(session)]
         row = session.execute(sql, {"service": service, "after": after, "most": most}).one()
-        return (row.last if row.looked >= most else ""), row.mended
+        return (row.last if row.scanned >= most else ""), row.woken
 
     def _repair_statement(self, blocks: bool) -> str:
         order, inbox = self.order, self.order.inbox.fullname
@@ -384,12 +384,12 @@ class Wake:
                 SELECT i.id FROM {inbox} i JOIN heads h ON h.id = i.id
                 WHERE h.relay_error = '{WAITS_ITS_TURN}' AND {order.is_free("h")} AND {order.is_first("h", blocks)}
                 FOR UPDATE OF i SKIP LOCKED
-            ), mended AS (
+            ), woken AS (
                 UPDATE {inbox} i SET leased_until = NULL, relay_error = NULL FROM stuck
                 WHERE i.id = stuck.id RETURNING i.id
             )
-            SELECT (SELECT max(ordering_key) FROM keys) AS last, (SELECT count(*) FROM keys) AS looked,
-                (SELECT count(*) FROM mended) AS mended
+            SELECT (SELECT max(ordering_key) FROM keys) AS last, (SELECT count(*) FROM keys) AS scanned,
+                (SELECT count(*) FROM woken) AS woken
         """
 
 

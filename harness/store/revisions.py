@@ -6,7 +6,7 @@ They are read from file names, so that a starting worker need not import Alembic
 from enum import StrEnum
 from pathlib import Path
 
-#: The oldest revision on which the code of this release works, so that it can be rolled out before the migrations are.
+#: The oldest revision that this release supports, so that its code can be deployed before its migrations.
 #: tests/compat/migration runs real workers on every revision from this one on; older code is run on every newer schema.
 OLDEST = "0001"
 VERSION_TABLE = "harness_version"

@@ -38,7 +38,7 @@ class Server:
         has_remember: Whether fences can store their retention.
         overdue: The number of overdue inbox rows. The oldest is `overdue_by` seconds late.
         held_keys: Ordering keys that wait for an open transaction.
-        positions_ahead: The number of jobs positioned by another server.
+        positions_ahead: The number of ordered jobs whose position is ahead of this server's sequence.
     """
 
     version: int
@@ -253,7 +253,7 @@ def explain(error: DBAPIError, where: str, role: str = "ROLE") -> str | None:
         )
     if code == INSUFFICIENT_PRIVILEGE:
         return (
-            f"The role of this connection may not use the tables of the harness in {where}: {first_line(error)}. "
+            f"This database role lacks privileges on the harness's tables in {where}: {first_line(error)}. "
             f"As the tables' owner, run the GRANTs printed by `celery -A yourapp harness migrate --grants {role}`"
         )
     return None

@@ -19,13 +19,16 @@ from harness.store.tables import tables_of
 
 
 def delays(policy: Any, error: BaseException | None = None, *, queue: str = "", most: int = 100) -> list[float]:
-    """Return the retry delays, in seconds, of a job that always fails.
+    """Compute the retry delays of a job that always fails.
 
     Args:
         policy: A `Policy` or a job.
         error: The exception that each attempt raises. Defaults to a transient one.
         queue: The queue whose policy applies to the job.
         most: The maximum number of delays to return.
+
+    Returns:
+        The delay before each retry, in seconds.
     """
     spec = getattr(policy, "spec", None)
     found: Policy = policy if spec is None else spec.policy_for(queue)

@@ -101,7 +101,7 @@ class Worker:
         """Start or restart the worker and wait until it consumes.
 
         Args:
-            seconds: The timeout.
+            seconds: The maximum time to wait.
 
         Returns:
             This worker.
@@ -161,8 +161,8 @@ class Worker:
         """Inject a fault when a job next reaches a fail point.
 
         Args:
-            point: A key of `POINTS`.
-            fault: The fault to inject.
+            point: The name of the fail point, such as "before_commit".
+            fault: The fault to inject, such as "kill_process".
             job_id: The job that triggers the fault. By default, any job does.
             times: The number of times to inject it.
 
@@ -179,7 +179,7 @@ class Worker:
 
         Args:
             condition: The function to poll.
-            seconds: The timeout.
+            seconds: The maximum time to wait.
             what: Describes the condition in error messages.
 
         Returns:
@@ -206,7 +206,7 @@ class Worker:
         Args:
             job_id: The job's ID. If several jobs share it, all must end, or one must be deferred.
             until: "done", "dead", "ended" (either of them) or "deferred".
-            seconds: The timeout.
+            seconds: The maximum time to wait.
 
         Returns:
             The job's stored state.

@@ -324,7 +324,7 @@ def _inbox_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             "inbox",
             "urgent",
             f"{settings.service}: a job has waited for more than {settings.alert_age / 3600:g} hours",
-            "It is in the inbox, and has neither succeeded nor died.\n"
+            "It is still in the inbox: it has neither succeeded nor become a dead letter.\n"
             f"See {_format_pointer(settings, '/inbox', 'celery -A yourapp harness inbox')}",
             1,
             _url(settings, "/inbox"),

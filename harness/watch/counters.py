@@ -234,7 +234,7 @@ class WorkerCounts(Counts):
         self.unsent = {*self.numbers, *self.histograms}
 
 
-#: Not a metric: the monotonic time of the event loop's last tick, or MAY_STAND.
+#: Not a metric: the monotonic time of the event loop's last tick, or MAY_BLOCK.
 LAST_TICK, MAY_BLOCK = "turned", -1.0
 
 

@@ -190,7 +190,11 @@ class ScrapeResults:
 
 
 class ServiceMetrics(Collector):
-    """A prometheus_client collector for one service. Parts that time out are omitted and counted as failures."""
+    """A prometheus_client collector for one service. Parts that time out are omitted and counted as failures.
+
+    Args:
+        harness: The app's harness.
+    """
 
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
@@ -481,7 +485,14 @@ def start_server(metrics: ServiceMetrics, host: str, port: int) -> WSGIServer:
 
 
 def wsgi_app(harness: Runtime) -> Any:
-    """Return a WSGI app that serves the metrics, for Flask or Django."""
+    """Build a WSGI app that serves the metrics.
+
+    Args:
+        harness: The app's harness.
+
+    Returns:
+        The app, to mount in Flask or Django.
+    """
     return make_wsgi_app(_registry(ServiceMetrics(harness)))
 
 
@@ -493,7 +504,11 @@ def _registry(metrics: ServiceMetrics) -> CollectorRegistry:
 
 
 class AsgiApp:
-    """An ASGI app that serves the metrics, for FastAPI or Starlette."""
+    """An ASGI app that serves the metrics, for FastAPI or Starlette.
+
+    Args:
+        harness: The app's harness.
+    """
 
     def __init__(self, harness: Runtime) -> None:
         self.metrics = ServiceMetrics(harness)

@@ -83,7 +83,7 @@ def test_invalid_pause_is_rejected(place: Place, shell: Shell, monkeypatch: pyte
         given: dict[str, Any] = {"name": "acme", "reason": "x", "actor": "ann"} | wrong
         with pytest.raises(error):
             steer.pause(shell.harness, What.tenant, given.pop("name"), **given)
-    monkeypatch.setattr(steer, "MOST", 1)
+    monkeypatch.setattr(steer, "MAX_PAUSES", 1)
     steer.pause(shell.harness, What.key, "a", reason="x", actor="ann")
     steer.pause(shell.harness, What.key, "a", reason="y", actor="ann")
     with pytest.raises(Refused, match="At most 1"):

@@ -69,7 +69,7 @@ def test_worker_does_not_import_command_modules() -> None:
 
 def test_migrate_prints_both_revisions(empty_database: str) -> None:
     shell = Shell(empty_database)
-    assert "is at nothing" in shell("migrate", "--check", code=1).stderr
+    assert "has no tables" in shell("migrate", "--check", code=1).stderr
     out = " ".join(shell("migrate").stdout.split())
     assert f"nothing → {newest_revision()}" in out
     assert "schema 'core'" in out

@@ -32,7 +32,14 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
     list_per_page = 50
 
     def get_identity(self, request: Any) -> Identity:
-        """Map the user's Django permissions to an identity for all tenants. Only superusers have a clearance."""
+        """Map the user's Django permissions to an identity.
+
+        Args:
+            request: The admin's request, with an authenticated user.
+
+        Returns:
+            An identity for all tenants. Its clearance is 3 for a superuser and 0 otherwise.
+        """
         user = request.user
         granted = {permission for permission in _PERMISSIONS if user.has_perm(f"harness.{permission}_deadletter")}
         clearance = HIGHEST if getattr(user, "is_superuser", False) else 0
