@@ -5,7 +5,10 @@ import inspect
 import re
 import textwrap
 from collections.abc import Iterable, Iterator
+from dataclasses import MISSING
+from datetime import timedelta
 from importlib import import_module
+from types import NoneType
 from typing import Any
 
 import harness
@@ -16,8 +19,8 @@ PARTS: dict[str, dict[str, str]] = {
     "Jobs": {
         "Harness": "job enqueue enqueue_many sending send_immediately attach receive source webhooks of settings "
         "database jobs migrate close",
-        "JobTask": "apply_async retry replace add_to_chord",
-        "Job": "idempotency_key state commit checkpoint outside_transaction",
+        "JobTask": "apply_async retry",
+        "Job": "state commit checkpoint outside_transaction",
         "Batch": "",
         "Policy": "",
         "backoff": "window",
@@ -40,7 +43,7 @@ PARTS: dict[str, dict[str, str]] = {
         "Unfit": "",
     },
     "Errors that a handler raises": dict.fromkeys(("Permanent", "RetryLater", "NotReady", "OutcomeUnknown"), ""),
-    "Errors that the harness raises": dict.fromkeys(
+    "Errors and warnings from the harness": dict.fromkeys(
         (
             "InvalidPayload", "NoRoute", "UsageError", "ConflictingJob", "SignatureError", "TransactionRefused",
             "ConfigError", "TablesUnusable", "ContentNotStored", "DualWrite",
@@ -98,7 +101,7 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
     if init is not None:
         made = _call(name, _arguments(init.args)[1:])
     elif fields and hasattr(kind, "__dataclass_fields__"):
-        made = _call(name, [_field(node) for node in fields])
+        made = _call(name, _fields(kind, fields))
     else:
         made = ""
     yield f"### {name}\n"
@@ -113,16 +116,22 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
         is_method = not any("property" in ast.unparse(decorator) for decorator in found.decorator_list)
         whole = f"{name}.{member}"
         shown = _call(whole, _arguments(found.args)[1:]) if is_method else whole
-        returns = f" -> {ast.unparse(found.returns)}" if found.returns else ""
-        yield f"#### {whole}\n\n```python\n{shown}{returns}\n```\n\n{_markdown(ast.get_docstring(found))}\n"
+        yield f"#### {whole}\n\n```python\n{shown}{_returns(found)}\n```\n"
+        yield _markdown(ast.get_docstring(found)) + "\n"
 
 
 def _function(function: Any) -> str:
     found = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
     assert isinstance(found, ast.FunctionDef)
-    returns = f" -> {ast.unparse(found.returns)}" if found.returns else ""
-    shown = _call(function.__name__, _arguments(found.args))
-    return f"### {function.__name__}\n\n```python\n{shown}{returns}\n```\n\n{_markdown(inspect.getdoc(function))}\n"
+    shown = _call(function.__name__, _arguments(found.args)) + _returns(found)
+    return f"### {function.__name__}\n\n```python\n{shown}\n```\n\n{_markdown(inspect.getdoc(function))}\n"
+
+
+def _returns(function: ast.FunctionDef) -> str:
+    """Format the return type as a caller sees it."""
+    returns = f" -> {ast.unparse(function.returns)}" if function.returns else ""
+    is_manager = any("contextmanager" in ast.unparse(decorator) for decorator in function.decorator_list)
+    return returns.replace("Iterator", "AbstractContextManager") if is_manager else returns
 
 
 def _definition(kind: type[Any]) -> ast.ClassDef:
@@ -135,9 +144,19 @@ def _is_inner(node: ast.AnnAssign) -> bool:
     return ast.unparse(node.target).startswith("_") or "ClassVar" in ast.unparse(node.annotation)
 
 
-def _field(node: ast.AnnAssign) -> str:
-    default = ast.unparse(node.value) if isinstance(node.value, ast.Constant) else "…"
-    return f"{ast.unparse(node.target)}: {ast.unparse(node.annotation)}" + (f" = {default}" if node.value else "")
+def _fields(kind: type[Any], nodes: list[ast.AnnAssign]) -> list[str]:
+    """Format the parameters of a dataclass's constructor."""
+    positional: list[str] = []
+    keywords: list[str] = []
+    for node in nodes:
+        field = kind.__dataclass_fields__[ast.unparse(node.target)]
+        shown = f"{field.name}: {ast.unparse(node.annotation)}"
+        if type(field.default) in (NoneType, bool, int, float, str, tuple, timedelta):
+            shown += f" = {field.default!r}"
+        elif field.default is not MISSING or field.default_factory is not MISSING:
+            shown += " = …"
+        (keywords if field.kw_only else positional).append(shown)
+    return [*positional, "*", *keywords] if keywords else positional
 
 
 def _arguments(arguments: ast.arguments) -> list[str]:

@@ -61,11 +61,13 @@ def test_api_reference_covers_every_public_name() -> None:
 
 
 def test_every_column_is_documented() -> None:
-    text = page("tables.md")
-    rows = [line for line in text.splitlines() if line.startswith("| `")]
-    columns = [column.name for table in tables_of("core").metadata.sorted_tables for column in table.columns]
-    assert sorted(columns) == sorted(row.split("`")[1] for row in rows)
-    assert all(len(row.split("|")[-2].strip()) > 4 for row in rows)
+    sections = dict(section.split("\n", 1) for section in page("tables.md").split("\n## "))
+    described = re.compile(r"^\| `(\w+)` \|.*\| [^|]{5,} \|$", re.M)
+    for table in tables_of("core").metadata.sorted_tables:
+        text = sections[table.name]
+        common = re.findall(r"`(\w+)`", text.partition("[Common columns]")[2].partition("\n")[0])
+        assert set(common) <= set(described.findall(sections["Common columns"]))
+        assert sorted(common + described.findall(text)) == sorted(table.columns.keys())
 
 
 def test_failure_modes_cover_every_reason() -> None:
