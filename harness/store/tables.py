@@ -305,6 +305,8 @@ def dead_letters(metadata: MetaData) -> Table:
     options = {"gin_pending_list_limit": 128}
     table.append_constraint(Index("dead_letters_search_idx", keys, postgresql_using="gin", postgresql_with=options))
     Index("dead_letters_error_idx", table.c.service, table.c.fingerprint, table.c.id)
+    for name in ("task", "reason"):
+        Index(f"dead_letters_{name}_idx", table.c.service, table.c[name], table.c.id)
     Index("dead_letters_correlation_idx", table.c.service, table.c.correlation_id)
     Index("dead_letters_tenant_idx", table.c.service, table.c.tenant, table.c.status, table.c.id)
     return table

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import re
@@ -38,6 +39,7 @@ PAGES = (
     "/dead-letters/{id}", "/jobs?id=job-{id}", "/inbox", "/system", "/audit", "/api/v1/dead-letters?tenant=t7",
     "/api/v1/dead-letters?argument=account:{id}", "/api/v1/causes", "/jobs?id=job-", "/jobs?id={id}",
     "/dead-letters?q=nowhere", "/dead-letters?q=Timeout:+no+answer+from+{group}+in+10+s",
+    "/dead-letters?job=none", "/dead-letters?reason=permanent",
 )  # fmt: skip
 FILL = """
 INSERT INTO core.dead_letters (
@@ -135,6 +137,7 @@ class Load:
             with httpx2.Client(base_url=url, headers=self.headers, timeout=30) as first:
                 for page in PAGES:  # warm up
                     first.get(page.format(id=1, cause=1, group=1))
+            gc.freeze()  # a pause in this client would be counted as the console's latency
             until = time.monotonic() + seconds
             futures = [people.submit(open_pages, person) for person in range(USERS)]
             while time.monotonic() < until:
