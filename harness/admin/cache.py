@@ -12,6 +12,8 @@ from typing import Any, TypeVar
 
 #: Results are cached for EVERY seconds, or SHARE times their query's duration, which bounds the database load.
 EVERY, SHARE = 1.0, 10.0
+#: Background refreshes divide that load among themselves, which extends a result's lifetime by up to this factor.
+MAX_STRETCH = 4
 #: Seconds for which an expired result is still served while it is refreshed.
 GRACE = 3.0
 #: Maximum number of entries.
@@ -25,6 +27,8 @@ class _Entry:
     lock: threading.Lock = field(default_factory=threading.Lock)
     value: Any = None
     until: float = -inf
+    #: The duration of its last background refresh.
+    seconds: float = 0.0
 
 
 class QueryCache:
@@ -56,18 +60,24 @@ class QueryCache:
         return found
 
     def _refresh(self, entry: _Entry, query: Callable[[], Any]) -> None:
+        now = time.monotonic()
+        with self._lock:
+            in_use = [each for each in self._entries.values() if each is not entry and now < each.until + GRACE]
         try:
-            self._load(entry, query)
+            entry.seconds = self._load(entry, query, sum(each.seconds for each in in_use))
         except Exception:  # the next caller retries and sees the error
             entry.until = -inf
         finally:
             entry.lock.release()
 
     @staticmethod
-    def _load(entry: _Entry, query: Callable[[], Any]) -> None:
+    def _load(entry: _Entry, query: Callable[[], Any], others: float = 0.0) -> float:
+        """Run the query and return its duration. `others` is the total duration of the other queries in use."""
         started = time.monotonic()
         entry.value = query()
-        entry.until = started + max(EVERY, (time.monotonic() - started) * SHARE) - 0.05
+        seconds = time.monotonic() - started
+        entry.until = started + max(EVERY, min(seconds + others, seconds * MAX_STRETCH) * SHARE) - 0.05
+        return seconds
 
     def clear(self) -> None:
         """Clear the cache after a change."""

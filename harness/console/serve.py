@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 import socket
 from collections.abc import Iterator
@@ -28,7 +29,8 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
             "harness_console_proxies is set. Create a token first: celery -A yourapp harness console token create NAME"
         )
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listening = socket.socket(family, socket.SOCK_STREAM)
+    # asyncio sets TCP_NODELAY only if the protocol is explicit. Without it, a response can wait 40 ms for an ACK.
+    listening = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         listening.bind((host, port))
@@ -53,6 +55,7 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
     server = _Server(config)
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, server.handle_exit)
+    gc.freeze()  # otherwise each full collection scans the imported application and stalls every request
     server.run(sockets=[listening])
 
 

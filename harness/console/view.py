@@ -185,6 +185,8 @@ class View:
 
 def named(page: str) -> str:
     """Insert the app's name into suggested commands, leaving form values untouched."""
+    if "yourapp" not in page:
+        return page
     return "".join([part if part.startswith(_FIELD) else with_app(part) for part in _FIELDS.split(page)])
 
 

@@ -495,7 +495,9 @@ class DeadLetters:
 
     def newest(self, session: Session, service: str, which: Filter, limit: int) -> list[int]:
         """Return the IDs of matching dead letters, newest first."""
-        t, which = self.table, self._resolve_search(session, service, which, limit)
+        if (found := self._resolve_search(session, service, which, limit)) is not which:
+            return [letter_id for letter_id in found.ids if letter_id]
+        t = self.table
         # Ordering by time is equivalent to ordering by ID, and lets the index scan stop at the filter's bound.
         by_time = [t.c.created_at.desc()] if which.newer or which.since else []
         query = select(t.c.id).where(*which.terms(t, service)).order_by(*by_time, t.c.id.desc()).limit(limit)
