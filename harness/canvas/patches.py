@@ -1,4 +1,4 @@
-"""Every patch that the harness applies to Celery's own classes.
+"""The patches of Celery's canvas classes.
 
 Celery writes generated task IDs into a canvas and reuses them when the same object is sent again. The fence would
 discard that second send as a duplicate, so these patches give each send new IDs. IDs chosen by the caller are kept.

@@ -26,6 +26,7 @@ from harness.core.errors import JobError
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, Deferred, Outcome
 from harness.delivery.types import CURRENT_DELIVERY
+from harness.worker.sentry_broker import reuse_connection_for_sentry
 
 log = logging.getLogger("harness")
 
@@ -43,6 +44,7 @@ def get_tracer(job: Any) -> Callable[..., Any]:
                 tracer = trace.build_tracer(job.name, job, job.app.loader, Info=_JobTraceInfo, app=job.app)
             finally:
                 trace.logger.disabled = disabled
+        reuse_connection_for_sentry(job.app)
         tracer.is_job_tracer = True
         job.__trace__ = tracer
     return cast(Callable[..., Any], tracer)
