@@ -8,6 +8,8 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.db.session import WorkSession
+
 
 def defer_after_commit(session: Session, queue: list[Callable[[], object]]) -> Callable[[], None]:
     """Queue the session's `after_commit` events instead of firing them. Return a function that undoes this."""
@@ -40,6 +42,8 @@ class _DeferredEvent:
             self._keep_collections(session)
             states = session.identity_map.all_states() if session.expire_on_commit else []
             loaded = [(state.dict, dict(state.dict)) for state in states if not state.expired]
+        elif not session.info and isinstance(session, WorkSession):
+            return  # the harness's own listeners have nothing to do
         context = copy_context()
         calls: list[Callable[[], object]] = [partial(context.run, listener, session) for listener in self._listeners]
         if loaded:
