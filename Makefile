@@ -61,7 +61,7 @@ screenshots: $(READY) ## Regenerate docs/images
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/console/pages/test_operator_workflow.py
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/campaigns/watch/test_end_to_end.py
 
-bench: $(READY) $(READY_FOR_PEERS) ## Compare jobs with plain Celery in each profile; about ten minutes. ARGS="--profile bare"
+bench: $(READY) $(READY_FOR_PEERS) ## Compare jobs with plain Celery in each profile; about half an hour. ARGS="--profile bare"
 	$(BIN)/python -m benchmarks $(ARGS)
 
 bench-peers: $(READY) $(READY_FOR_PEERS) ## Compare with other job queues and a hand-written fence; about six minutes

@@ -9,7 +9,7 @@ class Profile:
 
     Attributes:
         target: The ratio that `--check` requires.
-        setup: "bare", "sentry" or "production". See `benchmarks.apps.worker`.
+        setup: "bare", "confirmed", "sentry" or "production". See `benchmarks.apps.worker`.
         workload: How the backlog is sent. See `Variant.send`.
         size: The backlog's length as a multiple of `--jobs`.
     """
@@ -39,6 +39,8 @@ PROFILES = {
     "types": Profile("Bare, 30 task types interleaved", 2.0, workload="types"),
     "enqueue": Profile("Bare, `enqueue` against `.delay()`", 1.2, workload="enqueue"),
     "chains": Profile("Bare, chains of five", 1.0, workload="chains", size=0.5),
+    "ceiling": Profile("Bare, [upper bound](README.md#what-limits-throughput)", 0.0, kind="ceiling"),
+    "confirmed": Profile("Bare, chains of five, both with `confirm_publish`", 1.0, "confirmed", "chains", size=0.5),
     "together": Profile("`together=100` against `pgbench -c 4`", 0.9, kind="together", baseline="pgbench", size=3),
     "batch": Profile("`Batch` against celery-batches", 1.0, kind="lists", baseline="batches", size=3),
 }

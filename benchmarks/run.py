@@ -4,11 +4,13 @@ from dataclasses import dataclass, field
 from itertools import groupby
 
 from benchmarks import sending, traffic
+from benchmarks.ceiling import Ceiling
 from benchmarks.pgbench import Pgbench
 from benchmarks.processes import Spec, family, memory
 from benchmarks.profiles import PROFILES, Profile
 from benchmarks.rounds import Progress, Rounds, Turn, fastest, in_turn, ratio
 from benchmarks.servers import Stage, prepared
+from benchmarks.standalone import Standalone
 from benchmarks.stats import Median
 from benchmarks.traffic import Traffic
 from benchmarks.variants import PREFETCHES, Contender, Latency, Variant, candidates, latencies, waiting
@@ -23,7 +25,7 @@ class Plan:
     broker: str = "redis"
     profiles: tuple[str, ...] = tuple(PROFILES)
     rounds: int = 3
-    jobs: int = 1000
+    jobs: int = 2500
     singles: int = 100
     concurrency: int = 2
     prefetches: tuple[int, ...] = PREFETCHES
@@ -72,23 +74,28 @@ def run(plan: Plan, progress: Progress) -> Results:
         ):
             profiles = {name: PROFILES[name] for name in names}
             baselines = [] if kind == "pgbench" else candidates(kind, setup, plan.prefetches)
-            specs = dict.fromkeys([*baselines, *(Spec(profile.kind, setup) for profile in profiles.values())])
+            subjects = (Spec(profile.kind, setup) for profile in profiles.values() if profile.kind != "ceiling")
+            specs = dict.fromkeys([*baselines, *subjects])
             with waiting(specs, stage, plan.concurrency) as variants:
                 workers = dict(zip(specs, variants, strict=True))
                 for name, profile in profiles.items():
-                    subject, others = workers[Spec(profile.kind, setup)], [workers[spec] for spec in baselines]
+                    subject, others = workers.get(Spec(profile.kind, setup)), [workers[spec] for spec in baselines]
                     results.comparisons[name] = _compare(plan, stage, profile, subject, others)
                     progress(f"{plan.broker} {name}: {results.comparisons[name].ratio}")
-                    if name == "bare":
+                    if name == "bare" and subject is not None:
                         results.footprints = _footprints(plan, stage, {BASELINE: others[0], SUBJECT: subject})
         if "enqueue" in plan.profiles:
             results.sending = sending.measure(plan.broker, plan.singles)
     return results
 
 
-def _compare(plan: Plan, stage: Stage, profile: Profile, subject: Variant, baselines: list[Variant]) -> Comparison:
+def _compare(
+    plan: Plan, stage: Stage, profile: Profile, worker: Variant | None, baselines: list[Variant]
+) -> Comparison:
     jobs = max(20, round(plan.jobs * profile.size / 5) * 5)
-    subject.workload = profile.workload
+    subject: Contender = worker or Ceiling(stage, plan.concurrency)
+    if worker is not None:
+        worker.workload = profile.workload
     for variant in baselines:
         variant.workload = "delay" if profile.workload == "enqueue" else profile.workload
     best = fastest(baselines, jobs) if baselines else None
@@ -96,8 +103,9 @@ def _compare(plan: Plan, stage: Stage, profile: Profile, subject: Variant, basel
     try:
         rounds = in_turn([Turn(SUBJECT, subject, jobs), Turn(BASELINE, baseline, jobs)], plan.rounds)
     finally:
-        if isinstance(baseline, Pgbench):
-            baseline.stop()
+        for contender in (subject, baseline):
+            if isinstance(contender, Standalone):
+                contender.stop()
     return Comparison(rounds, best.spec.prefetch if best else None)
 
 

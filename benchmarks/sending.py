@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from uuid import uuid4
 
 from sqlalchemy.orm import Session
 
@@ -10,8 +11,9 @@ from benchmarks.apps.common import create_app
 from benchmarks.apps.ledger import new_engine, write
 from benchmarks.stats import Median, median
 from harness import Harness
+from harness.brokers.capture import CapturingProducer
 
-ROUNDS = 5
+ROUNDS = 15
 
 
 def measure(broker: str, calls: int) -> dict[str, Median]:
@@ -26,6 +28,13 @@ def measure(broker: str, calls: int) -> dict[str, Median]:
     def commit(work: Callable[[Session], object]) -> None:
         with Session(engine) as session, session.begin():
             work(session)
+
+    def build_message_and_write(session: Session) -> None:
+        """Do the least that any outbox must: route and serialize with Celery, and insert one row."""
+        amqp, args = plain.amqp, (7, 50, 0.0)
+        message, route = amqp.as_task_v2(str(uuid4()), job.name, args), amqp.router.route({}, job.name, args)
+        amqp.send_task_message(CapturingProducer(lambda _: None), job.name, message, **route)
+        write(session, *args)
 
     def seconds(call: Callable[[], object]) -> float:
         call()
@@ -42,6 +51,9 @@ def measure(broker: str, calls: int) -> dict[str, Median]:
             "`enqueue` and commit / INSERT and commit": ratio(
                 lambda: commit(lambda session: harness.enqueue(session, job, 7, 50, 0.0)),
                 lambda: commit(lambda session: write(session, 7, 50, 0.0)),
+            ),
+            "building a Celery message, INSERT and commit / INSERT and commit": ratio(
+                lambda: commit(build_message_and_write), lambda: commit(lambda session: write(session, 7, 50, 0.0))
             ),
             "`.delay()` / plain `.delay()`": ratio(
                 lambda: job.delay(7, 50, 0.0), lambda: plain.tasks[job.name].delay(7, 50, 0.0)

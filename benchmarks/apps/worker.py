@@ -37,7 +37,9 @@ if KIND.startswith("django"):
 app = create_app(os.environ["BENCH_NAME"])
 # Otherwise Celery closes Django's connection after every task, and connecting is all that gets measured.
 app.conf.CELERY_DB_REUSE_MAX = 10_000
-if SETUP != "bare":
+if SETUP == "confirmed":
+    app.conf.broker_transport_options = {**app.conf.broker_transport_options, "confirm_publish": True}
+if SETUP in ("sentry", "production"):
     init_sentry()
 if SETUP == "production":
     app.conf.update(

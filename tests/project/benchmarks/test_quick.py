@@ -6,12 +6,15 @@ They make no timing assertions. Use `make bench` on a quiet machine to measure s
 import json
 import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from benchmarks.counting import microseconds
 from tests.rigs.forked import celery
+from tests.rigs.workers import State
 
 pytestmark = pytest.mark.process
 ROOT = Path(__file__).parents[3]
@@ -28,6 +31,23 @@ def test_quick_benchmark_runs(tmp_path: Path) -> None:
     assert ratios == [f"redis_{name}" for name in profiles]
     round_trips = re.findall(r"^\| (baseline|harness) \|.* (\S+) \|$", results.read_text(), re.MULTILINE)
     assert round_trips == [("baseline", "3"), ("harness", "3")]
+
+
+def test_upper_bound_commits_a_fence_with_each_row(servers) -> None:
+    url = servers.databases().make()
+    state = State(url)
+    try:
+        if not state.sql("SELECT to_regprocedure('uuidv7()')")[0][0]:
+            pytest.skip("the benchmarks need PostgreSQL 18")
+        state.sql("CREATE SCHEMA bench CREATE TABLE ledger (account_id int, points int, sent float8); SELECT 1")
+        env = os.environ | {"HARNESS_DATABASE_URL": url, "CELERY_BROKER_URL": "memory://"}
+        subprocess.run(
+            [sys.executable, "-m", "benchmarks.ceiling", "2", "3"], cwd=ROOT, env=env, timeout=120, check=True
+        )
+        assert len(state.sql("SELECT 1 FROM bench.ledger l JOIN core.processed_jobs f ON f.xmin = l.xmin")) == 6
+    finally:
+        state.close()
+        servers.databases().drop(url)
 
 
 def test_peer_benchmark_runs(tmp_path: Path) -> None:
