@@ -145,7 +145,7 @@ class NotInAJob(UsageError):
 
 
 class ConfigError(HarnessError):
-    """A setting or policy is invalid. Raised at definition time."""
+    """A setting or policy is invalid."""
 
 
 class TablesUnusable(ConfigError):
@@ -205,7 +205,7 @@ class ReasonMissing(Refused):
 
 
 class DualWrite(UserWarning):
-    """A handler sent a job outside its transaction, so that job runs even if the transaction rolls back."""
+    """Warns that a handler sent a job outside its transaction, so that job runs even after a rollback."""
 
 
 class NothingToErase(Refused):

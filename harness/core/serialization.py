@@ -83,7 +83,7 @@ def readable(adapter: Adapter, value: Any) -> Any:
 
 
 def typed(adapter: Adapter, value: Any) -> Any:
-    """Return the validated value if it has a non-JSON type, otherwise `value`."""
+    """Convert a JSON value to its annotated type, such as a datetime. Invalid and plain JSON values are kept."""
     try:
         given = adapter.validate_python(readable(adapter, value))
     except Exception:

@@ -108,7 +108,7 @@ class BorrowedConnection(CursorOwner):
     set_autocommit = set_isolation_level
 
     def _begin(self) -> None:
-        """The driver sends BEGIN by itself."""
+        """Begin the transaction. Does nothing by default, because the driver sends BEGIN with the first statement."""
 
     def _commit(self) -> None:
         self.raw.commit()

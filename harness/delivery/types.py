@@ -179,6 +179,7 @@ class Job:
 
     @property
     def idempotency_key(self) -> str:
+        """A key for external services that stays the same across this job's retries and replays."""
         return idempotency_key(self.consumer, self.id)
 
     @property

@@ -69,7 +69,7 @@ class JobTask(Task):  # type: ignore[misc]
       repeated. `"none"` declares that a handler without a `Session` is idempotent, and silences the startup warning.
     - `claim_margin`: seconds after the time limit until an external job's claim expires. Defaults to 30.
     - `unknown`: exception types or predicates that an external job treats like `OutcomeUnknown`.
-    - `can_replay`: a function `(session, arguments) -> bool` that allows beat to replay a dead letter, at most
+    - `can_replay`: a function `(session, arguments) -> bool` that allows automatic replay of a dead letter, at most
       `max_replays` times (3) and within `max_age` seconds (7 days).
     - `remember`: how long a finished job's ID is deduplicated, as seconds, a `timedelta` or `"forever"`. Defaults to
       `harness_processed_ttl`. A change does not affect jobs that have already run.

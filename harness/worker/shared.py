@@ -82,7 +82,7 @@ def run_shared(calls: Sequence[JobCall], progress: Progress, deadline: float) ->
     task = current_app.tasks[calls[0][0]]
     if not _may_share(task):
         return
-    first = {call[1]: position for position, call in reversed([*enumerate(calls)])}  # of each job ID
+    first = {call[1]: position for position, call in reversed([*enumerate(calls)])}  # each ID's first position
     jobs = {position: job for position in sorted(first.values()) if (job := _load(calls[position]))}
     if len(jobs) < 2 or time.monotonic() > deadline or not progress.claim(len(calls)):
         return
