@@ -93,8 +93,10 @@ class GuardedConnection(OwnConnection, PgConnection):
     def fetch_first(self, sql: str, parameters: Any) -> Any:
         """Run `sql`, prefixed with BEGIN if no transaction is open, and return its first row."""
         self.guard.check(sql)
-        if self.get_transaction_status() == Status.IDLE and self.isolation_level is None:
-            self.autocommit, sql = True, f"BEGIN; {sql}"
+        if self.get_transaction_status() == Status.IDLE:
+            PgConnection.rollback(self)  # sends nothing, unless psycopg2 missed a COMMIT that a listener sent as SQL
+            if self.isolation_level is None:
+                self.autocommit, sql = True, f"BEGIN; {sql}"
         cursor = PgCursor(self)
         try:
             cursor.execute(sql, parameters)

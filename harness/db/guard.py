@@ -10,6 +10,10 @@ from harness.db.errors import IN_FAILED_TRANSACTION
 from harness.db.statements import Effect, inspect_sql
 
 _MAX_ERROR_BYTES = 2_000
+ENDED_BY_LISTENER = (
+    "A SQLAlchemy listener tried to commit or roll back the job's transaction, which would separate the job's writes "
+    "from its fence. Remove that call from any listener on the Session or Engine class."
+)
 
 
 @dataclass(slots=True)
@@ -18,6 +22,8 @@ class Guard:
 
     #: Application code is running.
     active: bool = False
+    #: The transaction holds the fence, so it is protected from listeners even while no handler is running.
+    fenced: bool = False
     #: The harness has asked for the COMMIT.
     committing: bool = False
     #: The server has confirmed it.
@@ -44,6 +50,8 @@ class Guard:
     def check(self, sql: str) -> None:
         """Check and record a statement before it is sent. Raises TransactionRefused if the handler may not send it."""
         if not self.active:
+            if self.fenced and inspect_sql(sql).effect is Effect.ends_transaction:
+                raise TransactionRefused(ENDED_BY_LISTENER)
             return
         traits = inspect_sql(sql)
         if traits.effect is Effect.ends_transaction:
@@ -77,13 +85,15 @@ class Guard:
             raise
 
     def check_commit(self) -> None:
-        """Raise TransactionRefused if the COMMIT comes from the handler."""
+        """Raise TransactionRefused if the COMMIT comes from the handler or a listener."""
         if self.active and not self.committing:
             reject("commit its connection")
+        if self.fenced and not self.committing:
+            raise TransactionRefused(ENDED_BY_LISTENER)
 
     def note_commit(self) -> None:
         """Record that the server has confirmed the COMMIT."""
-        self.committed, self.active, self.error = True, False, None
+        self.committed, self.active, self.fenced, self.error = True, False, False, None
 
     def note_error(self, error: BaseException) -> None:
         """Record an exception that the driver raised on this connection."""

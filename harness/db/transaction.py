@@ -25,7 +25,7 @@ from harness.db.database import Database
 from harness.db.direct import DirectSql, wrap_error
 from harness.db.drivers import Status, get_status, is_lost
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
-from harness.db.guard import Guard
+from harness.db.guard import ENDED_BY_LISTENER, Guard
 from harness.db.session import WorkSession
 
 log = logging.getLogger("harness")
@@ -194,6 +194,8 @@ class JobTransaction(ABC):
         """Return a `DirectSql` for the harness's statements. The first statement opens the transaction."""
         if self._session is not None:
             self._session.connection()  # SQLAlchemy's `begin` listeners precede the fence
+        if not self.guard.fenced:
+            self.guard.fenced, self.guard.ended = True, False
         return DirectSql(self.raw, self.engine, lambda: self.session)
 
     def execute(self, statement: Executable) -> Sequence[Row[Any]]:
@@ -207,8 +209,8 @@ class JobTransaction(ABC):
         On an application's connection `session` may be None: a handler that needs one calls `inject`.
         """
         token = CURRENT.set(self)
-        self.resume()
         try:
+            self.resume()
             result = handler(self._session, job)
             self.finish()
             self._settle(implicit=True)
@@ -274,6 +276,8 @@ class JobTransaction(ABC):
     def resume(self) -> None:
         """Hand the transaction to the handler, when it starts or after it has requested a commit."""
         guard = self.guard
+        if guard.fenced and guard.ended:
+            raise TransactionRefused(ENDED_BY_LISTENER)
         guard.active, guard.ended, guard.committed, guard.wrote = True, False, False, False
 
     def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
@@ -316,6 +320,7 @@ class JobTransaction(ABC):
 
     def rollback(self) -> None:
         """Roll back whatever is open."""
+        self.guard.fenced = False
         self.after_commit.clear()
         try:
             if (session := self._session) is not None and (session.in_transaction() or session.identity_map):

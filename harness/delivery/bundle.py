@@ -13,6 +13,7 @@ from typing import NamedTuple
 from sqlalchemy.exc import DBAPIError
 
 from harness.core.admission import Step, Stored, admit, removes_row
+from harness.core.errors import TransactionRefused
 from harness.core.failpoints import failpoint
 from harness.core.outcome import Times
 from harness.core.text import type_name
@@ -94,7 +95,7 @@ class SharedAttempt:
             self.transaction.run(lambda: self._transact(time_limit))
         except DBAPIError as error:
             self.result.backoff = MAX_BACKOFF if self._is_contended(error) else 0.0
-        except DatabaseUnavailable:
+        except (DatabaseUnavailable, TransactionRefused):
             pass
         return self.result
 

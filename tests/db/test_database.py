@@ -2,10 +2,11 @@
 
 import threading
 from contextlib import closing, suppress
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from celery import Celery
-from sqlalchemy import event, make_url, text
+from sqlalchemy import Connection, Engine, event, make_url, text
 from sqlalchemy.orm import Session
 
 from harness import Harness
@@ -165,3 +166,32 @@ def test_commit_sent_as_sql_does_not_leave_the_connection_in_autocommit(connect,
         connection.execute(text("COMMIT"))
     with db.begin() as session:
         assert len({session.scalar(text("SELECT txid_current()")) for _ in range(2)}) == 1
+
+
+@pytest.mark.parametrize("ending", ["commit", "rollback", "sql"])
+@pytest.mark.parametrize(("target", "name"), [(Session, "after_begin"), (Engine, "after_cursor_execute")])
+def test_class_listener_before_the_handler_cannot_separate_fence_and_writes(connect, database, target, name, ending):
+    def end_transaction(*arguments):
+        raw = next(each for each in arguments if isinstance(each, Connection)).connection
+        fired.append(name)
+        raw.cursor().execute("COMMIT") if ending == "sql" else getattr(raw, ending)()
+
+    def call(args, kwargs, session, job):
+        visible.extend(run_sql(database, fence))
+        session.execute(text("INSERT INTO written DEFAULT VALUES"))
+
+    run_sql(database, "CREATE TABLE written ()")
+    fired, visible, fence = [], [], "SELECT xmin FROM core.processed_jobs WHERE state = 'done'"
+    # The expiry is checked through the session, after the fence is taken.
+    delivery = Delivery(arrival("a"), expires=datetime.now(UTC) + timedelta(days=1))
+    event.listen(target, name, end_transaction, once=True)
+    try:
+        outcome = deliver(connect(database), Store.of("core"), delivery, spec_for(delivery), (), {}, call, Limits())
+    finally:
+        event.remove(target, name, end_transaction)
+    assert (fired, visible) == ([name], [])
+    assert run_sql(database, fence) == run_sql(database, "SELECT xmin FROM written")
+    if target is Session:  # it runs before the fence
+        assert isinstance(outcome, Completed)
+    else:
+        assert "listener" in outcome.failure.message
