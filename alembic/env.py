@@ -5,9 +5,10 @@ The command reads the database from HARNESS_DATABASE_URL and the schema from HAR
 
 import os
 
-from sqlalchemy import Connection, create_engine, text
+from sqlalchemy import Connection, text
 
 from alembic import context
+from harness.db.database import Database
 from harness.store.tables import check_schema_name, tables_of
 
 config = context.config
@@ -54,5 +55,5 @@ else:
     if given is not None:
         run(given)
     else:
-        with create_engine(os.environ["HARNESS_DATABASE_URL"]).begin() as opened:
+        with Database(os.environ["HARNESS_DATABASE_URL"]).engine.begin() as opened:
             run(opened)

@@ -1,21 +1,30 @@
 """Parse PostgreSQL connection URLs."""
 
 import re
+from urllib.parse import unquote
 
 from sqlalchemy.engine import URL, make_url
 
 DRIVERS = ("postgresql+psycopg2", "postgresql+psycopg")
-_HOST_LIST = re.compile(r"([\w+]+://(?:[^/]*@)?)([^/?@]*,[^/?@]*)([/?].*|)", re.DOTALL)
+#: Scheme and credentials, hosts, and the rest. As in SQLAlchemy, a password may contain an unescaped "/".
+_PARTS = re.compile(r"([\w+]+://(?:[^/]*@|[^:/]*:[^@]*@)?)([^/?]*)(.*)", re.DOTALL)
 
 
 def parse_url(url: str | URL) -> URL:
-    """Parse a SQLAlchemy or libpq URL, including `host1:5432,host2:5432`."""
-    if isinstance(url, str) and (match := _HOST_LIST.fullmatch(url)):
+    """Parse a SQLAlchemy or libpq URL, including `host1:5432,host2:5432` and percent-encoded socket directories."""
+    match = _PARTS.fullmatch(url) if isinstance(url, str) else None
+    if match and ("," in match[2] or unquote(match[2]).startswith("/")):
         servers = [make_url(f"postgresql://{server}") for server in match[2].split(",")]
-        hosts = ",".join(server.host or "" for server in servers)
-        ports = ",".join(str(server.port or 5432) for server in servers)
-        url = make_url(match[1] + match[3]).update_query_dict({"host": hosts, "port": ports})
-    return make_url(url)
+        address = {"host": ",".join(unquote(server.host or "") for server in servers)}
+        if len(servers) > 1 or servers[0].port:
+            address["port"] = ",".join(str(server.port or 5432) for server in servers)
+        url = make_url(match[1] + match[3])
+        url = url.set(query={**address, **url.query})
+    url = make_url(url)
+    hosts, port = url.query.get("host"), url.query.get("port")
+    if isinstance(hosts, str) and isinstance(port, str) and "," not in port:  # libpq applies it to every host
+        return url.update_query_dict({"port": ",".join(port for _ in hosts.split(","))})
+    return url
 
 
 def with_driver(url: str | URL) -> URL:
