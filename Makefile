@@ -19,7 +19,7 @@ READY_FOR_PEERS := $(PEERS)/.ready
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-webhooks check style types units test compat lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-peers bench-relay bench-scale celery-suite docs docs-serve screenshots
+.PHONY: help setup demo demo-webhooks check lint style types units test compat lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-peers bench-relay bench-scale celery-suite docs docs-serve screenshots
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -34,6 +34,9 @@ demo-webhooks: $(READY_FOR_DEMO) ## Ingest signed webhooks in order, then replay
 
 check: $(READY) ## Run lint, type checks, import contracts and unit tests
 	@$(MAKE) --no-print-directory -j4 $(if $(filter output-sync,$(.FEATURES)),--output-sync) style types units
+
+lint: $(READY)
+	@$(MAKE) --no-print-directory style types
 
 style:
 	$(BIN)/ruff check .

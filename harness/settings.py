@@ -33,7 +33,7 @@ from harness.core.policy import Policy
 from harness.db.database import with_driver
 from harness.db.urls import DRIVERS
 from harness.delivery.types import JobSpec, Limits
-from harness.deprecated.names import SETTINGS, rename_settings, with_old_fields
+from harness.deprecated.names import SETTINGS, rename_settings, with_old_attributes, with_old_fields
 from harness.store.tables import check_schema_name
 
 DAY = 86_400.0
@@ -127,6 +127,7 @@ class QuietHours(BaseModel):
         return now >= self.start or now < self.end
 
 
+@with_old_attributes(limits_of="get_limits")
 @with_old_fields
 class Settings(BaseModel):
     """The harness's settings. Field `x` comes from the Celery setting `harness_x`. Durations default to seconds."""

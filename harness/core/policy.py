@@ -18,6 +18,7 @@ from tenacity.wait import (
 
 from harness.core.errors import ConfigError, JobError
 from harness.core.failure import Failure, Kind, Reason
+from harness.deprecated.names import with_old_fields
 
 MAX_DELAY = 366 * 86400.0
 """Maximum delay in seconds, so that the database can always add it to a timestamp."""
@@ -129,6 +130,7 @@ class Policy:
         return None, None
 
 
+@with_old_fields
 @dataclass(frozen=True, slots=True)
 class Retry:
     """Run again after `delay` seconds. `spends_attempt` is whether the failure counts towards the limit."""
@@ -250,3 +252,6 @@ def _upper_or_default(wait: WaitBaseT, state: RetryCallState, default: wait_base
 def _same(one: object, other: object) -> bool:
     alike = type(one) is type(other) and getattr(one, "__dict__", 1) == getattr(other, "__dict__", 2)
     return one is other or alike
+
+
+LONGEST_DELAY = MAX_DELAY  # deprecated alias

@@ -24,6 +24,7 @@ from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.engine_adapter import EngineTransaction
 from harness.db.transaction import MAX_TIMEOUT_MS, JobTransaction, TransactionOptions, suspended
+from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import Key, Timeouts
 from harness.store.inbox import Arrival, InboxRow
@@ -110,6 +111,7 @@ def with_row(arrival: Arrival, row: InboxRow) -> Arrival:
     return replace(arrival, message=row.message, ordering_key=row.ordering_key, sequence=row.sequence)
 
 
+@with_old_attributes(immediate_tries="immediate_attempts")
 @dataclass(frozen=True, slots=True)
 class Limits:
     """The timeouts (in seconds) and counts that apply to a job.

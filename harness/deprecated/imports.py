@@ -14,15 +14,30 @@ MOVED = {
     "harness.cancel": "harness.admin.cancel",
     "harness.core.events": "harness.core.outcome",
     "harness.core.reason": "harness.core.failure",
+    "harness.enqueue": "harness.store.enqueue",
     "harness.history": "harness.admin.history",
+    "harness.process": "harness.delivery.types",
     "harness.prune": "harness.admin.prune",
+    "harness.receive": "harness.sources.incoming",
     "harness.replay": "harness.admin.replay",
     "harness.steer": "harness.admin.steer",
     "harness.store.database": "harness.db.database",
+    "harness.store.migrate": "harness.store.migrations",
+    "harness.store.patience": "harness.store.migrations",
+    "harness.store.schema": "harness.store.tables",
+    "harness.worker.check": "harness.checks.run",
+    "harness.worker.harness": "harness.app",
     "harness.worker.settings": "harness.settings",
 }
 #: Old path -> the names that did not move with their module, and where they are now.
 RELOCATED = {
+    "harness.process": {
+        "Copy": "harness.delivery.types:Delivery",
+    },
+    "harness.receive": {
+        "CloudEvents": "harness.sources.readers:CloudEvents",
+        "Fields": "harness.sources.readers:Fields",
+    },
     "harness.replay": {
         "AlreadyReplayed": "harness.core.errors:AlreadyReplayed",
         "JobBusy": "harness.core.errors:JobBusy",
@@ -33,6 +48,20 @@ RELOCATED = {
         "ReasonMissing": "harness.core.errors:ReasonMissing",
         "Refused": "harness.core.errors:Refused",
     },
+    "harness.store": {
+        "Audit": "harness.store.audit:AuditLog",
+        "Database": "harness.db.database:Database",
+        "DatabaseAway": "harness.db.errors:DatabaseUnavailable",
+        "DeadLetters": "harness.store.dead_letters:DeadLetters",
+        "Fence": "harness.store.fence:Fence",
+        "FenceState": "harness.store.fence:FenceState",
+        "Inbox": "harness.store.inbox:Inbox",
+        "InboxRow": "harness.store.inbox:InboxRow",
+        "Key": "harness.store.fence:Key",
+        "Letter": "harness.store.dead_letters:DeadLetter",
+        "Store": "harness.store.store:Store",
+        "WorkSession": "harness.db.session:WorkSession",
+    },
     "harness.store.database": {
         "DatabaseAway": "harness.db.errors:DatabaseUnavailable",
         "is_lock_timeout": "harness.db.errors:is_lock_timeout",
@@ -40,11 +69,25 @@ RELOCATED = {
         "passing": "harness.core.failpoints:failpoint",
         "sqlstate": "harness.db.errors:sqlstate",
     },
+    "harness.store.migrate": {
+        "current": "harness.store.migrations:current_revision",
+        "sql": "harness.store.migrations:migration_sql",
+    },
+    "harness.store.schema": {
+        "LETTER_STATUSES": "harness.store.tables:DEAD_LETTER_STATUSES",
+    },
+    "harness.worker.check": {
+        "Check": "harness.checks.finding:Check",
+        "Start": "harness.checks.finding:AtStartup",
+        "Verdict": "harness.checks.finding:Severity",
+    },
 }
 
 
-def import_submodule(package: str, name: str) -> ModuleType:
+def import_submodule(package: str, name: str) -> object:
     """Serve as a package's `__getattr__`. In release 0.1.0, `import harness` alone gave access to its submodules."""
+    if location := RELOCATED.get(package, {}).get(name):
+        return resolve_name(location)
     if name.isidentifier() and not name.startswith("_") and find_spec(f"{package}.{name}"):
         return import_module(f"{package}.{name}")
     raise AttributeError(f"module {package!r} has no attribute {name!r}")

@@ -1,13 +1,14 @@
-"""Keep the old names of fields, settings, checks, fail points and JSON keys."""
+"""Keep the old names of arguments, attributes, settings, checks, fail points and JSON keys."""
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import wraps
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 # Every table maps an old name to the current one.
 
@@ -48,21 +49,37 @@ def with_old_keys(values: Mapping[str, T], aliases: Mapping[str, str] = FIELDS) 
     return {**values, **{old: values[new] for old, new in aliases.items() if new in values}}
 
 
+def with_old_arguments(**aliases: str) -> Callable[[F], F]:
+    """Let a function accept renamed keyword arguments, given as `old="new"`."""
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            for old in aliases.keys() & kwargs.keys():
+                kwargs[aliases[old]] = kwargs.pop(old)
+            return function(*args, **kwargs)
+
+        return cast(F, call)
+
+    return decorate
+
+
+def with_old_attributes(**aliases: str) -> Callable[[type[T]], type[T]]:
+    """Let a class's renamed attributes and methods, given as `old="new"`, be read under their old names."""
+
+    def decorate(cls: type[T]) -> type[T]:
+        for old, new in aliases.items():
+            setattr(cls, old, property(attrgetter(new), doc=f"Deprecated alias of `{new}`."))
+        return cls
+
+    return decorate
+
+
 def with_old_fields(cls: type[T]) -> type[T]:
     """Let a class's renamed fields be read, and passed to its constructor, under their old names."""
     aliases = {old: new for old, new in FIELDS.items() if new in cls.__annotations__}
-    construct = cls.__init__
-
-    @wraps(construct)
-    def init(self: T, *args: Any, **kwargs: Any) -> None:
-        for old in aliases.keys() & kwargs.keys():
-            kwargs[aliases[old]] = kwargs.pop(old)
-        construct(self, *args, **kwargs)
-
-    cls.__init__ = init  # type: ignore[assignment]
-    for old, new in aliases.items():
-        setattr(cls, old, property(attrgetter(new), doc=f"Deprecated alias of `{new}`."))
-    return cls
+    cls.__init__ = with_old_arguments(**aliases)(cls.__init__)  # type: ignore[method-assign]
+    return with_old_attributes(**aliases)(cls)
 
 
 def rename_settings(given: Mapping[str, Any]) -> dict[str, Any]:

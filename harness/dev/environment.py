@@ -126,3 +126,6 @@ class EnvFile:
             for name in (*NAMES, FOLDER):
                 os.environ.pop(name, None)
                 env.pop(name, None)
+
+
+harness_of = get_harness  # deprecated alias

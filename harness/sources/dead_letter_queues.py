@@ -16,6 +16,7 @@ from harness.core.errors import UsageError
 from harness.core.failure import Failure, Kind
 from harness.core.text import masked
 from harness.delivery.types import Delivery
+from harness.deprecated.names import with_old_attributes
 from harness.runtime import Runtime
 from harness.sources.incoming import Incoming
 from harness.sources.pubsub import PubSub
@@ -115,6 +116,7 @@ def _unread(message: Delivered) -> Incoming:
     raise Unreadable("reading is deferred until the original source is known")
 
 
+@with_old_attributes(told="explanation", again="is_suspect")
 @dataclass(frozen=True)
 class Death:
     """A dead-lettered message in its original form.

@@ -30,6 +30,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
 from harness.core.message import Message, build_view
+from harness.deprecated.names import with_old_attributes
 from harness.store.audit import Action, AuditLog
 from harness.store.fence import Key
 from harness.store.inbox import Arrival, load_message, loads, seconds
@@ -244,6 +245,7 @@ class Destination:
     queue: str | None = None
 
 
+@with_old_attributes(conflicts_of="find_conflicts", key_of="get_key", open_of="get_open")
 class DeadLetters:
     """The SQL of `dead_letters`. Closing a dead letter writes its audit row in the same transaction."""
 

@@ -27,6 +27,7 @@ from alembic import command
 from harness.core.errors import HarnessError
 from harness.db.database import OWN_ISOLATION, Database
 from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
+from harness.deprecated.names import with_old_arguments
 from harness.store.revisions import VERSION_TABLE, newest_revision, revisions, scripts
 from harness.store.tables import check_schema_name, tables_of
 
@@ -58,6 +59,7 @@ class LockTimeouts:
 _DEFAULT_TIMEOUTS = LockTimeouts()
 
 
+@with_old_arguments(patience="timeouts")
 def upgrade(
     url: str | Database, schema: str = "core", revision: str = "head", timeouts: LockTimeouts = _DEFAULT_TIMEOUTS
 ) -> None:
@@ -82,6 +84,7 @@ def upgrade(
             _run(engine, f"Migration {known[number]} of schema {schema!r}", timeouts, partial(step, number))
 
 
+@with_old_arguments(patience="timeouts")
 def downgrade(
     url: str | Database, schema: str = "core", revision: str = "base", timeouts: LockTimeouts = _DEFAULT_TIMEOUTS
 ) -> None:
@@ -101,6 +104,7 @@ def current_revision(url: str | Database, schema: str = "core") -> str | None:
         return _revision(connection, schema)
 
 
+@with_old_arguments(patience="timeouts")
 def migration_sql(
     schema: str = "core", since: str | None = None, revision: str = "head", timeouts: LockTimeouts = _DEFAULT_TIMEOUTS
 ) -> str:
@@ -169,6 +173,7 @@ class Blocker:
 class MigrationBlocked(HarnessError):
     """A migration was rolled back because the sessions in `blockers` held a lock for too long."""
 
+    @with_old_arguments(patience="timeouts")
     def __init__(self, what: str, timeouts: LockTimeouts, blockers: list[Blocker]) -> None:
         who = "".join(f"\n  {blocker}" for blocker in blockers) or "\n  no visible session"
         pids = ", ".join(f"pg_terminate_backend({blocker.pid})" for blocker in blockers)
@@ -313,3 +318,6 @@ def _engine(url: str | Database) -> Iterator[Engine]:
         yield engine
     finally:
         engine.dispose()
+
+
+Patience = LockTimeouts  # deprecated alias

@@ -5,6 +5,7 @@ from copy import copy
 from functools import lru_cache
 
 from harness.core.digest import ArgumentForms
+from harness.deprecated.names import with_old_attributes
 from harness.store.alerts import Alerts
 from harness.store.audit import AuditLog
 from harness.store.bulk import Bulk
@@ -25,6 +26,7 @@ from harness.store.tables import tables_of
 from harness.store.tracked import TrackedTasks
 
 
+@with_old_attributes(letters="dead_letters")
 class Store:
     """The queries for one schema. Always lock in this order: fence, ordering key, inbox, dead letter, audit log."""
 

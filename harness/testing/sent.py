@@ -14,6 +14,7 @@ from harness.brokers.arguments import get_handler_signature
 from harness.brokers.messages import BrokerMessage, broker_message, decode_arguments
 from harness.brokers.publisher import OneByOne, Publisher, Sender
 from harness.core.validation import Signature
+from harness.deprecated.names import with_old_attributes
 from harness.store.inbox import InboxRow
 
 #: The worker name recorded in failures and audit rows.
@@ -21,6 +22,7 @@ WORKER = "harness.testing"
 _MISSING = object()
 
 
+@with_old_attributes(wire="received")
 @dataclass(frozen=True)
 class Sent:
     """A sent job or task, with its arguments as the worker would decode them.

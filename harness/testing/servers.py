@@ -11,6 +11,7 @@ from sqlalchemy.exc import DBAPIError
 from harness.app import Harness
 from harness.core.errors import ConfigError
 from harness.db.database import with_driver
+from harness.deprecated.names import with_old_arguments
 from harness.dev.environment import get_harness, has_database, join_urls
 from harness.dev.postgres import Postgres
 from harness.dev.valkey import Valkey
@@ -22,6 +23,7 @@ from harness.store.revisions import SchemaStatus, get_schema_status
 class Servers(ExitStack):
     """Start embedded servers on demand, and stop them when the context exits."""
 
+    @with_old_arguments(harness="app")
     def database_url(self, app: str | Celery | Harness) -> str:
         """Return the URL of Django's test database, the configured database, or else an embedded one.
 
@@ -66,3 +68,6 @@ class Servers(ExitStack):
         folder = Path(tempfile.mkdtemp(prefix="harness-testing-"))
         self.callback(shutil.rmtree, folder)
         return self.enter_context(kind(folder / "server", fsync=False)).url
+
+
+harness_of = get_harness  # deprecated alias

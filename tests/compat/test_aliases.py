@@ -5,6 +5,8 @@ import signal
 import subprocess
 from contextlib import closing
 from importlib import import_module
+from pkgutil import resolve_name
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -23,6 +25,7 @@ from harness.store import migrations
 from harness.testing import Reason, failpoints
 from tests.checks.rig import checked_app
 from tests.cli.conftest import Shell
+from tests.compat.surface import get_members
 from tests.rigs.servers import run_sql
 
 DAY = 86_400
@@ -42,10 +45,54 @@ def test_old_path_imports_the_same_module(old, new):
     assert import_module(new).__spec__.name == new
 
 
+@pytest.mark.parametrize("module", imports.RELOCATED)
+def test_relocated_names_are_importable(module):
+    for name, location in imports.RELOCATED[module].items():
+        assert getattr(import_module(module), name) is resolve_name(location)
+
+
+@pytest.mark.parametrize(
+    ("owner", "aliases"),
+    [
+        ("core.policy", "LONGEST_DELAY"),
+        ("core.policy:Retry", "spends_try"),
+        ("delivery.types:Limits", "immediate_tries"),
+        ("dev.environment", "harness_of"),
+        ("dev.process:ProcessTree", "ask_to_end"),
+        ("settings:Settings", "limits_of"),
+        ("sources.dead_letter_queues:Death", "told again"),
+        ("sources.subscription:Backlog", "is_trouble"),
+        ("sources.subscription:Source", "origin_of"),
+        ("sources.subscription:Subscription", "hand_back"),
+        ("store:Audit", "of_letter"),
+        ("store:DeadLetters", "conflicts_of key_of open_of"),
+        ("testing:Sent", "wire"),
+        ("testing.servers", "harness_of"),
+    ],
+)
+def test_renamed_attribute_leads_to_an_existing_one(owner, aliases):
+    found = resolve_name(f"harness.{owner}")
+    for name in aliases.split():
+        assert hasattr(found, name)
+        if isinstance(alias := getattr(found, name), property):
+            assert alias.fget(SimpleNamespace(**dict.fromkeys(get_members(found), True)))
+
+
+def test_migrations_accept_patience(empty_database):
+    old, patience = import_module("harness.store.migrate"), migrations.Patience(lock_timeout=7)
+    assert "lock_timeout = 7000" in old.sql(revision="0001", patience=patience)
+    old.upgrade(empty_database, revision="0001", patience=patience)
+    assert old.current(empty_database) == "0001"
+    old.downgrade(empty_database, patience=patience)
+    assert old.current(empty_database) is None
+
+
 def test_fields_have_both_names():
     assert (DEAD.letter_id, DEAD.dead_letter_id) == (9, 9)
     assert Received("a", letter_id=3) == Received("a", dead_letter_id=3)
     assert Deferred(1, 2.0, None, True).spends_try
+    store = resolve_name("harness.store:Store").of("core")
+    assert store.letters is store.dead_letters
 
 
 def test_log_has_letter_id(caplog):
