@@ -48,7 +48,7 @@ class CantBeSent(TypeError):
 
 
 class Incomplete(CantBeSent):
-    """No message can be built because part of the callback is unknown."""
+    """The callback's message cannot be built because data that it needs is missing."""
 
 
 class Unpublished(BaseException):

@@ -81,7 +81,7 @@ class BorrowedConnection(CursorOwner):
             self.begun = True
 
     def run(self, sql: str) -> Any:
-        """Send a statement without parameters past the guard. Return the first value of its result, if any."""
+        """Run a parameterless statement, bypassing the guard. Return the first value of its result, if any."""
         with closing(self.raw.cursor()) as cursor:
             cursor.execute(sql)
             return cursor.fetchone()[0] if cursor.description else None

@@ -193,7 +193,7 @@ class DjangoTransaction(JobTransaction):
             raise
 
     def _get_inner_block(self) -> str | None:
-        """Return the savepoint of the handler's outermost `atomic()` block, which would be a transaction elsewhere."""
+        """Return the savepoint of the handler's outermost `atomic()` block, which is a transaction outside a job."""
         return next(filter(None, self.wrapper.savepoint_ids[self._depth :]), None)
 
     def resume(self) -> None:
@@ -234,7 +234,7 @@ class DjangoTransaction(JobTransaction):
 
 
 def _hold(cursor: Any) -> Any:
-    """Let the server-side cursor of `QuerySet.iterator()` outlive a checkpoint, as it outlives commits elsewhere."""
+    """Let the server-side cursor of `QuerySet.iterator()` outlive a checkpoint, as it outlives ordinary commits."""
     if getattr(cursor, "name", None):
         setattr(cursor, "withhold" if isinstance(cursor, PgCursor) else "_withhold", True)
     return cursor

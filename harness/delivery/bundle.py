@@ -33,7 +33,7 @@ MAX_BACKOFF = 10.0
 
 
 class Member(NamedTuple):
-    """A first delivery with valid arguments, which `handler` is bound to.
+    """One job of a bundle: a first delivery, and its handler with the validated arguments already bound.
 
     `keep` returns the serialised result after the handler has run, if a duplicate may need it.
     """

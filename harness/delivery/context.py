@@ -24,7 +24,7 @@ class Rollback(Exception):
 
 @dataclass(slots=True)
 class Context:
-    """One delivery and everything needed to decide it.
+    """One delivery and everything needed to decide its outcome.
 
     Attributes:
         delivery: Replaced as more becomes known about it.

@@ -61,7 +61,7 @@ class Executor:
     """Runs one delivery.
 
     Args:
-        context: The delivery and its surroundings.
+        context: The delivery, with its job definition, database and limits.
         work: The handler to call, or the failure to record for a message that cannot run or whose process died.
     """
 

@@ -1,8 +1,8 @@
 """Attempts at jobs with `effects="external"`, which take two transactions.
 
 The first claims the fence and stores the message in the inbox. The second commits the handler's writes together with
-`done`. If the process dies in between, the relay finds the claim once it has expired. The handler is never called again
-in doubt: the job becomes an `outcome_unknown` dead letter.
+`done`. If the process dies in between, the relay finds the claim once it has expired. A handler whose outcome is
+unknown is not called again: the job becomes an `outcome_unknown` dead letter.
 """
 
 import logging
@@ -45,7 +45,7 @@ class ExternalAttempt(Attempt):
         self.margin, self.claim = self.spec.external.margin, Claim.of(context.delivery.claim, self.spec.external)
         self._called = getattr(_called, "number", None) == self.claim.number
         self._returned = False
-        #: What to record once the handler was called. None if the job only remains to be marked as done.
+        #: The result to record after the handler has run. None if the only step left is to mark the job as done.
         self._failure: Failure | None = _outcome_lost("the run was cut off")
 
     def prepare(self) -> Result | None:

@@ -35,7 +35,7 @@ def count_delivery(context: Context) -> int | NotOwner:
 
 
 def adopt_checkpoint_row(context: Context) -> None:
-    """Give a producer's delivery the inbox row that its dead process created at a checkpoint."""
+    """Link a producer's delivery to the inbox row that a checkpoint created before the job's process died."""
     if context.delivery.relayed:
         return
     with context.begin("find_checkpoint") as session:

@@ -39,7 +39,7 @@ def take_ownership(
         taken, row = store.claim_function.call(sql, request, generation)
     elif (taken := store.fence.acquire(sql, request)) and generation is not None:
         session = sql.get_session()
-        # The relay sent the row in its turn, but it may since have lost it to a replay or an expired lease.
+        # The row was first in its ordering key when it was sent. A replay or an expired lease may have changed that.
         if ordered and (turn := store.order.take_turn(session, key, generation)) is Turn.ours:
             failpoint("turn_taken", key.job_id)
         row = (store.inbox.claim if removes else store.inbox.lock)(session, key, generation)
@@ -66,7 +66,7 @@ def take_claim(context: Context, session: Session, state: FenceState, claim: int
 def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed | None:
     """Fail a job that has expired, or is so old that the fence of an earlier run may have been pruned.
 
-    The database's clock is queried only if the message gives cause.
+    The database's clock is queried only if the message has an expiry or appears to be old.
     """
     expires, sent_at, too_old = context.delivery.expires, context.delivery.sent_at, context.limits.too_old
     if expires is not None and sql.get_session().scalar(select(func.now() >= literal(expires))):
@@ -128,7 +128,7 @@ def _is_abandoned(session: Session, delivery: Delivery, row: InboxRow) -> bool:
 
 
 def rekey(context: Context) -> Result:
-    """Move a job to its task's consumer name, whose fence knows its duplicates. The relay then sends it again.
+    """Move a job to the consumer name under which its task is deduplicated. The relay then sends it again.
 
     The row was written before a rename, or by a worker that did not know the task.
     """

@@ -44,7 +44,7 @@ def write_decision(context: Context, session: Session, row: InboxRow | None, fai
     failure, attempt = failed.failure, (row.attempts if row else 0) + 1
     earlier = row.failures if row else []
     if earlier and "lost" in earlier[-1]:
-        # A lost connection is not a failed attempt. It is kept only if the job dies of it.
+        # A lost connection is not a failed attempt. It is recorded only if it causes a dead letter.
         *earlier, lost = earlier
         if failed.final is Reason.crashed:
             message = f"{failure.message}. The last time {lost['message']}"

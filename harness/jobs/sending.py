@@ -174,10 +174,10 @@ def build_job_entry(harness: Runtime, captured: Captured) -> Entry | None:
     try:
         arguments = digest(*decode_arguments(harness.app, message))
     except Exception:
-        return None  # the worker makes a dead letter of it
+        return None  # the worker records a dead letter
     delivery = build_delivery(BrokerMessage(message, False), task.spec.service, task.spec.consumer, arguments)
     arrival = delivery.arrival
-    if delivery.eta is not None:  # the row does the waiting, so that operators can reschedule it
+    if delivery.eta is not None:  # the row holds the ETA, so that operators can reschedule it
         headers = message.headers | {"eta": None, ETA: message.headers["eta"]}
         arrival = replace(arrival, message=replace(message, headers=headers))
     return Entry(arrival, eta=delivery.eta, expires=delivery.expires)

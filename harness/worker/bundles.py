@@ -116,7 +116,7 @@ class Bundler:
         together, seconds = task.spec.together, self._durations.get(request.type, UNMEASURED)
         shared = (task.name, header_string(request.request_dict.get(TENANT))) if together else None
         key = BundleKey(hard or task.time_limit, soft or task.soft_time_limit, shared)
-        # Jobs get cheaper by sharing, so their duration when run alone must not keep them from ever trying it.
+        # Jobs run faster in a shared transaction, so a slow unshared run must not rule out bundling.
         budget = SHARED_BUDGET if together and request.type in self._durations else BUDGET
         bundle, created = filling.get(key), None
         if bundle is None or len(bundle.requests) >= (together or self._size) or bundle.work + seconds > budget:
@@ -244,7 +244,7 @@ class Bundle:
             running.on_timeout(soft, timeout - START_WINDOW)
 
     def _on_terminate(self, request: JobRequest, signal: Any) -> None:
-        """Signal the process only if it is working for `request`."""
+        """Signal the process only if it is running `request`."""
         running = self.stop()
         if self.pid is not None and request in self.requests.values() and running in (request, None):
             self.consumer.pool.terminate_job(self.pid, system_signals.signum(signal or TERM_SIGNAME))

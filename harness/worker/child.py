@@ -223,7 +223,7 @@ class CurrentDelivery:
         return self.task is task and not self._begun
 
     def run(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Decide the delivery, and pass the outcome to the tracer as a return value or an exception."""
+        """Run the executor, and pass the outcome to the tracer as a return value or an exception."""
         self.decide(args, kwargs)
         self.follow(self.task.request)
         match self.outcome:

@@ -16,7 +16,7 @@ from harness.store.inbox import InboxRow
 
 
 def record_rejection(harness: Runtime, row: InboxRow, error: Rejected) -> bool:
-    """Record the dead letter and pass on the row's ordering key. Return False if the row has to stay."""
+    """Record the dead letter and release the row's ordering key. Return False if the row has to stay."""
     delivery = Delivery(row.arrival, row.generation, worker="relay", ordered=row.ordering_key if row.position else None)
     context = harness.build_context(delivery, harness.jobs().get(row.task))
     context.limits = replace(context.limits, outage_hold=0.0)

@@ -52,7 +52,7 @@ class JobRequest(Request):  # type: ignore[misc]
     def __init__(self, message: Any, *, consumer: Any, headers: Any = None, **options: Any) -> None:
         headers = dict(headers if headers is not None else message.headers)
         self._head = {key: headers.get(key) for key in ("id", "task", "eta", "expires")}
-        # The child decides on waiting and expiry, behind the fence. Celery must not act on them.
+        # The pool process handles the ETA and expiry while it holds the fence, so Celery must not act on them.
         headers["eta"] = headers["expires"] = None
         super().__init__(message, headers=headers, **options)
         self._consumer = consumer
