@@ -82,7 +82,11 @@ def _apply_masks(value: Any, masked: Any) -> Any:
 
 def is_same(one: Any, other: Any) -> bool:
     """Compare JSON values strictly: 1, 1.0 and true all differ, and NaN equals itself."""
-    return json.dumps(one, sort_keys=True, default=repr) == json.dumps(other, sort_keys=True, default=repr)
+    return _canonical(one) == _canonical(other)
+
+
+def _canonical(value: Any) -> str:
+    return json.dumps(value, sort_keys=True, default=repr)
 
 
 def get_changed_names(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
@@ -95,15 +99,35 @@ def _restore(given: Any, shown: Any, stored: Any) -> Any:
     if is_same(given, shown):
         return stored
     if isinstance(given, dict) and isinstance(shown, dict):
-        return {name: _restore(item, shown.get(name), stored.get(name)) for name, item in given.items()}
+        keys = dict(zip(shown, stored, strict=False))  # the form shows every key as a string
+        return {
+            keys.get(name, name): _restore(item, shown.get(name), stored.get(keys.get(name, name)))
+            for name, item in given.items()
+        }
+    if isinstance(given, list) and isinstance(shown, list) and MASK not in repr(given):
+        return _restore_items(given, shown, stored)
     if isinstance(given, list) and isinstance(shown, list) and len(given) == len(shown):
         # Several changed items may have been reordered, which would attach secrets to the wrong ones.
         changed = sum(not is_same(*pair) for pair in zip(given, shown, strict=True))
-        if changed == 1 or MASK not in repr(given):
+        if changed == 1:
             return [_restore(*items) for items in zip(given, shown, stored, strict=True)]
     if repr(MASK) in repr(given):
         raise NotToEdit("A masked value was moved, so its original cannot be determined. Enter the real value.")
     return given
+
+
+def _restore_items(given: list[Any], shown: list[Any], stored: Sequence[Any]) -> list[Any]:
+    """Restore a list without masks. An item that only moved keeps its stored type, such as Decimal or UUID."""
+    originals = dict(zip(map(_canonical, shown), stored, strict=True))
+    items = []
+    for index, item in enumerate(given):
+        if index < len(shown) and is_same(item, shown[index]):
+            items.append(stored[index])
+        elif (key := _canonical(item)) in originals:
+            items.append(originals[key])
+        else:
+            items.append(_restore(item, shown[index], stored[index]) if len(given) == len(shown) else item)
+    return items
 
 
 def edit(

@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from decimal import Decimal
 from typing import Any
 
 import pytest
+from kombu.serialization import dumps, loads
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
@@ -139,3 +142,28 @@ def test_concurrent_edit_and_replay_run_one_job(console: Console, place: Place) 
         with ThreadPoolExecutor(2) as people:
             assert sorted(people.map(send, acts)) == [202, 409]
         assert place.one(f"SELECT count(*) FROM core.inbox WHERE job_id LIKE 'r{number}%'") == 1
+
+
+@pytest.mark.parametrize(
+    ("serializer", "stored", "typed", "expected"),
+    [
+        ("json", [Decimal("1.10"), Decimal("2.20")], ["2.20"], [Decimal("2.20")]),
+        ("json", [{"net": Decimal("1.10")}], [0, {"net": "1.10"}], [0, {"net": Decimal("1.10")}]),
+        ("json", [Decimal("1.10"), 5], [5, "1.10"], [5, Decimal("1.10")]),
+        ("pickle", {1: "kept", 2: "old"}, {"1": "kept", "2": "new"}, {1: "kept", 2: "new"}),
+    ],
+    ids=["removed", "inserted", "reordered", "integer-keys"],
+)
+def test_edit_keeps_untouched_items_of_a_changed_argument(console, place, serializer, stored, typed, expected):
+    console.celery.conf.accept_content = [serializer]
+
+    @console.harness.job(name="book", shared=False)
+    def book(lines: Any) -> None: ...
+
+    kind, encoding, body = dumps([[stored], {}, {}], serializer)
+    body = body.encode() if isinstance(body, str) else body
+    sent = replace(message("a", "book"), body=body, content_type=kind, content_encoding=encoding)
+    url = f"{API}/dead-letters/{place.dead('a', 'book', message=sent)}/edit-and-replay"
+    done = console.client(*EVERYTHING).post(url, json={"arguments": {"lines": typed}, "note": "x"})
+    edited = place.waiting(done.json()["job_id"], "book").message
+    assert loads(edited.body, kind, encoding, accept=[kind])[1] == {"lines": expected}
