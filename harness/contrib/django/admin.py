@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable
-from functools import wraps
+from functools import cache, wraps
 from typing import Any
 
 from django.contrib import admin, messages
@@ -10,7 +10,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import Http404
 from django.shortcuts import redirect
 from django.template.response import TemplateResponse
-from django.urls import path, re_path
+from django.urls import get_script_prefix, path, re_path, set_script_prefix
 from django.views.decorators.http import require_POST
 
 from harness.admin.errors import Forbidden, NotFound, QueryTimeout
@@ -22,8 +22,21 @@ from harness.contrib.django.project import get_harness
 from harness.core.errors import ConfigError, HarnessError
 from harness.core.reasons import REPLAY_WARNING, is_tracked
 from harness.db.errors import DatabaseUnavailable
+from harness.runtime import Runtime
 
 _PERMISSIONS = (Permission.view, Permission.view_payload, Permission.replay, Permission.discard)
+
+
+@cache
+def _import_tasks(harness: Runtime) -> None:
+    """Import the task modules, whose type hints determine what is masked. A web process may not have loaded them."""
+    prefix = get_script_prefix()
+    try:
+        harness.app.loader.import_default_modules()
+    except Exception as error:
+        raise ConfigError(f"Cannot import the app's tasks, so secrets cannot be masked: {error!r}") from error
+    finally:
+        set_script_prefix(prefix)  # Celery calls django.setup(), which resets it
 
 
 class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
@@ -69,6 +82,7 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
             try:
                 service = Admin(get_harness(), self.get_identity(request))
                 service.require(Permission.view)
+                _import_tasks(service.harness)
                 return view(request, service, *args)
             except Forbidden as error:
                 raise PermissionDenied(str(error)) from error

@@ -17,7 +17,7 @@ from sqlalchemy import text
 
 from harness import ConflictingJob
 from harness.admin import identity
-from harness.contrib.django.admin import DeadLetterAdmin
+from harness.contrib.django.admin import DeadLetterAdmin, _import_tasks
 from tests.contrib.project.tasks import flaky, login, thank
 
 EMAIL = "buyer@example.com"
@@ -186,3 +186,17 @@ def test_admin_paginates_and_rejects_bad_input(letter, harness_jobs, admin_clien
     for query in ({"before": "9" * 30}, {"task": "\x00"}, {"status": "?"}):
         assert b"errorlist" in admin_client.get(LIST, query).content
     assert b"whole number" in act(admin_client, "replay", letter, selected="x").content
+
+
+def test_admin_confirmation_shows_each_error(letter, admin_client):
+    sql("UPDATE core.dead_letters SET error_message = 'ledger is locked' RETURNING id")
+    assert b"ValueError: ledger is locked" in act(admin_client, "discard", letter).content
+
+
+def test_admin_masks_secrets_of_tasks_that_only_workers_import(letter, admin_client, monkeypatch):
+    monkeypatch.setattr(harness.app.loader, "default_modules", ("tests.contrib.project.worker_tasks",))
+    sql("UPDATE core.dead_letters SET task = 'rotate' RETURNING id")
+    _import_tasks.cache_clear()
+    page = admin_client.get(f"{LIST}{letter.id}/change/").content
+    assert b"someone" in page
+    assert b"dummy-password" not in page
