@@ -155,6 +155,12 @@ def check_audit(harness: Runtime) -> None:
         found = [
             Alert("audit", "urgent", title, f"{advice}\nSee {where}", findings.differences, _url(settings, "/audit"))
         ]
+    else:
+        with harness.database.begin("alerts_peek") as session:
+            alert = store.alerts.open(session, settings.service).get("audit") if store.alerts.exists(session) else None
+        # The changed entry may merely have left the newest seals. The margin covers those added during its check.
+        if alert and verify(harness.database, store, newest=2 * NEWEST_SEALS, recheck=alert["opened_at"]).differences:
+            return
     with harness.database.begin("alerts") as session:
         if store.alerts.exists(session) and store.causes.take_turn(session, settings.service, wait=True):
             reconcile(session, harness, found, {"audit"})
@@ -238,8 +244,9 @@ def _get_peak_title(row: Any) -> str:
     return str(row["peak_title"] if (row.get("peak") or 0) > row["count"] else row["title"])
 
 
-#: Closing messages by kind, for alerts that are not about dead letters.
+#: Closing messages by kind, for alerts that can close while dead letters are open.
 _RESOLVED = {
+    "causes": "Any causes that are still open now have their own alerts.",
     "blocked": "No ordering key is blocked.",
     "inbox": "No job exceeds the age limit.",
     "silent": "The process is running again.",
@@ -252,7 +259,12 @@ _RESOLVED = {
 
 def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     settings = harness.settings
-    causes = sorted(harness.store.causes.find(session, settings.service, limit=None), key=lambda cause: cause.id)
+    open_ = harness.store.alerts.open(session, settings.service)
+    # A cause keeps its own alert: moving it to the shared one would report it as resolved.
+    causes = sorted(
+        harness.store.causes.find(session, settings.service, limit=None),
+        key=lambda cause: (f"cause:{cause.id}" not in open_, cause.id),
+    )
     for cause in causes[:MAX_CAUSES]:
         yield _describe_cause(cause, settings)
     if others := causes[MAX_CAUSES:]:

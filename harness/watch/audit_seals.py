@@ -284,11 +284,13 @@ def verify(
     heads: Iterable[str] = (),
     progress: Callable[[int], None] = lambda rows: None,
     newest: int | None = None,
+    recheck: datetime | None = None,
 ) -> Findings:
     """Check each row against its seal, and each seal against its predecessor.
 
     `newest` limits the check to that many sealed and unsealed rows. `heads` must occur in the chain: only a head stored
-    elsewhere exposes a chain that was rewritten entirely.
+    elsewhere exposes a chain that was rewritten entirely. `recheck` starts at the rows that were the newest at that
+    time, and stops at the first difference.
     """
     found, missing, head = Findings(), dict.fromkeys(heads), None
     with reading(database) as session:
@@ -296,9 +298,13 @@ def verify(
         last = session.scalar(select(func.max(seals.c.last_id)))
         if newest is not None:
             before = select(seals.c.last_id, seals.c.hash).order_by(seals.c.last_id.desc()).offset(newest).limit(1)
+            if recheck is not None:
+                before = before.where(seals.c.sealed_at <= recheck)
             if (row := session.execute(before).first()) is not None:
                 after, head = row.last_id, bytes(row.hash)
         for entry in chain(session, store, after, progress):
+            if recheck is not None and found.differences:
+                break
             found.erased += entry.erased is not None
             if entry.hash is None and entry.row is not None and (last is None or entry.id > last):
                 if found.waiting == newest:

@@ -9,6 +9,7 @@ from harness import Harness
 from harness.admin.replay import discard_many
 from harness.core.errors import ConfigError
 from harness.watch import alerts, health
+from harness.watch.audit_seals import seal
 from tests.rigs.alert_receivers import Receiver
 from tests.rigs.dead_letters import SERVICE
 from tests.watch.test_alerts import later, make, run, webhook  # noqa: F401
@@ -76,3 +77,45 @@ def test_ignored_environment_variable_is_reported(monkeypatch, caplog):
     assert configure(relay="off").settings.watch == "worker"
     [warning] = caplog.messages
     assert "HARNESS_WATCH is ignored" in warning
+
+
+def discard(place, *ids):
+    discard_many(place.database, place.store, SERVICE, ids, "ops", place.events, "test data")
+
+
+def open_subjects(place):
+    return {row.subject for row in place.run("SELECT subject FROM core.alerts WHERE closed_at IS NULL")}
+
+
+def test_audit_alert_stays_open_when_the_changed_entry_ages(place, make, monkeypatch):
+    monkeypatch.setattr(alerts, "NEWEST_SEALS", 2)
+    harness = make()
+    discard(place, place.dead("a"))
+    seal(place.database, place.store)
+    place.run("ALTER TABLE core.audit_log DISABLE TRIGGER ALL")
+    place.run("UPDATE core.audit_log SET actor = 'other' WHERE action = 'discarded'")
+    alerts.check_audit(harness)
+    discard(place, *map(place.dead, "bcd"))
+    seal(place.database, place.store)
+    alerts.check_audit(harness)
+    assert open_subjects(place) == {"audit"}
+    place.run("UPDATE core.audit_log SET actor = 'ops' WHERE action = 'discarded'")
+    alerts.check_audit(harness)
+    assert open_subjects(place) == set()
+
+
+def test_alerts_beyond_the_cause_limit_give_no_all_clear(place, make, monkeypatch):
+    monkeypatch.setattr(alerts, "MAX_CAUSES", 1)
+    with Receiver() as hook:
+        harness, first = make(webhook(hook)), place.dead("a")
+        run(harness)
+        place.dead("b", task="refund")
+        run(harness)
+        discard(place, first)
+        run(harness)
+        [refund] = open_subjects(place)
+        place.dead("c")
+        run(harness)
+        assert open_subjects(place) == {refund, "causes"}
+        shared = [each.json["data"]["text"] for each in hook.requests if each.json["data"]["subject"] == "causes"]
+        assert shared[1] == "Any causes that are still open now have their own alerts."
