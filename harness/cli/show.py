@@ -257,7 +257,8 @@ def _without_empty(arguments: Any) -> Any:
 
 
 def _write_message(message: Message) -> None:
-    echo(f"\nmessage ({message.content_type}, {message.content_encoding}) of the queue {message.queue}")
+    write_line()
+    write_line(f"message ({message.content_type}, {message.content_encoding}) of the queue {message.queue}")
     write_line("  headers")
     _write_value(message.headers)
     write_line("  properties")

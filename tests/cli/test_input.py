@@ -1,6 +1,7 @@
 """Commands accept what people type and what the harness prints, and print user text inertly."""
 
 import shlex
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from harness.cli import terminal
 from harness.console import format as pages
 from harness.core.durations import parse_duration, parse_time
+from tests.rigs.dead_letters import message
 
 
 @pytest.mark.parametrize(
@@ -47,7 +49,8 @@ def test_retry_is_an_alias_and_lists_errors_first(shell, place):
 
 def test_control_characters_cannot_forge_output(shell, place):
     text = "x\x1b[2J\r\nFORGED"
-    place.dead(text, task=text, tenant=text, ordering_key=text)
+    sent = replace(message(text), queue=text, content_type=text)
+    place.dead(text, task=text, tenant=text, ordering_key=text, message=sent)
     for command in (
         ["dead-letters", "list"],
         ["dead-letters", "show", 1, "--full"],
