@@ -110,14 +110,15 @@ class Reader(Scope):
     def search(self, words: str, *, limit: int = 50) -> tuple[list[Row], list[dict[str, Any]]]:
         """Find dead letters by job ID prefix, argument value or `name=value`, and waiting jobs by ID prefix."""
         name, equals, value = (part.strip() for part in words.partition("="))
+        filters = [Filter(id_prefix=words)]
         if equals and name.isidentifier():
             argument = self.harness.argument(name, value)
-            by_argument = Filter(arguments=(replace(argument, value=jsonable(argument.value)),))
-        else:
-            tasks = [task for task in self.harness.app.tasks if not task.startswith(("celery.", "harness."))]
-            names = {each for task in tasks for each in get_signature(self.harness, task).parameters}
-            by_argument = Filter(any_argument=(tuple(sorted(names)), words))
-        pages = [self.dead_letters(which, limit=limit) for which in (Filter(id_prefix=words), by_argument)]
+            filters.append(Filter(arguments=(replace(argument, value=jsonable(argument.value)),)))
+        tasks = [task for task in self.harness.app.tasks if not task.startswith(("celery.", "harness."))]
+        names = {each for task in tasks for each in get_signature(self.harness, task).parameters}
+        if not (equals and name in names):  # a value can contain "=" too
+            filters.append(Filter(any_argument=(tuple(sorted(names)), words)))
+        pages = [self.dead_letters(which, limit=limit) for which in filters]
         rows = {row.id: row for page in pages for row in page.rows}
         return [*rows.values()], self.inbox(limit=limit, id_prefix=words, payload=False)
 
@@ -307,9 +308,9 @@ class Reader(Scope):
     ) -> list[dict[str, Any]]:
         """Return waiting jobs, next due first. `after` is the `cursor` of the previous page's last row.
 
-        `which` filters by `job_id`, `id_prefix`, `ordering_key` or `correlation_id`.
+        `which` filters by `job_id`, `id_prefix`, `ordering_key`, `correlation_id` or the `kind` of wait.
         """
-        by_content = any(value is not None for value in which.values())
+        by_content = any(value is not None for name, value in which.items() if name != "kind")
         scope = self.narrowed(Permission.view, *[Permission.view_payload] * by_content)
         with self.begin() as session:
 
@@ -322,14 +323,16 @@ class Reader(Scope):
                 self._audit_list(session, "job_ids", ((row["tenant"], row["job_id"]) for row in rows))
         return [self._waiting(row, payload=payload) | {"cursor": row["cursor"]} for row in rows]
 
-    def blocked_keys(self, *, limit: int = 50, after: PageCursor | None = None) -> list[dict[str, Any]]:
+    def blocked_keys(
+        self, *, limit: int = 50, after: PageCursor | None = None, with_jobs: bool = False
+    ) -> list[dict[str, Any]]:
         """Return the ordering keys blocked by a dead letter, oldest first. `after` is (`since`, `letter_id`)."""
         self.require(Permission.view)
         with self.begin() as session:
 
             def fetch(last: dict[str, Any] | None, size: int) -> list[dict[str, Any]]:
                 cursor = (last["since"], last["letter_id"]) if last else after
-                return self.store.order.blocked(session, self.service, size, self.tenants, cursor)
+                return self.store.order.blocked(session, self.service, size, self.tenants, cursor, with_jobs=with_jobs)
 
             rows = self._scan(session, fetch, self._with_visible_letter, limit)
         hidden = {"ordering_key": None, "job_id": None}

@@ -381,6 +381,8 @@ class IdempotentCall:
 
     def __init__(self, admin: Admin, key: str | None, digest: bytes) -> None:
         self.admin, self.key, self.digest = admin, key, digest
+        # Tokens of different tenants can have the same name.
+        self.tenants = None if admin.tenants.names is None else sorted(admin.tenants.names)
 
     def __call__(self, call: Callable[..., Any], build_body: Callable[[Any], dict[str, Any]], status: int) -> Response:
         """Run `call`, storing the response through its `then` argument. `build_body` receives its result."""
@@ -388,7 +390,7 @@ class IdempotentCall:
             return kept
 
         def keep(session: Session, result: Any) -> None:
-            self.keep(session, {"status": status, "body": build_body(result)})
+            self.keep(session, {"status": status, "body": build_body(result), "tenants": self.tenants})
 
         try:
             result = call(then=keep)
@@ -412,7 +414,7 @@ class IdempotentCall:
             found = admin.store.requests.find(session, admin.service, admin.identity.name, self.key)
         if found is None:
             return None
-        if found[0] != self.digest:
+        if found[0] != self.digest or found[1].get("tenants", self.tenants) != self.tenants:
             raise KeyUsed("This Idempotency-Key was used for another request. Use a new key for each action.")
         return JSONResponse(found[1]["body"], found[1]["status"])
 

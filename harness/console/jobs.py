@@ -9,7 +9,6 @@ from markupsafe import Markup
 
 from harness.admin.errors import NotFound
 from harness.admin.history import JobState
-from harness.admin.reader import MAX_COUNT
 from harness.admin.records import JobLife
 from harness.console.format import build_url, format_duration, number, pluralize, truncate
 from harness.console.letters import UNTIL, build_row, first_line
@@ -165,7 +164,7 @@ WAITS = (
 
 def inbox(view: View) -> Rendering:
     """Show blocked ordering keys, pauses and waiting jobs."""
-    stuck = [key for key in view.reader.blocked_keys(limit=ROWS) if key["waiting"]]
+    stuck = view.reader.blocked_keys(limit=ROWS, with_jobs=True)
     before = Filter(ids=tuple(key["letter_id"] for key in stuck))
     errors = (
         {row.id: row.error_message for row in view.reader.dead_letters(before, payload=False).rows} if stuck else {}
@@ -176,8 +175,7 @@ def inbox(view: View) -> Rendering:
     jobs = None
     label = ""
     if key or kind:
-        found = view.reader.inbox(ordering_key=key or None, limit=ROWS if key else MAX_COUNT, payload=False)
-        jobs = [job for job in found if key or get_wait_kind(job) == kind][:ROWS]
+        jobs = view.reader.inbox(ordering_key=key or None, kind=None if key else kind, limit=ROWS, payload=False)
         label = (
             f"Jobs with the ordering key {key}"
             if key
@@ -214,17 +212,6 @@ def _paused(view: View, pause: Pause) -> dict[str, Any]:
         "detail": Markup("{}{} by {}: {}").format(how, until, pause.actor, pause.reason),
         "fields": {"kind": str(pause.what), "name": pause.name},
     }
-
-
-def get_wait_kind(row: dict[str, Any]) -> str:
-    """Classify an inbox row in the same way as `counts.waits`."""
-    if row.get("paused"):
-        return "pause"
-    if row["waits_for"]:
-        return "turn"
-    if row["leased"] or row["claimed"]:
-        return "worker"
-    return "relay" if row["due_in"] <= 0 else "attempt" if row["attempts"] else "time"
 
 
 def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> dict[str, Any]:

@@ -59,17 +59,16 @@ def causes(view: View) -> Rendering:
     which = view.query.get("which", "")
     reason = _reason(view)
     offset = view.number("from") or 0
-    found = view.causes.find(
+    find = partial(
+        view.causes.find,
         task=view.query.get("job") or None,
         reason=reason,
         tenant=view.query.get("tenant") or None,
         words=view.query.get("q") or None,
         newer=_parse_since(view),
-        muted=which == "muted",
-        closed=which == "closed",
-        limit=ROWS + 1,
-        offset=offset,
     )
+    found = find(muted=which == "muted", closed=which == "closed", limit=ROWS + 1, offset=offset)
+    nothing = _empty_message(view, "cause")
     shown, more = found[:ROWS], len(found) > ROWS
     bars = view.causes.bars(shown)
     filtered = any(view.query.get(name) for name in ("job", "reason", "tenant", "q", "since"))
@@ -80,6 +79,8 @@ def causes(view: View) -> Rendering:
         heading = f"{pluralize(len(shown), 'closed cause')}{plus}"
     elif which == "muted":
         heading = f"{pluralize(len(shown), 'muted cause')}{plus}"
+    elif not (shown or offset) and find(muted=True, limit=1):
+        heading, nothing = "Only muted causes", "Their dead letters are still open. See the Muted tab."
     elif not shown:
         heading = "No dead letter matches" if filtered or view.scope_warning else "No dead letters"
     # A cause stores only its latest error, so older dead letters can match even if no cause does.
@@ -96,7 +97,7 @@ def causes(view: View) -> Rendering:
             view.link(**{"from": offset - ROWS if offset > ROWS else None}) if offset else "",
             view.link(**{"from": offset + ROWS}) if more else "",
         ),
-        "nothing": _empty_message(view, "cause"),
+        "nothing": nothing,
         "matches": matches,
         "matches_url": build_url("/dead-letters", view.here.query, **{"from": None}),
     }

@@ -159,7 +159,7 @@ def _since(mark: str) -> str:
 
 
 def _blocked(view: View) -> list[Item]:
-    keys = [key for key in view.reader.blocked_keys(limit=100) if key["waiting"]]
+    keys = view.reader.blocked_keys(limit=100, with_jobs=True)
     if not keys:
         return []
     longest, behind = keys[0], sum(key["waiting"] for key in keys)

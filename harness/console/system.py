@@ -131,7 +131,7 @@ def _warning(finding: Finding) -> dict[str, str]:
 
 def audit(view: View) -> Rendering:
     """Show the audit log, newest first."""
-    action, actor = view.query.get("what"), view.query.get("who") or None
+    action, actor = view.query.get("what", "").lower(), view.query.get("who") or None
     rows = view.reader.audit(
         limit=ROWS + 1,
         before=view.number("before"),

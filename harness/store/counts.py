@@ -16,6 +16,15 @@ INBOX_STATES = ("waiting", "due", "overdue", "leased")
 OVERDUE = 60
 #: Maximum inbox rows to count for a console page.
 MAX_WAITING = 100_000
+_DUE = "CASE WHEN relay_error IS NULL THEN coalesce(leased_until, available_at) ELSE available_at END"
+#: Classifies an inbox row. See `waits`.
+WAIT_KIND = f"""CASE
+    WHEN relay_error IN ('{WAITS_ITS_TURN}', '{HELD_BY_TRANSACTION}') THEN 'turn'
+    WHEN relay_error = '{PAUSED}' THEN 'pause'
+    WHEN relay_error IS NULL AND leased_until > now() THEN 'worker'
+    WHEN {_DUE} <= now() THEN 'relay'
+    WHEN attempts > 0 THEN 'attempt'
+    ELSE 'time' END"""
 
 
 def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
@@ -58,16 +67,10 @@ def waits(session: Session, schema: str, service: str, tenants: Tenants) -> Sequ
         SELECT kind, count(*) AS jobs, max(age)::float8 AS oldest, min(due_in)::float8 AS next_in,
             -min(due_in)::float8 AS late
         FROM (
-            SELECT extract(epoch FROM now() - created_at) AS age, extract(epoch FROM due - now()) AS due_in, CASE
-                WHEN relay_error IN ('{WAITS_ITS_TURN}', '{HELD_BY_TRANSACTION}') THEN 'turn'
-                WHEN relay_error = '{PAUSED}' THEN 'pause'
-                WHEN relay_error IS NULL AND leased_until > now() THEN 'worker'
-                WHEN due <= now() THEN 'relay'
-                WHEN attempts > 0 THEN 'attempt'
-                ELSE 'time' END AS kind
+            SELECT extract(epoch FROM now() - created_at) AS age, extract(epoch FROM due - now()) AS due_in,
+                {WAIT_KIND} AS kind
             FROM (
-                SELECT *, CASE WHEN relay_error IS NULL THEN coalesce(leased_until, available_at)
-                    ELSE available_at END AS due
+                SELECT *, {_DUE} AS due
                 FROM {tables_of(schema).inbox.fullname} WHERE {WITH_OUTBOX} {tenants.sql("tenant")}
                 LIMIT {MAX_WAITING}
             ) i

@@ -34,6 +34,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
 from harness.core.message import Message, MessageChanges
+from harness.store.counts import WAIT_KIND
 from harness.store.fence import Key
 from harness.store.key_locks import KeyLocks
 from harness.store.leases import Caps, Cursor, Dispatch
@@ -404,6 +405,7 @@ class Inbox:
         tenants: Tenants = ALL_TENANTS,
         correlation_id: str | None = None,
         id_prefix: str | None = None,
+        kind: str | None = None,
         after: PageCursor | None = None,
         messages: bool = False,
     ) -> list[dict[str, Any]]:
@@ -445,6 +447,7 @@ class Inbox:
             .where(
                 t.c.service == service,
                 *([] if job_id is None else [t.c.job_id == job_id]),
+                *([] if kind is None else [literal_column(WAIT_KIND) == kind]),
                 *([] if id_prefix is None else [t.c.job_id.startswith(id_prefix, autoescape=True)]),
                 *([] if ordering_key is None else [t.c.ordering_key == ordering_key]),
                 *([] if correlation_id is None else [t.c.correlation_id == correlation_id]),

@@ -151,22 +151,25 @@ class Order:
         limit: int | None = None,
         tenants: Tenants = ALL_TENANTS,
         after: PageCursor | None = None,
+        *,
+        with_jobs: bool = False,
     ) -> list[dict[str, Any]]:
         """Return the keys that a dead letter blocks, longest blocked first, with their numbers of waiting jobs.
 
-        `after` is the `since` and `letter_id` of the previous page's last row.
+        `after` is the `since` and `letter_id` of the previous page's last row. `with_jobs` omits keys with no jobs.
         """
         if not self.has_places(session):
             return []
+        behind = f"""
+            SELECT 1 FROM {self.inbox.fullname} i
+            WHERE i.service = p.service AND i.ordering_key = p.ordering_key AND i.sequence IS NOT NULL
+              AND i.sequence > p.sequence {tenants.sql("i.tenant")}"""
         query = f"""
             SELECT p.ordering_key, p.letter_id, d.task, d.job_id, d.reason, d.status, d.tenant, d.updated_at AS since,
-                (SELECT count(*) FROM (
-                    SELECT 1 FROM {self.inbox.fullname} i
-                    WHERE i.service = p.service AND i.ordering_key = p.ordering_key AND i.sequence IS NOT NULL
-                      AND i.sequence > p.sequence {tenants.sql("i.tenant")} LIMIT :most
-                ) behind) AS waiting
+                (SELECT count(*) FROM ({behind} LIMIT :most) behind) AS waiting
             FROM {self.places.fullname} p JOIN {self.letters.fullname} d ON d.id = p.letter_id
             WHERE p.service = :service AND p.blocks AND d.resolved_at IS NULL {tenants.sql("d.tenant")}
+              {f"AND EXISTS ({behind})" if with_jobs else ""}
               {"AND (d.updated_at, p.letter_id) > (:since, :letter)" if after else ""}
             ORDER BY d.updated_at, p.letter_id LIMIT :limit"""
         since, letter = after or (None, None)

@@ -10,11 +10,11 @@ from harness.admin.errors import Forbidden
 from harness.admin.identity import Identity, Permission
 from harness.admin.queues import QueueStats
 from harness.admin.service import Admin
-from harness.console import system
+from harness.console import jobs, system
 from harness.core.failure import classify
 from harness.store.dead_letters import Filter
 from harness.watch.audit_seals import seal
-from tests.rigs.dead_letters import SERVICE
+from tests.rigs.dead_letters import SERVICE, arrival
 
 API = "/api/v1"
 HANDLER = """
@@ -199,3 +199,58 @@ def test_service_wide_operations_require_platform_and_are_audited(console, place
         getattr(Admin(console.harness, Identity.superuser("root")), name)(*arguments)
     actions = place.one("SELECT array_agg(action ORDER BY id) FROM core.audit_log")
     assert actions == ["muted", "token_created", "token_revoked"]
+
+
+def test_cause_list_gives_no_all_clear_for_muted_dead_letters(console, place):
+    place.dead("a")
+    count_causes(place.database, place.store, SERVICE)
+    client = console.client(*Permission)
+    client.post("/causes/1", data={"act": "mute", "reason": "known"})
+    for path in ("/causes", "/causes?job=pay"):
+        page = client.get(path).text
+        assert "No dead letter" not in page
+        assert "Only muted causes" in page
+
+
+def test_blocked_key_is_shown_behind_keys_without_waiting_jobs(console, place, monkeypatch):
+    monkeypatch.setattr(jobs, "ROWS", 1)
+    for key in ("idle", "busy"):
+        place.run(
+            "INSERT INTO core.order_places (letter_id, service, ordering_key, xid, sequence, blocks) "
+            "VALUES (:id, :service, :key, '1', 1, true)",
+            id=place.dead(key, ordering_key=key),
+            service=SERVICE,
+            key=key,
+        )
+    with place.database.begin() as session:
+        place.store.inbox.add(session, arrival("next", ordering_key="busy", sequence=2), fresh=True)
+    assert "1 blocked ordering key" in console.client(*Permission).get("/inbox").text
+
+
+def test_retrying_job_is_listed_behind_a_backlog(console, place):
+    with place.database.begin() as session:
+        for number in range(reader.MAX_COUNT):
+            place.store.inbox.add(session, arrival(f"due-{number}"), fresh=True)
+        place.store.inbox.add(session, arrival("second-try"), fresh=True, delay=3600, attempts=1)
+    page = console.client(*Permission).get("/inbox?for=attempt").text
+    assert ("second-try" in page, "due-1" in page) == (True, False)
+
+
+def test_search_finds_a_value_that_contains_an_equals_sign(console, place):
+    place.dead("order-1")
+    place.run("UPDATE core.dead_letters SET payload = :payload", payload='{"args": ["YWJjZA=="], "kwargs": {}}')
+    assert "order-1" in console.client(*Permission).get("/jobs", params={"id": "YWJjZA=="}).text
+
+
+def test_audit_page_accepts_an_action_in_any_case(console, place):
+    client = console.client(*Permission)
+    client.get(f"{API}/dead-letters/{place.dead('a')}")
+    assert "viewed dead letter 1" in client.get("/audit?what=VIEWED").text
+
+
+def test_idempotent_response_is_not_shared_between_tenants(console, place):
+    url = f"{API}/dead-letters/{place.dead('acme-order', tenant='acme')}/edit-and-replay"
+    request = {"json": {"arguments": {"account": 1}, "note": "x"}, "headers": {"Idempotency-Key": "1"}}
+    permissions = set(Permission) - {Permission.platform}
+    for tenant, status in (("acme", 202), ("globex", 422), ("acme", 202)):
+        assert console.client(*permissions, name="ci", tenants={tenant}).post(url, **request).status_code == status
