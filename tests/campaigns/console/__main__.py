@@ -46,7 +46,10 @@ STATEMENT = 300
 JOURNEYS = (
     "tests/console/pages",
     "tests/cli/test_input.py",
-    *(f"tests/console/test_{name}.py" for name in ("access", "safety", "search", "secrets", "steering")),
+    *(f"tests/console/test_{name}.py" for name in ("access", "edit", "safety", "search", "secrets", "steering")),
+    "tests/contrib/test_django.py::test_pytest_django[bound]",  # the Django admin
+    # Checks that a webhook's token headers are not retained.
+    "tests/sources/test_webhooks.py::test_setup_request_is_answered_and_unreadable_body_is_stored",
 )
 
 
