@@ -216,6 +216,19 @@ async def imports(db, job):
         await settle(job.checkpoint(start + 250))
 
 
+def add_committing_listener():
+    """Serve as a `lock=` function, because that is called just before the job's transaction begins."""
+    event.listen(orm.Session, "after_begin", lambda *arguments: arguments[-1].connection.commit(), once=True)
+    return "listener"
+
+
+@scenario(lock=add_committing_listener)
+async def fails_after_listener(db, job):
+    await db.add("a")
+    await db.sql("SELECT 1")
+    raise Permanent("the handler failed")
+
+
 @scenario(lock="counter:{key}", policy=quickly(1))
 async def increments(db, job):
     await db.sql(f"UPDATE counter SET n = {await db.sql('SELECT n FROM counter, pg_sleep(0.002)') + 1}")

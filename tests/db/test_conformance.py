@@ -124,6 +124,11 @@ class Conformance:
         assert site.notes(job_id) == notes
         assert site.notes(f"{job_id}-inner") == (["a"] if name == "applies" else [])
 
+    def test_class_listener_cannot_commit_the_fence_of_a_failing_job(self, site):
+        job_id = site.wait(site.client.send_task("fails_after_listener", expires=3600).id)
+        assert re.search("SQLAlchemy listener|may not commit|handler failed", site.state.letter(job_id).error_message)
+        assert site.notes(job_id) == []
+
     def test_retry_and_replay_resume_from_checkpoint(self, site):
         job_id, place = site.wait(site.send("checkpoints")), site.place
         assert site.notes(job_id) == ["0", "1", "2"]

@@ -51,6 +51,14 @@ def test_failed_commit_leaves_nothing(place):
     assert (result.done, result.failed, stored(place)) == ({}, {}, ("", ""))
 
 
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
+def test_ending_the_transaction_between_handlers_leaves_nothing(place, ending):
+    connections = []
+    first = writes("a", lambda session: connections.append(session.connection().connection))
+    result = together(place, first, writes("b"), stop=lambda: getattr(connections[0], ending)())
+    assert (result.done, stored(place)) == ({}, ("", ""))
+
+
 def test_first_of_two_messages_with_one_id_wins(place):
     assert list(together(place, writes("a"), writes("b"), writes("c"), ids="001").done) == [0, 2]
     assert stored(place) == ("ac", "01")
