@@ -34,6 +34,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
 from harness.core.message import Message, MessageChanges
+from harness.deprecated.names import with_old_attributes
 from harness.store.counts import WAIT_KIND
 from harness.store.fence import Key
 from harness.store.key_locks import KeyLocks
@@ -128,6 +129,7 @@ class InboxRow:
 NO_CAPS = Caps()
 
 
+@with_old_attributes(rows_of="find_by_job_id", name_letter="link_dead_letter")
 class Inbox:
     """Queries on `inbox`."""
 

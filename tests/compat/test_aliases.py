@@ -66,6 +66,7 @@ def test_relocated_names_are_importable(module):
         ("sources.subscription:Subscription", "hand_back"),
         ("store:Audit", "of_letter"),
         ("store:DeadLetters", "conflicts_of key_of open_of"),
+        ("store:Inbox", "rows_of name_letter"),
         ("testing:Sent", "wire"),
         ("testing.servers", "harness_of"),
     ],
