@@ -125,9 +125,22 @@ def _restore_items(given: list[Any], shown: list[Any], stored: Sequence[Any]) ->
             items.append(stored[index])
         elif (key := _canonical(item)) in originals:
             items.append(originals[key])
+        elif shown and isinstance(item, (dict, list)):
+            # An edited item may have moved too. Its original is the most similar one, and then the nearest.
+            *_, source = max((_count_shared(item, old), -abs(at - index), at) for at, old in enumerate(shown))
+            items.append(_restore(item, shown[source], stored[source]))
         else:
-            items.append(_restore(item, shown[index], stored[index]) if len(given) == len(shown) else item)
+            items.append(item)
     return items
+
+
+def _count_shared(one: Any, other: Any) -> int:
+    """Return the number of scalars that two JSON values have in the same place."""
+    if isinstance(one, dict) and isinstance(other, dict):
+        return sum(_count_shared(one[name], other[name]) for name in one.keys() & other.keys())
+    if isinstance(one, list) and isinstance(other, list):
+        return sum(map(_count_shared, one, other))
+    return int(one == other)
 
 
 def edit(

@@ -150,9 +150,15 @@ def test_concurrent_edit_and_replay_run_one_job(console: Console, place: Place) 
         ("json", [Decimal("1.10"), Decimal("2.20")], ["2.20"], [Decimal("2.20")]),
         ("json", [{"net": Decimal("1.10")}], [0, {"net": "1.10"}], [0, {"net": Decimal("1.10")}]),
         ("json", [Decimal("1.10"), 5], [5, "1.10"], [5, Decimal("1.10")]),
+        (
+            "json",
+            [{"net": Decimal("1.10"), "n": 1}, {"net": Decimal("2.20"), "n": 2}],
+            [{"net": "2.20", "n": 3}],
+            [{"net": Decimal("2.20"), "n": 3}],
+        ),
         ("pickle", {1: "kept", 2: "old"}, {"1": "kept", "2": "new"}, {1: "kept", 2: "new"}),
     ],
-    ids=["removed", "inserted", "reordered", "integer-keys"],
+    ids=["removed", "inserted", "reordered", "moved-and-edited", "integer-keys"],
 )
 def test_edit_keeps_untouched_items_of_a_changed_argument(console, place, serializer, stored, typed, expected):
     console.celery.conf.accept_content = [serializer]
