@@ -247,6 +247,7 @@ def _get_peak_title(row: Any) -> str:
 #: Closing messages by kind, for alerts that can close while dead letters are open.
 _RESOLVED = {
     "causes": "Any causes that are still open now have their own alerts.",
+    "surfaced": "None of its dead letters awaits review after automatic replays.",
     "blocked": "No ordering key is blocked.",
     "inbox": "No job exceeds the age limit.",
     "silent": "The process is running again.",

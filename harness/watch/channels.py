@@ -140,8 +140,9 @@ def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Deliver
         return incident
     if incident is not None:
         return incident
-    content = delivery.content
-    urgent = content["severity"] == "urgent"
+    # Better Stack forwards incidents to chat.
+    content = {name: defuse_markup(delivery.content[name]) for name in ("title", "text")}
+    urgent = delivery.content["severity"] == "urgent"
     response = _request(
         "POST",
         incidents,

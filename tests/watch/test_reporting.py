@@ -10,9 +10,9 @@ from harness.admin.replay import discard_many
 from harness.core.errors import ConfigError
 from harness.watch import alerts, health
 from harness.watch.audit_seals import seal
-from tests.rigs.alert_receivers import Receiver
+from tests.rigs.alert_receivers import BetterStack, Receiver
 from tests.rigs.dead_letters import SERVICE
-from tests.watch.test_alerts import later, make, run, webhook  # noqa: F401
+from tests.watch.test_alerts import better_stack, later, make, run, webhook  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -119,3 +119,12 @@ def test_alerts_beyond_the_cause_limit_give_no_all_clear(place, make, monkeypatc
         assert open_subjects(place) == {refund, "causes"}
         shared = [each.json["data"]["text"] for each in hook.requests if each.json["data"]["subject"] == "causes"]
         assert shared[1] == "Any causes that are still open now have their own alerts."
+
+
+def test_incident_text_cannot_mention_a_chat_channel(place, make):
+    with BetterStack() as stack:
+        place.dead("a", task="@channel")
+        run(make(better_stack(stack)))
+        [request] = stack.requests
+        assert "channel" in request.json["name"]
+        assert "@channel" not in str(request.json)
