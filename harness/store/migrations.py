@@ -206,7 +206,7 @@ def _run(engine: Engine, what: str, timeouts: LockTimeouts, migrate: Callable[[C
         before_sleep=log_attempt,
         reraise=True,
     )
-    with _BlockerMonitor(engine) as watch:
+    with _BlockerMonitor(engine, timeouts.lock_timeout) as watch:
         try:
             retrying(attempt)
         except DBAPIError as error:
@@ -236,15 +236,16 @@ def _is_lock_error(error: BaseException) -> bool:
     return sqlstate(error) in _LOCK_SQLSTATES
 
 
-#: Seconds between queries for blocking sessions.
-_WATCH_EVERY = 0.2
+#: The least and most seconds between queries for blocking sessions.
+_MIN_INTERVAL, _MAX_INTERVAL = 0.01, 0.2
 
 
 class _BlockerMonitor:
     """Poll for the sessions that block `pid` on a second connection, since they are unknown after the timeout."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, lock_timeout: float) -> None:
         self.pid = 0
+        self._interval = min(max(lock_timeout / 10, _MIN_INTERVAL), _MAX_INTERVAL)
         self.blockers: list[Blocker] = []
         self._engine = engine
         self._stop = threading.Event()
@@ -263,7 +264,7 @@ class _BlockerMonitor:
             "SELECT pid, nullif(application_name, ''), usename, state, xact_start, query_start FROM pg_stat_activity"
             " WHERE pid = ANY(pg_blocking_pids(:pid)) ORDER BY xact_start NULLS LAST, pid"
         )
-        while not self._stop.wait(_WATCH_EVERY):
+        while not self._stop.wait(self._interval):
             try:
                 with self._engine.connect() as connection:
                     rows = connection.execute(query, {"pid": self.pid}).all()

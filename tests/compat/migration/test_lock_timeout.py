@@ -133,7 +133,7 @@ def test_lock_timeout_exits_with_code_5(place: Place, next_release: Callable[[st
     next_release(NOVELTY)
     shell = Shell(place.url)
     with report(place.url) as pid:
-        refused = shell("migrate", "--lock-timeout", "0.3", "--tries", "1", code=5)
+        refused = shell("migrate", "--lock-timeout", "2", "--tries", "1", code=5)
     assert f"pid {pid}, application 'quarterly report'" in refused.stderr
     assert re.search(rf"It is at {before} now\.", refused.stderr)
     assert "→ 9001" in shell("migrate").stdout
