@@ -210,23 +210,30 @@ _READERS = {kind: attrgetter(*names) for kind, names in _FIELDS.items()}
 # -- Sentry ------------------------------------------------------------------------------------------------------------
 
 
+def get_sentry_client() -> Any:
+    """Return the application's client from sentry-sdk 1 or 2, or None if Sentry is not initialised."""
+    if (sentry := sys.modules.get("sentry_sdk")) is None:  # an application that uses it has already imported it
+        return None
+    if not hasattr(sentry, "get_client"):
+        return sentry.Hub.current.client
+    return sentry.get_client() if sentry.get_client().is_active() else None
+
+
 def send_to_sentry(event: Event) -> None:
     """Send one event per dead letter, tagged and grouped by its fingerprint; none for a retry.
 
     The SDK queues it and sends it in a thread of its own, so a slow Sentry holds nothing up.
     """
-    # An application that uses Sentry has already imported it.
-    if not isinstance(event, JobDead) or "sentry_sdk" not in sys.modules:
+    if not isinstance(event, JobDead) or get_sentry_client() is None:
         return
     import sentry_sdk
     from sentry_sdk.integrations.logging import ignore_logger
 
-    if not sentry_sdk.get_client().is_active():
-        return
     ignore_logger("harness.events")
     if is_tracked(event.consumer) and event.error_type not in ("WorkerVanished", "Cancelled"):
         return  # Celery has handled this failure, so Sentry's own integrations have seen it
-    with sentry_sdk.new_scope() as scope:
+    new_scope = getattr(sentry_sdk, "new_scope", None) or sentry_sdk.push_scope
+    with new_scope() as scope:
         scope.add_event_processor(_drop_arguments)
         scope.fingerprint = ["harness", event.consumer, str(event.reason), event.fingerprint]
         for key, value in (
@@ -243,7 +250,7 @@ def send_to_sentry(event: Event) -> None:
                 {"dead_letter_id": event.dead_letter_id, "attempts": event.attempt, "traceback": _strip_messages(event)}
             ),
         )
-        scope.capture_event(
+        sentry_sdk.capture_event(
             {
                 "level": "error",
                 "logger": "harness",
