@@ -1,13 +1,16 @@
 """Find application code that must run around each handler, and so rules out a shared transaction.
 
 Celery's tracer runs for each job only after the shared commit. That is too late for a receiver that sets up or clears
-state which the handler uses, such as the current tenant.
+state which the handler uses, such as the current tenant, and for Sentry to record the handler's spans.
 """
 
+import sys
 from collections.abc import Sequence
 from typing import Any
 
 from celery import signals
+
+from harness.observe import get_sentry_client
 
 #: Celery's and the harness's own receivers do not affect what a handler writes.
 ALWAYS_PASSIVE = ("celery", "harness")
@@ -23,4 +26,12 @@ def find_active_receiver(task: Any, passive: Sequence[str]) -> str | None:
         name = f"{named.__module__}.{named.__qualname__}"
         if not f"{name}.".startswith(prefixes):
             return name
-    return None
+    return "sentry_sdk" if "sentry_sdk" not in passive and _would_sentry_lose_data() else None
+
+
+def _would_sentry_lose_data() -> bool:
+    """Return whether Sentry records spans, or is version 1, whose scopes `SavedScope` cannot carry."""
+    if (client := get_sentry_client()) is None:
+        return False
+    is_tracing = any(client.options.get(name) is not None for name in ("traces_sample_rate", "traces_sampler"))
+    return is_tracing or not hasattr(sys.modules["sentry_sdk"], "isolation_scope")

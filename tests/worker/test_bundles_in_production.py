@@ -12,6 +12,7 @@ from harness import Harness
 from tests.rigs.held import held
 from tests.rigs.workers import ForkedWorker, State, client, until
 
+PASSIVE = ["tests", "sentry_sdk"]
 SUCCESS = ["prerun", "handler", "success with 1 committed", "postrun SUCCESS", "sentry transaction"]
 
 
@@ -70,7 +71,7 @@ def running(servers, folder, **settings):
 
 @pytest.fixture(scope="module")
 def rig(servers, tmp_path_factory):
-    with running(servers, tmp_path_factory.mktemp("bundles"), harness_passive_receivers=["tests"]) as made:
+    with running(servers, tmp_path_factory.mktemp("bundles"), harness_passive_receivers=PASSIVE) as made:
         yield made
 
 
@@ -176,13 +177,22 @@ def test_undeclared_prerun_receiver_runs_before_each_handler(servers, tmp_path):
 
 
 def test_each_job_in_shared_transaction_has_its_full_time_limit(servers, tmp_path):
-    with running(servers, tmp_path, harness_passive_receivers=["tests"], test_start_window=0.25) as rig:
+    with running(servers, tmp_path, harness_passive_receivers=PASSIVE, test_start_window=0.25) as rig:
         ids = rig.run(*[("limited", "slow")] * 8)
         assert rig.count(ids, "bundled")["True"] > 0
         assert [(rig.state.effects(job_id), rig.seen(job_id).count("handler")) for job_id in ids] == [(1, 1)] * 8
 
 
 def test_bundle_that_is_stopped_before_its_first_job_still_makes_progress(servers, tmp_path):
-    with running(servers, tmp_path, harness_passive_receivers=["tests"], test_start_window=0.25) as rig:
+    with running(servers, tmp_path, harness_passive_receivers=PASSIVE, test_start_window=0.25) as rig:
         ids = rig.run(*[("validates", 0.3)] * 4)
         assert [rig.state.effects(job_id) for job_id in ids] == [1] * 4
+
+
+def test_sentry_tracing_keeps_each_handler_inside_its_own_trace(servers, tmp_path):
+    with running(servers, tmp_path, harness_passive_receivers=["tests"]) as rig:
+        for task in ("together", "batch"):
+            ids = rig.run(*[(task, "ok")] * 3)
+            assert rig.count(ids, "bundled") == {"True": 3}
+            assert [rig.seen(job_id) for job_id in ids] == [SUCCESS] * 3
+        assert "because sentry_sdk runs around each handler" in rig.worker.text()
