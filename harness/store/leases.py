@@ -193,6 +193,7 @@ class Dispatch:
         for rank, priority in enumerate(reversed(PRIORITY_CLASSES) if highest_first else PRIORITY_CLASSES):
             consumer, tenant = cursor.lanes.get(priority, ("", ""))
             starts.append({"ord": rank, "class": priority, "consumer": consumer, "tenant": tenant})
+        _keep_planner_memory(session)
         places = self.order.has_places(session)
         found = session.execute(
             self._sql[places, places and self.pauses.exists(session)],
@@ -222,3 +223,14 @@ class Dispatch:
         name = f"{self.inbox.fullname}:caps:{service}"
         query = text("SELECT pg_try_advisory_xact_lock(hashtextextended(:name, 0))")
         return bool(session.scalar(query, {"name": name}))
+
+
+def _keep_planner_memory(session: Session) -> None:
+    """Stop the server process from returning the planner's memory to the system after every lease.
+
+    Mapping it again takes hundreds of page faults. glibc raises its trim threshold once a large block has been freed.
+    """
+    info = session.connection().info
+    if "harness_keeps_memory" not in info:
+        session.execute(text("SELECT octet_length(repeat(repeat('x', 2000), 1000))"))
+        info["harness_keeps_memory"] = True
