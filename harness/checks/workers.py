@@ -14,8 +14,6 @@ from harness.worker.consumer import Consumer
 _PICKLE = "application/x-python-serialize"
 #: Seconds for which a heartbeat counts as recent. One is written every 15 seconds.
 MAX_HEARTBEAT_AGE = 60.0
-#: The revision from which watch processes can cover for beat.
-MAINTENANCE_REVISION = "0024"
 NO_TABLE: Observation = (
     Diagnosis(Severity.unknown, "", ""),
     "The presence table is missing, or the role cannot read it.",
@@ -141,8 +139,7 @@ def beat_seen(facts: Facts) -> Iterator[Observation]:
     is_watched = any(
         heartbeat.role == WATCH and heartbeat.age <= MAX_HEARTBEAT_AGE for heartbeat in facts.server.heartbeats
     )
-    has_table = (facts.server.revision or "") >= MAINTENANCE_REVISION
-    is_optional = has_table and (is_watched or facts.settings.watch == "worker")
+    is_optional = facts.server.has_maintenance and (is_watched or facts.settings.watch == "worker")
     if not ages and is_optional:
         yield NOTE, "No beat was seen. Watch processes run the maintenance tasks."
     elif not ages:

@@ -7,6 +7,7 @@ from typing import Any
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
+from harness.store import capabilities
 from harness.store.causes import SLOT
 from harness.store.tables import tables_of
 
@@ -24,8 +25,7 @@ class Activity:
 
     def exists(self, session: Session) -> bool:
         """Return whether the schema has the tables and this role may use them."""
-        query = text("SELECT coalesce(has_table_privilege(to_regclass(:name), 'SELECT'), false)")
-        return bool(session.scalar(query, {"name": self.workers}))
+        return capabilities.has(session, self.workers, "SELECT")
 
     def report(self, session: Session, service: str, status: Mapping[str, Any]) -> None:
         """Store a worker's status and add the growth of its totals to the counters. Repeating a report adds nothing."""

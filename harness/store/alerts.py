@@ -13,6 +13,7 @@ from typing import Any
 from sqlalchemy import Row, RowMapping, text
 from sqlalchemy.orm import Session
 
+from harness.store import capabilities
 from harness.store.tables import Tables
 
 OPENED, UPDATED, CLOSED = "opened", "updated", "closed"
@@ -44,9 +45,6 @@ class Delivery:
     reference: str | None
 
 
-_EXISTS = "SELECT coalesce(has_table_privilege(to_regclass(:name), 'UPDATE'), false)"
-
-
 class Alerts:
     """Queries on `alerts`, `alert_deliveries` and `alert_mutes`."""
 
@@ -56,7 +54,7 @@ class Alerts:
 
     def exists(self, session: Session) -> bool:
         """Return whether the tables exist and this role may use them."""
-        return bool(session.scalar(text(_EXISTS), {"name": self.deliveries}))
+        return capabilities.has(session, self.deliveries, "UPDATE")
 
     def has_work(self, session: Session, service: str, channels: Collection[str]) -> tuple[bool, bool]:
         """Return whether dead letters have changed and whether a delivery is due. Polled every second."""

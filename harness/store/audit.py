@@ -6,12 +6,13 @@ For a `dead_lettered` row, the trigger `keep_dead_letter` copies the message and
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from sqlalchemy import ColumnElement, Table, delete, func, or_, select, text
+from sqlalchemy import ColumnElement, Table, delete, func, or_, select
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
 from harness.core.errors import NothingToErase
 from harness.deprecated.names import with_old_attributes
+from harness.store import capabilities
 from harness.store.tables import ALL_TENANTS, Tenants, tables_of
 
 
@@ -166,19 +167,14 @@ class AuditLog:
         session.execute(delete(self.messages).where(self.messages.c.audit_id == audit_id))
 
     def has_messages(self, session: Session) -> bool:
-        """Return whether `audit_messages` exists. A positive result is cached per connection."""
-        info = session.connection().info
-        if not info.get("audit_messages"):
-            query = text("SELECT to_regclass(:name) IS NOT NULL")
-            info["audit_messages"] = bool(session.scalar(query, {"name": self.messages.fullname}))
-        return bool(info["audit_messages"])
+        """Return whether `audit_messages` exists."""
+        return capabilities.has(session, self.messages)
 
     def _tenant(self, session: Session) -> ColumnElement[Any]:
         """Return the expression for a row's tenant, which rows written before revision 0011 do not hold themselves."""
         t, tables = self.table, tables_of(str(self.table.schema))
-        readable = text("SELECT has_table_privilege(to_regclass(:name), 'SELECT')")
         keys = [tables.dead_letters.c.id]
-        if session.scalar(readable, {"name": tables.audit_tenants.fullname}):  # else not migrated or not granted yet
+        if capabilities.has(session, tables.audit_tenants, "SELECT"):  # else not migrated or not granted yet
             keys.append(tables.audit_tenants.c.letter_id)
         lookups = [select(key.table.c.tenant).where(key == t.c.letter_id).scalar_subquery() for key in keys]
         return func.coalesce(t.c.tenant if self.has_messages(session) else None, *lookups)

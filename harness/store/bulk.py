@@ -12,6 +12,7 @@ from typing import Any
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
+from harness.store import capabilities
 from harness.store.fence import FenceState
 from harness.store.tables import ALL_TENANTS, Tables, Tenants
 
@@ -114,7 +115,7 @@ class Bulk:
 
     def exists(self, session: Session) -> bool:
         """Return whether the tables exist."""
-        return bool(session.scalar(text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.rows}))
+        return capabilities.has(session, self.rows)
 
     def create(
         self, session: Session, service: str, actor: str, wanted: BulkRequest, letters: Sequence[tuple[int, int]]

@@ -15,6 +15,7 @@ from sqlalchemy import Row, func, text
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
+from harness.store import capabilities
 from harness.store.tables import CAUSE, CAUSE_COUNTS, Tables
 
 #: Seconds per bucket of failure counts.
@@ -27,9 +28,6 @@ MOST_BLOCKING = 10_000
 KEPT = timedelta(days=14)
 #: Bytes of the latest error message that a cause stores.
 LONGEST_MESSAGE = 1000
-
-
-_EXISTS = "SELECT coalesce(has_table_privilege(to_regclass(:name), 'SELECT'), false)"
 
 
 class State(StrEnum):
@@ -121,7 +119,7 @@ class Causes:
 
     def exists(self, session: Session) -> bool:
         """Return whether the tables exist and this role may use them."""
-        return bool(session.scalar(text(_EXISTS), {"name": self.table.fullname}))
+        return capabilities.has(session, self.table, "SELECT")
 
     def count(self, session: Session, service: str) -> int:
         """Aggregate a service's pending changes and return their number. Concurrent callers return 0."""

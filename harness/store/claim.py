@@ -5,19 +5,17 @@ statements they also work behind a pooler.
 """
 
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from sqlalchemy.exc import DBAPIError
 
 from harness.core.message import Message
 from harness.db.direct import DirectSql
-from harness.db.drivers import unwrap
 from harness.db.errors import DatabaseUnavailable, sqlstate
+from harness.store import capabilities
 from harness.store.fence import FenceRequest, Taken
 from harness.store.inbox import InboxRow, loads
 
 _UNDEFINED_FUNCTION = "42883"
-_MAY_CALL = "SELECT has_function_privilege(to_regproc(%(name)s), 'EXECUTE')"
 
 
 class ClaimFunction:
@@ -29,14 +27,10 @@ class ClaimFunction:
             f"SELECT * FROM {self._name}(%(job_id)s, %(consumer)s, %(generation)s, %(digest)s, %(result)s, "
             "%(remember)s, %(wait)s, %(idle)s, %(usual)s)"
         )
-        self._available: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 
     def is_available(self, sql: DirectSql) -> bool:
-        """Return whether the schema has the function and this role may call it. Checked once per connection."""
-        driver = unwrap(sql.raw)
-        if (known := self._available.get(driver)) is None:
-            known = self._available[driver] = bool(sql.first_row(_MAY_CALL, {"name": self._name})[0])
-        return known
+        """Return whether the schema has the function and this role may call it."""
+        return capabilities.has(sql, f"{self._name}()", "EXECUTE", per_job=True)
 
     def call(self, sql: DirectSql, request: FenceRequest, generation: int) -> tuple[Taken | None, InboxRow | None]:
         """Return the fence and the deleted row, each None if it belongs to another delivery."""
@@ -45,7 +39,7 @@ class ClaimFunction:
         except DBAPIError as error:
             if sqlstate(error) != _UNDEFINED_FUNCTION:
                 raise
-            self._available[unwrap(sql.raw)] = False
+            capabilities.forget(sql)
             raise DatabaseUnavailable(f"{self._name} was removed by a downgrade") from error
         if found is None:
             return None, None

@@ -10,10 +10,11 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any
 
-from sqlalchemy import Table, delete, func, or_, select, text
+from sqlalchemy import Table, delete, func, or_, select
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
+from harness.store import capabilities
 from harness.store.inbox import seconds
 
 #: `session_of` of a session that was opened without a token. IDs start at 1.
@@ -44,7 +45,7 @@ class Tokens:
 
     def exists(self, session: Session) -> bool:
         """Return whether the table exists."""
-        return bool(session.scalar(text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.table.fullname}))
+        return capabilities.has(session, self.table)
 
     def create(
         self,

@@ -17,6 +17,7 @@ from sqlalchemy import CursorResult, Result, Table, delete, select, text, tuple_
 from sqlalchemy.orm import Session
 
 from harness.db.direct import DirectSql, first_row
+from harness.store import capabilities
 from harness.store.tables import PRUNED_BY
 
 #: The resolution of PostgreSQL's timestamps.
@@ -268,17 +269,9 @@ class Fence:
         )
         sql.first_row(statement, {"result": result, **key._asdict()})
 
-    def has(self, session: Session, column: str) -> bool:
-        """Return whether the schema has the column."""
-        query = text(
-            "SELECT EXISTS (SELECT FROM pg_attribute"
-            " WHERE attrelid = to_regclass(:name) AND attname = :column AND NOT attisdropped)"
-        )
-        return bool(session.scalar(query, {"name": self.table.fullname, "column": column}))
-
     def keep(self, session: Session, consumer: str, remember: float, ttl: timedelta) -> None:
         """Apply a job's current retention to fences written before it was set. Locked rows are skipped."""
-        if not self.has(session, "remember"):
+        if not capabilities.has(session, self.table.c.remember):
             return
         name, service_filter = self.table.fullname, self._service_filter(session)
         statement = text(
@@ -293,7 +286,7 @@ class Fence:
     def expired(self, session: Session, service: str, ttl: timedelta) -> list[Expired]:
         """Return the selections to prune: fences older than `ttl`, or than their own retention."""
         service_filter = self._service_filter(session)
-        if not self.has(session, "remember"):
+        if not capabilities.has(session, self.table.c.remember):
             return [Expired(service, ttl, None, service_filter)]
         # Skip from one retention value to the next in the index, without reading rows.
         least = f"SELECT min(f.remember) FROM {self.table.fullname} f WHERE {service_filter}"
@@ -307,7 +300,7 @@ class Fence:
 
     def _service_filter(self, session: Session) -> str:
         """Return the condition for the prunable rows of `:service`, in the index's form."""
-        if not self.has(session, "closed"):
+        if not capabilities.has(session, self.table.c.closed):
             return "split_part(f.consumer, '/', 1) = :service"
         return f'({PRUNED_BY}) COLLATE "C" = :service'
 

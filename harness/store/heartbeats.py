@@ -1,4 +1,4 @@
-"""Heartbeats of relays, receivers, watch processes and beat, for checks and metrics (revision 0002)."""
+"""Heartbeats of relays, receivers, watch processes and beat, for checks and metrics."""
 
 import logging
 import time
@@ -11,6 +11,7 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
 from harness.db.database import Database
+from harness.store import capabilities
 
 log = logging.getLogger("harness")
 RELAY, BEAT, RECEIVER, WATCH = "relay", "beat", "receiver", "watch"
@@ -39,22 +40,18 @@ class Heartbeats:
         self.table = table
 
     def exists(self, session: Session) -> bool:
-        """Return whether the table exists."""
-        found = session.scalar(text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.table.fullname})
-        return bool(found)
+        """Return whether this role may read the table."""
+        return capabilities.has(session, self.table, "SELECT")
 
-    def touch(self, session: Session, service: str, role: str, name: str) -> bool:
-        """Write a heartbeat. Return False if the table does not exist yet."""
-        if not self.exists(session):
-            return False
+    def touch(self, session: Session, service: str, role: str, name: str) -> None:
+        """Write a heartbeat."""
         row = insert(self.table).values(service=service, role=role, name=name)
         session.execute(
             row.on_conflict_do_update(index_elements=["service", "role", "name"], set_={"seen_at": func.now()})
         )
-        return True
 
     def seen(self, session: Session, service: str) -> list[Heartbeat]:
-        """Return a service's heartbeats, newest first. The table must exist."""
+        """Return a service's heartbeats, newest first."""
         t = self.table
         age = func.extract("epoch", func.now() - t.c.seen_at)
         rows = session.execute(select(t.c.role, t.c.name, age).where(t.c.service == service).order_by(age))
@@ -62,8 +59,6 @@ class Heartbeats:
 
     def prune(self, session: Session, service: str) -> int:
         """Delete old heartbeats and return their number."""
-        if not self.exists(session):
-            return 0
         t = self.table
         old = delete(t).where(t.c.service == service, t.c.seen_at < func.now() - RETENTION)
         return cast(CursorResult[Any], session.execute(old)).rowcount

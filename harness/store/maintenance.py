@@ -1,9 +1,10 @@
 """SQL that elects one watch process to run a maintenance task that beat has not run."""
 
-from sqlalchemy import Table, func, text, update
+from sqlalchemy import Table, func, update
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
+from harness.store import capabilities
 from harness.store.inbox import seconds
 
 
@@ -15,8 +16,7 @@ class Maintenance:
 
     def is_available(self, session: Session) -> bool:
         """Return whether the table exists and the current role may write to it."""
-        query = text("SELECT has_table_privilege(to_regclass(:name), 'INSERT')")
-        return bool(session.scalar(query, {"name": self.table.fullname}))
+        return capabilities.has(session, self.table, "INSERT")
 
     def register(self, session: Session, service: str, task: str, interval: float) -> None:
         """Start the clock of a new task. Beat gets two intervals to run it first."""

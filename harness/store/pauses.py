@@ -17,6 +17,8 @@ from sqlalchemy import Table, and_, delete, func, literal, or_, select, text, up
 from sqlalchemy.dialects.postgresql import INTERVAL, insert
 from sqlalchemy.orm import Session
 
+from harness.store import capabilities
+
 #: The `relay_error` values of a paused row and of a released one.
 PAUSED, RELEASED = "paused", "goes on after a pause"
 #: The default number of jobs released per second after a pause.
@@ -87,12 +89,8 @@ class Pauses:
         self.table, self.inbox = table, inbox
 
     def exists(self, session: Session) -> bool:
-        """Return whether this connection may use the table. A positive result is cached."""
-        info = session.connection().info
-        if not info.get("pauses"):
-            query = text("SELECT coalesce(has_table_privilege(to_regclass(:name), 'UPDATE'), false)")
-            info["pauses"] = bool(session.scalar(query, {"name": self.table.fullname}))
-        return bool(info["pauses"])
+        """Return whether this connection may use the table."""
+        return capabilities.has(session, self.table, "UPDATE")
 
     def put(
         self,

@@ -11,6 +11,7 @@ from sqlalchemy import CursorResult, Table, text
 from sqlalchemy.orm import Session
 
 from harness.core.message import Message
+from harness.store import capabilities
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import Key
 from harness.store.inbox import dumps
@@ -92,8 +93,7 @@ class ReceivedMessages:
 
     def exists(self, session: Session) -> bool:
         """Return whether the table exists."""
-        statement = self.exists_statement()
-        return bool(session.execute(statement.sql, statement.values).scalar())
+        return capabilities.has(session, self.table)
 
     def insert(self, service: str, rows: Sequence[ReceivedRow]) -> Statement:
         """Build the statement that inserts `rows`."""

@@ -6,9 +6,9 @@ They are read from file names, so that a starting worker need not import Alembic
 from enum import StrEnum
 from pathlib import Path
 
-#: The oldest revision that this release supports, so that its code can be deployed before its migrations.
+#: The first release's revision. This code supports it, so that it can be deployed before its migrations.
 #: tests/compat/migration runs real workers on every revision from this one on; older code is run on every newer schema.
-OLDEST = "0001"
+OLDEST = "0005"
 VERSION_TABLE = "harness_version"
 _PACKAGE = Path(__file__).resolve().parent.parent
 

@@ -12,6 +12,8 @@ from typing import Any
 from sqlalchemy import ARRAY, BigInteger, ColumnElement, Table, func, literal, literal_column, select, true
 from sqlalchemy.orm import Session
 
+from harness.store import capabilities
+
 #: IDs per block, as in the SQL function `trigram_keys`.
 BLOCK = 1 << 14
 #: Rows that are scanned before the index is used. This answers searches for a frequent error or in a narrow filter.
@@ -40,7 +42,7 @@ def search_errors(
     """Return the first `limit` IDs of the rows that match `terms` and contain `words` in their error."""
     t = table.c
     order = t.id if oldest_first else t.id.desc()
-    if len(words.lower().encode()) < 3 or not _has_index(session, table):
+    if len(words.lower().encode()) < 3 or not capabilities.has(session, f"{table.schema}.dead_letters_search_idx"):
         query = select(t.id).where(*terms(table), error_contains(table, words))
         return [*session.scalars(query.order_by(order).limit(limit))]
     head = select(t.id, t.error_type, t.error_message).where(*terms(table)).order_by(order).limit(SCANNED).subquery()
@@ -51,10 +53,6 @@ def search_errors(
     if scanned == SCANNED and len(found) < limit:
         found += _search_index(session, table, terms, words, limit - len(found), last, oldest_first)
     return sorted(found, reverse=not oldest_first)[:limit]
-
-
-def _has_index(session: Session, table: Table) -> bool:
-    return session.scalar(select(func.to_regclass(f'"{table.schema}".dead_letters_search_idx'))) is not None
 
 
 def _choose_trigrams(session: Session, table: Table, words: str) -> list[str]:

@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 
 from harness.db.database import Database
 from harness.db.errors import sqlstate
+from harness.store import capabilities
 from harness.store.heartbeats import Heartbeat
 from harness.store.key_locks import HeldKey
 from harness.store.outbox import WITH_OUTBOX
@@ -63,6 +64,7 @@ class Server:
     sequences: tuple[IdentitySequence, ...] = ()
     has_standby: bool = False
     has_remember: bool = True
+    has_maintenance: bool = False
     pauses: tuple[Pause, ...] = ()
     undelivered_alerts: tuple[tuple[str, int, str], ...] = ()
     denied_alert_tables: tuple[str, ...] = ()
@@ -150,7 +152,6 @@ _TABLES = """
     ) refused ON true
     WHERE c.relnamespace = to_regnamespace(:schema) AND c.relkind IN ('r', 'p')
 """
-_MAY_READ = "SELECT has_table_privilege(:table, 'SELECT')"
 _OVERDUE = f"""
     SELECT count(*), coalesce(extract(epoch FROM max(now() - coalesce(leased_until, available_at))), 0)
     FROM {{inbox}} WHERE {WITH_OUTBOX} AND coalesce(leased_until, available_at) < now()
@@ -216,21 +217,22 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
     found["denied_alert_tables"] = tuple(sorted(denied))
     if VERSION_TABLE in names:
         found["revision"] = connection.scalar(text(f"SELECT version_num FROM {schema}.{VERSION_TABLE}"))
+    tables, store, session = tables_of(schema), Store.of(schema), Session(connection)
     if "processed_jobs" in names:
-        found["has_remember"] = Store.of(schema).fence.has(Session(connection), "remember")
+        found["has_remember"] = capabilities.has(session, tables.processed_jobs.c.remember)
     if not thorough:
         return found
-    tables = tables_of(schema)
+    found["has_maintenance"] = store.maintenance.is_available(session)
     if "inbox" in names:
         overdue = text(_OVERDUE.format(inbox=tables.inbox.fullname))
         count, seconds = connection.execute(overdue, {"service": service}).one()
         found |= {"overdue": count, "overdue_by": float(seconds)}
     if "pauses" in names:
-        found["pauses"] = tuple(Store.of(schema).pauses.in_force(Session(connection), service))
-    if "presence" in names and connection.scalar(text(_MAY_READ), {"table": tables.presence.fullname}):
-        found["heartbeats"] = tuple(Store.of(schema).heartbeats.seen(Session(connection), service))
-    if "alert_deliveries" in names and connection.scalar(text(_MAY_READ), {"table": tables.alert_deliveries.fullname}):
-        rows = Store.of(schema).alerts.undelivered(Session(connection), service)
+        found["pauses"] = tuple(store.pauses.in_force(session, service))
+    if capabilities.has(session, tables.presence, "SELECT"):
+        found["heartbeats"] = tuple(store.heartbeats.seen(session, service))
+    if capabilities.has(session, tables.alert_deliveries, "SELECT"):
+        rows = store.alerts.undelivered(session, service)
         found["undelivered_alerts"] = tuple((row.channel, row.messages, row.error) for row in rows)
     return found
 

@@ -5,11 +5,12 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
-from sqlalchemy import delete, func, select, text, update
+from sqlalchemy import delete, func, select, update
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
 from harness.core.message import Message
+from harness.store import capabilities
 from harness.store.inbox import dumps, load_message, seconds
 from harness.store.tables import Tables
 
@@ -46,8 +47,7 @@ class TrackedTasks:
 
     def is_available(self, session: Session) -> bool:
         """Return whether the tables exist and the current role may write to them."""
-        query = text("SELECT has_table_privilege(to_regclass(:name), 'INSERT')")
-        return bool(session.scalar(query, {"name": self.runs.fullname}))
+        return capabilities.has(session, self.runs, "INSERT")
 
     def sync(self, cursor: Any, started: Collection[Run], finished: list[str], timeout: float) -> set[str]:
         """Insert started runs and delete finished ones in one round trip. Return the IDs that were deleted.

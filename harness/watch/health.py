@@ -9,6 +9,7 @@ from sqlalchemy.orm import Session
 from harness.core.text import masked
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
+from harness.store import capabilities
 from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, parse_receiver_name
 from harness.store.revisions import VERSION_TABLE, SchemaStatus, get_schema_status
 from harness.watch.alerts import ALERTING
@@ -45,14 +46,13 @@ def check_health(harness: Runtime) -> list[Part]:
 def _tables(harness: Runtime, session: Session) -> list[Part]:
     settings = harness.settings
     table = f"{settings.schema_name}.{VERSION_TABLE}"
-    exists = session.scalar(text("SELECT to_regclass(:table) IS NOT NULL"), {"table": table})
-    revision = session.scalar(text(f"SELECT version_num FROM {table}")) if exists else None
+    revision = session.scalar(text(f"SELECT version_num FROM {table}")) if capabilities.has(session, table) else None
     status = get_schema_status(revision)
     is_compatible = status not in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD)
     parts = [
         Part("tables", is_compatible, f"revision {revision}, {status.replace('_', ' ')}" if revision else "missing")
     ]
-    if is_compatible and harness.store.heartbeats.exists(session):
+    if is_compatible:
         seen = harness.store.heartbeats.seen(session, settings.service)
         parts.append(_heartbeat("relay", [one for one in seen if one.role == RELAY]))
         for source in harness.sources:

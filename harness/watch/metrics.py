@@ -353,13 +353,10 @@ class Tables:
         yield OLDEST_JOB, (self._service,), max((row.oldest for row in rows if row.oldest > 0), default=0.0)
 
     def _blocked_keys(self, session: Session) -> Iterator[Sample]:
-        if self.harness.store.order.has_places(session):
-            yield BLOCKED_KEYS, (self._service,), counts.blocked_keys(session, self._schema, self._service)
+        yield BLOCKED_KEYS, (self._service,), counts.blocked_keys(session, self._schema, self._service)
 
     def _heartbeats(self, session: Session) -> Iterator[Sample]:
         heartbeats, settings = self.harness.store.heartbeats, self.harness.settings
-        if not heartbeats.exists(session):
-            return
         sweeps = {"harness.prune": settings.prune_every, "harness.replay": settings.replay_every}
         never = {(RELAY, ""), *((BEAT, task) for task, every in sweeps.items() if every is not None)}
         never |= {(RECEIVER, source) for source in self.harness.sources}

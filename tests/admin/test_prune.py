@@ -16,6 +16,7 @@ from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.store.fence import FenceState, Key
 from harness.store.migrations import downgrade
+from harness.store.revisions import OLDEST
 from tests.rigs.dead_letters import SERVICE, Place, arrival
 
 DAY = 86_400.0
@@ -279,7 +280,7 @@ def test_retained_fence_cannot_be_deleted(place: Place) -> None:
 
 
 def test_prune_works_on_oldest_schema(place: Place) -> None:
-    downgrade(place.url, revision="0001")
+    downgrade(place.url, revision=OLDEST)
     for job_id in ("old", "young"):
         place.done(job_id)
     age(place, old=8, young=6)

@@ -12,7 +12,6 @@ from harness.admin.prune import prune
 from harness.relay import Relay
 from harness.sources.receiver import ReceiverHeartbeats
 from harness.store.heartbeats import HeartbeatSender
-from harness.store.migrations import downgrade, upgrade
 from tests.checks.rig import checked_app
 from tests.rigs.dead_letters import Place
 from tests.rigs.publishing import row_by_row
@@ -66,18 +65,6 @@ def test_relay_heartbeats_are_throttled(place: Place) -> None:
     relay(place, 1.0)
     assert len(written) == 1
     assert place.one("SELECT count(*) FROM core.presence WHERE seen_at <= now()") == 1
-
-
-def test_relay_starts_sending_heartbeats_after_the_migration(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("harness.store.heartbeats.EVERY", 0.1)
-    downgrade(place.url, revision="0001")
-    place.wait("a")
-    relay(place, 0.5)
-    assert place.one("SELECT dispatches FROM core.inbox") == 1
-    assert prune(place.database, place.store, "billing", 604_800, 7_776_000, place.events)["failed"] == 0
-    upgrade(place.url)
-    relay(place, 0.5)
-    assert place.one("SELECT count(*) FROM core.presence") == 1
 
 
 def test_heartbeat_failure_does_not_stop_the_relay(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -144,10 +144,8 @@ def test_missing_tables_are_reported(empty_database: str, caplog: pytest.LogCapt
 
 
 def test_older_schema_is_reported(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    downgrade(place.url, revision="0001")
-    assert_named(place.url, "schema", "warning", "at 0001, behind this release", caplog)
-    with checked_app(place.url, "memory://") as checked:
-        assert {checked.findings()[name]["verdict"] for name in ("beat-seen", "relay-seen")} == {"unknown"}
+    downgrade(place.url, revision="0005")
+    assert_named(place.url, "schema", "warning", "at 0005, behind this release", caplog)
 
 
 def test_remember_on_an_older_schema_stops_the_worker(place: Place, caplog: pytest.LogCaptureFixture) -> None:
@@ -169,12 +167,11 @@ def test_newer_schema_is_reported(place: Place, caplog: pytest.LogCaptureFixture
     assert_named(place.url, "schema", "warning", "at 9999", caplog)
 
 
-def test_unsupported_schema_is_reported(
-    place: Place, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unsupported_schema_is_reported(place: Place, caplog: pytest.LogCaptureFixture) -> None:
     downgrade(place.url, revision="0001")
-    monkeypatch.setattr("harness.store.revisions.OLDEST", "0002")
-    assert_named(place.url, "schema", "broken", "requires 0002 or newer", caplog)
+    assert_named(place.url, "schema", "broken", "requires 0005 or newer", caplog)
+    with checked_app(place.url, "memory://") as checked:
+        assert {checked.findings()[name]["verdict"] for name in ("beat-seen", "relay-seen")} == {"unknown"}
 
 
 def test_fsync_off_is_reported_but_the_worker_starts(database: str, caplog: pytest.LogCaptureFixture) -> None:

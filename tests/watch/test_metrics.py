@@ -23,6 +23,7 @@ from harness.core.failure import Reason
 from harness.sources.dead_letter_queues import DeadLetterQueue
 from harness.store.heartbeats import HeartbeatSender, receiver_name
 from harness.store.migrations import downgrade
+from harness.store.revisions import OLDEST
 from harness.watch import metrics
 from harness.watch.metrics import PARTS, ServiceMetrics, exposition
 from harness.watch.schedule import PRUNE, REPLAY
@@ -254,10 +255,10 @@ def test_unreadable_table_does_not_affect_the_others(place: Place, make: Make) -
 
 
 def test_older_schema_omits_unsupported_metrics(place: Place, make: Make) -> None:
-    downgrade(place.url, revision="0001")
+    downgrade(place.url, revision=OLDEST)
     scrape = Scrape(make(place.url))
     assert scrape.values("harness_scrape_success") == [1.0] * len(PARTS)
-    assert not {"harness_heartbeat_age_seconds", "harness_blocked_keys", "harness_dead_letters"} & scrape.names
+    assert "harness_dead_letters" not in scrape.names
 
 
 def test_reference_lists_every_scraped_metric(place: Place, make: Make) -> None:

@@ -1,0 +1,112 @@
+"""Look up what the schema offers, so that this release also runs before its migrations have been applied.
+
+Answers are cached per connection: behind one URL, a failover or a restore can put a different schema.
+"""
+
+import math
+import time
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Column, Table
+from sqlalchemy.orm import Session
+
+from harness.core.errors import ConfigError
+from harness.db.direct import DirectSql
+from harness.db.drivers import unwrap
+
+#: A table, a column, or the qualified name of a table, an index or, with "()" after it, a function.
+SchemaObject = Table | Column[Any] | str
+
+
+class MissingMigration(ConfigError):
+    """A feature needs a part of the schema that is missing, or that this role may not use."""
+
+
+class _Lifetime(NamedTuple):
+    """Seconds for which each answer is cached."""
+
+    present: float
+    absent: float
+
+
+_USUAL, _PER_JOB = _Lifetime(present=60.0, absent=0.0), _Lifetime(present=math.inf, absent=5.0)
+_answers: "WeakKeyDictionary[Any, dict[tuple[str, str], tuple[bool, float]]]" = WeakKeyDictionary()
+
+_ALL_GRANTED = (
+    "NOT EXISTS (SELECT FROM unnest(string_to_array(%(privileges)s, ',')) AS wanted WHERE NOT {}(oid, {}wanted))"
+)
+_RELATION = (
+    "SELECT EXISTS (SELECT FROM (SELECT to_regclass(%(name)s)::oid) AS found (oid) "
+    f"WHERE oid IS NOT NULL AND {_ALL_GRANTED.format('has_table_privilege', '')})"
+)
+_COLUMN = (
+    "SELECT EXISTS (SELECT FROM (SELECT attrelid, attnum FROM pg_attribute WHERE attrelid = to_regclass(%(name)s) "
+    "AND attname::text = %(column)s AND NOT attisdropped OFFSET 0) AS found (oid, number) "
+    f"WHERE {_ALL_GRANTED.format('has_column_privilege', 'number, ')})"
+)
+_FUNCTION = (
+    "SELECT EXISTS (SELECT FROM (SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace(%(schema)s) "
+    "AND proname::text = %(name)s OFFSET 0) AS found "
+    f"WHERE {_ALL_GRANTED.format('has_function_privilege', '')})"
+)
+
+
+def has(session: Session | DirectSql, what: SchemaObject, privileges: str = "", *, per_job: bool = False) -> bool:
+    """Return whether the schema has `what`. A migration or a grant is noticed at once, and its reversal in a minute.
+
+    Args:
+        session: The transaction in which to ask, if the answer is not cached.
+        what: The object to look for.
+        privileges: Those that the current role must all have, such as "SELECT, INSERT" or "EXECUTE".
+        per_job: Save the round trip on a path that every job takes. A missing object is then looked for every five
+            seconds, and one that was found is assumed to stay until `forget` is called.
+    """
+    sql = DirectSql.of(session) if isinstance(session, Session) else session
+    answers, key = _answers.setdefault(unwrap(sql.raw), {}), (_describe(what), privileges)
+    lifetime, now = _PER_JOB if per_job else _USUAL, time.monotonic()
+    if cached := answers.get(key):
+        found, asked_at = cached
+        if now - asked_at < (lifetime.present if found else lifetime.absent):
+            return found
+    found = _ask(sql, what, privileges)
+    answers[key] = found, now
+    return found
+
+
+def require(session: Session | DirectSql, what: SchemaObject, privileges: str = "", *, feature: str) -> None:
+    """Raise MissingMigration, naming `feature` and the fix, unless `has` is true. Cheap enough for every job."""
+    if has(session, what, privileges, per_job=True) or has(session, what, privileges):
+        return
+    if privileges and has(session, what):
+        raise MissingMigration(
+            f"{feature} needs {privileges} on {_describe(what)}, which this database role lacks. As the tables' owner, "
+            "run the GRANTs printed by: celery -A yourapp harness migrate --grants ROLE"
+        )
+    raise MissingMigration(
+        f"{feature} needs {_describe(what)}, which this database lacks. Upgrade the tables: "
+        "celery -A yourapp harness migrate"
+    )
+
+
+def forget(session: Session | DirectSql) -> None:
+    """Discard a connection's answers, after an error has shown that one of them is outdated."""
+    sql = DirectSql.of(session) if isinstance(session, Session) else session
+    _answers.pop(unwrap(sql.raw), None)
+
+
+def _describe(what: SchemaObject) -> str:
+    if isinstance(what, str):
+        return what
+    return what.fullname if isinstance(what, Table) else f"{what.table.fullname}.{what.name}"
+
+
+def _ask(sql: DirectSql, what: SchemaObject, privileges: str) -> bool:
+    if isinstance(what, Column):
+        query, names = _COLUMN, {"name": what.table.fullname, "column": what.name}
+    elif isinstance(what, str) and what.endswith("()"):
+        schema, _, name = what.removesuffix("()").partition(".")
+        query, names = _FUNCTION, {"schema": schema, "name": name}
+    else:
+        query, names = _RELATION, {"name": _describe(what)}
+    return bool(sql.first_row(query, names | {"privileges": privileges})[0])
