@@ -15,7 +15,7 @@ from harness.core.errors import UsageError
 from harness.jobs.activation import activate
 from harness.jobs.bases import combine
 from harness.jobs.enqueue import Enqueues
-from harness.jobs.options import check_function, reject_duplicate_name
+from harness.jobs.handlers import check_function, reject_duplicate_name
 from harness.jobs.sending import current_sink
 from harness.jobs.task import JobTask
 from harness.jobs.typed import BoundDecorator, Decorator, F, TypedJob

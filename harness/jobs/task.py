@@ -5,7 +5,7 @@ import inspect
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any, ClassVar, NoReturn, Self
 
@@ -17,27 +17,22 @@ from sqlalchemy.orm import Session
 from harness.brokers.messages import CORRELATION, RELAY_HEADERS, SENT_AT
 from harness.canvas.correlation import IN_HANDLER
 from harness.canvas.errbacks import build_errback_headers
-from harness.core.errors import DualWrite, HarnessError, SignatureError, UsageError
+from harness.core.errors import DualWrite, HarnessError, UsageError
 from harness.core.failpoints import failpoint
-from harness.core.failure import ErrorMatchers, request_retry
-from harness.core.policy import Policy
+from harness.core.failure import request_retry
 from harness.core.text import uuid7
 from harness.core.validation import Signature
-from harness.delivery.types import CURRENT_DELIVERY, Batch, Job, JobSpec, OnDead
+from harness.delivery.types import CURRENT_DELIVERY, Batch, Job, JobSpec
 from harness.jobs import retries
 from harness.jobs.activation import activate
 from harness.jobs.bases import inherit_app_task, overrides
 from harness.jobs.eager import run_eagerly
+from harness.jobs.handlers import RESERVED, check_handler, is_builtin_task
 from harness.jobs.invocation import Invocation, build_run, intercept_decorated, is_decorated
-from harness.jobs.options import (
-    RESERVED,
-    apply_job_options,
-    build_spec,
-    check_handler,
-    check_job,
-    check_names,
-    is_builtin_task,
-)
+from harness.jobs.options import OPTIONS, build_spec, check_options, declare_options, read_options
+from harness.jobs.options.messages import apply_job_options
+from harness.jobs.options.names import check_names
+from harness.jobs.options.values import spells_flag
 from harness.jobs.sending import is_dual_write
 from harness.jobs.transactions import check_transaction_options
 from harness.runtime import Runtime
@@ -50,6 +45,7 @@ _STARTED = "harness_begun"
 RetryCalled = retries.RetryCalled
 
 
+@declare_options
 class JobTask(Task):  # type: ignore[misc]
     """Base class of jobs: `@app.task(base=JobTask)`, `@shared_task(base=JobTask)` or `Celery(task_cls=JobTask)`.
 
@@ -57,35 +53,10 @@ class JobTask(Task):  # type: ignore[misc]
     through the session commit together with the fence, exactly once. With `base=JobTask`, a job also inherits from the
     app's task class.
 
-    Options, set in the decorator or as class attributes:
-
-    - `consumer`: the name under which job IDs are deduplicated. Defaults to the task name; keep it across a rename.
-    - `validate`: set to `False` to pass arguments through without checking or converting them.
-    - `policy`: the retry `Policy`. Defaults to 5 attempts, with a backoff from 30 seconds up to 1 hour.
-    - `permanent`: exception types or predicates that are never retried.
-    - `retry`: exception types or predicates. If set, only these are retried; `()` retries none.
-    - `effects`: `"external"` for a handler that acts outside the database, such as charging a card. It requires a
-      `time_limit`, and a run with an unknown outcome becomes an `outcome_unknown` dead letter instead of being
-      repeated. `"none"` declares that a handler without a `Session` is idempotent, and silences the startup warning.
-    - `claim_margin`: seconds after the time limit until an external job's claim expires. Defaults to 30.
-    - `unknown`: exception types or predicates that an external job treats like `OutcomeUnknown`.
-    - `can_replay`: a function `(session, arguments) -> bool` that allows automatic replay of a dead letter, at most
-      `max_replays` times (3) and within `max_age` seconds (7 days).
-    - `remember`: how long a finished job's ID is deduplicated, as seconds, a `timedelta` or `"forever"`. Defaults to
-      `harness_processed_ttl`. A change does not affect jobs that have already run.
-    - `on_dead`: whether later jobs with the same `ordering_key` continue after a dead letter (`"go_on"`, the default)
-      or wait until it is closed (`"block"`).
-    - `max_in_flight`: maximum number of inbox rows published but not finished. Defaults to `harness_max_in_flight`.
-    - `lock`: a template such as `"account:{account_id}"`, or a function of some of the job's parameters. Jobs with the
-      same lock name exclude each other until they commit. Waiting consumes no attempt.
-    - `defer_commits`: set to `True` to turn the handler's `commit()` calls into savepoints instead of rejecting them.
-    - `inject_into_call`: whether a custom `__call__` also receives the injected arguments and the defaults, and passes
-      them on. By default it does if it refers to the session or the job.
-    - `together`: maximum number of jobs that share a transaction. If one fails, each runs alone. Defaults to 100 for a
-      handler that takes a `Batch`.
-
     A direct call runs the plain function. `apply()` and `task_always_eager` run the job's transaction immediately,
     without retries or dead letters.
+
+    Options, set in the decorator or as class attributes:
     """
 
     abstract = True
@@ -97,24 +68,6 @@ class JobTask(Task):  # type: ignore[misc]
     Strategy = "harness.worker.consumer:job_strategy"
     Request = "harness.worker.request:JobRequest"
 
-    consumer: ClassVar[str | None] = None
-    policy: ClassVar[Policy | None] = None
-    permanent: ClassVar[ErrorMatchers] = ()
-    _retry_only: ClassVar[Any] = None
-    effects: ClassVar[str] = "database"
-    unknown: ClassVar[ErrorMatchers] = ()
-    claim_margin: ClassVar[float] = 30.0
-    can_replay: ClassVar[Any] = None
-    max_replays: ClassVar[int] = 3
-    max_age: ClassVar[float] = 7 * 86_400.0
-    remember: ClassVar[float | timedelta | str | None] = None
-    on_dead: ClassVar[OnDead] = "go_on"
-    max_in_flight: ClassVar[int | None] = None
-    together: ClassVar[int | None] = None
-    defer_commits: ClassVar[bool] = False
-    send_on_commit: ClassVar[bool | None] = None
-    inject_into_call: bool | None = None
-    _validate_arguments: ClassVar[bool] = True
     #: The definition error, if it could not be raised when the task was created.
     refusal: ClassVar[HarnessError | None] = None
     _signature_of_handler: ClassVar[Signature]
@@ -125,7 +78,7 @@ class JobTask(Task):  # type: ignore[misc]
         if "retry" in vars(cls) and getattr(cls.retry, "__name__", "") != "retry":
             cls._retry_only = vars(cls)["retry"]
             del cls.retry
-        if isinstance(vars(cls).get("validate"), bool):
+        if spells_flag(vars(cls).get("validate")):
             cls._validate_arguments = cls.validate
             if callable(getattr(super(cls, cls), "validate", None)):
                 del cls.validate
@@ -180,10 +133,15 @@ class JobTask(Task):  # type: ignore[misc]
             if cls.max_retries is retries.BY_POLICY:
                 cls.max_retries = Task.max_retries
             return
-        check_job(cls)
+        values = read_options(cls)
         if "_signature_of_handler" in vars(cls) and not rebased:
-            return  # finalizing the app binds each task again, and only the configuration can have changed
-        check_names(cls, JobTask)
+            # Finalizing the app binds each task again, and only the configuration can have changed.
+            check_options(cls, cls._signature_of_handler, values)
+            return
+        signature = cls._read_handler(validate=values["validate"])
+        check_names(cls, JobTask, OPTIONS, signature)
+        check_options(cls, signature, values)
+        check_transaction_options(cls, signature)
         if cls.effects == "external" and cls.Request == JobTask.Request:
             cls.Request = "harness.worker.request:ExternalRequest"
         own = inspect.getattr_static(cls, "throws")
@@ -193,14 +151,14 @@ class JobTask(Task):  # type: ignore[misc]
         # Celery calls an errback with several parameters in-process. With one, it sends a message.
         cls.__header__ = staticmethod(_errback_signature)
         cls._dump_pydantic_arguments = None  # `Signature.write` covers `pydantic=True`
-        cls._signature_of_handler = cls._read_handler()
+        cls._signature_of_handler = signature
         if overrides(cls, "__call__", JobTask) and not hasattr(cls.__call__, "begins_delivery"):
             # A custom `__call__` wraps the handler, inside the transaction.
             cls._call_handler = cls.__call__  # type: ignore[method-assign]
             cls.__call__ = _with_delivery(cls.__call__)  # type: ignore[method-assign]
 
     @classmethod
-    def _read_handler(cls) -> Signature:
+    def _read_handler(cls, *, validate: bool) -> Signature:
         function = getattr(cls, "__wrapped__", cls.run)
         declared = inspect.getattr_static(cls, "__wrapped__" if hasattr(cls, "__wrapped__") else "run")
         bound = not isinstance(declared, staticmethod | classmethod)
@@ -211,12 +169,9 @@ class JobTask(Task):  # type: ignore[misc]
             bound=bound,
             objects=(Context, BaseException),
             batch_type=Batch,
-            validate=cls._validate_arguments,
+            validate=validate,
             wrapped=is_decorated(function) or overrides(cls, "__call__", JobTask),
         )
-        if signature.batch_parameter is not None and cls.effects == "external":
-            raise SignatureError(f"Job {cls.name} cannot take a Batch: external jobs are claimed one by one.")
-        check_transaction_options(cls, signature)
         intercept_decorated(function)
         return signature.with_store(lambda: Runtime.of(cls.app).attachments)
 

@@ -1,0 +1,115 @@
+"""The options of a job. `JobTask`'s attributes, validation, the typo check and the reference derive from `OPTIONS`."""
+
+import inspect
+import textwrap
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+from celery import Task
+
+from harness.core.errors import UsageError
+from harness.core.validation import Signature
+from harness.delivery.types import JobSpec
+from harness.jobs.options.arguments import INJECT_INTO_CALL, VALIDATE
+from harness.jobs.options.commits import DEFER_COMMITS, SEND_ON_COMMIT
+from harness.jobs.options.deduplication import CONSUMER, REMEMBER
+from harness.jobs.options.dispatch import MAX_IN_FLIGHT, ON_DEAD
+from harness.jobs.options.effects import CLAIM_MARGIN, EFFECTS, UNKNOWN
+from harness.jobs.options.lock import LOCK
+from harness.jobs.options.messages import apply_job_options, describe_invalid_option
+from harness.jobs.options.option import Definition, Option
+from harness.jobs.options.replays import CAN_REPLAY, MAX_AGE, MAX_REPLAYS
+from harness.jobs.options.retries import PERMANENT, POLICY, RETRY
+from harness.jobs.options.time_limits import SOFT_TIME_LIMIT, TIME_LIMIT
+from harness.jobs.options.together import TOGETHER
+from harness.jobs.options.values import printable
+from harness.jobs.transactions import build_spec_fields
+
+__all__ = [
+    "OPTIONS",
+    "apply_job_options",
+    "build_spec",
+    "check_options",
+    "declare_options",
+    "describe_invalid_option",
+    "printable",
+    "read_options",
+]
+
+#: In the order of the reference, of their checks and of their steps.
+OPTIONS: tuple[Option, ...] = (
+    CONSUMER,
+    REMEMBER,
+    VALIDATE,
+    POLICY,
+    PERMANENT,
+    RETRY,
+    TIME_LIMIT,
+    SOFT_TIME_LIMIT,
+    EFFECTS,
+    CLAIM_MARGIN,
+    UNKNOWN,
+    CAN_REPLAY,
+    MAX_REPLAYS,
+    MAX_AGE,
+    ON_DEAD,
+    MAX_IN_FLIGHT,
+    LOCK,
+    DEFER_COMMITS,
+    SEND_ON_COMMIT,
+    INJECT_INTO_CALL,
+    TOGETHER,
+)
+
+Root = TypeVar("Root", bound=type)
+
+
+def declare_options(root: Root) -> Root:
+    """Decorate `JobTask` with each option's default and documentation."""
+    for option in OPTIONS:
+        option.declare(root)
+    entries = [textwrap.fill(f"- `{option.name}`: {option.doc}", 116, subsequent_indent="  ") for option in OPTIONS]
+    root.__doc__ = "\n".join((inspect.cleandoc(root.__doc__ or ""), "", *entries))
+    return root
+
+
+def read_options(job: Task | type[Task]) -> dict[str, Any]:
+    """Return the value of each option of a job or its class. Raises `UsageError` for an invalid one."""
+    return {option.name: option.read(job) for option in OPTIONS}
+
+
+def check_options(job: type[Task], signature: Signature, values: Mapping[str, Any]) -> None:
+    """Raise a `HarnessError` for options that do not suit the handler, the configuration or each other."""
+    definition = Definition(job, signature, values)
+    for option in OPTIONS:
+        if option.check is not None:
+            option.check(values[option.name], definition)
+    used = {option.name: option for option in OPTIONS if option.is_used(values[option.name])}
+    for option in used.values():
+        if definition.shares_transaction and not option.shares_transaction:
+            advice = option.conflicts.get("together", "Remove one of them.")
+            raise UsageError(f"{job.name}: {option.name}= cannot be combined with together= or Batch. {advice}")
+        for other, advice in option.conflicts.items():
+            if other in used:
+                raise UsageError(
+                    f"{job.name}: {option.name}= cannot be combined with {other}={values[other]!r}. {advice}"
+                )
+
+
+def build_spec(task: Task) -> JobSpec:
+    """Build a job's spec from its options and the app's settings."""
+    settings = task.harness.settings
+    definition = Definition(task, task.signature_of_handler, read_options(task))
+    fields = build_spec_fields(task)
+    for option in OPTIONS:
+        for name, value in option.build_fields(definition).items():
+            fields[name] = (*fields.get(name, ()), *value) if name == "steps" else value
+    return JobSpec(
+        service=settings.service,
+        task=task.name,
+        signature=definition.signature,
+        queue_policies=settings.policies,
+        retry_bugs=settings.retry_bugs,
+        on_begin=settings.on_begin,
+        **fields,
+    )

@@ -1,0 +1,94 @@
+"""`effects=`, `claim_margin=` and `unknown=`: handlers that act outside the database."""
+
+from typing import Any
+
+from harness.core.errors import ConfigError, SignatureError
+from harness.core.failure import ErrorMatchers
+from harness.delivery.types import External
+from harness.jobs.options.option import Definition, Option, no_fields
+from harness.jobs.options.values import ERRORS, Errors
+
+_KINDS = '"database", "external" or "none"'
+
+
+def _is_positive(value: object) -> bool:
+    return isinstance(value, (int, float)) and not isinstance(value, bool) and 0 < value < float("inf")
+
+
+def _check_effects(effects: Any, definition: Definition) -> None:
+    name, values = definition.name, definition.values
+    if effects not in ("database", "external", "none"):
+        raise ConfigError(f"Job {name}: effects must be {_KINDS}, got {effects!r}.")
+    if effects != "external":
+        return
+    if values["together"] is not None:
+        raise ConfigError(
+            f"Job {name} has external effects and cannot share a transaction. Remove together={values['together']!r}."
+        )
+    if not _is_positive(limit := definition.job.time_limit):
+        raise ConfigError(
+            f"Job {name} has external effects, but time_limit={limit!r}: a hard time limit is required "
+            "to detect a lost worker. Set one in seconds, such as time_limit=30, or set "
+            "task_time_limit. The worker's --time-limit does not count."
+        )
+    if definition.signature.batch_parameter is not None:
+        raise SignatureError(f"Job {name} cannot take a Batch: external jobs are claimed one by one.")
+
+
+def _check_margin(margin: Any, definition: Definition) -> None:
+    if definition.values["effects"] == "external" and not _is_positive(margin):
+        raise ConfigError(f"Job {definition.name}: claim_margin={margin!r} must be a positive number of seconds.")
+
+
+def _check_unknown(errors: ErrorMatchers, definition: Definition) -> None:
+    if errors and definition.values["effects"] != "external":
+        raise ConfigError(f'Job {definition.name}: unknown= is for jobs with effects="external" only.')
+
+
+def _build_external(effects: str, definition: Definition) -> dict[str, Any]:
+    if effects != "external":
+        return {}
+    values = definition.values
+    return {"external": External(float(definition.job.time_limit), float(values["claim_margin"]), values["unknown"])}
+
+
+class _CheckedLater(Option):
+    """An option whose `check` validates it, because an invalid value has always raised `ConfigError`."""
+
+    def read(self, job: Any) -> Any:
+        return self.find(job)
+
+
+EFFECTS = _CheckedLater(
+    name="effects",
+    type=str,
+    default="database",
+    expected=_KINDS,
+    doc='`"external"` for a handler that acts outside the database, such as charging a card. It requires a '
+    "`time_limit`, and a run with an unknown outcome becomes an `outcome_unknown` dead letter instead of being "
+    'repeated. `"none"` declares that a handler without a `Session` is idempotent, and silences the startup warning.',
+    in_use=lambda effects: bool(effects == "external"),
+    check=_check_effects,
+    fields=_build_external,
+    from_plain_classes=True,
+)
+CLAIM_MARGIN = _CheckedLater(
+    name="claim_margin",
+    type=float,
+    default=30.0,
+    expected="a positive number of seconds",
+    doc="seconds after the time limit until an external job's claim expires. Defaults to 30.",
+    shares_transaction=True,
+    check=_check_margin,
+    fields=no_fields,
+    from_plain_classes=True,
+)
+UNKNOWN = Option(
+    name="unknown",
+    type=Errors,
+    default=(),
+    expected=ERRORS,
+    doc="exception types or predicates that an external job treats like `OutcomeUnknown`.",
+    check=_check_unknown,
+    fields=no_fields,
+)

@@ -1,0 +1,45 @@
+"""The options of a single send, as opposed to those of a job."""
+
+from collections.abc import Mapping
+from typing import Any
+from uuid import UUID
+
+from pydantic import BaseModel, ValidationError
+
+from harness.brokers.messages import TENANT
+from harness.core.errors import UsageError
+from harness.core.text import safe_repr
+from harness.jobs.options.option import warn_once
+from harness.jobs.options.values import printable
+
+_ENQUEUE_ONLY = {
+    "job_id": "Use task_id= here.",
+    "delay": "Use countdown= here.",
+    "ordering_key": "Jobs sent directly to the broker are not ordered.",
+}
+
+
+def describe_invalid_option(model: type[BaseModel], given: Mapping[str, Any], error: ValidationError) -> str:
+    """Describe the first invalid option, using the field's description as its constraint."""
+    name = str(error.errors()[0]["loc"][0])
+    return f"{name}={safe_repr(given[name])}: it must be {model.model_fields[name].description}."
+
+
+def apply_job_options(task: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return `apply_async` options with `tenant` copied to its header. Celery ignores options it does not know.
+
+    Raises:
+        UsageError: The tenant is invalid.
+    """
+    for name, advice in _ENQUEUE_ONLY.items():
+        if options.get(name) is not None:
+            warn_once(f"{task}: {name}= is ignored, because only harness.enqueue() supports it. {advice}")
+    if (tenant := options.get("tenant")) is None:
+        return options
+    try:
+        tenant = printable(1000)(str(tenant) if isinstance(tenant, str | int | UUID) else "")
+    except ValueError:
+        raise UsageError(
+            f"{task}: tenant must be a printable string of 1 to 1000 bytes, got {safe_repr(tenant)}."
+        ) from None
+    return options | {"tenant": tenant, "headers": {**(options.get("headers") or {}), TENANT: tenant}}

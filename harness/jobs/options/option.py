@@ -1,0 +1,196 @@
+"""`Option`, the declaration of one job option, and `Definition`, the job that it is checked against."""
+
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from types import CodeType
+from typing import Any
+
+from celery import Task
+from pydantic import TypeAdapter, ValidationError
+
+from harness.core.errors import UsageError
+from harness.core.text import safe_repr
+from harness.core.validation import Signature
+
+#: Returned by `Option.find` if the job does not set the option.
+UNSET: Any = object()
+
+
+@dataclass(frozen=True)
+class Definition:
+    """A job's class, or its instance once the settings are known, with the validated value of every option."""
+
+    job: Any
+    signature: Signature
+    values: Mapping[str, Any]
+
+    @property
+    def name(self) -> str:
+        return str(self.job.name)
+
+    @property
+    def shares_transaction(self) -> bool:
+        return self.values["together"] is not None or self.signature.batch_parameter is not None
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Option:
+    """One option of `@harness.job`.
+
+    Attributes:
+        type: An annotation, which pydantic validates strictly.
+        expected: Describes `type`, to complete "it must be …".
+        doc: The option's entry in the reference.
+        conflicts: The options that cannot be used with this one, each with a sentence of advice.
+        shares_transaction: Whether a job that uses it may also use `together=` or `Batch`.
+        in_use: Whether a value activates the option. By default, any other than `default` does.
+        check: Raises a `HarnessError` if the value does not suit the job. Called for every job at definition time.
+        fields: Returns the option's fields of `JobSpec`. By default, that is the field of the same name. The `steps`
+            of all options are concatenated.
+        attribute: Where the value is kept, if a method of `Task` has the option's name.
+        from_plain_classes: Whether a class written for plain tasks can set it.
+    """
+
+    name: str
+    type: Any
+    default: Any
+    expected: str
+    doc: str
+    conflicts: Mapping[str, str] = field(default_factory=dict)
+    shares_transaction: bool = False
+    in_use: Callable[[Any], bool] | None = None
+    check: Callable[[Any, Definition], object] | None = None
+    fields: Callable[[Any, Definition], Mapping[str, Any]] | None = None
+    attribute: str | None = None
+    from_plain_classes: bool = False
+
+    def declare(self, root: Any) -> None:
+        """Give `JobTask` the option's default as an attribute."""
+        if self.name not in vars(Task) or self.attribute:
+            setattr(root, self.attribute or self.name, self.default)
+
+    def find(self, job: Any) -> Any:
+        """Return the value as the job or its class gives it, or `UNSET`."""
+        name = self.attribute or self.name
+        owners = job.__mro__ if isinstance(job, type) else (job, *type(job).__mro__)
+        for owner in owners:
+            if name in vars(owner) and (self.from_plain_classes or not is_plain_class(owner)):
+                return get_declared(owner, name)
+        return UNSET
+
+    def read(self, job: Any) -> Any:
+        """Return the job's validated value. Raises `UsageError` for an invalid one."""
+        value = self.find(job)
+        if value is UNSET or value is self.default:
+            return self.default
+        try:
+            return self._adapter.validate_python(value, strict=True)
+        except ValidationError:
+            raise UsageError(f"{job.name}: {self.name}={safe_repr(value)}: it must be {self.expected}.") from None
+
+    def accepts(self, value: Any) -> bool:
+        """Return whether `value` has the option's type."""
+        try:
+            self._adapter.validate_python(value, strict=True)
+        except ValidationError:
+            return False
+        return True
+
+    def resembles(self, value: Any, signature: Signature) -> bool:
+        """Return whether `value`, given under a similar name, was probably meant for this option."""
+        return value is not None and self.accepts(value)
+
+    def is_used(self, value: Any) -> bool:
+        return self.in_use(value) if self.in_use else bool(value != self.default)
+
+    def build_fields(self, definition: Definition) -> Mapping[str, Any]:
+        value = definition.values[self.name]
+        return self.fields(value, definition) if self.fields else {self.name: value}
+
+    @functools.cached_property
+    def _adapter(self) -> TypeAdapter[Any]:
+        return TypeAdapter(self.type)
+
+
+class NewOption(Option):
+    """An option whose name an existing application may use for an attribute of its own.
+
+    It applies only where the value has the option's type, and never on a class written for plain tasks. `JobTask` has
+    no attribute for it, which could hide the application's: read it from the job's spec.
+    """
+
+    def declare(self, root: Any) -> None:
+        pass
+
+    def find(self, job: Any) -> Any:
+        cls = job if isinstance(job, type) else type(job)
+        plain = {base for one in cls.__mro__ if is_plain_class(one) for base in one.__mro__}
+        owners = [owner for owner in cls.__mro__ if self.name in vars(owner)]
+        if not owners or owners[0] in plain:
+            return UNSET
+        value = get_declared(owners[0], self.name)
+        if not self.accepts(value) or (_is_method(owners[0], self.name) and not vars(owners[0]).get("_decorated")):
+            if vars(owners[0]).get("_decorated") and len(owners) == 1 and not is_mentioned(cls, self.name):
+                self._warn_ignored(cls, value, f"To use the job option, pass {self.expected}.")
+            return UNSET
+        owner = next((one for one in owners if one in plain and not _is_method(one, self.name)), None)
+        if owner is not None and not _is_harness_object(value):
+            advice = f"It belongs to {owner.__name__}. To use the job option, rename that class's attribute."
+            self._warn_ignored(cls, value, advice)
+            return UNSET
+        return value
+
+    def _warn_ignored(self, job: Any, value: Any, advice: str) -> None:
+        warn_once(f"{job.name}: {self.name}={safe_repr(value)} is treated as the application's attribute. {advice}")
+
+
+def no_fields(value: Any, definition: Definition) -> Mapping[str, Any]:
+    """Serve as `Option.fields` for an option that adds nothing to the spec."""
+    return {}
+
+
+def is_plain_class(owner: Any) -> bool:
+    """Return whether `owner` is a task class written for plain tasks, on which `policy` may mean anything."""
+    return isinstance(owner, type) and issubclass(owner, Task) and not hasattr(owner, "_retry_only")
+
+
+def get_declared(owner: Any, name: str) -> Any:
+    """Return an attribute without binding it, as `getattr` would bind a function to the task."""
+    value = vars(owner)[name]
+    return value.__func__ if isinstance(value, staticmethod) else value
+
+
+def is_mentioned(job: type[Task], name: str) -> bool:
+    """Return whether a method of the application's task classes refers to an attribute of this name."""
+    for owner in job.__mro__:
+        if owner.__module__.partition(".")[0] in ("builtins", "celery", "harness"):
+            continue
+        for member in vars(owner).values():
+            function = member.fget if isinstance(member, property) else member
+            if inspect.isfunction(function) and name in _list_names(function.__code__):
+                return True
+    return False
+
+
+@functools.cache
+def warn_once(message: str) -> None:
+    logging.getLogger("harness").warning("%s", message)
+
+
+def _list_names(code: CodeType) -> Iterator[Any]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        yield from _list_names(constant) if isinstance(constant, CodeType) else (constant,)
+
+
+def _is_method(owner: type, name: str) -> bool:
+    return hasattr(vars(owner)[name], "__get__")
+
+
+def _is_harness_object(value: Any) -> bool:
+    """Return whether `value` is or holds an instance of one of this package's classes, which leaves no doubt."""
+    values = value if isinstance(value, list | tuple) else (value,)
+    return any(type(one).__module__.startswith("harness.") for one in values)

@@ -1,0 +1,33 @@
+"""`can_replay=`, `max_replays=` and `max_age=`: automatic replay of dead letters."""
+
+from typing import Annotated
+
+from pydantic import Field, NonNegativeInt
+
+from harness.jobs.options.option import Option
+from harness.jobs.options.values import Function
+
+CAN_REPLAY = Option(
+    name="can_replay",
+    type=Function | None,
+    default=None,
+    expected="a function of (session, arguments), or None",
+    doc="a function `(session, arguments) -> bool` that allows automatic replay of a dead letter.",
+    shares_transaction=True,
+)
+MAX_REPLAYS = Option(
+    name="max_replays",
+    type=NonNegativeInt,
+    default=3,
+    expected="a whole number, 0 or more",
+    doc="how often `can_replay` may replay one dead letter. Defaults to 3.",
+    shares_transaction=True,
+)
+MAX_AGE = Option(
+    name="max_age",
+    type=Annotated[float, Field(gt=0, allow_inf_nan=False)],
+    default=7 * 86_400.0,
+    expected="a positive number of seconds",
+    doc="seconds for which `can_replay` may replay a dead letter. Defaults to 7 days.",
+    shares_transaction=True,
+)
