@@ -9,7 +9,6 @@ import select
 import threading
 import time
 from collections.abc import Callable, Sequence
-from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
@@ -115,7 +114,7 @@ class Relay:
                 state.attempt_number = min(failures, 20)
                 stop.wait(wait(state))
                 continue
-            if found < self.batch:
+            if found < self.batch and not self.cursor.more:
                 self._pause(stop)
         if self.wake is not None:
             self.wake.close()
@@ -157,7 +156,7 @@ class Relay:
 
     def _lease(self, connected: bool) -> list[InboxRow]:
         """Lease the due rows. Unless `connected`, roll back and raise _NotConnected if there are any."""
-        cursor = self.cursor if connected else deepcopy(self.cursor)
+        cursor = self.cursor if connected else self.cursor.copy()
         with self.database.begin("lease") as session:
             rows = self.store.inbox.lease_due(
                 session,

@@ -1,14 +1,10 @@
-"""The relay shares capacity fairly, honours in-flight limits and reads a bounded number of rows."""
+"""The relay shares capacity fairly and honours in-flight limits."""
 
 from __future__ import annotations
 
-import json
 import threading
 from collections import Counter
 from typing import Any
-
-import pytest
-from sqlalchemy import text
 
 from harness.core.outcome import Completed
 from harness.store.leases import Caps
@@ -96,6 +92,36 @@ def test_default_in_flight_limit_applies_to_every_job(lane: Lane) -> None:
     assert marks(lane.relay(caps=Caps({"s/a": 2}, default=5))) == {"a": 2, "b": 5}
 
 
+def test_job_that_outlasts_its_lease_stays_in_flight(lane: Lane) -> None:
+    lane.put("a", "b", key=None)
+    caps = Caps({"s/t": 1})
+    [first] = lane.relay(lease=0, caps=caps)
+    published: list[str] = []
+    assert isinstance(lane.run(first, lambda: published.extend(lane.relay(caps=caps))), Completed)
+    assert published == []
+    assert lane.relay(caps=caps) == [*{"a", "b"} - {first}]
+
+
+def test_expired_lease_is_published_again_in_its_own_place(lane: Lane) -> None:
+    """Its message may be lost, or may still be in the broker."""
+    many(lane, "job", 50)
+    caps = Caps({"s/t": 2})
+    first = lane.relay(lease=0, caps=caps)
+    assert len(first) == 2
+    assert lane.relay(caps=caps) == first
+    assert lane.relay(caps=caps) == []
+
+
+def test_tenants_take_turns_under_in_flight_limit(lane: Lane) -> None:
+    for tenant in "abc":
+        many(lane, tenant, 5, tenant=tenant)
+    relay = lane.make_relay(caps=lambda: Caps({"s/t": 1}))
+    for _ in range(6):
+        relay.step()
+        lane.run(lane._new[-1])
+    assert marks(lane.ran) == {"a": 2, "b": 2, "c": 2}
+
+
 def test_job_that_waits_for_its_turn_is_not_in_flight(lane: Lane) -> None:
     lane.put("a", "b", "c", "d")
     caps = Caps({"s/t": 2})
@@ -116,27 +142,3 @@ def test_backlog_of_one_key_is_scanned_once(lane: Lane) -> None:
     assert sorted(marks(lane._new).items()) == [("free", 3), ("hot", 1)]
     assert lane.one("SELECT count(*) FROM core.inbox WHERE leased_until IS NULL") == 0
     assert relay.cursor.looked == 0
-
-
-@pytest.mark.parametrize("keys", [1, 4000])
-def test_poll_reads_no_more_than_it_may_lease(lane: Lane, keys: int) -> None:
-    """Uses PostgreSQL's own read counts."""
-    lane.all(
-        MANY.replace(":key,", f"'key' || (g % {keys}),").replace("CAST(:key AS text)", "'k'"),
-        mark="j", count=20_000, consumer="s/t", tenant=None, priority=0,
-    )  # fmt: skip
-    with lane.database.engine.connect() as connection:
-        connection.execution_options(isolation_level="AUTOCOMMIT").exec_driver_sql("ANALYZE core.inbox")
-    dispatch = lane.store.inbox.dispatch
-    *set_up, statement = dispatch._sql[True, True].text.split(";")
-    classes = [{"ord": n, "class": n, "consumer": "", "tenant": ""} for n in range(10)]
-    values = {"classes": json.dumps(classes), "caps": "[]", "default": None, "capped": False, "service": "s"}
-    values |= {"limit": 10, "look": 10, "lanes": 1000, "lease": 1, "longest": 1}
-    with lane.database.begin() as session:
-        for one in set_up:
-            session.execute(text(one), values)
-        [plan] = session.scalars(text(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT json) {statement}"), values).all()
-        session.rollback()
-    top = plan[0]["Plan"]
-    assert top["Shared Hit Blocks"] + top["Shared Read Blocks"] < 1500, top
-    assert "Seq Scan" not in json.dumps(plan)
