@@ -27,6 +27,8 @@ def record(name, scratch):
             "CELERY_BROKER_URL": valkey.url,
         }
         outputs = {"surface.py": target / "surface.json", "app/write_data.py": target, "app/write_values.py": target}
+        if (tree / "harness" / "tracking").is_dir():
+            outputs["app/write_plain.py"] = target / "plain"
         for script, output in outputs.items():
             subprocess.run([sys.executable, HERE / script, output], env=env, cwd=scratch, check=True)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness.store import migrations
-from tests.compat.app import commands, shop
+from tests.compat.app import commands, recorded, shop
 from tests.compat.migration.releases import RELEASED
 from tests.delivery.ordering.lane import Lane
 from tests.rigs.forked import Forked
@@ -23,10 +23,10 @@ RESHAPED = {("d6581f3", "dead-letters list"), ("d6581f3", "inbox")}
 
 
 @contextmanager
-def running_worker(database, broker, folder):
+def running_worker(database, broker, folder, app="shop:app"):
     log = folder / "worker.log"
     log.touch()
-    words = ["--workdir", str(HERE / "app"), "-A", "shop:app", "worker", "-lINFO", "-c1"]
+    words = ["--workdir", str(HERE / "app"), "-A", app, "worker", "-lINFO", "-c1"]
     env = os.environ | {"HARNESS_DATABASE_URL": database, "CELERY_BROKER_URL": broker}
     worker = Forked([*words, "--without-gossip", "--without-mingle"], folder, env, log)
     try:
@@ -63,6 +63,31 @@ def test_jobs_take_effect_once_and_in_order(restore, release, revision, empty_da
         assert all(f"duplicate job_id={job_id} " in log.read_text() for job_id in (*shop.ORDERS, "keywords"))
     assert [job_id for job_id in effects() if job_id not in (*pending, "dead")] == ["head", "second", "third"]
     assert [job_id.partition("#")[0] for job_id in column(letters)[len(before) :]] == ["brief"]
+
+
+@pytest.mark.parametrize("migrated", [False, True], ids=["code first", "migration first"])
+@pytest.mark.parametrize("release", [name for name in RELEASED if (HERE / "releases" / name / "plain").is_dir()])
+def test_outbox_tracked_tasks_and_checkpoints_survive(release, migrated, empty_database, redis_url, tmp_path):
+    migrations.upgrade(empty_database, revision=RELEASED[release].revision)
+    run_sql(empty_database, f"{shop.TABLES}; INSERT INTO fixed VALUES (1)")
+    recorded.load(HERE / "releases" / release / "plain", empty_database, redis_url)
+    if migrated:
+        migrations.upgrade(empty_database)
+
+    def effects():
+        return sorted(job_id for (job_id,) in run_sql(empty_database, "SELECT job_id FROM effects"))
+
+    def open_letters():
+        return dict(run_sql(empty_database, "SELECT job_id, reason FROM core.dead_letters WHERE resolved_at IS NULL"))
+
+    pending = ["by-name", "checkpointed at page 2", "linked", "outbox", "replayed"]
+    harness = shop.build(empty_database, redis_url)
+    with harness.app, closing(harness), running_worker(empty_database, redis_url, tmp_path, "plain_shop:app"):
+        until(lambda: effects() == pending, 180, "the pending tasks")
+        until(lambda: open_letters() == {"failed": "exhausted", "vanished": "crashed"}, 180, "the vanished task")
+        commands.run(harness, "dead-letters replay {failed} {vanished}")
+        until(lambda: effects() == sorted([*pending, "failed", "vanished"]), 180, "the replays")
+        until(lambda: not open_letters(), 180, "the dead letters are closed")
 
 
 @pytest.mark.parametrize(("release", "revision"), STARTS)

@@ -102,6 +102,23 @@ def test_rollout_under_load(empty_database: str, redis_url: str, tmp_path: Path)
     )
 
 
+def test_last_release_and_current_code_share_a_queue(empty_database: str, redis_url: str, tmp_path: Path) -> None:
+    """Either worker may retry, recover or replay what the other one left, before and after the migration."""
+    last = [*releases.RELEASED.values()][-1]
+    try:
+        old = Deployment(released(last.name, tmp_path), empty_database, redis_url, tmp_path)
+    except NoRelease as error:
+        pytest.skip(str(error))
+    migrations.upgrade(empty_database, revision=last.revision)
+    old.prepare()
+    with old.worker():
+        new = Deployment(this(), empty_database, redis_url, tmp_path)
+        run_scenario(new, then=[partial(migrations.upgrade, empty_database)])
+    for scene in (old, new):
+        assert "completed job_id=" in scene.text()
+    old.wait("the inbox", scenario.WAITING, {})
+
+
 @pytest.mark.parametrize("statements", [RENAMED, DROPPED, DEMANDED], ids=["renamed", "dropped", "demanded"])
 def test_migration_that_breaks_released_code_is_detected(
     database: str, redis_url: str, tmp_path: Path, statements: str

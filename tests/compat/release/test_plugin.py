@@ -1,0 +1,40 @@
+"""The selection of a release's tests."""
+
+import pytest
+
+from tests.compat.release.plugin import find_changed, is_listed
+
+OLD = "from a import b\nLIMIT = 1\ndef test_one(): assert b\ndef test_two(): assert LIMIT\n"
+
+
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [
+        ("tests/jobs", True),
+        ("tests/jobs/test_a.py", True),
+        ("tests/jobs/test_a.py::test_b", True),
+        ("tests/jobs/test_a.py::test_b[redis-*]", True),
+        ("tests/job", False),
+        ("tests/jobs/test_a.py::test", False),
+        ("tests/jobs/test_a.py::test_b[rabbitmq-*]", False),
+    ],
+)
+def test_pattern_matches_whole_names(pattern, expected):
+    assert is_listed("tests/jobs/test_a.py::test_b[redis-1]", [pattern]) is expected
+
+
+@pytest.mark.parametrize(
+    ("new", "expected"),
+    [
+        (OLD + "def test_three(): ...\n", set()),
+        (OLD.replace("assert b", "assert not b"), {"test_one"}),
+        (OLD.replace("LIMIT = 1", "LIMIT = 2"), None),
+        (None, None),
+    ],
+    ids=["test added", "test edited", "helper edited", "file deleted"],
+)
+def test_changed_tests_are_found(tmp_path, new, expected):
+    (tmp_path / "old.py").write_text(OLD)
+    if new is not None:
+        (tmp_path / "new.py").write_text(new)
+    assert find_changed(tmp_path / "old.py", tmp_path / "new.py") == expected
