@@ -11,6 +11,7 @@ from pathlib import Path
 from sqlalchemy.exc import DBAPIError
 
 from harness.checks import (
+    base_classes,
     jobs,
     limits,
     postgresql,
@@ -34,7 +35,9 @@ from harness.tracking.selection import is_track_only
 
 log = logging.getLogger("harness")
 
-MODULES = (service, jobs, workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues)
+MODULES = (
+    service, jobs, base_classes, workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues,
+)  # fmt: skip
 #: All checks by name, in running order.
 CHECKS = {check.name: check for module in MODULES for check in vars(module).values() if isinstance(check, Check)}
 #: Seconds that a broker may take to accept a connection.

@@ -6,7 +6,7 @@ its body are the only evidence. `JobTask.inject_into_call` overrides the result.
 
 import inspect
 from collections.abc import Collection, Iterator
-from types import CodeType
+from types import CodeType, FunctionType
 
 #: Globals and attributes that reveal an unnamed use, as in `isinstance(arg, Session)` or `args[0].execute(...)`.
 _TELLTALES = {"Session", "Job", "execute"}
@@ -17,16 +17,19 @@ def expects_injected(cls: type, injected: Collection[str]) -> bool:
 
     A class that does not derive from `JobTask` may open a session of its own, so only its parameters count.
     """
-    # A job's class wraps the method that it inherits. The last class in the MRO to have a method has defined it.
-    owners = {inspect.unwrap(vars(base)["__call__"]): base for base in cls.__mro__ if "__call__" in vars(base)}
-    for method, owner in owners.items():
-        if not inspect.isfunction(method):
-            continue
+    for method, owner in find_calls(cls).items():
         if inspect.signature(method).parameters.keys() & injected:
             return True
         if hasattr(owner, "inject_into_call") and any(_find_uses(method.__code__, {*injected, "session", "job"})):
             return True
     return False
+
+
+def find_calls(cls: type) -> dict[FunctionType, type]:
+    """Map each `__call__` that `cls` defines or inherits to the class that defines it."""
+    # A job's class wraps the method that it inherits. The last class in the MRO to have a method has defined it.
+    owners = {inspect.unwrap(vars(base)["__call__"]): base for base in cls.__mro__ if "__call__" in vars(base)}
+    return {method: owner for method, owner in owners.items() if inspect.isfunction(method)}
 
 
 def _find_uses(code: CodeType, names: set[str]) -> Iterator[str]:

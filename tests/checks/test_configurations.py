@@ -15,6 +15,7 @@ from harness.checks.finding import AtStartup
 from harness.checks.run import CHECKS
 from harness.worker.request import JobRequest
 from tests.checks.rig import checked_app, named, start
+from tests.checks.test_base_classes import ReadsPosition, pay
 
 NOWHERE = {"amqp": "amqp://guest:secret@127.0.0.1:1//", "redis": "redis://127.0.0.1:1/0", "memory": "memory://"}
 NO_CONFIRMS = {"confirm_publish": False}
@@ -51,6 +52,10 @@ def refused(harness: Any) -> None:
     def other() -> None: ...
 
     harness.app.task(name="other", base=JobTask, shared=False, time_limit=30, soft_time_limit=40)(other)
+
+
+def reads_positions(harness: Any) -> None:
+    harness.job(name="other", base=ReadsPosition, shared=False)(pay)
 
 
 class OwnRequest(JobRequest):
@@ -91,6 +96,7 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
     ("fence-ttl", "broken", "memory", {}, job(policy=DAYS), "job other can last 12 days"),
     ("fence-ttl", "broken", "memory", {}, job(policy=DAYS, remember=864_000), "kept for 10 days, 0:00:00 (remember="),
     ("unprotected-writes", "warning", "memory", {}, job(), "This job takes no Session: other."),
+    ("inject-into-call", "warning", "memory", {}, reads_positions, "ReadsPosition.__call__ reads"),
     ("acks-late", "corrected", "memory", {}, job(acks_late=False), "Job other is defined with acks_late=False"),
     ("acks-late", "corrected", "memory", {}, job(reject_on_worker_lost=False), "reject_on_worker_lost=False"),
     ("acks-on-failure", "corrected", "memory", {"task_acks_on_failure_or_timeout": False}, None, "is False"),
