@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 from harness.deprecated import imports as _imports
 
+__version__ = "0.3.0"
+
 _EXPORTS = {
     "harness.app": ["Harness"],
     "harness.core.attached": ["Attached"],

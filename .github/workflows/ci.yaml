@@ -4,12 +4,13 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ci-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
@@ -23,7 +24,39 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The tests of migrations run the last release, which they take from the history.
+          # The compatibility tests run earlier releases, which they take from the history.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
+      - run: make compat-release CHANGED=1
+
+  versions:
+    name: Python ${{ matrix.python }}, PostgreSQL ${{ matrix.postgres }}, ${{ matrix.lane }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        # The lanes of tests/compat/versions/lanes.py.
+        include:
+          - {lane: lowest, python: "3.11", postgres: 18}
+          - {lane: celery55, python: "3.12", postgres: 14}
+          - {lane: celery56, python: "3.13", postgres: 15}
+          - {lane: celery56-sqlalchemy21, python: "3.11", postgres: 16}
+          - {lane: celery57-sqlalchemy20, python: "3.12", postgres: 17}
+          - {lane: latest, python: "3.14", postgres: 18}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/servers
+      - run: make compat LANES=${{ matrix.lane }}
+
+  workflows:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          environment-name: lint
+          create-args: -c conda-forge actionlint=1.7
+      - run: micromamba run -n lint actionlint

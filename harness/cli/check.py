@@ -53,7 +53,7 @@ def check(ctx: click.Context, accept: tuple[str, ...], strict: bool, management:
     """Check the configuration for unsafe settings.
 
     Inspects the settings, jobs, PostgreSQL and the broker without changing anything. Workers run the cheap checks at
-    startup and exit if a guarantee is broken. See docs/reference/checks.md.
+    startup and exit if a guarantee is broken.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()

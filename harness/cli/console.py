@@ -41,7 +41,7 @@ def console(ctx: click.Context, host: str, port: int) -> None:
     """Serve the web console and HTTP API.
 
     Runs until Ctrl-C or SIGTERM. On a loopback address it prints a one-time sign-in link with every permission. Other
-    addresses require a token, a trusted proxy or harness_console_identify. See docs/howto/console.md.
+    addresses require a token, a trusted proxy or harness_console_identify.
     """
     if ctx.invoked_subcommand is not None:
         return

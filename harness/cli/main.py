@@ -11,6 +11,7 @@ from typing import Any
 import click
 from sqlalchemy.exc import ArgumentError, DBAPIError
 
+from harness import __version__
 from harness.admin.errors import AuditUnavailable
 from harness.app import Harness
 from harness.cli.terminal import ARGUMENTS, COMMAND, EXIT_CODES, fail, one_line, where
@@ -121,6 +122,7 @@ class _Commands(UserDict[str, Any]):
 
 
 @click.group(cls=HarnessGroup, epilog=EXIT_CODES, commands=_Commands(_WHERE))
+@click.version_option(__version__, message="celery-job-harness %(version)s")
 def harness() -> None:
     """Operate exactly-once Celery jobs.
 

@@ -108,7 +108,7 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
     """Print or serve Prometheus metrics.
 
     With --port, serves them until SIGTERM or Ctrl-C. One process per service is enough. Metrics of an unavailable
-    server are omitted, as harness_scrape_success shows. See docs/reference/metrics.md.
+    server are omitted, as harness_scrape_success shows.
     """
     harness = current_harness()
     if find_spec("prometheus_client") is None:

@@ -327,7 +327,7 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
             warn_of_expiration = False
             log.warning(
                 "%s is sent with expires= by a producer without the harness: RabbitMQ drops such a job without a trace "
-                "if it expires in the queue. See 'Publishing' in docs/reference/celery.md",
+                "if it expires in the queue. Create a Harness in the producer, or send it without expires=",
                 task.name,
             )
         request = create_request(message, body, ack, reject)

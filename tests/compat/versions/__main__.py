@@ -40,6 +40,10 @@ SHORT = (
     "tests/canvas/test_resending.py",
 )
 LONG = (
+    # These depend on bytecode and tracebacks, which change with each Python.
+    "tests/checks/test_base_classes.py",
+    "tests/compat/test_programs.py",
+    "tests/core/test_failure.py",
     "tests/db",
     "tests/tracking",
     "tests/brokers/test_redis_heartbeats.py",

@@ -15,6 +15,7 @@ import pytest
 from ruamel.yaml import YAML
 
 import celeryconfig
+import harness
 from harness.settings import Settings
 from tests.project.deploy.composed import COMPOSE, CONTAINERFILE, OURS, SERVICES, image_command, instruction
 from tests.rigs.workers import ROOT
@@ -43,14 +44,6 @@ def test_compose_file_matches_its_schema(tmp_path: Path) -> None:
     wrong = tmp_path / "compose.yaml"
     wrong.write_text((ROOT / "compose.yaml").read_text().replace("stop_grace_period", "stop_grace"))
     assert run(*check, wrong).returncode == 1
-
-
-@pytest.mark.process
-def test_workflow_matches_its_schema() -> None:
-    done = run(
-        BIN / "check-jsonschema", "--builtin-schema", "vendor.github-workflows", ROOT / ".github/workflows/ci.yaml"
-    )
-    assert done.returncode == 0, done.stdout
 
 
 @pytest.mark.process
@@ -94,6 +87,7 @@ def test_build_context_includes_copied_files(tmp_path: Path) -> None:
     [wheel] = (tmp_path / "wheels").iterdir()
     listed = run(sys.executable, "-m", "zipfile", "--list", wheel).stdout
     assert "harness/migrations/versions/0001_tables.py" in listed
+    assert wheel.name.startswith(f"celery_job_harness-{harness.__version__}-")
 
 
 @pytest.mark.process

@@ -1,0 +1,42 @@
+name: Campaigns
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  campaign:
+    name: make ${{ matrix.target }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          - celery-suite
+          - compat-release
+          - crash-sweep
+          - failover
+          - failures
+          - fuzz
+          - model
+          - order
+          - races
+          - rollout
+          - soak
+          - sources
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: ./.github/actions/servers
+      - if: matrix.target == 'failover'
+        run: |
+          micromamba create -qy -p "$RUNNER_TEMP/rabbitmq4" -c conda-forge 'rabbitmq-server=4'
+          echo "RABBITMQ4_PREFIX=$RUNNER_TEMP/rabbitmq4" >>"$GITHUB_ENV"
+      # With CI=true, pytest would reject the missing browser and Prometheus, which the CI workflow covers.
+      - run: env -u CI make ${{ matrix.target }}

@@ -1,0 +1,50 @@
+"""The version, and the GitHub workflows that test and publish it."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from ruamel.yaml import YAML
+
+import harness
+from harness.cli import harness as cli
+from tests.compat.versions.lanes import LANES, PROJECT
+from tests.rigs.workers import ROOT
+
+WORKFLOWS = ROOT / ".github" / "workflows"
+
+
+def read_matrix(workflow, job):
+    return YAML(typ="safe").load(WORKFLOWS / workflow)["jobs"][job]["strategy"]["matrix"]
+
+
+def test_version_option_needs_no_app():
+    assert CliRunner().invoke(cli, ["--version"]).output == f"celery-job-harness {harness.__version__}\n"
+
+
+def test_changelog_starts_with_this_version():
+    assert re.findall(r"^## (.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0] == harness.__version__
+
+
+def test_ci_runs_every_lane_and_declared_python():
+    entries = read_matrix("ci.yaml", "versions")["include"]
+    assert entries == [
+        {"lane": name, "python": lane.python or "3.11", "postgres": lane.postgres or 18} for name, lane in LANES.items()
+    ]
+    declared = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"]))
+    assert {entry["python"] for entry in entries} == set(declared)
+
+
+def test_scheduled_campaigns_are_make_targets():
+    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert set(read_matrix("campaigns.yaml", "campaign")["target"]) <= set(targets)
+
+
+@pytest.mark.process
+def test_workflows_match_their_schema():
+    command = [Path(sys.executable).with_name("check-jsonschema"), "--builtin-schema", "vendor.github-workflows"]
+    done = subprocess.run([*command, *WORKFLOWS.iterdir()], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout
