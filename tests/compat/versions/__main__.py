@@ -43,7 +43,7 @@ LONG = (
     # These depend on bytecode and tracebacks, which change with each Python.
     "tests/checks/test_base_classes.py",
     "tests/compat/test_programs.py",
-    "tests/core/test_failure.py",
+    "tests/core/test_classify.py",
     "tests/db",
     "tests/tracking",
     "tests/brokers/test_redis_heartbeats.py",
