@@ -17,6 +17,8 @@ from harness.core.text import masked
 from harness.dev.server import write_secret
 
 DATABASE = "HARNESS_DATABASE_URL"
+#: The conventional variable from which applications build their own connection.
+APP_DATABASE = "DATABASE_URL"
 BROKER = "CELERY_BROKER_URL"
 RESULTS = "CELERY_RESULT_BACKEND"
 #: The data folder of the dev run that set these variables.
@@ -109,9 +111,9 @@ class EnvFile:
     def __init__(self, data: Path) -> None:
         self.data, self.path = data, data / "env"
 
-    def write(self, env: Mapping[str, str]) -> None:
-        """Write the server variables of `env` to a file that only its owner can read."""
-        lines = [f"export {name}={shlex.quote(env[name])}\n" for name in NAMES if name in env]
+    def write(self, env: Mapping[str, str], *more: str) -> None:
+        """Write the server variables of `env`, and those named in `more`, to a file that only its owner can read."""
+        lines = [f"export {name}={shlex.quote(env[name])}\n" for name in (*NAMES, *more) if name in env]
         lines.append(f"export {FOLDER}={shlex.quote(str(self.data))}\n")
         write_secret(self.path, "".join(lines))
         (self.data / ".gitignore").write_text("*\n")

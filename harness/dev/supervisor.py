@@ -14,9 +14,11 @@ from importlib import util
 from pathlib import Path
 from types import FrameType
 
+from harness.core.errors import ConfigError
 from harness.db.database import with_driver
-from harness.dev import flower
+from harness.dev import app_connection, flower
 from harness.dev.environment import (
+    APP_DATABASE,
     BROKER,
     DATABASE,
     FOLDER,
@@ -24,6 +26,7 @@ from harness.dev.environment import (
     EnvFile,
     configured,
     describe_origin,
+    get_harness,
     without_password,
 )
 from harness.dev.postgres import Postgres
@@ -205,15 +208,13 @@ class _Run:
         self._env_file.forget(self._env)
         _print_status("data", f"{_short(self._data)}  (embedded servers, beat and Flower state)")
         found = configured(self._app_name)
-        if found.uses_app_connection and not self._on_configured:
-            raise ServiceError(
-                "jobs use the application's own connection (database= or sessions=), which an embedded PostgreSQL "
-                f"cannot replace. Pass --configured to migrate and use {without_password(found.database or '')}"
-            )
+        redirects_app = found.uses_app_connection and not self._on_configured
         database, broker = (found.database, found.broker) if self._on_configured else (None, None)
         if database is None:
             self._start_server(postgres := Postgres(self._data / "postgres"))
             self._env[DATABASE] = with_driver(postgres.url).render_as_string(hide_password=False)
+            if redirects_app:
+                self._redirect_app(postgres.url, found.database or "")
         else:
             _print_status("postgres", f"{describe_origin(DATABASE)}, {without_password(database)}  (will be migrated)")
         if broker is None:
@@ -233,7 +234,21 @@ class _Run:
         if not self._on_configured:
             self._env[FOLDER] = str(self._data)  # suppresses the worker's production-only warnings
         if self._services:
-            self._env_file.write(self._env)
+            self._env_file.write(self._env, *([APP_DATABASE] if redirects_app else []))
+
+    def _redirect_app(self, embedded: str, configured_url: str) -> None:
+        """Move the application's own connection to the embedded server, or raise before anything is written."""
+        try:
+            self._env[APP_DATABASE] = app_connection.build_url(get_harness(self._app_name), embedded)
+        except ConfigError as error:
+            raise ServiceError(f"{error} To use the app's own database, pass --configured") from error
+        if not app_connection.follows(self._app_name, self._env):
+            raise ServiceError(
+                f"jobs use the application's own connection, which does not follow {APP_DATABASE}. Build it from that "
+                f"variable to use the embedded PostgreSQL. Pass --configured to migrate and use "
+                f"{without_password(configured_url)} instead"
+            )
+        _print_status("app", f"{APP_DATABASE} points to it; create the app's own tables from another shell")
 
     def _start_server(self, service: Service) -> None:
         service.start()

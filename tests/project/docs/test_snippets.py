@@ -15,6 +15,15 @@ from tests.rigs.forked import celery
 
 #: Pages that have their own tests, and the generated page of signatures.
 NO_MODULE = (DOCS / "tutorial.md", DOCS / "howto" / "from-plain-celery.md", DOCS / "reference" / "api.md")
+#: The module from which the guides import the application's sessions.
+DATABASE_MODULE = """
+import os
+from sqlalchemy import create_engine
+from sqlalchemy.orm import sessionmaker
+
+engine = create_engine(os.environ["DATABASE_URL"])
+SessionLocal = sessionmaker(engine)
+"""
 
 
 def python(page: Path) -> str:
@@ -34,9 +43,11 @@ def test_python_snippets_run(page: Path, database: str, redis_url: str, tmp_path
     """Run all of a page's Python blocks as one module."""
     text = python(page)
     (tmp_path / "test_page.py").write_text(text)
+    (tmp_path / "database.py").write_text(DATABASE_MODULE)
     compile(text, str(page), "exec")  # a SyntaxWarning is an error here
     has_tests = "\ndef test_" in text or "\nasync def test_" in text
-    environment = os.environ | {"HARNESS_DATABASE_URL": database, "CELERY_BROKER_URL": redis_url}
+    url = database.replace("postgresql://", "postgresql+psycopg2://")
+    environment = os.environ | {"DATABASE_URL": url, "HARNESS_DATABASE_URL": database, "CELERY_BROKER_URL": redis_url}
     if has_tests:
         done = run_tests("test_page.py", environment, tmp_path, workers=text.count("(harness_worker: Worker)"))
     else:

@@ -25,7 +25,7 @@ class Reader:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        unset = ("HARNESS_DATABASE_URL", "CELERY_BROKER_URL", "HARNESS_DEV_FOLDER")
+        unset = ("DATABASE_URL", "HARNESS_DATABASE_URL", "CELERY_BROKER_URL", "HARNESS_DEV_FOLDER")
         self.env = {k: v for k, v in os.environ.items() if k not in unset} | {"PATH": path, "COLUMNS": "80"}
 
     def run(self, line: str) -> str:

@@ -1,0 +1,38 @@
+"""Point an application's own connection (`sessions=` or `database=`) at the embedded PostgreSQL.
+
+The application builds that connection itself, so all that can be done is to set DATABASE_URL and see if it follows.
+"""
+
+import os
+import subprocess
+import sys
+from collections.abc import Mapping
+
+from sqlalchemy import URL, make_url
+
+from harness.app import Harness
+from harness.dev.environment import APP_DATABASE, get_harness
+
+
+def build_url(harness: Harness, embedded: str) -> str:
+    """Return the embedded server's URL with the scheme that the application expects in DATABASE_URL."""
+    scheme, found, _ = os.environ.get(APP_DATABASE, "").partition("://")
+    if not found:
+        sessions = harness.adapters.sessions
+        scheme = sessions.resolve().bind.engine.url.drivername if sessions else "postgresql"
+    return make_url(embedded).set(drivername=scheme).render_as_string(hide_password=False)
+
+
+def follows(app_name: str, env: Mapping[str, str]) -> bool:
+    """Return whether the app uses the DATABASE_URL of `env` when it is imported there. Opens no connection."""
+    command = [sys.executable, "-m", __name__, app_name]
+    return subprocess.run(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL).returncode == 0
+
+
+def _locate(url: URL) -> tuple[str | None, int | None, str | None]:
+    return url.host, url.port, url.database
+
+
+if __name__ == "__main__":
+    wanted = make_url(os.environ[APP_DATABASE])
+    sys.exit(_locate(get_harness(sys.argv[1]).database.url) != _locate(wanted))
