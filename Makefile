@@ -19,7 +19,7 @@ READY_FOR_PEERS := $(PEERS)/.ready
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-webhooks check lint style types units test compat compat-release lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-peers bench-relay bench-scale celery-suite docs docs-serve screenshots
+.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-peers bench-relay bench-scale celery-suite docs docs-serve screenshots
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -51,6 +51,12 @@ units:
 
 test: $(READY) ## Run the test suite on real servers
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=25
+
+coverage: $(READY) ## List the lines that no test runs, in any process [TESTS="tests/db tests/store"]
+	rm -rf build/coverage
+	-COVERAGE_FILE=$(CURDIR)/build/coverage/data $(BIN)/python -m coverage run -m pytest -q -n $(JOBS) --dist loadfile $(TESTS)
+	COVERAGE_FILE=build/coverage/data $(BIN)/python -m coverage combine --quiet
+	COVERAGE_FILE=build/coverage/data $(BIN)/python -m coverage report
 
 compat: $(READY) ## Test the supported dependency versions [LANES=lowest] [SHORT=1]
 	$(BIN)/python -m tests.compat.versions $(LANES) $(if $(SHORT),--short)
