@@ -47,6 +47,7 @@ nav:
   - Start:
       - Tutorial: tutorial.md
       - Migrating from Celery: howto/from-plain-celery.md
+      - Choosing a setup: howto/setup.md
       - Django: howto/django.md
       - SQLAlchemy, Flask and FastAPI: howto/sqlalchemy.md
       - Tracked tasks: howto/tracking.md
@@ -81,6 +82,7 @@ nav:
       - Glossary: glossary.md
   - Reference:
       - Celery compatibility: reference/celery.md
+      - Upgrade notes: reference/upgrade-notes.md
       - Failure modes: reference/failures.md
       - Size, nesting and rate limits: reference/limits.md
       - Python API: reference/api.md

@@ -1,4 +1,4 @@
-"""Hook into Celery once an app has a `Harness` or a job. Importing the package changes nothing."""
+"""Hook into Celery once an app has a `Harness` or a job. Importing the package leaves Celery unchanged."""
 
 from typing import Any
 

@@ -1,6 +1,6 @@
 """A job's request in the worker's parent, which acknowledges the message once the outcome is committed.
 
-The parent never touches the database. A pool process runs the job and replies with the outcome. If that process dies,
+The parent writes no job's outcome. A pool process runs the job and replies with the outcome. If that process dies,
 `Recorder` has another one record the failure.
 """
 

@@ -16,13 +16,6 @@ from tests.rigs.workers import until
 README = ROOT / "README.md"
 TEXT = README.read_text(encoding="utf-8")
 
-DATABASE = """
-import os
-from sqlalchemy import create_engine
-from sqlalchemy.orm import sessionmaker
-
-SessionLocal = sessionmaker(create_engine(os.environ["DATABASE_URL"]))
-"""
 DJANGO_APP = """
 import os, django
 from celery import Celery
@@ -34,6 +27,12 @@ login = dict(NAME=url.database, USER=url.username, PASSWORD=url.password, HOST=u
 settings.configure(INSTALLED_APPS=["shop"], DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **login}})
 django.setup()
 app = Celery("shop")
+"""
+DJANGO_TABLE = """
+from django.db import connection
+from shop import credit_points
+
+connection.cursor().execute("CREATE TABLE accounts AS SELECT 7 AS id, 0 AS points")
 """
 DJANGO_MODELS = """
 from django.db import models
@@ -58,23 +57,26 @@ def commands(heading: str) -> list[list[str]]:
     return [shlex.split(line, comments=True)[1:] for line in re.findall(r"^celery .*$", part.split("\n## ")[0], re.M)]
 
 
-def write_sqlalchemy_shop(folder: Path) -> None:
-    (folder / "database.py").write_text(DATABASE)
+def write_sqlalchemy_shop(folder: Path) -> str:
+    """Write the app and return the script that sends its jobs."""
     (folder / "shop.py").write_text(marked("sqlalchemy"))
+    return "shop.py"
 
 
-def write_django_shop(folder: Path) -> None:
+def write_django_shop(folder: Path) -> str:
     (shop := folder / "shop").mkdir()
     (shop / "__init__.py").write_text("from shop.celery import app\nfrom shop.tasks import credit_points\n")
     (shop / "celery.py").write_text(DJANGO_APP + marked("django-app"))
     (shop / "models.py").write_text(DJANGO_MODELS)
     (shop / "tasks.py").write_text(marked("django-tasks"))
+    calls = re.findall(r"credit_points\.apply_async.*", marked("sqlalchemy"))
+    (folder / "calls.py").write_text("\n".join([DJANGO_TABLE, *calls]))
+    return "calls.py"
 
 
 @pytest.mark.parametrize("write_shop", [write_sqlalchemy_shop, write_django_shop], ids=["sqlalchemy", "django"])
 def test_example_deduplicates_and_replays(write_shop, empty_database: str, broker_url: str, tmp_path: Path) -> None:
-    write_shop(tmp_path)
-    (tmp_path / "calls.py").write_text(f"from shop import credit_points\n\n{marked('calls')}")
+    script = write_shop(tmp_path)
     environment = os.environ | {"DATABASE_URL": empty_database, "CELERY_BROKER_URL": broker_url}
     log = tmp_path / "worker.log"
 
@@ -86,19 +88,17 @@ def test_example_deduplicates_and_replays(write_shop, empty_database: str, broke
     def points() -> list[tuple[object, ...]]:
         return run_sql(empty_database, "SELECT id, points FROM accounts ORDER BY id")
 
-    run_sql(empty_database, "CREATE TABLE accounts (id int PRIMARY KEY, points int)")
-    run_sql(empty_database, "INSERT INTO accounts VALUES (7, 0)")
-    migrate, _check, start = commands("Run it")
+    migrate, _check, start = commands("On your own servers")
     run(*migrate)
     worker = forked.Forked([*start, "-c", "1", "-l", "INFO"], tmp_path, environment, log)
     try:
-        run("calls.py")
+        run(script)
         until(lambda: " dead job_id=order-2 " in log.read_text() or worker.poll() is not None, 60, "a dead letter")
         assert worker.poll() is None, log.read_text()[-3000:]
         until(lambda: " duplicate job_id=order-1 " in log.read_text(), 60, "a duplicate")
         assert points() == [(7, 50)]
 
-        job, listing, show, replay = commands("When a job fails")
+        _dev, job, listing, show, replay = commands("A first job")
         for command in (job, listing, show):
             assert "there is no account 8" in run(*command)
         run_sql(empty_database, "INSERT INTO accounts VALUES (8, 0)")
