@@ -142,7 +142,7 @@ class Alerts:
         session.execute(text(new), values | {"content": json.dumps(content)})
 
     def lease(self, session: Session, service: str, channels: Collection[str]) -> list[Delivery]:
-        """Lease the due notifications of these channels, oldest first.
+        """Lease the due notifications of these channels that have been due longest.
 
         A notification waits until the earlier ones for its alert and channel are sent.
         """
@@ -155,7 +155,7 @@ class Alerts:
                     SELECT FROM {self.deliveries} e
                     WHERE e.alert_id = d.alert_id AND e.channel = d.channel AND e.sent_at IS NULL AND e.id < d.id
                   )
-                ORDER BY d.id LIMIT {BATCH} FOR UPDATE SKIP LOCKED
+                ORDER BY d.next_at, d.id LIMIT {BATCH} FOR UPDATE SKIP LOCKED
             ), leased AS (
                 UPDATE {self.deliveries} d
                 SET leased_until = now() + interval '{LEASE} s', attempts = attempts + 1

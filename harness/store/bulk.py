@@ -169,14 +169,14 @@ class Bulk:
         return [BulkAct(**{**row, "state": ActState(row["state"])}) for row in rows]
 
     def lease(self, session: Session, service: str) -> list[Leased]:
-        """Lease the unsettled operations that no other process holds."""
+        """Lease the unsettled operations that no other process holds and that have waited longest."""
         # Usually there are none, so avoid a write.
         free = "settled_at IS NULL AND coalesce(leased_until, created_at) <= now()"
         query = f"""
             UPDATE {self.acts} SET leased_until = now() + interval '{LEASE} s'
             WHERE id IN (
-                SELECT id FROM {self.acts} WHERE service = :service AND {free} ORDER BY id LIMIT 20
-                FOR UPDATE SKIP LOCKED
+                SELECT id FROM {self.acts} WHERE service = :service AND {free}
+                ORDER BY coalesce(leased_until, created_at) LIMIT 20 FOR UPDATE SKIP LOCKED
             )
             RETURNING id, actor, action, reason, state, rate, stop_after,
                 extract(epoch FROM now() - paced_at)::float8 AS behind"""
@@ -185,7 +185,7 @@ class Bulk:
     def release(self, session: Session, act_id: int, *, pause: float) -> None:
         """Release an operation's lease. Its next dead letter is due after `pause` seconds."""
         query = f"""
-            UPDATE {self.acts} SET leased_until = NULL, paced_at = now() + :pause * interval '1 s' WHERE id = :id"""
+            UPDATE {self.acts} SET leased_until = now(), paced_at = now() + :pause * interval '1 s' WHERE id = :id"""
         session.execute(text(query), {"id": act_id, "pause": pause})
 
     def next(self, session: Session, act_id: int, limit: int) -> list[tuple[int, int]]:

@@ -22,7 +22,7 @@ from harness.store.tables import CAUSE, CAUSE_COUNTS, Tables
 SLOT = 300
 #: Seconds after its latest failure for which a cause counts as still failing.
 STILL_FAILING = 600
-#: Maximum blocking dead letters to inspect.
+#: Maximum blocking dead letters to count.
 MOST_BLOCKING = 10_000
 #: Retention of failure counts.
 KEPT = timedelta(days=14)
@@ -338,14 +338,17 @@ _NEWEST = f"""
 # Reads only the aggregated counts, and fetches texts only for the rows returned.
 _FIND = f"""
     WITH blocking AS MATERIALIZED (
-        SELECT l.consumer, l.reason, l.fingerprint, count(DISTINCT p.ordering_key) AS blocks
-        FROM (SELECT * FROM {{places}} WHERE service = :service AND blocks LIMIT {MOST_BLOCKING}) p
-        JOIN {{letters}} l ON l.id = p.letter_id
-        WHERE l.resolved_at IS NULL AND {_IN_TENANTS.format(tenant="coalesce(l.tenant, '')")}
-          AND EXISTS (
-            SELECT FROM {{inbox}} i
-            WHERE i.service = p.service AND i.ordering_key = p.ordering_key AND i.sequence > p.sequence
-          )
+        SELECT consumer, reason, fingerprint, count(DISTINCT ordering_key) AS blocks FROM (
+            SELECT l.consumer, l.reason, l.fingerprint, p.ordering_key
+            FROM {{places}} p JOIN {{letters}} l ON l.id = p.letter_id
+            WHERE p.service = :service AND p.blocks AND l.resolved_at IS NULL
+              AND {_IN_TENANTS.format(tenant="coalesce(l.tenant, '')")}
+              AND EXISTS (
+                SELECT FROM {{inbox}} i
+                WHERE i.service = p.service AND i.ordering_key = p.ordering_key AND i.sequence > p.sequence
+              )
+            LIMIT {MOST_BLOCKING}
+        ) few
         GROUP BY 1, 2, 3
     ), counted AS (
         SELECT c.*, {", ".join(f"sum(t.{name}::integer) AS {name}" for name in CAUSE_COUNTS)},

@@ -142,6 +142,13 @@ def test_bulk_honours_rate_and_failure_limit(console: Console, place: Place) -> 
     assert work(place) == 0
 
 
+def test_operations_that_await_their_jobs_do_not_hold_up_a_new_one(console: Console, place: Place) -> None:
+    for number in range(21):
+        place.dead(f"j{number}", tenant="A")
+        begin(console, action="replay", expect=1)
+        assert work(place) + work(place) == 1
+
+
 def test_cancel_leaves_the_rest(console: Console, place: Place) -> None:
     ids = [place.dead(f"j{number}", tenant="A") for number in range(3)]
     act = begin(console, action="replay", expect=3)
