@@ -108,6 +108,7 @@ class Relay:
                 failures = 0
             except Exception as error:
                 failures += 1
+                self.cursor.progress.rewind()
                 if failures in (1, 10) or failures % 100 == 0:
                     log.warning("relay: publishing failed, retrying: %s", f"{type(error).__name__}: {error}"[:300])
                 state = tenacity.RetryCallState(None, None, (), {})  # type: ignore[arg-type]
@@ -219,6 +220,8 @@ class Relay:
     def _release(self, rows: list[InboxRow], *, delay: float = 0.0, error: str | None) -> None:
         if not rows:
             return
+        if not delay:
+            self.cursor.progress.rewind()
         try:
             with self.database.begin("release", rows[0].job_id) as session:
                 self.store.inbox.release(session, rows, delay=delay, error=error)

@@ -148,7 +148,6 @@ def build_delivery(
         # A worker that did not know the task wrote this row. No other consumer name is accepted from a message.
         consumer = unknown
     ignored = marks.get(IGNORES, "").split() if from_relay else []
-    priority = received.message.properties.get("priority")
     arrival = Arrival(
         service=service,
         consumer=consumer or unknown,
@@ -158,7 +157,7 @@ def build_delivery(
         digest=digest,
         ordering_key=header_string(headers.get(ORDERING_KEY)) or marks.get(ORDERED),
         tenant=header_string(headers.get(TENANT)),
-        priority=priority if type(priority) is int and -32_768 <= priority <= 32_767 else 0,
+        priority=get_priority(received.message),
         correlation_id=get_correlation_id(headers, received.message.properties, job_id),
     )
     return Delivery(
@@ -177,6 +176,12 @@ def build_delivery(
         paused=PAUSED in marks,
         relay_consumer=marks.get(CONSUMER),
     )
+
+
+def get_priority(message: Message) -> int:
+    """Return a message's priority, or 0 if it has none that can be stored."""
+    priority = message.properties.get("priority")
+    return priority if type(priority) is int and -32_768 <= priority <= 32_767 else 0
 
 
 def get_job_id(received: BrokerMessage) -> str:

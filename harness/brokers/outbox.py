@@ -1,12 +1,14 @@
 """Store a captured message together with its route, and publish it later exactly as Celery would have."""
 
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from celery import Celery
 from kombu import Exchange, Producer, Queue, binding
 
 from harness.brokers.capture import Captured
+from harness.brokers.messages import decode_payload, parse_timestamp
 from harness.brokers.sending import publish
 from harness.core.message import Message
 
@@ -14,6 +16,8 @@ from harness.core.message import Message
 ROUTE = "harness_route"
 #: The task name stored for a monitoring event.
 EVENT = "(event)"
+#: How long before its ETA a task is published. The worker waits for the rest, so the task still starts on time.
+AHEAD_OF_ETA = timedelta(seconds=5)
 
 
 def with_route(captured: Captured) -> Message:
@@ -25,6 +29,29 @@ def with_route(captured: Captured) -> Message:
         "expiration": captured.expiration,
     }
     return replace(captured.message, properties=captured.message.properties | {ROUTE: route})
+
+
+def get_publish_time(captured: Captured) -> datetime | None:
+    """Return the time until which a task with an ETA stays in the outbox, or None to publish it at once."""
+    message = captured.message
+    delayed_by_broker = (
+        captured.exchange_name.startswith("celery_delayed_")
+        or "x-delay" in message.headers
+        or "DelaySeconds" in message.properties
+    )
+    if captured.task is None or delayed_by_broker:  # that delay would be added to the wait
+        return None
+    fields = message.headers if "task" in message.headers else _read_protocol_1(message)
+    eta = parse_timestamp(fields.get("eta"))
+    return eta - AHEAD_OF_ETA if eta is not None and eta > datetime.now(UTC) + AHEAD_OF_ETA else None
+
+
+def _read_protocol_1(message: Message) -> dict[str, Any]:
+    """Return the fields in the body of a message that this process has just serialised."""
+    try:
+        return dict(decode_payload(message, [message.content_type]))
+    except Exception:
+        return {}
 
 
 def publish_stored(app: Celery, producer: Producer, message: Message) -> None:

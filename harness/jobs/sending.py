@@ -16,8 +16,16 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from harness.brokers.capture import Captured, Sink
-from harness.brokers.messages import ETA, TENANT, BrokerMessage, build_delivery, decode_arguments, header_string
-from harness.brokers.outbox import EVENT, with_route
+from harness.brokers.messages import (
+    ETA,
+    TENANT,
+    BrokerMessage,
+    build_delivery,
+    decode_arguments,
+    get_priority,
+    header_string,
+)
+from harness.brokers.outbox import EVENT, get_publish_time, with_route
 from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.text import bounded, uuid7
@@ -188,9 +196,18 @@ def build_outbox_entry(harness: Runtime, captured: Captured) -> Entry:
     service, task = harness.settings.service, bounded(captured.task or EVENT, 255)
     tenant = header_string(captured.message.headers.get(TENANT))
     consumer = outside_consumer(service, task)
-    arrival = Arrival(outbox_service(service), consumer, task, uuid7(), with_route(captured), tenant=tenant)
+    arrival = Arrival(
+        outbox_service(service),
+        consumer,
+        task,
+        uuid7(),
+        with_route(captured),
+        tenant=tenant,
+        priority=get_priority(captured.message),
+    )
     # Any delay counts from the statement instead of the transaction, which keeps the messages in order.
-    return Entry(arrival, delay=1e-6)
+    publish_at = get_publish_time(captured)
+    return Entry(arrival, delay=1e-6) if publish_at is None else Entry(arrival, eta=publish_at)
 
 
 class _Buffer:

@@ -58,10 +58,13 @@ class KeyLocks:
                 )) AS m(key)
             )"""
 
-    def snapshot(self, service: str) -> str:
-        """Return SQL that draws a sequence value and then reads the locks, if the service has ordered jobs."""
+    def snapshot(self, service: str, *, always: str = "false") -> str:
+        """Return SQL that draws a sequence value and then reads the locks, if the service has ordered jobs.
+
+        The condition `always` skips looking for such jobs, which is slow while an open snapshot keeps deleted rows.
+        """
         return f"""
-        SELECT set_config('harness.drawn', CASE WHEN EXISTS (
+        SELECT set_config('harness.drawn', CASE WHEN {always} OR EXISTS (
             SELECT FROM {self.inbox} i WHERE i.service = {service} AND i.sequence IS NOT NULL
         ) THEN nextval('{self.sequence}') ELSE 0 END::text, true);
         SELECT set_config('harness.seen_locks', CASE WHEN current_setting('harness.drawn') = '0' THEN '{{}}' ELSE (

@@ -8,7 +8,7 @@ turn, because its handler will not run again.
 """
 
 import json
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -18,13 +18,14 @@ from sqlalchemy import Table, TextClause, text
 from sqlalchemy.orm import Session
 
 from harness.store.key_locks import KeyLocks
-from harness.store.lanes import TENANT, DueLanes, LaneSearch, Progress, Share
+from harness.store.lane_search import LaneIndex, LaneIndexes, Progress, dump_shares
+from harness.store.lanes import DueLanes, Read
 from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN, Order
-from harness.store.pauses import PAUSED, RELEASED, Pauses
-from harness.store.tables import DUE, IN_FLIGHT, PRIORITY_CLASS
+from harness.store.pauses import PAUSED, Pauses
+from harness.store.tables import DUE, IN_FLIGHT
 
-#: Seconds (±25%) for which a row waiting for its turn is set aside.
-SET_ASIDE = 3600.0
+#: The time until which a row that is paused or waits for its turn is set aside: an hour, ±25%.
+SET_ASIDE = "now() + (0.75 + random() / 2) * interval '1 hour'"
 #: Maximum seconds between checks of a row that an open transaction holds up.
 LONGEST_HOLD = 2.0
 #: The factor by which a poll reads more rows while most are waiting for their turn.
@@ -71,7 +72,7 @@ class InFlight:
     #: The number of further rows that each consumer may have.
     rooms: Mapping[str, int] = field(default_factory=dict)
     #: The IDs of rows whose lease has expired. They may be running or queued, so they keep their place.
-    expired: Sequence[int] = ()
+    expired: list[int] = field(default_factory=list)
 
 
 class Dispatch:
@@ -79,9 +80,8 @@ class Dispatch:
 
     def __init__(self, inbox: Table, order: Order, locks: KeyLocks, pauses: Pauses) -> None:
         self.inbox, self.order, self.locks, self.pauses = inbox, order, locks, pauses
-        self.lanes = LaneSearch(inbox)
+        self.indexes = LaneIndexes(inbox)
         self._in_flight = text(self._in_flight_statement())
-        # One variant per schema revision: older ones lack `order_places` or `pauses`.
         self._lease = cache(self._lease_statement)
 
     def lease(
@@ -97,24 +97,26 @@ class Dispatch:
         cursor: Cursor,
     ) -> list[Any]:
         """Lease up to `limit` due rows of a service, advance `cursor`, and return the rows in publishing order."""
-        lanes, look = cursor.progress.lanes, limit * DEEP if cursor.deep else limit
-        # After a batch in which every row was locked, try the remaining lanes before finding the same ones again.
-        self.lanes.search(session, service, cursor.progress, only_new=cursor.more and not cursor.looked)
+        progress, lanes = cursor.progress, cursor.progress.lanes
+        look = limit * DEEP if cursor.deep else limit
+        index = self.indexes.choose(session)
+        index.search(session, service, progress)
         in_flight = self._count_in_flight(session, service, caps, lanes)
         shares = lanes.shares(look, in_flight.rooms, highest_first=highest_first)
-        read: Sequence[Any] = ()
+        rows: Sequence[Any] = ()
         if shares or in_flight.expired:
             _keep_planner_memory(session)
-            places = self.order.has_places(session)
-            values: dict[str, Any] = {"service": service, "shares": _dump(shares), "expired": list(in_flight.expired)}
-            values |= {"limit": limit, "look": look, "lease": lease, "longest": longest}
-            read = session.execute(self._lease(places, places and self.pauses.exists(session)), values).all()
-        _advance(lanes, shares, read, cut_short=len(read) >= look)
-        changed = [row for row in read if row.id is not None]
+            values: dict[str, Any] = {"service": service, "shares": dump_shares(shares), "expired": in_flight.expired}
+            values |= {"limit": limit, "look": look, "lease": lease, "longest": longest, "crowded": progress.crowded}
+            rows = session.execute(self._lease(index, self.pauses.exists(session)), values).all()
+        read = [Read(row.share, (row.due, row.read_id), row.id is not None) for row in rows if row.share is not None]
+        lanes.advance(shares, read, cut_short=len(rows) >= look)
+        changed = [row for row in rows if row.id is not None]
         sent = [row for row in changed if row.turn == "go"]
         taken = Counter(row.consumer for row in sent)
         full = {consumer for consumer, room in in_flight.rooms.items() if room <= taken[consumer]}
         cursor.looked, cursor.more = len(changed), bool(lanes.consumers() - full)
+        progress.fruitless = cursor.more and not changed
         cursor.deep = len(changed) >= look and len(sent) < limit / 2
         cursor.held = min((float(row.again) for row in changed if row.turn == "held"), default=None)
         sign = -1 if highest_first else 1
@@ -143,55 +145,36 @@ class Dispatch:
                 ) few
             ) published WHERE current_setting('harness.counting')::boolean"""
 
-    def _lease_statement(self, blocks: bool, pauses: bool) -> TextClause:
+    def _lease_statement(self, index: LaneIndex, pauses: bool) -> TextClause:
         """Build the statement that yields every row it reads, with a NULL `id` if the batch had no room for it."""
-        no_pauses = "SELECT '' AS what, '' AS name, NULL AS rate WHERE false"
         return text(f"""
-            {self.locks.snapshot(":service")}
+            {self.locks.snapshot(":service", always=":crowded")}
             WITH seen_locks AS MATERIALIZED (SELECT unnest(current_setting('harness.seen_locks')::bigint[]) AS number),
-                pauses AS MATERIALIZED ({self.pauses.of_service() if pauses else no_pauses}),
-                due AS MATERIALIZED ({self._lock_due()}),
-                judged AS MATERIALIZED (SELECT d.*, {self._turn("d", blocks)} AS turn FROM due d),
+                pauses AS MATERIALIZED ({self.pauses.of_service(exists=pauses)}),
+                due AS MATERIALIZED ({self._lock_due(index)}),
+                judged AS MATERIALIZED (SELECT d.*, {self._turn("d")} AS turn FROM due d),
                 batch AS ({_BATCH}),
                 changed AS ({self._update()})
-            SELECT j.share, j.due, j.turn, changed.* FROM judged j LEFT JOIN changed USING (id)""")
+            SELECT j.id AS read_id, j.share, j.due, j.turn, changed.* FROM judged j LEFT JOIN changed USING (id)""")
 
-    def _lock_due(self) -> str:
+    def _lock_due(self, index: LaneIndex) -> str:
         """Return a query that locks the rows in `:expired`, then those of each share, until it has `:look`."""
-        inbox = self.inbox.fullname
-        columns = (
-            "id, service, consumer, job_id, ordering_key, sequence, created_at, available_at, task, queue, tenant, "
-            f"relay_error, {DUE} AS due"
-        )
-        # BETWEEN is redundant. Without it, statistics that show a single lane make the planner read `inbox_due_idx`.
+        expired = "id = ANY(CAST(:expired AS bigint[]))"
         return f"""
             SELECT NULL AS share, again.* FROM (
-                SELECT {columns} FROM {inbox}
-                WHERE id = ANY(CAST(:expired AS bigint[])) AND {IN_FLIGHT} AND leased_until <= now() IS TRUE
-                FOR UPDATE SKIP LOCKED
+                SELECT {_JUDGED_BY}, {DUE} AS due FROM {self.inbox.fullname}
+                WHERE {expired} AND (relay_error IS NULL AND leased_until <= now()) IS TRUE FOR UPDATE SKIP LOCKED
             ) again
-            UNION ALL
-            SELECT s.number, lane.* FROM json_to_recordset(CAST(:shares AS json))
-                AS s(number int, class int, of_consumer text, of_tenant text, since timestamptz, most int)
-            CROSS JOIN LATERAL (
-                SELECT {columns} FROM {inbox}
-                WHERE service = :service AND {PRIORITY_CLASS} = s.class AND consumer = s.of_consumer
-                  AND {TENANT} = s.of_tenant AND {TENANT} BETWEEN s.of_tenant AND s.of_tenant
-                  AND {DUE} BETWEEN s.since AND now() AND id <> ALL(CAST(:expired AS bigint[]))
-                ORDER BY {DUE} LIMIT s.most FOR UPDATE SKIP LOCKED
-            ) lane
+            UNION ALL {index.lock_shares(_JUDGED_BY, f"NOT {expired}")}
             LIMIT :look"""
 
-    def _turn(self, row: str, blocks: bool) -> str:
+    def _turn(self, row: str) -> str:
         """Return SQL that decides whether `row` may `go`, is `paused`, goes `back` to wait, or is `held` briefly."""
         order = self.order
         return f"""CASE
-            WHEN EXISTS (
-                SELECT 1 FROM pauses p WHERE {self.pauses.match("p", row)}
-                  AND (p.rate IS NULL OR {row}.relay_error IS DISTINCT FROM '{RELEASED}')
-            ) AND {order.is_claim(row)} IS NOT TRUE THEN 'paused'
+            WHEN {self.pauses.holds("pauses", row)} AND {order.is_claim(row)} IS NOT TRUE THEN 'paused'
             WHEN {row}.sequence IS NULL THEN 'go'
-            WHEN NOT ({order.is_first(row, blocks)} AND {order.is_free(row)})
+            WHEN NOT ({order.is_first(row)} AND {order.is_free(row)})
             THEN CASE WHEN {order.is_claim(row)} THEN 'go' ELSE 'back' END
             WHEN {self.locks.is_held(row)} THEN 'held'
             ELSE 'go' END"""
@@ -206,7 +189,7 @@ class Dispatch:
                         + least(:lease * power(2, least(i.dispatches, 30)), :longest) * interval '1 second'
                     WHEN 'held' THEN now() + least({LONGEST_HOLD}, greatest(0.02,
                         extract(epoch FROM now() - greatest(b.created_at, b.available_at)) / 4)) * interval '1 second'
-                    ELSE now() + {SET_ASIDE} * (0.75 + random() / 2) * interval '1 second' END,
+                    ELSE {SET_ASIDE} END,
                 relay_error = CASE b.turn WHEN 'back' THEN '{WAITS_ITS_TURN}' WHEN 'held' THEN '{HELD_BY_TRANSACTION}'
                     WHEN 'paused' THEN '{PAUSED}' END,
                 dispatches = i.dispatches + CASE WHEN b.turn = 'go' THEN 1 ELSE 0 END,
@@ -216,34 +199,14 @@ class Dispatch:
             RETURNING {returned}, extract(epoch FROM i.leased_until - now()) AS again"""
 
 
+#: The columns that decide a row's turn.
+_JUDGED_BY = (
+    "id, service, consumer, job_id, ordering_key, sequence, created_at, available_at, task, queue, tenant, relay_error"
+)
 #: Selects the first `:limit` rows that may go, and all rows to set aside.
 _BATCH = """
-    SELECT * FROM (SELECT *, row_number() OVER (PARTITION BY turn ORDER BY share NULLS FIRST, due) AS nth FROM judged) j
+    SELECT * FROM (SELECT *, count(*) FILTER (WHERE turn = 'go') OVER (ROWS UNBOUNDED PRECEDING) AS nth FROM judged) j
     WHERE turn <> 'go' OR nth <= :limit"""
-
-
-def _dump(shares: Sequence[Share]) -> str:
-    names = ("number", "class", "of_consumer", "of_tenant", "since", "most")
-    values = [(number, *share.lane, share.since.isoformat(), share.rows) for number, share in enumerate(shares)]
-    return json.dumps([dict(zip(names, one, strict=True)) for one in values])
-
-
-def _advance(lanes: DueLanes, shares: Sequence[Share], read: Sequence[Any], *, cut_short: bool) -> None:
-    """Send the lanes that had their turn to the back, and forget those that ran out of rows."""
-    rows_of: dict[int, list[Any]] = defaultdict(list)
-    for row in read:
-        if row.share is not None:
-            rows_of[row.share].append(row)
-    last = max(rows_of, default=-1) if cut_short else len(shares)
-    for number, share in enumerate(shares[: last + 1]):
-        rows = rows_of[number]
-        left = [row.due for row in rows if row.id is None]
-        if left and len(left) == len(rows):
-            continue  # the batch was full before this lane's turn
-        if left or len(rows) == share.rows or number == last:
-            lanes.requeue(share.lane, min(left, default=max(row.due for row in rows)))
-        else:
-            lanes.remove(share.lane)
 
 
 def _keep_planner_memory(session: Session) -> None:

@@ -29,6 +29,8 @@ HELD_BY_TRANSACTION = "held by a transaction that is still open"
 MAX_COUNTED = 10_000
 #: The number of rows per priority class to read when checking for a due one.
 PROBE_ROWS = 20
+#: Wakes a row that was set aside. A busy relay finds it sooner than if it kept its earlier due time.
+_DUE_NOW = "available_at = greatest(available_at, now()), leased_until = NULL, relay_error = NULL"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +56,7 @@ class Turn(StrEnum):
 
 
 class Order:
-    """Queries that enforce ordering. `order_places` stores the positions of dead-lettered jobs.
-
-    That table was added in revision 0004. On an older schema, dead letters never block a key.
-    """
+    """Queries that enforce ordering. `order_places` stores the positions of dead-lettered jobs."""
 
     def __init__(self, inbox: Table, letters: Table, places: Table, fences: Table) -> None:
         self.inbox, self.letters, self.places, self.fences = inbox, letters, places, fences
@@ -66,21 +65,17 @@ class Order:
         self._ahead = f"sequence > coalesce((SELECT last_value FROM pg_sequences WHERE {numbers}), 0)"
         same_row = "consumer = %(consumer)s AND job_id = %(job_id)s AND generation = %(generation)s"
         # Two statements in one round trip: the second runs under the lock, and so sees what its last holder committed.
-        self._turn = {
-            blocks: (
-                f"SELECT set_config('harness.turn', pg_try_advisory_xact_lock({self.lock('i')})::text, true) "
-                f"FROM {inbox.fullname} i WHERE {same_row}; "
-                f"SELECT current_setting('harness.turn'), {self.is_first('i', blocks)}, {self.is_claimed('i')} "
-                f"FROM {inbox.fullname} i WHERE {same_row}"
-            )
-            for blocks in (False, True)
-        }
+        self._turn = (
+            f"SELECT set_config('harness.turn', pg_try_advisory_xact_lock({self.lock('i')})::text, true) "
+            f"FROM {inbox.fullname} i WHERE {same_row}; "
+            f"SELECT current_setting('harness.turn'), {self.is_first('i')}, {self.is_claimed('i')} "
+            f"FROM {inbox.fullname} i WHERE {same_row}"
+        )
 
     def take_turn(self, session: Session, key: Key, generation: int) -> Turn:
         """Lock the row's ordering key for this transaction if it has its turn. Never blocks."""
-        sql = self._turn[self.has_places(session)]
         parameters = {"consumer": key.consumer, "job_id": key.job_id, "generation": generation}
-        found = first_row(session.connection(), sql, parameters)
+        found = first_row(session.connection(), self._turn, parameters)
         if found is None:
             return Turn.gone
         locked, is_first, claimed = found
@@ -90,8 +85,6 @@ class Order:
 
     def keep_position(self, session: Session, letter_id: int, position: Position, *, blocks: bool) -> None:
         """Store a dead job's position for its replay. With `blocks`, its key waits until the dead letter is closed."""
-        if not self.has_places(session):
-            return
         row = insert(self.places).values(
             letter_id=letter_id,
             service=position.service,
@@ -104,15 +97,11 @@ class Order:
 
     def get_sequence(self, session: Session, letter_id: int) -> int | None:
         """Return a dead job's position, or None if it is unordered or predates `order_places`."""
-        if not self.has_places(session):
-            return None
         t = self.places
         return session.scalar(select(t.c.sequence).where(t.c.letter_id == letter_id))
 
     def blocks(self, session: Session, letter_id: int) -> bool:
         """Return whether a dead letter blocks its ordering key."""
-        if not self.has_places(session):
-            return False
         t, d = self.places, self.letters
         query = select(t.c.letter_id).join(d, d.c.id == t.c.letter_id)
         return (
@@ -125,8 +114,6 @@ class Order:
 
         Return the last ID scanned, or None at the end.
         """
-        if not self.has_places(session):
-            return None
         # Use a correlated subquery, because a join could make the planner scan all dead letters.
         statement = text(f"""
             WITH part AS MATERIALIZED (
@@ -158,8 +145,6 @@ class Order:
 
         `after` is the `since` and `letter_id` of the previous page's last row. `with_jobs` omits keys with no jobs.
         """
-        if not self.has_places(session):
-            return []
         behind = f"""
             SELECT 1 FROM {self.inbox.fullname} i
             WHERE i.service = p.service AND i.ordering_key = p.ordering_key AND i.sequence IS NOT NULL
@@ -193,8 +178,6 @@ class Order:
             .order_by(i.sequence)
             .limit(1)
         )
-        if not self.has_places(session):
-            return oldest or "", None
         t, d = self.places, self.letters
         letter = (
             select(t.c.letter_id)
@@ -206,28 +189,21 @@ class Order:
 
     def ahead(self, session: Session, service: str) -> int:
         """Count the jobs and dead letters whose positions are ahead of this server's sequence."""
-        query = f"""
-            SELECT count(*) FROM {self.inbox.fullname}
-            WHERE service = :service AND sequence IS NOT NULL AND {self._ahead}"""
-        if self.has_places(session):
-            dead = f"SELECT count(*) FROM {self.places.fullname} WHERE service = :service AND {self._ahead}"
-            query = f"SELECT ({query}) + ({dead})"
+        jobs = f"{self.inbox.fullname} WHERE service = :service AND sequence IS NOT NULL AND {self._ahead}"
+        dead = f"{self.places.fullname} WHERE service = :service AND {self._ahead}"
+        query = f"SELECT (SELECT count(*) FROM {jobs}) + (SELECT count(*) FROM {dead})"
         return int(session.scalar(text(query), {"service": service}) or 0)
 
     def renumber(self, session: Session, service: str) -> int:
         """Renumber positions copied from another server to precede new ones, in order. Return the number changed."""
-        tables = {self.inbox: "id", self.places: "letter_id"} if self.has_places(session) else {self.inbox: "id"}
+        tables = {self.inbox: "id", self.places: "letter_id"}
         # Jobs enqueued after the copy keep their positions, which are higher than the renumbered ones.
         since = f"(SELECT max(created_at) FROM {self.inbox.fullname} WHERE service = :service AND {self._ahead})"
         every = (
             f"SELECT 'inbox' AS of, id, sequence FROM {self.inbox.fullname} WHERE service = :service "
-            f"AND sequence IS NOT NULL AND ({self._ahead} OR created_at <= {since})"
+            f"AND sequence IS NOT NULL AND ({self._ahead} OR created_at <= {since}) "
+            f"UNION ALL SELECT 'order_places', letter_id, sequence FROM {self.places.fullname} WHERE service = :service"
         )
-        if len(tables) > 1:
-            every += (
-                f" UNION ALL SELECT 'order_places', letter_id, sequence FROM {self.places.fullname} "
-                "WHERE service = :service"
-            )
         changes = {
             t.name: f"UPDATE {t.fullname} t SET sequence = n.number FROM new n "
             f"WHERE n.of = '{t.name}' AND n.id = t.{key} RETURNING 1"
@@ -238,34 +214,22 @@ class Order:
         numbers = f"SELECT e.*, row_number() OVER (ORDER BY sequence) - count(*) OVER () AS number FROM ({every}) e"
         return int(session.scalar(text(f"WITH new AS ({numbers}), {done} SELECT {total}"), {"service": service}) or 0)
 
-    def has_places(self, session: Session) -> bool:
-        """Return whether `order_places` exists. A positive result is cached per connection."""
-        info = session.connection().info
-        if not info.get("order_places"):
-            query = text("SELECT to_regclass(:name) IS NOT NULL")
-            info["order_places"] = bool(session.scalar(query, {"name": self.places.fullname}))
-        return bool(info["order_places"])
-
     def lock(self, row: str) -> str:
         """Return SQL for the advisory lock number of the inbox row aliased `row`."""
         return f"hashtextextended('{self.inbox.fullname}:' || {row}.service || '/' || {row}.ordering_key, 0)"
 
-    def is_first(self, row: str, blocks: bool) -> str:
-        """Return the condition that no earlier job or, with `blocks`, blocking dead letter precedes `row`."""
+    def is_first(self, row: str) -> str:
+        """Return the condition that no earlier job or blocking dead letter precedes `row`."""
         # Finding the oldest row takes one index probe, whereas EXISTS would scan the table.
-        sql = (
+        return (
             f"{row}.id = (SELECT oldest.id FROM {self.inbox.fullname} oldest WHERE oldest.service = {row}.service "
             f"AND oldest.ordering_key = {row}.ordering_key AND oldest.sequence IS NOT NULL "
-            f"ORDER BY oldest.sequence LIMIT 1)"
+            f"ORDER BY oldest.sequence LIMIT 1) "
+            f"AND NOT EXISTS (SELECT 1 FROM {self.places.fullname} place JOIN {self.letters.fullname} letter "
+            f"ON letter.id = place.letter_id WHERE place.service = {row}.service "
+            f"AND place.ordering_key = {row}.ordering_key AND place.blocks "
+            f"AND place.sequence < {row}.sequence AND letter.resolved_at IS NULL)"
         )
-        if blocks:
-            sql += (
-                f" AND NOT EXISTS (SELECT 1 FROM {self.places.fullname} place JOIN {self.letters.fullname} letter "
-                f"ON letter.id = place.letter_id WHERE place.service = {row}.service "
-                f"AND place.ordering_key = {row}.ordering_key AND place.blocks "
-                f"AND place.sequence < {row}.sequence AND letter.resolved_at IS NULL)"
-            )
-        return sql
 
     def is_free(self, row: str) -> str:
         """Return the condition that no other job with this key is in flight. A replay can arrive while one is."""
@@ -314,7 +278,7 @@ class Wake:
                 SELECT i.id FROM {inbox} i JOIN head USING (id)
                 WHERE i.relay_error IN ({passed_over}) FOR UPDATE OF i SKIP LOCKED
             ), due AS (
-                UPDATE {inbox} i SET leased_until = NULL, relay_error = NULL FROM free
+                UPDATE {inbox} i SET {_DUE_NOW} FROM free
                 WHERE i.id = free.id AND i.relay_error IN ({passed_over}) RETURNING i.id
             )
             SELECT pg_notify('{self.channel}', %(service)s) FROM head
@@ -332,7 +296,7 @@ class Wake:
                 ) lane WHERE lane.likely
             )
         """
-        self._repair = {blocks: text(self._repair_statement(blocks)) for blocks in (False, True)}
+        self._repair = text(self._repair_statement())
 
     def next_in_key(self, database: Database, service: str, ordering_key: str) -> None:
         """Make a key's oldest job due if it is waiting for its turn, and notify the relays.
@@ -360,11 +324,10 @@ class Wake:
 
         Return the key to continue from ("" to restart) and the number of jobs woken.
         """
-        sql = self._repair[self.order.has_places(session)]
-        row = session.execute(sql, {"service": service, "after": after, "most": most}).one()
+        row = session.execute(self._repair, {"service": service, "after": after, "most": most}).one()
         return (row.last if row.scanned >= most else ""), row.woken
 
-    def _repair_statement(self, blocks: bool) -> str:
+    def _repair_statement(self) -> str:
         order, inbox = self.order, self.order.inbox.fullname
         return f"""
             WITH RECURSIVE keys AS (
@@ -385,10 +348,10 @@ class Wake:
                 ) h
             ), stuck AS (
                 SELECT i.id FROM {inbox} i JOIN heads h ON h.id = i.id
-                WHERE h.relay_error = '{WAITS_ITS_TURN}' AND {order.is_free("h")} AND {order.is_first("h", blocks)}
+                WHERE h.relay_error = '{WAITS_ITS_TURN}' AND {order.is_free("h")} AND {order.is_first("h")}
                 FOR UPDATE OF i SKIP LOCKED
             ), woken AS (
-                UPDATE {inbox} i SET leased_until = NULL, relay_error = NULL FROM stuck
+                UPDATE {inbox} i SET {_DUE_NOW} FROM stuck
                 WHERE i.id = stuck.id RETURNING i.id
             )
             SELECT (SELECT max(ordering_key) FROM keys) AS last, (SELECT count(*) FROM keys) AS scanned,

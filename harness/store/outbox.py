@@ -6,46 +6,77 @@ jobs.
 """
 
 from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
-from sqlalchemy import Row, text
+from sqlalchemy import Row, TextClause, text
 from sqlalchemy.orm import Session
 
-from harness.store.tables import DUE, tables_of
+from harness.store.lane_search import LaneIndex, LaneIndexes, Progress, dump_shares
+from harness.store.lanes import Read
+from harness.store.leases import SET_ASIDE
+from harness.store.pauses import PAUSED, Pauses
+from harness.store.tables import outbox_service, tables_of
 
-_SUFFIX = "/outbox"
+__all__ = ["WITH_OUTBOX", "Outbox", "outbox_service"]
+
 #: SQL condition for both the jobs and the outbox messages of `:service`.
-WITH_OUTBOX = f"service IN (:service, :service || '{_SUFFIX}')"
-
-
-def outbox_service(service: str) -> str:
-    """Return the service name under which the outbox of `service` is stored."""
-    return service + _SUFFIX
+WITH_OUTBOX = f"service IN (:service, :service || '{outbox_service('')}')"
+_COLUMNS = (
+    "id, task, job_id, dispatches, body, content_type, content_encoding, headers, properties, queue, tenant, "
+    "ordering_key, relay_error"
+)
 
 
 class Outbox:
-    """The statements for one service's outbox."""
+    """The statements for one service's outbox, and one relay's position in it."""
 
-    def __init__(self, schema: str, service: str) -> None:
-        self._service = outbox_service(service)
-        table = tables_of(schema).inbox.fullname
-        # Take the strongest table lock first: upgrading it later could deadlock with a waiting migration.
-        self._lock_table = text(f"LOCK TABLE {table} IN ROW EXCLUSIVE MODE")
-        self._due = text(
-            "SELECT id, task, job_id, dispatches, body, content_type, content_encoding, headers, properties, queue "
-            f"FROM {table} WHERE service = :service AND {DUE} <= now() "
-            f"ORDER BY {DUE} LIMIT :limit FOR UPDATE SKIP LOCKED"
-        )
+    def __init__(self, schema: str, service: str, *, highest_first: bool) -> None:
+        tables = tables_of(schema)
+        table = self._table = tables.inbox.fullname
+        self._service, self._highest_first = service, highest_first
+        self._indexes, self._pauses = LaneIndexes(tables.inbox), Pauses(tables.pauses, tables.inbox)
+        self._lock = cache(self._lock_statement)
+        self.progress = Progress()
         self._delete = text(f"DELETE FROM {table} WHERE id = ANY(:ids)")
         self._postpone = text(
             f"UPDATE {table} SET leased_until = clock_timestamp() + :delay * interval '1 second', "
             "relay_error = :error, dispatches = dispatches + :rejected WHERE id = :id"
         )
 
+    @property
+    def has_more(self) -> bool:
+        """Whether more rows may be due."""
+        return any(self.progress.lanes)
+
     def lock_due(self, session: Session, limit: int) -> Sequence[Row[Any]]:
-        """Lock up to `limit` due rows until the transaction ends, and return them oldest first."""
-        session.execute(self._lock_table)
-        return session.execute(self._due, {"service": self._service, "limit": limit}).all()
+        """Lock up to `limit` due rows until the transaction ends, and return them in publishing order.
+
+        Queues and tenants take turns within a priority, and paused rows are set aside. If the caller leaves any of
+        the rows due, it should call `progress.rewind()`.
+        """
+        index, lanes, owner = self._indexes.choose(session), self.progress.lanes, outbox_service(self._service)
+        index.search(session, owner, self.progress)
+        rows: Sequence[Row[Any]] = ()
+        if shares := lanes.shares(limit, {}, highest_first=self._highest_first):
+            values = {"service": owner, "of_service": self._service, "shares": dump_shares(shares), "limit": limit}
+            rows = session.execute(self._lock(index, self._pauses.exists(session)), values).all()
+        lanes.advance(shares, [Read(row.share, (row.due, row.id), True) for row in rows], cut_short=len(rows) >= limit)
+        self.progress.fruitless = self.has_more and not rows
+        sign = -1 if self._highest_first else 1
+        free = [row for row in rows if not row.paused]
+        return sorted(free, key=lambda row: (sign * shares[row.share].lane.priority, row.due, row.id))
+
+    def _lock_statement(self, index: LaneIndex, pauses: bool) -> TextClause:
+        return text(f"""
+            WITH pauses AS MATERIALIZED ({self._pauses.of_service(":of_service", exists=pauses)}),
+                due AS MATERIALIZED ({index.lock_shares(_COLUMNS)} LIMIT :limit),
+                judged AS MATERIALIZED (SELECT d.*, {self._pauses.holds("pauses", "d")} AS paused FROM due d),
+                set_aside AS (
+                    UPDATE {self._table} SET leased_until = {SET_ASIDE}, relay_error = '{PAUSED}'
+                    WHERE id = ANY(ARRAY(SELECT id FROM judged WHERE paused))
+                )
+            SELECT * FROM judged""")
 
     def delete(self, session: Session, ids: list[int]) -> None:
         if ids:

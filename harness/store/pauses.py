@@ -1,6 +1,6 @@
 """Pauses and rate limits for a task, queue, tenant or ordering key (revision 0016).
 
-`harness.store.leases` sets matching inbox rows aside. `release` makes them due again at a limited rate, after the pause
+The relay sets matching inbox and outbox rows aside. `release` makes them due again at a limited rate, after the pause
 or, if it has a `rate`, during it.
 """
 
@@ -18,9 +18,12 @@ from sqlalchemy.dialects.postgresql import INTERVAL, insert
 from sqlalchemy.orm import Session
 
 from harness.store import capabilities
+from harness.store.tables import outbox_service
 
 #: The `relay_error` values of a paused row and of a released one.
 PAUSED, RELEASED = "paused", "goes on after a pause"
+#: Makes a paused row due now.
+_RELEASE = {"leased_until": func.now(), "relay_error": RELEASED}
 #: The default number of jobs released per second after a pause.
 RATE = 100.0
 #: Retention of an ended pause: a relay that has not seen its end may still set rows aside.
@@ -161,20 +164,33 @@ class Pauses:
     def _release_rows(self, session: Session, service: str, what: What, name: str, limit: int) -> int:
         i = self.inbox
         name, tenant = _split_name(what, name)
-        held = [i.c.service == service, i.c.relay_error == PAUSED, i.c[COLUMNS[what]] == name]
+        held = [i.c.relay_error == PAUSED, i.c[COLUMNS[what]] == name]
         held += [] if tenant is None else [i.c.tenant == tenant]
         other = text(
             f"NOT EXISTS (SELECT 1 FROM ({self.of_service()}) p WHERE p.rate IS NULL AND {self.match('p', 'inbox')})"
         )
-        rows = select(i.c.id).where(*held, other.bindparams(service=service)).order_by(i.c.available_at).limit(limit)
-        due = update(i).where(i.c.id.in_(rows.with_for_update(skip_locked=True).scalar_subquery()))
-        return len(session.execute(due.values(leased_until=None, relay_error=RELEASED).returning(i.c.id)).all())
+        rows = select(i.c.id).where(*held, other.bindparams(service=service)).order_by(i.c.available_at)
+        released = 0
+        for owner in (service, outbox_service(service)):
+            first = rows.where(i.c.service == owner).limit(limit - released).with_for_update(skip_locked=True)
+            due = update(i).where(i.c.id.in_(first.scalar_subquery()))
+            released += len(session.execute(due.values(_RELEASE).returning(i.c.id)).all())
+        return released
 
-    def of_service(self) -> str:
-        """Return a query for the active pauses of `:service`."""
+    def of_service(self, service: str = ":service", *, exists: bool = True) -> str:
+        """Return a query for the active pauses of `service`. Unless the table `exists`, it finds none."""
+        if not exists:
+            return "SELECT '' AS what, '' AS name, NULL AS rate WHERE false"
         return (
             f"SELECT what, name, rate FROM {self.table.fullname} "
-            "WHERE service = :service AND (until IS NULL OR until > now())"
+            f"WHERE service = {service} AND (until IS NULL OR until > now())"
+        )
+
+    def holds(self, pauses: str, row: str) -> str:
+        """Return the condition that one of `pauses` keeps the inbox row `row` from being published."""
+        return (
+            f"EXISTS (SELECT FROM {pauses} p WHERE {self.match('p', row)} "
+            f"AND (p.rate IS NULL OR {row}.relay_error IS DISTINCT FROM '{RELEASED}'))"
         )
 
     @staticmethod

@@ -55,6 +55,13 @@ OPERATOR_ACTIONS = "action NOT IN ('dead_lettered', 'resolved', 'viewed')"
 PRIORITY_CLASS = "least(greatest(priority, 0), 9)"
 #: The time at which the relay next considers a row.
 DUE = "coalesce(leased_until, available_at)"
+#: With the priority class, these identify a row's lane. The outbox, whose service name has a slash, keeps the messages
+#: of a queue in order whatever their task. The hash bounds the size of an index entry.
+LANE = {
+    "consumer": "(CASE WHEN strpos(service, '/') > 0 THEN '' ELSE consumer END)",
+    "queue": "hashtext(queue)",
+    "tenant": "coalesce(tenant, '')",
+}
 #: Matches published rows. A row with a `relay_error` was not published, only postponed until `leased_until`.
 IN_FLIGHT = "leased_until IS NOT NULL AND relay_error IS NULL"
 #: The service of a prunable fence. It is NULL while the job has an open dead letter, so that pruning skips it.
@@ -222,6 +229,8 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
         text(DUE),
         _table=table,
     )
+    lane = map(text, (PRIORITY_CLASS, *LANE.values(), DUE))
+    Index("inbox_routes_idx", table.c.service, *lane, table.c.id, _table=table)
     Index("inbox_paused_idx", table.c.service, table.c.available_at, postgresql_where=text("relay_error = 'paused'"))
     Index("inbox_in_flight_idx", table.c.service, table.c.consumer, postgresql_where=text(IN_FLIGHT))
     Index(
@@ -795,6 +804,11 @@ def check_schema_name(schema: str) -> str:
             "Use lower-case letters, digits and underscores, and no reserved word. The default is 'core'."
         )
     return schema
+
+
+def outbox_service(service: str) -> str:
+    """Return the service name under which the outbox of `service` is stored."""
+    return f"{service}/outbox"
 
 
 def qualify(row: str, expression: str) -> str:

@@ -10,7 +10,7 @@ from amqp.exceptions import MessageNacked
 from kombu import Producer
 from sqlalchemy import Row
 
-from harness.brokers.messages import BrokerMessage, build_delivery
+from harness.brokers.messages import BrokerMessage, build_delivery, is_redis
 from harness.brokers.outbox import EVENT, publish_stored
 from harness.brokers.publisher import is_rejection
 from harness.canvas.publishing import AMBIGUOUS_ERRORS, PERMANENT_ERRORS
@@ -41,17 +41,29 @@ class Forwarder:
 
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
-        self._outbox = Outbox(harness.settings.schema_name, harness.settings.service)
+        settings = harness.settings
+        self._outbox = Outbox(settings.schema_name, settings.service, highest_first=not is_redis(harness.app.conf))
         self._connection: Any = None
 
     def __call__(self) -> int:
-        """Publish one batch and return its size. Raises DatabaseUnavailable or the broker's connection error."""
+        """Publish one batch and return its size, or a full batch's if more may be due.
+
+        Raises DatabaseUnavailable or the broker's connection error.
+        """
+        try:
+            size = self._publish_batch()
+        except Exception:
+            self._outbox.progress.rewind()
+            raise
+        return self.harness.settings.relay_batch if self._outbox.has_more else size
+
+    def _publish_batch(self) -> int:
         published: list[int] = []
         undeliverable: list[tuple[Row[Any], Exception]] = []
         outage: Exception | None = None
         with self.harness.database.begin("outbox") as session:
             rows = self._outbox.lock_due(session, self.harness.settings.relay_batch)
-            deadline = time.monotonic() + BATCH_TIMEOUT
+            size, deadline = len(rows), time.monotonic() + BATCH_TIMEOUT
             for row in rows:
                 try:
                     rejection = self._publish(row)
@@ -67,7 +79,9 @@ class Forwarder:
                     self._outbox.postpone(session, row.id, UNROUTABLE_DELAY, _describe(rejection), rejected=True)
                     if row.dispatches + 1 >= MAX_REJECTIONS:
                         undeliverable.append((row, rejection))
-                if time.monotonic() > deadline:
+                if time.monotonic() > deadline and row is not rows[-1]:
+                    self._outbox.progress.rewind()
+                    size = self.harness.settings.relay_batch
                     break
             self._outbox.delete(session, published)
         for row, rejection in undeliverable:
@@ -77,7 +91,7 @@ class Forwarder:
                 self._outbox.delete(session, [row.id])
         if outage:
             raise outage
-        return len(rows)
+        return size
 
     def close(self) -> None:
         """Drop the broker connection. The next message opens a new one."""

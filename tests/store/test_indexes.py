@@ -65,7 +65,6 @@ console token list
 #: For each index: a command that needs it, and the most rows it may read in a service that owns half of the table.
 USES = {
     "processed_jobs_prune_idx": ("prune", 3000),
-    "inbox_lanes_idx": ("relay", 6000),
     "inbox_sequence_idx": ("relay", 6000),
     "dead_letters_unresolved_idx": ("dead-letters list --newer 1d", 500),
     "dead_letters_prefix_idx": ("job dead-604", 10),

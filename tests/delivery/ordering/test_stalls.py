@@ -10,14 +10,16 @@ import pytest
 from sqlalchemy import event
 
 from harness.relay import Relay
+from harness.store import lane_search
 from harness.store.leases import Caps
 from tests.delivery.ordering.lane import Lane
+from tests.rigs.workers import until
 
 ROWS = """
     INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, tenant, priority,
         available_at, ordering_key, sequence)
-    SELECT 's', :consumer, 't', :mark || g, 'x', '{}', '{}', 'q', :mark || g % :tenants, :priority,
-        clock_timestamp() + CAST(:due_in AS interval), 'key' || g % :keys,
+    SELECT 's', :consumer, 't', :mark || :first + g, 'x', '{}', '{}', :queue, :mark || g % :tenants, :priority,
+        now() + CAST(:due_in AS interval), 'key' || g % :keys,
         CASE WHEN CAST(:keys AS int) IS NOT NULL THEN nextval('core.inbox_generation') END
     FROM generate_series(1, :count) g
 """
@@ -29,8 +31,8 @@ PAGES = """
 
 
 def add(lane: Lane, mark: str, count: int, **more: Any) -> None:
-    given = {"consumer": "s/t", "tenants": 1, "priority": 0, "due_in": "0 s", "keys": None} | more
-    lane.all(ROWS, mark=mark, count=count, **given)
+    given = {"consumer": "s/t", "tenants": 1, "priority": 0, "due_in": "0 s", "keys": None, "queue": "q", "first": 0}
+    lane.all(ROWS, mark=mark, count=count, **given | more)
 
 
 @contextmanager
@@ -86,8 +88,7 @@ def test_job_in_the_middle_of_another_tenants_backlog_is_in_the_first_batch(lane
     add(lane, "reminder", 3000, tenants=3000, due_in="30 days")
     add(lane, "big", 3000, due_in="-3 hours")
     add(lane, "small", 1, due_in="-2 hours")
-    lane.all(ROWS.replace(":mark || g,", "g,"), mark="big", count=3000, consumer="s/t", tenants=1, priority=0,
-             due_in="-1 hour", keys=None)  # fmt: skip
+    add(lane, "big", 3000, due_in="-1 hour", first=3000)
     assert "small1" in lane.relay()
 
 
@@ -120,3 +121,82 @@ def test_poll_reads_little_of_a_backlog(lane: Lane, keys: int | None) -> None:
     add(lane, "last", 1)
     assert poll(lane, lane.make_relay(batch=10)) < 600
     assert {"small1", "last1"} <= lane.sent.keys()
+
+
+def test_backlog_in_one_queue_does_not_hold_up_the_same_job_in_another(lane: Lane) -> None:
+    add(lane, "job", 1500, queue="bulk")
+    add(lane, "job", 1, queue="urgent", first=1500)
+    add(lane, "job", 1500, queue="bulk", first=1501)
+    assert "job1501" in lane.relay()
+
+
+def test_due_jobs_are_published_before_the_newest_index_exists(lane: Lane) -> None:
+    lane.all("DROP INDEX core.inbox_routes_idx")
+    add(lane, "reminder", 3000, tenants=3000, due_in="30 days")
+    add(lane, "big", 2000, due_in="-1 hour")
+    add(lane, "this one is due", 3, tenants=3)
+    assert sum(name.startswith("this") for name in lane.relay()) == 3
+
+
+@contextmanager
+def open_snapshot(lane: Lane) -> Iterator[None]:
+    """Keep every row that is deleted in this block, as a long transaction does."""
+    with lane.transaction() as connection:
+        connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        yield
+
+
+@pytest.fixture
+def long_rests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the relay from repeating a wide search, however slowly the test runs."""
+    monkeypatch.setattr(lane_search, "REST_PER_ENTRY", 3600.0)
+    monkeypatch.setattr(lane_search, "LONGEST_REST", 3600.0)
+
+
+@pytest.mark.usefixtures("long_rests")
+@pytest.mark.parametrize("keys", [None, 1000])
+def test_poll_skips_the_rows_that_an_open_snapshot_keeps(lane: Lane, keys: int | None) -> None:
+    with open_snapshot(lane):
+        add(lane, "job", 20_000, due_in="-1 hour", keys=keys)
+        lane.all("DELETE FROM core.inbox")
+        relay = lane.make_relay()
+        assert poll(lane, relay) > 300, "the first search is a full one"
+        for number in range(3):
+            add(lane, "job", 1, first=number)
+            assert poll(lane, relay) < 60
+    assert lane._new == ["job1", "job2", "job3"]
+
+
+@pytest.mark.usefixtures("long_rests")
+def test_backlog_with_one_due_time_is_not_reread_under_an_open_snapshot(lane: Lane) -> None:
+    add(lane, "job", 10_000, due_in="-1 hour")
+    with open_snapshot(lane):
+        relay = lane.make_relay(batch=1000)
+        for _ in range(9):
+            relay.step()
+        relay.batch = 1
+        assert poll(lane, relay) < 60
+    assert lane._new == [f"job{number}" for number in range(1, 9002)]
+
+
+@pytest.mark.usefixtures("long_rests")
+def test_next_job_of_a_key_is_found_without_a_full_search(lane: Lane) -> None:
+    lane.put("a", "b")
+    lane.all("UPDATE core.inbox SET available_at = now() - interval '1 hour'")
+    relay = lane.make_relay()
+    for _ in range(3):
+        relay.step()
+    lane.run("a")
+    relay.step()
+    assert lane._new == ["a", "b"]
+
+
+def test_row_committed_long_after_its_due_time_is_found_under_an_open_snapshot(lane: Lane) -> None:
+    with open_snapshot(lane):
+        add(lane, "job", 5000, due_in="-1 hour")
+        lane.all("DELETE FROM core.inbox")
+        relay = lane.make_relay()
+        relay.step()
+        add(lane, "late", 1, due_in="-2 hours")
+        until(relay.step)
+    assert lane._new == ["late1"]

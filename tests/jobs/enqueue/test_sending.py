@@ -12,7 +12,9 @@ from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from harness import InvalidPayload, JobTask, UsageError
+from harness.brokers.messages import TENANT
 from harness.store import counts
+from harness.store.pauses import What
 from harness.worker.forwarder import MAX_REJECTIONS, Forwarder
 from tests.jobs.enqueue.conftest import Shop
 from tests.rigs.workers import on_one_broker, until
@@ -111,6 +113,80 @@ def test_outbox_publishes_what_celery_would_have(live, protocol):
     ]
     assert seen == [seen[-1]] * 3
     assert tasks(live) == []
+
+
+def send_copies(shop, count, **options):
+    """Fill the outbox with copies of one message, which is much faster than sending each."""
+    with shop.begin() as session, shop.harness.sending(session):
+        shop.app.send_task("plain", **options)
+    columns = "service, consumer, task, body, content_type, content_encoding, headers, properties, queue, priority"
+    shop.state.sql(
+        f"INSERT INTO core.inbox ({columns}, job_id) SELECT {columns}, gen_random_uuid() "
+        "FROM (SELECT * FROM core.inbox ORDER BY id DESC LIMIT 1) last, generate_series(2, :count)",
+        count=count,
+    )
+
+
+def test_fan_out_does_not_hold_up_another_queue(live):
+    send_copies(live, 1500, queue="bulk")
+    send_copies(live, 1, queue="urgent")
+    send_copies(live, 1500, queue="bulk")
+    forward(live)
+    assert len(receive(live, "urgent")) == 1
+
+
+def test_fan_out_does_not_hold_up_a_higher_priority(live, broker_url):
+    low, high = (9, 0) if broker_url.startswith("redis") else (0, 9)
+    send_copies(live, 300, queue="shared", priority=low)
+    send_copies(live, 1, queue="shared", priority=high)
+    forward(live)
+    assert receive(live, "shared")[0].properties["priority"] == high
+
+
+@on_one_broker
+def test_messages_of_one_queue_keep_their_order(live):
+    send_copies(live, 150, queue="parts")
+    with live.begin() as session, live.harness.sending(session):
+        live.app.send_task("finish", queue="parts")
+    until(lambda: not forward(live))
+    assert [message.headers["task"] for message in receive(live, "parts")] == ["plain"] * 150 + ["finish"]
+
+
+@on_one_broker
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_plain_task_with_a_distant_eta_waits_in_postgresql(live, protocol):
+    live.app.conf.task_protocol = protocol
+    with live.begin() as session, live.harness.sending(session):
+        live.app.send_task("distant", queue="timed", countdown=3600)
+        live.app.send_task("near", queue="timed", countdown=1)
+        live.app.send_task("delayed_by_broker", queue="timed", countdown=3600, headers={"x-delay": 3_600_000})
+    forward(live)
+    [row] = live.rows()
+    assert row.task == "distant"
+    assert 3500 < (row.available_at - row.created_at).total_seconds() < 3700
+    assert len(receive(live, "timed")) == 2
+    live.state.sql("UPDATE core.inbox SET available_at = now()")
+    forward(live)
+    [message] = receive(live, "timed")
+    assert (message.headers if protocol == 2 else message.payload)["eta"]
+
+
+@on_one_broker
+@pytest.mark.parametrize(("what", "name"), [(What.job, "held"), (What.queue, "paused"), (What.tenant, "acme")])
+def test_pause_holds_outbox_messages(live, what, name):
+    pauses, begin = live.harness.store.pauses, live.harness.database.begin
+    with begin() as session:
+        pauses.put(session, "tests", what, name, reason="maintenance", actor="operator")
+    with live.begin() as session, live.harness.sending(session):
+        live.app.send_task("held", queue="paused", headers={TENANT: "acme"})
+        live.app.send_task("free")
+    forward(live)
+    assert [(row.task, row.relay_error) for row in live.rows()] == [("held", "paused")]
+    with begin() as session:
+        pauses.end(session, "tests", what, name)
+        assert pauses.release(session, "tests") == 1
+    forward(live)
+    assert [message.headers["task"] for message in receive(live, "paused")] == ["held"]
 
 
 def test_outbox_is_counted_but_never_leased_as_a_job(shop):

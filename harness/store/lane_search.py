@@ -1,0 +1,214 @@
+"""SQL that finds the lanes with due rows, and reads each lane's share of a batch.
+
+A full search is cheap unless there is a backlog, or an open snapshot keeps the index entries of deleted rows. After an
+expensive one, the relay searches only the rows that became due recently, for a time in proportion to that cost. So
+code that wakes a row should make it due now, and not at some earlier time.
+"""
+
+import json
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from typing import Any
+
+from sqlalchemy import Table, text
+from sqlalchemy.orm import Session
+
+from harness.store import capabilities
+from harness.store.lanes import DueLanes, Lane, Share
+from harness.store.tables import DUE, LANE, PRIORITY_CLASS
+
+PRIORITY_CLASSES = range(10)
+#: The rows that a search of a window reads, and the lanes per class that a walk returns.
+PAGE = 1000
+#: How far before the previous poll a search begins, widest first. None is a full search. The windows overlap because a
+#: row becomes visible when its transaction commits, which may be long after its due time.
+WINDOWS = (None, timedelta(seconds=60), timedelta(seconds=1))
+#: Seconds before a window is searched again, per index entry that it read: about 20 times as long as reading takes.
+REST_PER_ENTRY = 5e-6
+#: The longest such rest, in seconds.
+LONGEST_REST = 10.0
+
+#: The types of a lane's fields, for `json_to_recordset`. The prefix sets them apart from the inbox's columns.
+_FIELDS = "of_priority int, of_consumer text, of_queue int, of_tenant text"
+
+
+@dataclass
+class Progress:
+    """What a relay remembers between searches."""
+
+    lanes: DueLanes = field(default_factory=DueLanes)
+    #: The database's time at the previous search.
+    searched_at: datetime | None = None
+    #: For each window, the monotonic time before which it is not searched again.
+    rests: dict[timedelta | None, float] = field(default_factory=dict)
+    #: For each priority class, the lane after which the walk continues.
+    walked: dict[int, Lane] = field(default_factory=dict)
+    #: Whether the last full search read more than a page.
+    crowded: bool = False
+    #: Whether the last batch took nothing although lanes remain. They are tried before the same ones are found again.
+    fruitless: bool = False
+
+    def copy(self) -> "Progress":
+        return replace(self, lanes=self.lanes.copy(), rests=dict(self.rests), walked=dict(self.walked))
+
+    def rewind(self) -> None:
+        """Make the next search a full one, because rows that were read are due again."""
+        self.rests, self.fruitless = {}, False
+
+
+class LaneIndex:
+    """The statements for one index of lanes. `key` maps the fields of `Lane` to the expressions in that index."""
+
+    def __init__(self, inbox: Table, name: str, key: dict[str, str], *, has_id: bool) -> None:
+        self.name, self._inbox, self._key = f"{inbox.schema}.{name}", inbox.fullname, key
+        self._place = {"start": DUE, "start_id": "id"} if has_id else {"start": DUE}
+        self._indexes = [f"to_regclass('{index}')" for index in (f"{inbox.schema}.inbox_due_idx", self.name)]
+        # A walk may read every page of its index, so it is the cheaper way only once more rows than that are due.
+        rows = f"greatest({PAGE}, pg_relation_size({self._indexes[1]}) / current_setting('block_size')::int)"
+        self._oldest = text(self._measured(self._by_time("true", "ASC", rows)))
+        self._newest = text(self._measured(self._by_time(f"{DUE} >= :start", "DESC", str(PAGE))))
+        self._walk = text(self._measured(self._by_lane()))
+
+    def search(self, session: Session, service: str, progress: Progress) -> None:
+        """Add the due lanes to `progress`, searching the widest window that has rested."""
+        now = time.monotonic()
+        rested = (window for window in WINDOWS if progress.rests.get(window, now) <= now)
+        window = timedelta() if progress.fruitless else next(rested, WINDOWS[-1])
+        if window is None or progress.searched_at is None:
+            cost = self._search_all(session, service, progress)
+            progress.crowded = cost > PAGE
+        else:
+            cost = self._search_since(session, service, progress, progress.searched_at - window)
+        progress.rests[window] = time.monotonic() + min(cost * REST_PER_ENTRY, LONGEST_REST)
+
+    def lock_shares(self, columns: str, condition: str = "true") -> str:
+        """Return a query that locks the rows of `:shares` (see `dump_shares`), each with its `share` and `due`."""
+        in_lane = " AND ".join(f"{expression} = of_{name}" for name, expression in self._key.items())
+        place = ", ".join(self._place.values())
+        # BETWEEN is redundant. Without it, statistics that show a single lane make the planner read `inbox_due_idx`.
+        return f"""
+            SELECT share, lane.* FROM json_to_recordset(CAST(:shares AS json))
+                AS s(share int, {_FIELDS}, start timestamptz, start_id bigint, most int)
+            CROSS JOIN LATERAL (
+                SELECT {columns}, {DUE} AS due FROM {self._inbox}
+                WHERE service = :service AND {PRIORITY_CLASS} = of_priority AND {in_lane}
+                  AND {self._key["tenant"]} BETWEEN of_tenant AND of_tenant
+                  AND ({place}) >= ({", ".join(self._place)}) AND {DUE} <= now() AND {condition}
+                ORDER BY {place} LIMIT most FOR UPDATE SKIP LOCKED
+            ) lane"""
+
+    def _search_all(self, session: Session, service: str, progress: Progress) -> int:
+        found = session.execute(self._oldest, {"service": service}).one()
+        progress.searched_at, lanes = found.now, _read_lanes(found)
+        for lane, due in lanes.items():
+            progress.lanes.add(lane, (due, 0))
+        if found.truncated:
+            return int(found.cost) + self._walk_lanes(session, service, progress)
+        for lane in [lane for lane in progress.lanes if lane not in lanes]:
+            progress.lanes.remove(lane)
+        return int(found.cost)
+
+    def _search_since(self, session: Session, service: str, progress: Progress, start: datetime) -> int:
+        found = session.execute(self._newest, {"service": service, "start": start}).one()
+        progress.searched_at = found.now
+        for lane, due in _read_lanes(found).items():
+            progress.lanes.add(lane, (start if found.truncated else due, 0))
+        return int(found.cost)
+
+    def _walk_lanes(self, session: Session, service: str, progress: Progress) -> int:
+        """Find the next page of due lanes in each class, however many rows each of them has."""
+        after = [progress.walked.get(priority, Lane(priority, "", -(2**31), "")) for priority in PRIORITY_CLASSES]
+        found = session.execute(self._walk, {"service": service, "after": json.dumps([*map(_name, after)])}).one()
+        pages: dict[int, list[Lane]] = {}
+        for lane, due in _read_lanes(found).items():
+            progress.lanes.add(lane, (due, 0))
+            pages.setdefault(lane.priority, []).append(lane)
+        progress.walked = {priority: page[-1] for priority, page in pages.items() if len(page) == PAGE}
+        return int(found.cost)
+
+    @property
+    def _lane(self) -> str:
+        """The select list for a row's lane and due time."""
+        key = {"priority": PRIORITY_CLASS} | self._key
+        return ", ".join(f"{key.get(name, 0)} AS of_{name}" for name in Lane._fields) + f", {DUE} AS due"
+
+    def _by_time(self, condition: str, direction: str, limit: str) -> str:
+        """Return a query for the lanes of the first or last `limit` due rows in `inbox_due_idx`."""
+        lane = ", ".join(f"of_{name}" for name in Lane._fields)
+        return f"""
+            SELECT {lane}, min(due) AS due, sum(count(*)) OVER () >= {limit} AS truncated FROM (
+                SELECT {self._lane} FROM {self._inbox}
+                WHERE service = :service AND {DUE} <= now() AND {condition} ORDER BY {DUE} {direction} LIMIT {limit}
+            ) few GROUP BY {lane} ORDER BY due"""
+
+    def _by_lane(self) -> str:
+        """Return a query that skips from each due lane to the next, beginning at those in `:after`."""
+        key, previous = ", ".join(self._key.values()), ", ".join(f"walk.of_{name}" for name in self._key)
+        return f"""
+            WITH RECURSIVE walk AS (
+                SELECT *, CAST(NULL AS timestamptz) AS due, 0 AS n
+                FROM json_to_recordset(CAST(:after AS json)) AS a({_FIELDS})
+                UNION ALL
+                SELECT lane.*, n + 1 FROM walk CROSS JOIN LATERAL (
+                    SELECT {self._lane} FROM {self._inbox}
+                    WHERE service = :service AND {PRIORITY_CLASS} = walk.of_priority AND {DUE} <= now()
+                      AND ({key}) > ({previous})
+                    ORDER BY {key}, {DUE} LIMIT 1
+                ) lane WHERE n < {PAGE}
+            )
+            SELECT *, false AS truncated FROM walk WHERE n > 0"""
+
+    def _measured(self, query: str) -> str:
+        """Return statements that yield the lanes of `query` in one row, with the index entries read as its `cost`."""
+        # These counters include the entries of deleted rows. An index page takes as long as ten entries.
+        reads = " + ".join(
+            f"coalesce(pg_stat_get_xact_tuples_returned({index}) + 10 * pg_stat_get_xact_blocks_fetched({index}), 0)"
+            for index in self._indexes
+        )
+        lanes = ", ".join(f"array_agg(of_{name}) AS {name}" for name in Lane._fields)
+        # A queue's statistics are always out of date, so leave the planner no alternative to ordered index scans.
+        off = ("enable_seqscan", "enable_bitmapscan", "enable_sort", "enable_incremental_sort", "jit")
+        # Take the strongest table lock first: upgrading it later would deadlock with a migration that waits in between.
+        return f"""
+            {" ".join(f"SET LOCAL {setting} = off;" for setting in off)}
+            LOCK TABLE {self._inbox} IN ROW EXCLUSIVE MODE;
+            SELECT set_config('harness.reads', ({reads})::text, true);
+            SELECT {lanes}, array_agg(due) AS due, bool_or(truncated) AS truncated, now() AS now,
+                {reads} - current_setting('harness.reads')::bigint AS cost
+            FROM ({query}) found"""
+
+
+class LaneIndexes:
+    """The indexes of lanes that a schema may have."""
+
+    def __init__(self, inbox: Table) -> None:
+        self._current = LaneIndex(inbox, "inbox_routes_idx", LANE, has_id=True)
+        self._older = LaneIndex(
+            inbox, "inbox_lanes_idx", {"consumer": "consumer", "tenant": LANE["tenant"]}, has_id=False
+        )
+
+    def choose(self, session: Session) -> LaneIndex:
+        """Return the best index that exists. With the older one, the queues of a consumer share a lane."""
+        return self._current if capabilities.has(session, self._current.name, per_job=True) else self._older
+
+
+def dump_shares(shares: Sequence[Share]) -> str:
+    """Return the `:shares` parameter of `LaneIndex.lock_shares`."""
+    return json.dumps(
+        [
+            _name(lane) | {"share": number, "start": due.isoformat(), "start_id": row_id, "most": rows}
+            for number, (lane, (due, row_id), rows) in enumerate(shares)
+        ]
+    )
+
+
+def _name(lane: Lane) -> dict[str, Any]:
+    return {f"of_{name}": value for name, value in zip(Lane._fields, lane, strict=True)}
+
+
+def _read_lanes(found: Any) -> dict[Lane, datetime]:
+    if found.due is None:
+        return {}
+    return dict(zip(map(Lane, found.priority, found.consumer, found.queue, found.tenant), found.due, strict=True))
