@@ -7,6 +7,9 @@ TABLES = {
     "`harness_processed_ttl` or the job's `remember=`.",
     "inbox": "Waiting jobs: retries, replays, and scheduled, enqueued or received jobs. The relay publishes due rows. "
     "A row is deleted when its job is done or dead.",
+    "holders": "Leases: the locks and slots that running jobs hold, and the runs of jobs with `atomic=False`.",
+    "once_fences": "The steps that tasks have committed behind `once()`. Pruned `harness_processed_ttl` after the task "
+    "has ended.",
     "dead_letters": "Failed jobs and their review history.",
     "audit_log": "Append-only record of actions. Triggers reject UPDATE, DELETE and TRUNCATE.",
     "audit_messages": "Each dead letter's message and failures, copied by a trigger for the [audit "
@@ -161,6 +164,23 @@ _OF_TABLE = {
         "attempt": "Celery's `retries` plus one.",
         "letter_id": "The dead letter that this run replays, if any.",
         "leased_until": "Renewed by the worker. A run whose lease stays expired becomes a dead letter.",
+    },
+    "holders": {
+        "generation": "Identifies the run.",
+        "name": "What it holds: `run`, or a kind and a key, such as `lock:account:7`.",
+        **{name: _JOB[name] for name in ("service", "consumer", "job_id", "task")},
+        "worker": "The name of the worker that runs it.",
+        "tenant": _MESSAGE["tenant"],
+        "capacity": "The number of runs that may hold the name at once.",
+        "acquired_at": "When the run took it.",
+        "expires_at": "Renewed by the worker. The relay deletes expired rows.",
+    },
+    "once_fences": {
+        **{name: _JOB[name] for name in ("service", "job_id")},
+        "consumer": "The scope of the job ID. Empty if `once()` was called outside the task.",
+        "name": "The name of the step.",
+        "run": "Identifies the attempt that wrote it.",
+        "created_at": "When it was written.",
     },
     "task_profiles": {
         **{name: _JOB[name] for name in ("service", "task")},

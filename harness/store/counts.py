@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 from harness.store.ordering import HELD_BY_TRANSACTION, MAX_COUNTED, WAITS_ITS_TURN
 from harness.store.outbox import WITH_OUTBOX
 from harness.store.pauses import PAUSED
-from harness.store.tables import Tenants, tables_of
+from harness.store.tables import IS_WAITER, Tenants, tables_of
 
 #: The states of an inbox row, and the seconds after which a due row is overdue.
 INBOX_STATES = ("waiting", "due", "overdue", "leased")
@@ -43,6 +43,7 @@ def inbox(session: Session, schema: str, service: str) -> Sequence[Row[Any]]:
             SELECT consumer, CASE
                 WHEN relay_error IS NULL AND leased_until > now() THEN 'leased'
                 WHEN due > now() OR relay_error IN ('{WAITS_ITS_TURN}', '{HELD_BY_TRANSACTION}') THEN 'waiting'
+                WHEN {IS_WAITER} THEN 'waiting'
                 WHEN due > now() - interval '{OVERDUE} s' THEN 'due'
                 WHEN sequence IS NOT NULL AND leased_until IS NULL THEN 'due'
                 ELSE 'overdue' END AS state,

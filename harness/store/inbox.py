@@ -256,6 +256,10 @@ class Inbox:
             .returning(t.c.deliveries)
         ).scalar()
 
+    def set_deliveries(self, session: Session, key: Key, deliveries: int) -> None:
+        """Set the number of deliveries without an outcome, on a row that this transaction holds."""
+        session.execute(update(self.table).where(*self._is(key)).values(deliveries=deliveries))
+
     def record_lost_connection(self, session: Session, key: Key, failure: dict[str, Any]) -> None:
         """Record why the last delivery lost its connection, replacing any such entry since the last retry decision."""
         t = self.table

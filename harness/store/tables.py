@@ -64,6 +64,9 @@ LANE = {
 }
 #: Matches published rows. A row with a `relay_error` was not published, only postponed until `leased_until`.
 IN_FLIGHT = "leased_until IS NOT NULL AND relay_error IS NULL"
+#: Precedes the name in the `relay_error` of a row that waits for a lock or another name that jobs hold.
+WAITS_FOR = "waits for: "
+IS_WAITER = f"starts_with(relay_error, '{WAITS_FOR}')"
 #: The service of a prunable fence. It is NULL while the job has an open dead letter, so that pruning skips it.
 PRUNED_BY = "CASE WHEN state <> 'dead' OR closed THEN split_part(consumer, '/', 1) END"
 
@@ -130,6 +133,8 @@ class Tables:
     tracked_runs: Table
     task_profiles: Table
     maintenance: Table
+    holders: Table
+    once_fences: Table
 
 
 @lru_cache
@@ -166,6 +171,8 @@ def tables_of(schema: str) -> Tables:
         tracked_runs(metadata),
         task_profiles(metadata),
         maintenance(metadata),
+        holders(metadata),
+        once_fences(metadata),
     )
 
 
@@ -232,6 +239,8 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
     lane = map(text, (PRIORITY_CLASS, *LANE.values(), DUE))
     Index("inbox_routes_idx", table.c.service, *lane, table.c.id, _table=table)
     Index("inbox_paused_idx", table.c.service, table.c.available_at, postgresql_where=text("relay_error = 'paused'"))
+    waiters = (table.c.service, table.c.relay_error, table.c.available_at)
+    Index("inbox_waiters_idx", *waiters, postgresql_where=text(IS_WAITER))
     Index("inbox_in_flight_idx", table.c.service, table.c.consumer, postgresql_where=text(IN_FLIGHT))
     Index(
         "inbox_sequence_idx",
@@ -247,6 +256,38 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
         postgresql_where=text(f"{IN_FLIGHT} AND sequence IS NOT NULL"),
     )
     return table
+
+
+def holders(metadata: MetaData) -> Table:
+    """Leases: one row for each name that a running job holds."""
+    table = Table(
+        "holders",
+        metadata,
+        Column("generation", BigInteger),
+        Column("name", Text),
+        *(Column(name, Text, nullable=False) for name in ("service", "consumer", "job_id", "task", "worker")),
+        Column("tenant", Text),
+        Column("capacity", Integer, nullable=False),
+        time_column("acquired_at"),
+        Column("expires_at", DateTime(timezone=True), nullable=False),
+        PrimaryKeyConstraint("generation", "name"),
+    )
+    Index("holders_name_idx", table.c.service, table.c.name)
+    Index("holders_job_idx", table.c.job_id)
+    Index("holders_expiry_idx", table.c.service, table.c.expires_at)
+    return table
+
+
+def once_fences(metadata: MetaData) -> Table:
+    """The fences that `once()` writes in the application's own transactions."""
+    return Table(
+        "once_fences",
+        metadata,
+        *(Column(name, Text) for name in ("service", "job_id", "consumer", "name")),
+        Column("run", BigInteger, nullable=False),
+        time_column("created_at"),
+        PrimaryKeyConstraint("service", "job_id", "consumer", "name"),
+    )
 
 
 def dead_letters(metadata: MetaData) -> Table:

@@ -1,0 +1,140 @@
+"""Leases: the names that running jobs hold, such as a lock or a concurrency slot.
+
+A row belongs to one run of a job, identified by its generation, so releasing twice is harmless. A name is held while
+its row exists. Only `expire` acts on `expires_at`, so that its caller can let workers renew after an outage.
+"""
+
+import hashlib
+from collections.abc import Collection
+from typing import Any, NamedTuple
+
+from sqlalchemy import Table, exists, select
+from sqlalchemy.orm import Session
+
+from harness.core.text import bounded
+from harness.db.direct import DirectSql
+from harness.store import capabilities
+
+#: The name that a job holds to show that it is running. Any number of jobs can hold it.
+RUN = "run"
+#: The kind of the names that `lock=` builds.
+LOCK = "lock"
+#: Seconds after its lease at which a running job's inbox row becomes due, even if no relay expires leases.
+CLAIM_MARGIN = 600.0
+_MAX_KEY_BYTES = 400
+_COLUMNS = "generation, name, service, consumer, job_id, task, tenant, worker, capacity, expires_at"
+#: The end of a lease that starts now.
+EXPIRY = "clock_timestamp() + make_interval(secs => CAST(%(lease)s AS float8))"
+_VALUES = (
+    "CAST(%(generation)s AS bigint), %(name)s, %(service)s, %(consumer)s, %(job_id)s, %(task)s, %(tenant)s, "
+    f"%(worker)s, CAST(%(capacity)s AS int), {EXPIRY}"
+)
+
+
+class Holder(NamedTuple):
+    """One run of a job. `lease` is the number of seconds for which its rows last without a renewal."""
+
+    generation: int
+    service: str
+    consumer: str
+    job_id: str
+    task: str
+    tenant: str | None
+    worker: str
+    lease: float
+
+
+def build_name(kind: str, key: str) -> str:
+    """Return the name of a resource. A key that is too long to index, or not printable, ends in its hash."""
+    stored = bounded(key, _MAX_KEY_BYTES)
+    if stored != key:
+        stored += "#" + hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()[:32]
+    return f"{kind}:{stored}"
+
+
+class Holders:
+    """Queries on `holders`."""
+
+    def __init__(self, table: Table, inbox: Table) -> None:
+        self.table, self._inbox = table, inbox.fullname
+        #: Inserts one row. Its parameters are a `Holder`'s fields, `name` and `capacity`.
+        self.insert = f"INSERT INTO {table.fullname} ({_COLUMNS}) SELECT {_VALUES}"
+
+    def is_available(self, sql: Session | DirectSql) -> bool:
+        """Return whether the table exists and this role may use it."""
+        return capabilities.has(sql, self.table, "SELECT, INSERT, UPDATE, DELETE", per_job=True)
+
+    def require(self, sql: Session | DirectSql, feature: str) -> None:
+        """Raise MissingMigration unless `is_available`."""
+        capabilities.require(sql, self.table, "SELECT, INSERT, UPDATE, DELETE", feature=feature)
+
+    def add(self, sql: DirectSql, holder: Holder, name: str = RUN, capacity: int = 1) -> None:
+        """Hold a name without counting its holders. It is `RUN`, or the caller has exclusive access to it."""
+        values = holder._asdict() | {"name": name, "capacity": capacity}
+        sql.first_row(f"{self.insert} ON CONFLICT DO NOTHING RETURNING 1", values)
+
+    def add_if_room(self, sql: DirectSql, holder: Holder, name: str, capacity: int) -> bool:
+        """Hold a name unless `capacity` other runs do. The caller must have the name's advisory lock."""
+        others = f"""SELECT count(*) FROM {self.table.fullname}
+            WHERE service = %(service)s AND name = %(name)s AND generation <> %(generation)s"""
+        statement = f"""{self.insert} WHERE ({others}) < %(capacity)s
+            ON CONFLICT (generation, name) DO UPDATE SET expires_at = excluded.expires_at RETURNING 1"""
+        return sql.first_row(statement, holder._asdict() | {"name": name, "capacity": capacity}) is not None
+
+    def is_held(self, sql: DirectSql, holder: Holder, name: str) -> bool:
+        """Return whether another run holds a name."""
+        query = f"""SELECT 1 FROM {self.table.fullname} WHERE service = %(service)s AND name = %(name)s
+            AND generation <> CAST(%(generation)s AS bigint) LIMIT 1"""
+        return sql.first_row(query, holder._asdict() | {"name": name}) is not None
+
+    def is_alive(self, session: Session, generation: int) -> bool:
+        """Return whether a run still holds anything."""
+        return bool(session.scalar(select(exists().where(self.table.c.generation == generation))))
+
+    def release(self, sql: DirectSql, generation: int, name: str | None = None) -> dict[str, int]:
+        """Delete the rows of a run, or one of them. Return the capacity of each name that others may wait for."""
+        statement = f"""WITH released AS (
+                DELETE FROM {self.table.fullname} WHERE generation = %(generation)s
+                AND name = coalesce(%(name)s, name) RETURNING name, capacity
+            ) SELECT json_object_agg(name, capacity) FROM released WHERE name <> '{RUN}'"""
+        return dict(sql.first_row(statement, {"generation": generation, "name": name})[0] or {})
+
+    def renew(self, sql: DirectSql, generations: Collection[int], lease: float) -> None:
+        """Extend the leases of these runs, and postpone the inbox rows of those that have a claim. Never blocks."""
+        margin = f"interval '{CLAIM_MARGIN} s'"
+        statement = f"""WITH renewed AS (
+                UPDATE {self.table.fullname} SET expires_at = {EXPIRY} WHERE ctid = ANY(ARRAY(
+                    SELECT ctid FROM {self.table.fullname} WHERE generation = ANY(%(generations)s::bigint[])
+                    FOR UPDATE SKIP LOCKED
+                )) RETURNING generation, name, consumer, job_id
+            ), postponed AS (
+                UPDATE {self._inbox} SET available_at = {EXPIRY} + {margin}, leased_until = {EXPIRY} + {margin},
+                    dispatches = 0, relay_error = NULL
+                WHERE id = ANY(ARRAY({self._claimed_rows("renewed", "SKIP LOCKED")}))
+            ) SELECT 1"""
+        sql.first_row(statement, {"generations": list(generations), "lease": lease})
+
+    def expire(self, sql: DirectSql, service: str, grace: float, limit: int) -> int:
+        """Delete up to `limit` expired rows, make the jobs of expired claims due, and return the number deleted.
+
+        Nothing expires within `grace` seconds of the server's start.
+        """
+        statement = f"""WITH expired AS (
+                DELETE FROM {self.table.fullname} WHERE ctid = ANY(ARRAY(
+                    SELECT ctid FROM {self.table.fullname} WHERE service = %(service)s AND expires_at < now()
+                    AND pg_postmaster_start_time() < now() - make_interval(secs => %(grace)s)
+                    ORDER BY expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED
+                )) RETURNING generation, name, consumer, job_id
+            ), due AS (
+                UPDATE {self._inbox} SET available_at = now(), leased_until = NULL
+                WHERE id = ANY(ARRAY({self._claimed_rows("expired", "")}))
+            ) SELECT count(*) FROM expired"""
+        row: Any = sql.first_row(statement, {"service": service, "grace": grace, "limit": limit})
+        return int(row[0])
+
+    def _claimed_rows(self, holders: str, wait: str) -> str:
+        """Return a query that locks the inbox rows claimed by the runs in the relation `holders`."""
+        return f"""SELECT claimed.id FROM {holders} h CROSS JOIN LATERAL (
+                SELECT id FROM {self._inbox} i
+                WHERE i.consumer = h.consumer AND i.job_id = h.job_id AND i.generation = h.generation FOR UPDATE {wait}
+            ) claimed WHERE h.name = '{RUN}'"""

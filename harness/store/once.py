@@ -1,0 +1,130 @@
+"""The fences that `harness.once()` writes in the application's transactions.
+
+A fence's scope is the service, the consumer and the task ID. When a replay changes either, the fences are copied.
+"""
+
+from datetime import timedelta
+from typing import NamedTuple
+
+from sqlalchemy import BigInteger, bindparam, exists, select, text
+from sqlalchemy.orm import Session
+
+from harness.core.reasons import tracked_consumer
+from harness.store import capabilities
+from harness.store.enqueue import Statement, with_texts
+from harness.store.fence import Key
+from harness.store.tables import Tables
+
+
+class Scope(NamedTuple):
+    """The task whose fences these are. `consumer` is "" if only the ID is known."""
+
+    service: str
+    consumer: str
+    job_id: str
+
+
+def get_scope(service: str, key: Key, task_id: object) -> Scope:
+    """Return the scope of the job or dead letter stored under `key`, whose message has the ID `task_id`."""
+    tracked = tracked_consumer(service, "")
+    consumer = f"{service}/{key.consumer.removeprefix(tracked)}" if key.consumer.startswith(tracked) else key.consumer
+    # The second dead letter of a tracked task's ID has a suffix.
+    is_suffixed = isinstance(task_id, str) and key.job_id.startswith(f"{task_id[:200]}~")
+    return Scope(service, consumer, str(task_id) if is_suffixed else key.job_id)
+
+
+class OnceFences:
+    """Queries on `once_fences`."""
+
+    def __init__(self, tables: Tables) -> None:
+        self.table, self._tables = tables.once_fences, tables
+        name = self.table.fullname
+        # The second query cannot see a concurrent writer's row, but only this run's own rows matter to it.
+        self._insert = with_texts(
+            f"""WITH new AS (
+                INSERT INTO {name} (service, job_id, consumer, name, run)
+                VALUES (:service, :job_id, :consumer, :name, :run) ON CONFLICT DO NOTHING RETURNING 1
+            ) SELECT CASE WHEN EXISTS (SELECT FROM new) THEN 'new' WHEN :run = (
+                SELECT run FROM {name}
+                WHERE service = :service AND job_id = :job_id AND consumer = :consumer AND name = :name
+            ) THEN 'repeated' ELSE 'known' END AS state""",
+            *Scope._fields,
+            "name",
+        ).bindparams(bindparam("run", type_=BigInteger))
+
+    def is_available(self, session: Session) -> bool:
+        """Return whether the table exists and this role may use it."""
+        return capabilities.has(session, self.table, "SELECT, INSERT, UPDATE, DELETE")
+
+    def insert(self, scope: Scope, name: str, run: int) -> Statement:
+        """Return the statement that writes a fence. Its `state` is new, known, or repeated if `run` wrote it."""
+        return Statement(self._insert, scope._asdict() | {"name": name, "run": run})
+
+    def has_written(self, session: Session, scope: Scope, run: int) -> bool:
+        """Return whether a run has committed a fence."""
+        t = self.table.c
+        mine = (t.service == scope.service, t.job_id == scope.job_id, t.run == run)
+        return self.is_available(session) and bool(session.scalar(select(exists().where(*mine))))
+
+    def copy(self, session: Session, old: Scope, new: Scope) -> None:
+        """Give a job that continues under another ID or consumer the fences that it has written so far."""
+        if old == new or not self.is_available(session):
+            return
+        statement = text(f"""
+            INSERT INTO {self.table.fullname} (service, job_id, consumer, name, run)
+            SELECT service, :new_id, CASE consumer WHEN '' THEN '' ELSE :new_consumer END, name, run
+            FROM {self.table.fullname} WHERE service = :service AND job_id = :job_id AND consumer IN (:consumer, '')
+            ON CONFLICT DO NOTHING""")
+        session.execute(statement, old._asdict() | {"new_id": new.job_id, "new_consumer": new.consumer})
+
+    def find_expired(
+        self, session: Session, service: str, ttl: timedelta, after: str, limit: int
+    ) -> tuple[list[str], str | None]:
+        """Among the `limit` task IDs after `after`, return those whose tasks ended more than `ttl` ago.
+
+        Also return the ID to continue from, or None at the end.
+        """
+        tables, name = self._tables, self.table.fullname
+        # Subqueries, because joins could make the planner scan whole tables.
+        statement = text(f"""
+            WITH part AS MATERIALIZED (
+                SELECT job_id, max(created_at) AS newest, array_agg(DISTINCT consumer) AS consumers,
+                    job_id IN (SELECT job_id FROM {tables.tracked_runs.fullname} WHERE service = :service) AS is_running
+                FROM {name} WHERE service = :service AND job_id > :after GROUP BY job_id ORDER BY job_id LIMIT :limit
+            ), touched AS (
+                -- A tracked task that succeeds leaves no record of its end.
+                UPDATE {name} SET created_at = now() WHERE ctid = ANY(ARRAY(
+                    SELECT (SELECT ctid FROM {name} WHERE service = :service AND job_id = part.job_id LIMIT 1)
+                    FROM part WHERE is_running
+                ))
+            )
+            SELECT job_id, NOT is_running AND newest < now() - :ttl AND (
+                SELECT 1 FROM {tables.processed_jobs.fullname} f
+                WHERE f.job_id = part.job_id AND starts_with(f.consumer, :service || '/')
+                  AND (f.state IN ('waiting', 'claimed') OR f.processed_at > now() - :ttl) LIMIT 1
+            ) IS NULL AND (
+                SELECT 1 FROM unnest(consumers) AS own, {tables.inbox.fullname} i WHERE i.job_id = part.job_id
+                  AND i.consumer IN (own, :tracked || substr(own, length(:service) + 2)) LIMIT 1
+            ) IS NULL AND (
+                SELECT 1 FROM {tables.dead_letters.fullname} d
+                WHERE d.service = :service AND coalesce(d.resolved_at > now() - :ttl, true) AND (
+                    d.job_id = part.job_id
+                    OR (d.job_id ~>=~ (left(part.job_id, 200) || '~')
+                        AND d.job_id ~<~ (left(part.job_id, 200) || chr(127)))
+                ) LIMIT 1
+            ) IS NULL AS has_expired
+            FROM part ORDER BY job_id""")
+        values = {"service": service, "ttl": ttl, "after": after, "limit": limit}
+        rows = session.execute(statement, values | {"tracked": tracked_consumer(service, "")}).all()
+        return [row.job_id for row in rows if row.has_expired], rows[-1].job_id if len(rows) == limit else None
+
+    def delete(self, session: Session, service: str, job_ids: list[str], ttl: timedelta, limit: int) -> int:
+        """Delete up to `limit` fences of these tasks that are older than `ttl`, and return their number."""
+        name = self.table.fullname
+        statement = text(f"""
+            WITH gone AS (DELETE FROM {name} WHERE ctid = ANY(ARRAY(
+                SELECT ctid FROM {name} WHERE service = :service AND job_id = ANY(:job_ids)
+                  AND created_at < now() - :ttl LIMIT :limit FOR UPDATE SKIP LOCKED
+            )) RETURNING 1) SELECT count(*) FROM gone""")
+        values = {"service": service, "job_ids": job_ids, "ttl": ttl, "limit": limit}
+        return int(session.execute(statement, values).scalar_one())
