@@ -21,6 +21,7 @@ from harness.core.outcome import Events, Relayed
 from harness.db.database import Database
 from harness.db.drivers import read_notifications
 from harness.db.errors import DatabaseUnavailable
+from harness.delivery.reaper import Reaper
 from harness.store.fence import FenceState
 from harness.store.heartbeats import RELAY, HeartbeatSender
 from harness.store.inbox import InboxRow, is_outside
@@ -62,6 +63,7 @@ class Relay:
         lease: float = 300.0,
         longest_lease: float = 6 * 3600.0,
         poll: float = 0.5,
+        run_lease: float = 30.0,
         highest_first: bool = True,
         caps: Callable[[], Caps] = Caps,
         wake: WakeUp | None = None,
@@ -87,6 +89,7 @@ class Relay:
         #: Rows that may be leased but were not published, because PostgreSQL became unavailable.
         self._stranded: list[InboxRow] = []
         self.cursor = Cursor()
+        self.reaper = Reaper(database, store, service, run_lease, poll)
         self._last_repaired_key, self._repair_next = "", 0.0
         #: Called each second with the active pauses.
         self.on_pauses: Callable[[Sequence[Pause]], None] | None = None
@@ -104,6 +107,7 @@ class Relay:
             try:
                 self.follow_pauses()
                 self.repair_order()
+                self.reaper.step()
                 found = self.step()
                 failures = 0
             except Exception as error:

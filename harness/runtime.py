@@ -23,6 +23,7 @@ from harness.core.validation import Signature
 from harness.db.adapters import Adapters
 from harness.db.database import Database
 from harness.delivery.context import Context
+from harness.delivery.renewal import Renewer
 from harness.delivery.types import Delivery, JobSpec
 from harness.settings import DAY, Settings, read_settings
 from harness.store.dead_letters import Argument, Destination
@@ -108,6 +109,11 @@ class Runtime:
     def store(self) -> Store:
         forms = ArgumentForms(self._signature, partial(decode_arguments, self.app))
         return Store.of(self.settings.schema_name).with_forms(forms, self._remember)
+
+    @cached_property
+    def renewer(self) -> Renewer:
+        """Renews the leases of the jobs that this worker is running."""
+        return Renewer(self.database, self.store.holders, self.settings.run_lease)
 
     @cached_property
     def attachments(self) -> Attachments:

@@ -206,6 +206,13 @@ class Settings(BaseModel):
     lease: PositiveFloat = Field(
         300.0, description="Seconds before the relay resends a job that has no outcome yet. Doubles each time."
     )
+    run_lease: float = Field(
+        30.0,
+        ge=1,
+        le=3600,
+        description="Seconds after a worker's death until its locks and slots are freed and its `atomic=False` jobs "
+        "run again.",
+    )
     lease_longest: PositiveFloat = Field(
         6 * 3600.0, description="Upper limit of `harness_lease` as it doubles, in seconds."
     )
@@ -390,6 +397,7 @@ class Settings(BaseModel):
             recount_lease=self.recount_lease,
             busy_delay=self.busy_delay,
             idle_timeout=self.idle_timeout,
+            run_lease=self.run_lease,
             too_old=self.processed_ttl - self.window_margin / 2,
         )
 

@@ -69,7 +69,7 @@ def job_classes(facts: Facts) -> Iterator[Observation]:
         request = symbol_by_name(task.Request)
         if not issubclass(request, JobRequest):
             yield f"Job {task.name} has the request class {task.Request}."
-        if task.effects == "external" and not issubclass(request, ExternalRequest):
+        if task.effects == "external" and task.spec.atomic and not issubclass(request, ExternalRequest):
             yield EXTERNAL, f"Job {task.name} has the request class {task.Request}."
         if symbol_by_name(task.Strategy) is not job_strategy:
             yield f"Job {task.name} has the strategy {task.Strategy}."
@@ -92,7 +92,9 @@ def unprotected_writes(facts: Facts) -> Iterator[Observation]:
     without = [
         task.name
         for task in facts.jobs()
-        if task.effects == "database" and "session" not in task.signature_of_handler.injected.values()
+        if task.effects == "database"
+        and task.spec.atomic
+        and "session" not in task.signature_of_handler.injected.values()
     ]
     if without:
         yield f"{'This job takes' if len(without) == 1 else 'These jobs take'} no Session: {', '.join(without)}."

@@ -26,7 +26,7 @@ _MAX_LISTED = 5
     ),
 )
 def time_limit(facts: Facts) -> Iterator[Observation]:
-    if without := [task.name for task in facts.jobs() if facts.hard_limit(task) is None]:
+    if without := [task.name for task in facts.jobs() if facts.hard_limit(task) is None and task.spec.atomic]:
         yield f"No hard time limit: {_format_names(without)}."
     late = [
         f"{task.name} (soft {soft:g} s, hard {hard:g} s)"

@@ -54,8 +54,8 @@ def accept_content(facts: Facts) -> Iterator[Observation]:
     '`worker_pool`, `effects="external"` of a job',
     Diagnosis(
         Severity.broken,
-        means="Jobs are not supported on gevent, eventlet or custom pools. The database driver blocks green threads, "
-        "which stops the worker's heartbeats.",
+        means="Jobs are not supported on gevent, eventlet or custom pools, except that those with atomic=False run on "
+        "gevent. The database driver blocks green threads, which stops the worker's heartbeats.",
         do="Route jobs to a queue that this worker does not consume (-Q), or use prefork: "
         "celery -A yourapp worker -P prefork",
     ),
@@ -77,9 +77,9 @@ def pool(facts: Facts) -> Iterator[Observation]:
         return
     if facts.pool in ("solo", "thread"):
         yield NO_LIMITS, "The pool is solo." if facts.pool == "solo" else "The pool is threads."
-    else:
-        yield f"The pool is {facts.pool}, and this worker consumes the queue of job {jobs[0].name}."
-    if external := [task.name for task in jobs if task.effects == "external"]:
+    elif unsupported := [task for task in jobs if task.spec.atomic or facts.pool != "gevent"]:
+        yield f"The pool is {facts.pool}, and this worker consumes the queue of job {unsupported[0].name}."
+    if external := [task.name for task in jobs if task.effects == "external" and task.spec.atomic]:
         yield EXTERNAL, f"The pool is {facts.pool}, and there are jobs with external effects: {', '.join(external)}."
 
 

@@ -244,6 +244,11 @@ def _classify_one(
     return None
 
 
+def matches(exc: BaseException, errors: ErrorMatchers) -> bool:
+    """Return whether an exception or one of its causes is among `errors`."""
+    return any(_matches(inner, entry) for inner in _causes(exc) for entry in errors)
+
+
 def _matches(exc: BaseException, entry: type[BaseException] | Callable[[BaseException], bool]) -> bool:
     try:
         return isinstance(exc, entry) if isinstance(entry, type) else bool(entry(exc))

@@ -3,32 +3,34 @@
 import logging
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
 from harness.core.failpoints import failpoint
 from harness.core.failure import Kind, classify
 from harness.core.outcome import Completed, Duplicate, Times
+from harness.core.validation import Arguments
+from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout, is_unavailable
 from harness.db.transaction import Committed, JobTransaction, TransactionOptions
 from harness.delivery.conflicts import evict_conflicting_row
-from harness.delivery.context import Call, Context, Failed, Held, Locked, Lost, NotOwner, Result
+from harness.delivery.context import Call, Context, Failed, Held, Lost, NotOwner, Result, Rollback
+from harness.delivery.leases import Lock, release
 from harness.delivery.protocol import check_age, settle_in, take_ownership
+from harness.delivery.steps import first_result
 from harness.delivery.types import CURRENT_ATTEMPT, LOCK_WAIT_SHARE, build_job
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
-from harness.store.locks import take_lock
 
 log = logging.getLogger("harness")
-
-#: Seconds to wait for `lock=` in the worker, before the job waits in the inbox instead.
-MAX_LOCK_WAIT = 1.0
 
 
 class Interrupted(BaseException):
@@ -39,13 +41,23 @@ class Attempt(ABC):
     """The steps of an attempt. Each returns None to continue, or the result that ends the attempt."""
 
     transaction: JobTransaction
+    progress = Checkpoint()
+    lock: Lock | None = None
+    #: Why the handler was interrupted.
+    _interruption: Result | None = None
 
-    def __init__(self, context: Context, call: Call, arguments: tuple[tuple[Any, ...], dict[str, Any]]) -> None:
+    def __init__(self, context: Context, call: Call, arguments: Arguments) -> None:
         assert context.spec is not None
         self.context, self.spec, self.call, self.arguments = context, context.spec, call, arguments
         self.key = context.delivery.key
         self.row: InboxRow | None = None
         self.result: Any = None
+        self.steps = () if call.eager else self.spec.steps
+        self._began = self._admitted = time.perf_counter()
+
+    @abstractmethod
+    def run(self) -> Result:
+        """Admit the job, call its handler and commit."""
 
     def open(self) -> JobTransaction:
         """Create the job's transaction."""
@@ -53,24 +65,31 @@ class Attempt(ABC):
         self.transaction = self.spec.transaction(self.context.database, options)
         return self.transaction
 
-    @abstractmethod
-    def prepare(self) -> Result | None:
-        """Do whatever precedes the job's transaction."""
+    def invoke(self, operation: Callable[[], None]) -> Any:
+        """Run `job.commit()` or `job.checkpoint()` for the handler."""
+        return self.transaction.invoke(operation) if self.spec.atomic else operation()
 
-    @abstractmethod
-    def admit(self) -> Result | None:
-        """Begin the transaction."""
+    def name_lock(self) -> Failed | None:
+        """Build the job's lock from its arguments."""
+        try:
+            key = self.spec.lock(*self.arguments) if self.spec.lock else None
+        except Exception as error:
+            return Failed(self.spec.classify(error), error)
+        self.lock = None if key is None else Lock(self.context, key, eager=self.call.eager)
+        return None
 
-    @abstractmethod
-    def execute(self) -> Result | None:
-        """Call the handler."""
+    def run_steps_at_admission(self, session: Session) -> Result | None:
+        return first_result(step.acquire(self.context, self.arguments, session) for step in self.steps)
 
-    @abstractmethod
-    def confirm(self) -> Result:
-        """Commit."""
+    def run_steps_before_commit(self, sql: DirectSql, *, final: bool) -> Result | None:
+        return first_result(step.before_commit(self.context, sql, final=final) for step in self.steps)
 
-    def _completed(self, times: Times | None = None) -> Completed:
-        return Completed(self.result, self.row.attempts + 1 if self.row else 1, times)
+    def complete(self, returned: float | None = None) -> Completed:
+        """Return the outcome of a confirmed commit. `returned` is the `perf_counter` at the handler's end."""
+        times = returned and Times(
+            self._admitted - self._began, returned - self._admitted, time.perf_counter() - returned
+        )
+        return Completed(self.result, self.row.attempts + 1 if self.row else 1, times or None)
 
 
 def explain_error(context: Context, transaction: JobTransaction, error: BaseException) -> Failed | Lost:
@@ -90,22 +109,27 @@ def explain_error(context: Context, transaction: JobTransaction, error: BaseExce
 class FencedAttempt(Attempt):
     """An attempt whose writes commit together with the fence."""
 
-    progress = Checkpoint()
-    _lock: str | None = None
     _done = False
     #: The value of the fence's `result` column.
     _stored: bytes | None = None
-    #: Why the handler was interrupted: a result, or an exception for the executor.
-    _interruption: Result | Exception | None = None
+    #: An outage or a lock timeout that interrupted the handler, to be raised to the executor.
+    _error: Exception | None = None
+
+    def run(self) -> Result:
+        return self.prepare() or self.open().run(lambda: self._start() or self.execute() or self.confirm())
 
     def prepare(self) -> Result | None:
         failpoint("before work", self.key.job_id)
-        self._began = time.perf_counter()
-        try:
-            self._lock = self.spec.lock(*self.arguments) if self.spec.lock else None
-        except Exception as error:
-            return Failed(self.spec.classify(error), error)
-        return None
+        return self.name_lock()
+
+    def _start(self) -> Result | None:
+        """Admit the job. What its options acquire is committed separately, so that other jobs see it at once."""
+        if (refused := self.admit()) or not self.steps:
+            return refused
+        with self.context.begin("acquire") as session:
+            if refused := self.run_steps_at_admission(session):
+                raise Rollback
+        return refused
 
     def admit(self) -> Result | None:
         try:
@@ -138,14 +162,10 @@ class FencedAttempt(Attempt):
         return None
 
     def _take_lock(self) -> Result | None:
-        if self._lock is None:
-            return None
-        wait = 0.0 if self.call.eager else min(MAX_LOCK_WAIT, (self.spec.shortest_limit or 60.0) / 20)
         try:
-            taken = take_lock(self.transaction.begin(), f"{self.spec.service}/{self._lock}", wait)
+            return self.lock.take_in_transaction(self.transaction.begin()) if self.lock else None
         except UsageError as error:
             return Failed(classify(error), error)
-        return None if taken else Locked()
 
     def execute(self) -> Result | None:
         self._admitted = time.perf_counter()
@@ -157,12 +177,12 @@ class FencedAttempt(Attempt):
                 raise
             if self._done:
                 return self._fail_after_commit(error)
-            if self._interruption is None:
+            if self._interruption is None and self._error is None:
                 return self._explain(error)
         finally:
             CURRENT_ATTEMPT.reset(token)
-        if isinstance(self._interruption, Exception):
-            raise self._interruption
+        if self._error is not None:
+            raise self._error
         return self._interruption
 
     def _explain(self, error: BaseException) -> Failed | Lost:
@@ -179,9 +199,7 @@ class FencedAttempt(Attempt):
             self._keep_late_result(kept)
         elif failed := self._commit("work", partial(self._write_done, kept), final=True):
             return failed
-        return self._completed(
-            Times(self._admitted - self._began, returned - self._admitted, time.perf_counter() - returned)
-        )
+        return self.complete(returned)
 
     def _write_done(self, result: bytes | None) -> None:
         store = self.context.store
@@ -191,9 +209,11 @@ class FencedAttempt(Attempt):
         if self.row is not None and self.row.letter_id is not None:
             store.dead_letters.resolve(self.transaction.session, self.key, self.context.delivery.worker)
 
-    def _commit(self, name: str, write: partial[None], *, final: bool = False) -> Failed | Lost | None:
+    def _commit(self, name: str, write: partial[None], *, final: bool = False) -> Result | None:
         try:
             write()
+            if not self._done and (refused := self._prepare_commit(completes=name == "work")):
+                return refused
             failpoint(f"{name} written", self.key.job_id)
         except Exception as error:
             return explain_error(self.context, self.transaction, error)
@@ -201,7 +221,14 @@ class FencedAttempt(Attempt):
         if not isinstance(committed, Committed):
             return explain_error(self.context, self.transaction, committed.error)
         failpoint(f"{name} committed", self.key.job_id)
+        if self.lock and not (final or self._done or self.call.eager):
+            release(self.context, only=self.lock.name)
         return None
+
+    def _prepare_commit(self, *, completes: bool) -> Result | None:
+        if self.lock:
+            self.lock.extend_past_commit(self.transaction.begin())
+        return self.run_steps_before_commit(self.transaction.begin(), final=completes) if self.steps else None
 
     # job.commit() and job.checkpoint(), which run inside the handler.
 
@@ -224,7 +251,7 @@ class FencedAttempt(Attempt):
         message = "Job %s[%s] raised after job.commit(). Its writes are committed and it will not be retried."
         log.error(message, self.spec.task, self.key.job_id, exc_info=error)
         # Callbacks must not be called with a result that the handler never returned.
-        return Duplicate(b"") if self.context.delivery.has_callbacks else self._completed()
+        return Duplicate(b"") if self.context.delivery.has_callbacks else self.complete()
 
     def _keep_late_result(self, result: bytes | None) -> None:
         if result is None:
@@ -286,6 +313,10 @@ class FencedAttempt(Attempt):
 
     def _interrupt_on(self, result: Result | Exception | None) -> None:
         if result is not None:
-            self._interruption, guard = result, self.transaction.guard
+            if isinstance(result, Exception):
+                self._error = result
+            else:
+                self._interruption = result
+            guard = self.transaction.guard
             guard.active, guard.interrupted, guard.violation = True, True, Interrupted()
             raise Interrupted

@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any
 
 from sqlalchemy.orm import Session
@@ -11,7 +12,8 @@ from harness.core.failure import Failure, Reason
 from harness.core.outcome import Outcome
 from harness.core.policy import Policy
 from harness.db.database import Database
-from harness.delivery.types import Delivery, Job, JobSpec, Limits
+from harness.delivery.types import Claim, Delivery, Job, JobSpec, Limits, parse_claim_number
+from harness.store.holders import Holder
 from harness.store.inbox import InboxRow
 from harness.store.store import Store
 
@@ -30,6 +32,8 @@ class Context:
         delivery: Replaced as more becomes known about it.
         spec: None if this worker does not know the task.
         payload: The decoded arguments, stored in a dead letter for people to read.
+        due_since: When the job's inbox row became due, which is its place in line. None if it has no row.
+        names: The capacity of each name that the run holds or has asked for. Their waiters are woken at its end.
     """
 
     database: Database
@@ -38,6 +42,23 @@ class Context:
     limits: Limits
     spec: JobSpec | None = None
     payload: Any = None
+    due_since: datetime | None = None
+    names: dict[str, int] = field(default_factory=dict)
+    _claim: int = 0
+
+    @property
+    def claim(self) -> int:
+        """The number of this run, which the worker's main process chooses so that it can renew its leases."""
+        if not self._claim:
+            self._claim = parse_claim_number(self.delivery.claim or str(Claim.new()))
+        return self._claim
+
+    @property
+    def holder(self) -> Holder:
+        job, worker = self.delivery.arrival, self.delivery.worker
+        return Holder(
+            self.claim, job.service, job.consumer, job.job_id, job.task, job.tenant, worker, self.limits.run_lease
+        )
 
     @property
     def policy(self) -> Policy:
@@ -65,7 +86,7 @@ class Call:
 
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
-    invoke: Callable[[tuple[Any, ...], dict[str, Any], Session, Job], Any]
+    invoke: Callable[[tuple[Any, ...], dict[str, Any], Any, Job], Any]
     keep: Callable[[Any], bytes] | None = None
     interrupts: Callable[[BaseException], bool] = lambda error: False
     hold_timeout: Callable[[], float] | None = None
@@ -119,8 +140,11 @@ class OutOfTurn:
 
 
 @dataclass(frozen=True, slots=True)
-class Locked:
-    """Another job holds the lock that `lock=` names."""
+class Wait:
+    """The job cannot start until `name` is released or, if `delay` is set, for that many seconds."""
+
+    name: str
+    delay: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,4 +167,4 @@ class Abandoned:
     claim: int
 
 
-Result = Outcome | NotOwner | Failed | Lost | OutOfTurn | Locked | Conflict | UnknownRow | Abandoned
+Result = Outcome | NotOwner | Failed | Lost | OutOfTurn | Wait | Conflict | UnknownRow | Abandoned

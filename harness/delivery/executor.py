@@ -1,7 +1,7 @@
 """The executor: bring one delivery to its one committed outcome.
 
 1. Admit: check the message, then take the fence (`harness.core.admission`).
-2. Execute: call the handler in the fence's transaction.
+2. Execute: call the handler in the fence's transaction, or after a claim (`harness.delivery.claims`).
 3. Confirm: commit, and accept only PostgreSQL's confirmation as success.
 4. Record: turn any other result into a retry, a wait, a duplicate or a dead letter.
 
@@ -12,7 +12,6 @@ import logging
 import random
 import time
 from dataclasses import replace
-from functools import partial
 
 from sqlalchemy.exc import DBAPIError
 
@@ -21,10 +20,12 @@ from harness.core.digest import arguments_match, named_digest
 from harness.core.errors import ConfigError, HarnessError, InvalidPayload, UsageError
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason, classify
-from harness.core.outcome import Deferred, Outcome
+from harness.core.outcome import Completed, Deferred, Outcome
+from harness.core.validation import Arguments
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
-from harness.delivery import waits
+from harness.delivery import leases, waits
 from harness.delivery.attempt import Attempt, FencedAttempt
+from harness.delivery.claims import ClaimedAttempt
 from harness.delivery.conflicts import record_conflict
 from harness.delivery.context import (
     Abandoned,
@@ -32,18 +33,22 @@ from harness.delivery.context import (
     Conflict,
     Context,
     Failed,
-    Locked,
     Lost,
     NotOwner,
     OutOfTurn,
     Result,
     UnknownRow,
+    Wait,
 )
 from harness.delivery.external import ExternalAttempt, build_abandoned_failure
+from harness.delivery.non_atomic import EagerNonAtomicAttempt, NonAtomicAttempt, resume_abandoned
 from harness.delivery.outage import hold_during_outage
 from harness.delivery.poison import adopt_checkpoint_row, build_crash_failure, count_delivery
 from harness.delivery.protocol import rekey, settle
+from harness.delivery.steps import first_result
+from harness.delivery.types import JobSpec
 from harness.delivery.verdict import record_failure
+from harness.store.capabilities import MissingMigration
 
 log = logging.getLogger("harness")
 
@@ -69,8 +74,8 @@ class Executor:
         self.context, self.work, self._received = context, work, context.delivery
         if isinstance(work, Call):
             context.payload = {"args": list(work.args), "kwargs": dict(work.kwargs)}
-        #: Survives an outage, so that a handler with external effects is not called twice.
-        self._external: ExternalAttempt | None = None
+        #: Survives an outage, so that a handler whose effects cannot be rolled back is not called twice.
+        self._claimed: ClaimedAttempt | None = None
         #: Seconds that the last attempt took.
         self._duration = 0.0
 
@@ -81,10 +86,22 @@ class Executor:
             Unrecorded: PostgreSQL stayed unavailable. The message must not be acknowledged.
         """
         outcome = hold_during_outage(self._decide, self._get_hold_timeout)
-        if self._external is not None:
-            self._external.report_if_late(outcome)
+        if self._claimed is not None:
+            self._claimed.report_if_late(outcome)
+        if self.context.spec is not None and self.context.spec.is_leased:
+            self._release(self.context.spec, outcome)
         waits.wake_next(self.context)
         return outcome
+
+    def _release(self, spec: JobSpec, outcome: Outcome) -> None:
+        for step in spec.steps:
+            try:
+                step.after_outcome(self.context, outcome)
+            except Exception:
+                log.exception("%s failed after the outcome of job %s", type(step).__name__, self._received.key.job_id)
+        if self.context.names or isinstance(self.work, Failure):
+            times = outcome.times if isinstance(outcome, Completed) else None
+            leases.release(self.context, is_short=times is not None and times.handler < leases.LOCK_WAIT / 2)
 
     def _decide(self) -> Outcome:
         if isinstance(self.work, Failure):  # nothing has run, so after an outage it starts from the message again
@@ -167,24 +184,33 @@ class Executor:
                 arguments = spec.signature.validate(call.args, call.kwargs)
             except InvalidPayload as error:
                 return Failed(classify(error), error)
-            attempt: Attempt
-            if spec.external is not None and not call.eager:
-                attempt = self._external = self._external or ExternalAttempt(context, call, arguments)
-            else:
-                attempt = FencedAttempt(context, call, arguments)
             try:
-                result = attempt.prepare() or attempt.open().run(partial(self._transact, attempt))
+                result = self._screen(call, arguments) or self._build_attempt(call, arguments).run()
             except (ConfigError, UsageError) as error:  # the application's connection cannot be used
-                return Failed(classify(error), error, claim=self._external.claim.number if self._external else None)
+                failure, is_claimed = classify(error), self._claimed is not None and self._claimed.is_claimed
+                if isinstance(error, MissingMigration):
+                    failure = replace(failure, kind=Kind.not_ready)
+                return Failed(failure, error, claim=context.claim if is_claimed else None)
             if not (isinstance(result, Failed) and result.retryable):
                 break
             time.sleep(random.uniform(0, 0.01 * 2**number))
         self._duration = time.monotonic() - started
         return result
 
-    @staticmethod
-    def _transact(attempt: Attempt) -> Result:
-        return attempt.admit() or attempt.execute() or attempt.confirm()
+    def _screen(self, call: Call, arguments: Arguments) -> Result | None:
+        assert self.context.spec is not None
+        if not self.context.spec.steps or call.eager or (self._claimed is not None and self._claimed.is_claimed):
+            return None
+        return first_result(step.screen(self.context, arguments) for step in self.context.spec.steps)
+
+    def _build_attempt(self, call: Call, arguments: Arguments) -> Attempt:
+        context, spec = self.context, self.context.spec
+        assert spec is not None
+        if call.eager or (spec.atomic and spec.external is None):
+            return (FencedAttempt if spec.atomic else EagerNonAtomicAttempt)(context, call, arguments)
+        if self._claimed is None:
+            self._claimed = (ExternalAttempt if spec.atomic else NonAtomicAttempt)(context, call, arguments)
+        return self._claimed
 
     # Record
 
@@ -199,8 +225,8 @@ class Executor:
             case Lost(failure):
                 context.delivery = context.delivery.as_redelivered(failure)
                 raise DatabaseUnavailable(failure.message)
-            case Locked():
-                return waits.wait_for_lock(context)
+            case Wait():
+                return waits.wait_for_name(context, result)
             case OutOfTurn(running):
                 return waits.wait_for_turn(context, running)
             case Conflict():
@@ -213,6 +239,8 @@ class Executor:
                 return self._start() if isinstance(self.work, Call) else Failed(self.work)
             case Abandoned(claim):
                 failpoint("before_give_up", context.delivery.key.job_id)
+                if context.spec and not context.spec.atomic and context.spec.external is None:
+                    return resume_abandoned(context, claim, self.work)
                 return Failed(build_abandoned_failure(self.work), claim=claim)
         return result
 

@@ -12,21 +12,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
-from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, classify
 from harness.core.outcome import Outcome, Stale
+from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
-from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout
+from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.db.transaction import Committed
-from harness.delivery.attempt import Attempt
-from harness.delivery.conflicts import evict_conflicting_row
-from harness.delivery.context import Call, Context, Failed, Held, NotOwner, Result, Rollback
-from harness.delivery.protocol import check_age, take_claim, take_ownership
+from harness.delivery.claims import ClaimedAttempt, as_unknown
+from harness.delivery.context import Call, Context, Failed, Held, Result, Rollback
+from harness.delivery.protocol import take_claim
 from harness.delivery.types import Claim, Job, build_job
 from harness.store.fence import FenceState
 
@@ -36,69 +34,46 @@ log = logging.getLogger("harness")
 _called = threading.local()
 
 
-class ExternalAttempt(Attempt):
-    """An attempt that can be repeated during an outage, but calls its handler once."""
+class ExternalAttempt(ClaimedAttempt):
+    """An attempt whose handler's writes commit together with `done`."""
 
-    def __init__(self, context: Context, call: Call, arguments: tuple[tuple[Any, ...], dict[str, Any]]) -> None:
+    def __init__(self, context: Context, call: Call, arguments: Arguments) -> None:
         super().__init__(context, call, arguments)
         assert self.spec.external is not None
-        self.margin, self.claim = self.spec.external.margin, Claim.of(context.delivery.claim, self.spec.external)
-        self._called = getattr(_called, "number", None) == self.claim.number
-        self._returned = False
+        claim = Claim.of(context.delivery.claim, self.spec.external)
+        self.margin, self.limit, self._is_supervised = self.spec.external.margin, claim.limit, claim.sent
+        self._called = getattr(_called, "number", None) == context.claim
+        self.is_claimed = self._called
+        # A delivery that is restarted may have claimed the job already.
+        self._claim_sent, self._returned = True, False
         #: The result to record after the handler has run. None if the only step left is to mark the job as done.
         self._failure: Failure | None = _outcome_lost("the run was cut off")
 
+    def run(self) -> Result:
+        return self.prepare() or self.open().run(lambda: self.admit() or self.execute() or self.confirm())
+
     def prepare(self) -> Result | None:
         if not self._called:
-            return self._claim()
+            return self.claim()
         if self._failure is not None:
             return self._fail(self._failure)
         with self.context.begin("done") as session:  # the handler wrote nothing, so any connection will do
-            if not self._write_done(session):
+            if refused := self._write_done(session):
                 raise Rollback
-            return self._completed()
-        return NotOwner()
+        return refused or self.complete()
 
-    def _claim(self) -> Result | None:
-        result = None
-        try:
-            with self.context.begin("claim") as session:
-                if result := self._write_claim(session):
-                    raise Rollback
-        except DBAPIError as error:
-            if is_lock_timeout(error):
-                raise
-            return Failed(self.spec.classify(error), error)
-        return result
+    def store_message(self, session: Session) -> None:
+        self.mark_claimed(session, self.limit + self.margin)
 
-    def _write_claim(self, session: Session) -> Result | None:
-        context, inbox, arrival = self.context, self.context.store.inbox, self.context.delivery.arrival
-        held = take_ownership(context, DirectSql.of(session), FenceState.CLAIMED)
-        if not isinstance(held, Held):
-            # This delivery may have claimed the job already, and lost the reply to its COMMIT.
-            fence = context.store.fence.get(session, self.key)
-            self.row = inbox.lock(session, self.key, self.claim.number)
-            return None if self.row and fence and fence.state is FenceState.CLAIMED else held
-        if late := check_age(context, DirectSql.of(session), held.row):
-            return late
-        self.row = held.row
-        # A producer's transaction, or a delivery that found the fence busy, may have inserted a row.
-        if self.row is None and not inbox.add(session, arrival, deliveries=1):
-            if evict_conflicting_row(session, context.store, arrival):
-                inbox.add(session, arrival, deliveries=1)
-            else:
-                self.row = inbox.find(session, self.key)
-        inbox.mark_claimed(session, self.key, self.claim.number, seconds_left=self.claim.limit + self.margin)
+    def admit(self) -> Result | None:
+        # No transaction stays open during the external call unless the handler begins one.
+        self.transaction.guard.pending.append(partial(self.transaction.limit_idle_time, self.limit + self.margin))
         return None
 
-    def admit(self) -> None:
-        # No transaction stays open during the external call unless the handler begins one.
-        self.transaction.guard.pending.append(partial(self.transaction.limit_idle_time, self.claim.limit + self.margin))
-
     def execute(self) -> Result | None:
-        self._called, _called.number = True, self.claim.number
+        self._called, _called.number = True, self.context.claim
         # Later than the parent's kill, and before the claim can be considered abandoned.
-        alarm = kill_self_after(self.claim.limit + self.margin / 2) if self.claim.sent else nullcontext()
+        alarm = kill_self_after(self.limit + self.margin / 2) if self._is_supervised else nullcontext()
         try:
             with alarm:
                 self.transaction.call(self._invoke, build_job(self.context.delivery, self.row))
@@ -122,15 +97,15 @@ class ExternalAttempt(Attempt):
             if kind in (ErrorKind.READ_ONLY, ErrorKind.OUT_OF_RESOURCES):
                 return _outcome_lost("PostgreSQL could not serve the handler's session", error)
         failure = self.spec.classify(error)
-        return _as_unknown(failure) if failure.kind is Kind.timed_out else failure
+        return as_unknown(failure) if failure.kind is Kind.timed_out else failure
 
     def confirm(self) -> Result:
         transaction, wrote = self.transaction, self.transaction.is_used
         failpoint("before done", self.key.job_id)
         try:
-            if not self._write_done(transaction.session):
+            if refused := self._write_done(transaction.session):
                 self._failure = None
-                return NotOwner()
+                return refused
             failpoint("done written", self.key.job_id)
             committed = transaction.commit()
         except Exception as raised:
@@ -138,7 +113,7 @@ class ExternalAttempt(Attempt):
         else:
             if isinstance(committed, Committed):
                 failpoint("done committed", self.key.job_id)
-                return self._completed()
+                return self.complete()
             error = committed.error
         lost = transaction.classify(error) is ErrorKind.DISCONNECTED
         if wrote:  # if the commit did take place, recording the failure finds the job done
@@ -147,26 +122,26 @@ class ExternalAttempt(Attempt):
         self._failure = None
         raise DatabaseUnavailable(f"COMMIT was not confirmed: {error}") from error
 
-    def _write_done(self, session: Session) -> bool:
-        """Mark the job as done. Return False if the claim is no longer this delivery's."""
-        held, store = take_claim(self.context, session, FenceState.DONE, self.claim.number), self.context.store
+    def _write_done(self, session: Session) -> Result | None:
+        """Mark the job as done, unless the claim is no longer this delivery's."""
+        held, store = take_claim(self.context, session, FenceState.DONE, self.context.claim), self.context.store
         if not isinstance(held, Held):
-            return False
+            return held
         if self.call.keep is not None:
             store.fence.keep_result(DirectSql.of(session), self.key, self.call.keep(self.result))
         if held.row is not None and held.row.letter_id is not None:
             store.dead_letters.resolve(session, self.key, self.context.delivery.worker)
-        return True
+        refused = self.run_steps_before_commit(DirectSql.of(session), final=True)
+        return replace(refused, claim=self.context.claim) if isinstance(refused, Failed) else refused
 
     def _fail(self, failure: Failure) -> Failed:
         self._failure = failure
-        return Failed(failure, claim=self.claim.number)
+        return Failed(failure, claim=self.context.claim)
 
     def report_if_late(self, outcome: Outcome) -> None:
         """If the claim was abandoned before the handler ended, log that and note it in the dead letter."""
         if not (self._called and isinstance(outcome, Stale)):
             return
-        store, worker = self.context.store, self.context.delivery.worker
         ended = f"ended with {self._failure.error_type}" if self._failure and not self._returned else "returned"
         log.error(
             "job %s: its handler %s after its claim had been given up. Its writes were rolled back, but its external "
@@ -174,16 +149,7 @@ class ExternalAttempt(Attempt):
             self.key.job_id,
             ended,
         )
-        try:
-            with self.context.begin("late_return") as session:
-                store.fence.get(session, self.key, lock=True)
-                store.dead_letters.note(session, self.key, "came_late", handler=ended, worker=worker)
-        except Exception as error:
-            log.warning(
-                "Could not record the late result in the dead letter of job %s: %s",
-                self.key.job_id,
-                type(error).__name__,
-            )
+        self.note_late_result(ended)
 
 
 @contextmanager
@@ -206,17 +172,12 @@ def kill_self_after(seconds: float) -> Iterator[None]:
 def build_abandoned_failure(work: Call | Failure) -> Failure:
     """Return the failure of an abandoned claim. `work` is a Failure if the worker saw the claim's process die."""
     if isinstance(work, Failure):
-        return _as_unknown(work)
+        return as_unknown(work)
     text = (
         "its claim has expired: the process that called its handler was killed, stopped or cut off from PostgreSQL "
         "before it could record the outcome, so the job may have taken effect"
     )
     return Failure(Kind.outcome_unknown, "ClaimExpired", text, fingerprint="outcome-unknown:expired")
-
-
-def _as_unknown(failure: Failure) -> Failure:
-    text = f"{failure.message}; its handler had been called, so the job may have taken effect"
-    return replace(failure, kind=Kind.outcome_unknown, message=text)
 
 
 def _outcome_lost(problem: str, error: BaseException | None = None) -> Failure:

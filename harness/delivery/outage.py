@@ -2,17 +2,18 @@
 
 import logging
 from collections.abc import Callable
+from typing import TypeVar
 
 import tenacity
 
 from harness.core.errors import Unrecorded
-from harness.core.outcome import Outcome
 from harness.db.errors import DatabaseUnavailable
 
 log = logging.getLogger("harness")
+T = TypeVar("T")
 
 
-def hold_during_outage(step: Callable[[], Outcome], get_timeout: Callable[[], float]) -> Outcome:
+def hold_during_outage(step: Callable[[], T], get_timeout: Callable[[], float]) -> T:
     """Repeat `step` until PostgreSQL is available. Raises Unrecorded after `get_timeout()` seconds."""
     try:
         return step()
@@ -21,7 +22,7 @@ def hold_during_outage(step: Callable[[], Outcome], get_timeout: Callable[[], fl
         log.warning("database unavailable, holding the message (database away): %s", error)
         first = [error]
 
-    def repeat() -> Outcome:
+    def repeat() -> T:
         if first:
             raise first.pop()  # so that the first repetition waits too
         return step()

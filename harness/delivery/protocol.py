@@ -15,9 +15,10 @@ from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
 from harness.delivery.conflicts import find_conflict, has_different_arguments, reject_row
 from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, UnknownRow
-from harness.delivery.types import Delivery, parse_claim_number, with_row
+from harness.delivery.types import parse_claim_number, with_row
 from harness.store.fence import FenceRequest, FenceState, Key
 from harness.store.inbox import InboxRow
+from harness.store.once import get_scope
 from harness.store.ordering import Turn
 
 
@@ -47,6 +48,7 @@ def take_ownership(
         return NotOwner()
     match admit(ticket, Stored(None, row.generation if row else None, has_turn=turn is Turn.ours)).step:
         case Step.RUN:
+            context.due_since = row.available_at if row else None
             return Held(row, taken.result)
         case Step.WAIT_FOR_TURN:
             return OutOfTurn(turn is Turn.taken)
@@ -60,7 +62,11 @@ def take_claim(context: Context, session: Session, state: FenceState, claim: int
         return NotOwner()
     removes = state is FenceState.DONE and removes_row(delivery.get_ticket())
     row = (store.inbox.claim if removes else store.inbox.lock)(session, delivery.key, claim)
-    return NotOwner() if row is None else Held(row)
+    if row is None:
+        return NotOwner()
+    if context.spec and context.spec.is_leased and store.holders.is_available(session):
+        context.names |= store.holders.release(DirectSql.of(session), claim)
+    return Held(row)
 
 
 def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed | None:
@@ -102,7 +108,7 @@ def settle_in(context: Context, session: Session, *, check_arguments: bool = Tru
         fence.state if fence else None,
         row.generation if row else None,
         other_arguments=conflict is not None,
-        claim_abandoned=claimed and row is not None and _is_abandoned(session, delivery, row),
+        claim_abandoned=claimed and row is not None and _is_abandoned(context, session, row),
     )
     step, removes = admit(delivery.get_ticket(), stored)
     if removes and row is not None and not has_different_arguments(store, row, delivery.arrival):
@@ -120,11 +126,16 @@ def settle_in(context: Context, session: Session, *, check_arguments: bool = Tru
     return Stale(dead=stored.fence == FenceState.DEAD)
 
 
-def _is_abandoned(session: Session, delivery: Delivery, row: InboxRow) -> bool:
+def _is_abandoned(context: Context, session: Session, row: InboxRow) -> bool:
     """Return whether the claim is abandoned: the relay found it expired, or the worker saw its process die."""
+    delivery, holders = context.delivery, context.store.holders
     if delivery.claim is not None and parse_claim_number(delivery.claim) == row.generation:
         return True
-    return row.generation == delivery.generation and seconds_until(session, row.available_at) <= 0
+    if row.generation != delivery.generation or seconds_until(session, row.available_at) > 0:
+        return False
+    # After a long outage the row is due before its worker has renewed, which resets `dispatches`. If it is dispatched
+    # twice, the worker is gone and no relay expires leases.
+    return row.dispatches > 1 or not (holders.is_available(session) and holders.is_alive(session, row.generation))
 
 
 def rekey(context: Context) -> Result:
@@ -157,6 +168,8 @@ def _move_row(context: Context, session: Session, row: InboxRow, key: Key, check
         return
     if checkpoint and store.fence.take(session, key, FenceState.WAITING, relayed=False, digest=arrival.digest):
         store.fence.keep_result(DirectSql.of(session), key, checkpoint)
+    task_id = row.message.headers.get("id")
+    store.once.copy(session, get_scope(row.service, row.key, task_id), get_scope(row.service, key, task_id))
     if row.letter_id is not None:
         store.dead_letters.rekey(session, row.letter_id, key.consumer, actor)
     added = store.inbox.add(session, arrival, attempts=row.attempts, failures=row.failures, letter_id=row.letter_id)

@@ -24,6 +24,7 @@ from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.engine_adapter import EngineTransaction
 from harness.db.transaction import MAX_TIMEOUT_MS, JobTransaction, TransactionOptions, suspended
+from harness.delivery.steps import OptionStep
 from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import Key, Timeouts
@@ -42,7 +43,7 @@ class Delivery:
         revoked: Why the job must not run, or None.
         has_callbacks: The job has callbacks, so its inbox row stays until they are sent.
         ordered: The ordering key, if the row has a position in it.
-        claim: The `Claim` that the worker's main process chose for a job with external effects.
+        claim: The `Claim` that the worker's main process chose for a job with external effects or leases.
         capped: The job has a `max_in_flight` limit.
         lost: How the connection broke in this delivery's last run, until that has been counted.
         relay_consumer: The consumer of the inbox row from which a relay sent it, possibly in another service.
@@ -120,6 +121,7 @@ class Limits:
         too_old: The age at which a message may have outlived its fence.
         remember: How long the job ID is retained; 0 means the service's default.
         idle_timeout: How long the transaction of a job without a time limit may be idle.
+        run_lease: How long a running job's leases last without a renewal.
     """
 
     fence_wait: float = 10.0
@@ -131,6 +133,7 @@ class Limits:
     remember: float = 0.0
     immediate_attempts: int = 3
     idle_timeout: float = 86_400.0
+    run_lease: float = 30.0
 
     @property
     def fence_wait_ms(self) -> int:
@@ -150,7 +153,8 @@ class RunningAttempt(Protocol):
 
     key: Key
     progress: Checkpoint
-    transaction: JobTransaction
+
+    def invoke(self, operation: Callable[[], None]) -> Any: ...
 
     def commit_early(self) -> None: ...
 
@@ -199,13 +203,16 @@ class Job:
             An awaitable in a job that uses an `AsyncSession`, otherwise None.
 
         Raises:
-            UsageError: A savepoint is open, or the job shares its transaction or has external effects.
+            UsageError: A savepoint is open, or the job shares its transaction, has external effects or has
+                `atomic=False`.
         """
         attempt = self._get_attempt("commit")
-        return attempt.transaction.invoke(attempt.commit_early)
+        return attempt.invoke(attempt.commit_early)
 
     def checkpoint(self, state: Any) -> Any:
         """Commit the writes so far together with `state`. A retry or replay finds it in `job.state`.
+
+        With `atomic=False`, only `state` is stored.
 
         Args:
             state: Any JSON value.
@@ -214,10 +221,11 @@ class Job:
             An awaitable in a job that uses an `AsyncSession`, otherwise None.
 
         Raises:
-            UsageError: `state` is not JSON, or `commit()` would raise.
+            UsageError: `state` is not JSON, a savepoint is open, or the job shares its transaction or has external
+                effects in one.
         """
         attempt = self._get_attempt("checkpoint")
-        return attempt.transaction.invoke(lambda: attempt.checkpoint(state))
+        return attempt.invoke(lambda: attempt.checkpoint(state))
 
     def outside_transaction(self) -> AbstractContextManager[None]:
         """Return a context manager in which new sessions and other Django aliases commit on their own.
@@ -291,7 +299,8 @@ class JobSpec:
         on_begin: Called with the session and tenant before the handler, and before `can_replay`.
         transaction: Creates the job's transaction.
         lock: Returns the name of the job's lock from its validated `(args, kwargs)`.
-        shortest_limit: The soft or hard time limit, whichever comes first.
+        atomic: Whether the handler runs in the fence's transaction.
+        steps: What its options add to the executor.
     """
 
     service: str
@@ -316,7 +325,13 @@ class JobSpec:
     defer_commits: bool = False
     lock: Callable[[tuple[Any, ...], dict[str, Any]], str | None] | None = None
     session_type: type | None = None
-    shortest_limit: float | None = None
+    atomic: bool = True
+    steps: tuple[OptionStep, ...] = ()
+
+    @property
+    def is_leased(self) -> bool:
+        """Whether a run may hold leases, which its worker has to renew."""
+        return not self.atomic or self.lock is not None or bool(self.steps)
 
     def policy_for(self, queue: str) -> Policy:
         """Return the queue's policy if it has one, else the job's."""
@@ -349,10 +364,10 @@ _FIRST_CLAIM = 10**17
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Permission to call the handler of a job with external effects once.
+    """Permission to call a handler once. It identifies the run of a job with external effects or leases.
 
     Attributes:
-        number: The inbox row's generation during the claim.
+        number: The generation of the run's leases, and of the inbox row while the fence is `claimed`.
         limit: The hard time limit, in seconds.
         sent: The worker's main process created the claim, so after a crash it can tell whether the handler was called.
     """
@@ -362,7 +377,7 @@ class Claim:
     sent: bool = False
 
     @classmethod
-    def new(cls, limit: float) -> Claim:
+    def new(cls, limit: float = 0.0) -> Claim:
         """Return a claim with a random number."""
         return cls(_FIRST_CLAIM + secrets.randbelow(9 * _FIRST_CLAIM), min(limit, MAX_DELAY))
 

@@ -13,10 +13,12 @@ from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.delivery.conflicts import has_different_arguments
-from harness.delivery.context import Context, Held, NotOwner, Rollback
+from harness.delivery.context import Context, Held, NotOwner, Rollback, Wait
+from harness.delivery.leases import get_place
 from harness.delivery.protocol import take_ownership
 from harness.delivery.verdict import defer
 from harness.store.fence import FenceState
+from harness.store.holders import LOCK
 
 #: Seconds until the relay reconsiders a paused job. A worker may learn later than the relay that a pause has ended.
 PAUSE_DELAY = 1.0
@@ -41,11 +43,18 @@ def wait_while_paused(context: Context) -> Deferred | NotOwner:
     return NotOwner()
 
 
-def wait_for_lock(context: Context) -> Deferred | NotOwner:
-    """Move a job whose `lock=` is held to the inbox, which frees its worker for other jobs."""
-    delay = context.limits.busy_delay * random.uniform(0.1, 1.0)
+def wait_for_name(context: Context, wait: Wait) -> Deferred | NotOwner:
+    """Move a job that cannot have its lock or slot to the inbox, which frees its worker. A release wakes it."""
+    store = context.store
+    is_lock = wait.name.startswith(f"{LOCK}:")
+    reason = _reason("Locked", "another job holds its lock") if is_lock else _reason("Held", "waits for a limit")
     with context.begin("lock_busy") as session:
-        return _park(context, session, delay, _reason("Locked", "another job holds its lock"))
+        sql = DirectSql.of(session)
+        if not store.holders.is_available(sql):  # nothing would wake it
+            return _park(context, session, context.limits.busy_delay * random.uniform(0.1, 1.0), reason)
+        deferred = _park(context, session, wait.delay or 0.0, reason)
+        store.waiters.park(sql, context.delivery.key, get_place(context, wait.name), wait.delay)
+        return deferred
     return NotOwner()
 
 

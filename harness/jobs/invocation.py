@@ -9,6 +9,7 @@ soon as the handler returns, while any context that its wrappers set up, such as
 import contextlib
 import functools
 import inspect
+import secrets
 import traceback
 from collections.abc import Awaitable, Coroutine, Mapping
 from contextvars import ContextVar
@@ -24,11 +25,14 @@ from harness.core.failure import request_retry
 from harness.core.text import safe_str, type_name
 from harness.core.validation import Arguments, Handler, without_injected
 from harness.db.transaction import CURRENT
-from harness.delivery.types import Job, JobSpec
+from harness.delivery.types import CURRENT_ATTEMPT, Job, JobSpec
 from harness.deprecated.bases import expects_injected
+from harness.jobs.coroutines import run_coroutine
 from harness.jobs.transactions import is_async
 
 CURRENT_INVOCATION: ContextVar["Invocation | None"] = ContextVar("harness_invocation", default=None)
+#: The calls that are in progress in any thread.
+RUNNING: set["Invocation"] = set()
 #: Results that represent work which has not run yet.
 _LAZY = (Awaitable, GeneratorType, AsyncGeneratorType)
 
@@ -38,8 +42,8 @@ class Invocation:
 
     def __init__(self, task: Task, session: Session, job: Job) -> None:
         self.task, self.session, self.job = task, session, job
-        #: None if `JobTask.invoke` was called directly.
-        self.transaction = CURRENT.get()
+        #: None with `atomic=False`, and if `JobTask.invoke` was called directly.
+        self.transaction = CURRENT.get() if task.spec.atomic else None
         #: Whether the handler is running. A call of the task from there is a direct call.
         self.running = False
         #: Raised when the call returns, even if the application has caught it.
@@ -48,6 +52,13 @@ class Invocation:
         self.exhausted = False
         self._returned = False
         self._unfinished: list[Any] = []
+        self.request, self._attempt = task.request, CURRENT_ATTEMPT.get()
+
+    @functools.cached_property
+    def number(self) -> int:
+        """Identifies this call in the fences of `once()`, which show whether a claim made progress."""
+        claim = None if self.task.spec.atomic else getattr(self._attempt, "claim_number", None)
+        return claim or secrets.randbits(63)
 
     def call(self, entry: Handler, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call `entry`, the outermost wrapper, and check that the handler has really finished.
@@ -59,6 +70,7 @@ class Invocation:
         if (hook := self.task.spec.on_begin) is not None and self.transaction is not None:
             self.transaction.configure(lambda session: hook(session, self.job.tenant))
         token = CURRENT_INVOCATION.set(self)
+        RUNNING.add(self)
         try:
             positional, named = self._complete(args, kwargs) if self.task.inject_into_call else (args, kwargs)
             result = entry(*positional, **named)
@@ -73,6 +85,7 @@ class Invocation:
             raise
         finally:
             CURRENT_INVOCATION.reset(token)
+            RUNNING.discard(self)
         if self.pending_error is not None:
             raise self.pending_error
         return result
@@ -85,11 +98,13 @@ class Invocation:
         self.running = True
         try:
             result = self.finish(function(*args, **kwargs))
-            if transaction is not None and isinstance(result, CoroutineType):
+            if isinstance(result, CoroutineType):
                 # A custom `__call__` may run the coroutine itself, unless the transaction has its own event loop.
-                is_wrapped = hasattr(type(self.task).__call__, "begins_delivery")
-                if transaction.is_async or (is_async(type(self.task)) and not is_wrapped):
+                is_ours = is_async(type(self.task)) and not hasattr(type(self.task).__call__, "begins_delivery")
+                if transaction is not None and (transaction.is_async or is_ours):
                     return transaction.resolve(result)
+                if is_ours and not self.task.spec.atomic:
+                    return run_coroutine(result)
             return result
         finally:
             self.running = False
@@ -137,7 +152,7 @@ class Invocation:
             self.running = was_running
 
     def _flush(self) -> None:
-        if self.pending_error is not None:
+        if self.pending_error is not None or not self.task.spec.atomic:
             return
         try:
             (self.transaction.finish if self.transaction else self.session.flush)()

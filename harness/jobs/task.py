@@ -141,8 +141,8 @@ class JobTask(Task):  # type: ignore[misc]
         signature = cls._read_handler(validate=values["validate"])
         check_names(cls, JobTask, OPTIONS, signature)
         check_options(cls, signature, values)
-        check_transaction_options(cls, signature)
-        if cls.effects == "external" and cls.Request == JobTask.Request:
+        check_transaction_options(cls, signature, atomic=values["atomic"])
+        if cls.effects == "external" and values["atomic"] and cls.Request == JobTask.Request:
             cls.Request = "harness.worker.request:ExternalRequest"
         own = inspect.getattr_static(cls, "throws")
         cls.throws = own if isinstance(own, Throws) else Throws(own)

@@ -14,15 +14,15 @@ from harness.db.session import WorkSession
 from harness.jobs.sending import capture_on_commit
 
 
-def check_transaction_options(job: type[Task], signature: Signature) -> None:
+def check_transaction_options(job: type[Task], signature: Signature, *, atomic: bool = True) -> None:
     """Raise UsageError for options and parameters that cannot work together."""
     if _is_async_session(get_session_type(signature)) and not is_async(job):
         raise SignatureError(f"{job.name} takes an AsyncSession, so it must be an async def function.")
     shared = job.together is not None or signature.batch_parameter is not None
-    if not shared and job.effects != "external":
+    if not atomic or (not shared and job.effects != "external"):
         return
     other = "together= or Batch" if shared else 'effects="external"'
-    if method := _find_early_commit(job, signature):
+    if method := find_early_commit(job, signature, ("commit", "checkpoint")):
         raise UsageError(f"{job.name}: job.{method}() cannot be combined with {other}.")
 
 
@@ -61,12 +61,12 @@ def _is_async_session(session_type: type | None) -> bool:
     return hasattr(session_type, "sync_session_class")
 
 
-def _find_early_commit(job: type[Task], signature: Signature) -> str | None:
-    """Return "commit" or "checkpoint" if the handler's own code calls that method of its `Job`."""
+def find_early_commit(job: type[Task], signature: Signature, methods: tuple[str, ...]) -> str | None:
+    """Return the first of `methods` that the handler's own code calls on its `Job`."""
     names = {name for name, key in signature.injected.items() if key == "job"}
     code = getattr(inspect.unwrap(job.run), "__code__", None)
     for load, attribute in pairwise(dis.get_instructions(code) if names and code else ()):
         is_job = load.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and load.argval in names
-        if is_job and attribute.opname in ("LOAD_ATTR", "LOAD_METHOD") and attribute.argval in ("commit", "checkpoint"):
+        if is_job and attribute.opname in ("LOAD_ATTR", "LOAD_METHOD") and attribute.argval in methods:
             return str(attribute.argval)
     return None

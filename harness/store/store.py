@@ -16,14 +16,18 @@ from harness.store.dead_letters import DeadLetters
 from harness.store.enqueue import Conflicts, Enqueueing
 from harness.store.fence import Fence
 from harness.store.heartbeats import Heartbeats
+from harness.store.holders import Holders
 from harness.store.inbox import Inbox
 from harness.store.key_locks import KeyLocks
 from harness.store.maintenance import Maintenance
+from harness.store.once import OnceFences
 from harness.store.ordering import Order, Wake
 from harness.store.pauses import Pauses
 from harness.store.received import ReceivedMessages
+from harness.store.runs import Runs
 from harness.store.tables import tables_of
 from harness.store.tracked import TrackedTasks
+from harness.store.waiters import Waiters
 
 
 @with_old_attributes(letters="dead_letters")
@@ -41,6 +45,10 @@ class Store:
         self.wake = Wake(self.order, schema)
         self.pauses = Pauses(tables.pauses, tables.inbox)
         self.inbox = Inbox(tables.inbox, tables.processed_jobs, self.order, self.key_locks, self.pauses)
+        self.holders = Holders(tables.holders, tables.inbox)
+        self.waiters = Waiters(tables.inbox, tables.holders, self.wake.channel)
+        self.runs = Runs(tables.processed_jobs, tables.inbox, self.holders)
+        self.once = OnceFences(tables)
         self.claim_function = ClaimFunction(schema)
         self.audit = AuditLog(tables.audit_log, tables.audit_messages)
         self.dead_letters = DeadLetters(tables.dead_letters, self.audit)

@@ -62,6 +62,8 @@ class JobRequest(Request):  # type: ignore[misc]
         self._accepting = False
         self._held_since: float | None = None
         self._redelivered = False
+        #: Identifies the run, so that its leases can be renewed, and released if its process dies.
+        self._claim: Claim | None = None
         #: Set while the request is in a running bundle, which knows whether its process may be signalled.
         self.on_terminate: Callable[[JobRequest, Any], None] | None = None
 
@@ -70,6 +72,8 @@ class JobRequest(Request):  # type: ignore[misc]
         head = self._head if self._decoded_body is not None else None
         queue = self._consumer.queue_of(self.message)
         received = broker_message(self.message, queue, self.hostname, revoked=revoked, head=head)
+        if self._claim is not None:
+            received = replace(received, marks=received.marks | {CLAIM: str(self._claim)})
         # A resubmitted job may have caused the outage itself, so it counts as a redelivery.
         return received if self._held_since is None else replace(received, redelivered=True)
 
@@ -89,6 +93,10 @@ class JobRequest(Request):  # type: ignore[misc]
 
     def build_call(self) -> JobCall:
         """Return the arguments of `trace_job`, with the revocations and pauses known at this moment."""
+        if self.task.spec.is_leased:
+            self._stop_renewing()
+            self._claim = self._choose_claim()
+            Runtime.of(self._app).renewer.add(self._claim.number, self)
         received = KNOWN.marked(self.exact_message(self._terminated or _describe_revocation(self.id, self.stamps)))
         self._redelivered = received.redelivered
         # A process gets a copy of a plain JSON body. A thread decodes its own, because the handler may modify it, and
@@ -98,6 +106,13 @@ class JobRequest(Request):  # type: ignore[misc]
         )
         decoded = self._payload if is_plain and has_slots(self._consumer) else self._decoded_body
         return self.type, self.id, self.request_dict, received, decoded
+
+    def _choose_claim(self) -> Claim:
+        return Claim.new()
+
+    def _stop_renewing(self) -> None:
+        if self._claim is not None:
+            Runtime.of(self._app).renewer.remove(self._claim.number)
 
     def _submit(self, pool: Any) -> Any:
         hard, soft = self.time_limits
@@ -124,6 +139,7 @@ class JobRequest(Request):  # type: ignore[misc]
     def on_success(self, failed__retval__runtime: Any, **_: Any) -> None:
         """Handle the pool's result: a `Reply`, or a `Failure` that still has to be recorded."""
         _failed, reply, seconds = failed__retval__runtime
+        self._stop_renewing()
         if isinstance(reply, Failure):
             self.record(replace(reply, fingerprint=f"{self.type}:crash"))
         elif reply.outcome != "unrecorded" or not self._hold(seconds):
@@ -199,6 +215,7 @@ class JobRequest(Request):  # type: ignore[misc]
 
     def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> None:
         """Record a crash, hard timeout or termination of the job's process."""
+        self._stop_renewing()
         error = exc_info.exception
         if isinstance(error, ExceptionWithTraceback):
             error = error.exc
@@ -271,9 +288,9 @@ class ExternalRequest(JobRequest):
         )
         return self.record(Failure(Kind.permanent, "UnsupportedPool", text, fingerprint=f"{self.type}:pool"))
 
-    def exact_message(self, revoked: str | None = None) -> BrokerMessage:
-        received = super().exact_message(revoked)
-        return replace(received, marks=received.marks | {CLAIM: str(self._claim)})
+    def _choose_claim(self) -> Claim:
+        assert self._claim is not None
+        return self._claim
 
 
 @dataclass(eq=False)

@@ -56,6 +56,7 @@ def build_relay(harness: Runtime) -> Relay:
         lease=settings.lease,
         longest_lease=settings.lease_longest,
         poll=settings.relay_poll,
+        run_lease=settings.run_lease,
         # kombu's Redis transport serves priority 0 first, RabbitMQ the highest.
         highest_first=not is_redis(harness.app.conf),
         caps=cache(lambda: _caps(harness)),

@@ -319,7 +319,7 @@ def test_unknown_outcome_can_be_replayed_manually(db: Database) -> None:
 
 @pytest.mark.parametrize("committed", [True, False])
 def test_lost_claim_response_calls_handler_once(db: Database, monkeypatch: pytest.MonkeyPatch, committed: bool) -> None:
-    claim, lost = ExternalAttempt._claim, []
+    claim, lost = ExternalAttempt.claim, []
 
     def disconnecting(self: ExternalAttempt) -> Any:
         if not lost:
@@ -327,7 +327,7 @@ def test_lost_claim_response_calls_handler_once(db: Database, monkeypatch: pytes
             raise DatabaseUnavailable("lost")
         return claim(self)
 
-    monkeypatch.setattr(ExternalAttempt, "_claim", disconnecting)
+    monkeypatch.setattr(ExternalAttempt, "claim", disconnecting)
     calls = CountingHandler(write_effect)
     assert isinstance(run(db, calls), Completed)
     assert (calls.count, state(db)) == (1, ("done", 1, 0, 0))

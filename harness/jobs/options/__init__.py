@@ -11,6 +11,7 @@ from harness.core.errors import UsageError
 from harness.core.validation import Signature
 from harness.delivery.types import JobSpec
 from harness.jobs.options.arguments import INJECT_INTO_CALL, VALIDATE
+from harness.jobs.options.atomic import ATOMIC
 from harness.jobs.options.commits import DEFER_COMMITS, SEND_ON_COMMIT
 from harness.jobs.options.deduplication import CONSUMER, REMEMBER
 from harness.jobs.options.dispatch import MAX_IN_FLIGHT, ON_DEAD
@@ -38,6 +39,7 @@ __all__ = [
 
 #: In the order of the reference, of their checks and of their steps.
 OPTIONS: tuple[Option, ...] = (
+    ATOMIC,
     CONSUMER,
     REMEMBER,
     VALIDATE,

@@ -25,7 +25,7 @@ def _check_effects(effects: Any, definition: Definition) -> None:
         raise ConfigError(
             f"Job {name} has external effects and cannot share a transaction. Remove together={values['together']!r}."
         )
-    if not _is_positive(limit := definition.job.time_limit):
+    if values["atomic"] and not _is_positive(limit := definition.job.time_limit):
         raise ConfigError(
             f"Job {name} has external effects, but time_limit={limit!r}: a hard time limit is required "
             "to detect a lost worker. Set one in seconds, such as time_limit=30, or set "
@@ -49,7 +49,9 @@ def _build_external(effects: str, definition: Definition) -> dict[str, Any]:
     if effects != "external":
         return {}
     values = definition.values
-    return {"external": External(float(definition.job.time_limit), float(values["claim_margin"]), values["unknown"])}
+    return {
+        "external": External(float(definition.job.time_limit or 0), float(values["claim_margin"]), values["unknown"])
+    }
 
 
 class _CheckedLater(Option):
@@ -64,9 +66,10 @@ EFFECTS = _CheckedLater(
     type=str,
     default="database",
     expected=_KINDS,
-    doc='`"external"` for a handler that acts outside the database, such as charging a card. It requires a '
-    "`time_limit`, and a run with an unknown outcome becomes an `outcome_unknown` dead letter instead of being "
-    'repeated. `"none"` declares that a handler without a `Session` is idempotent, and silences the startup warning.',
+    doc='`"external"` for a handler that acts outside the database, such as charging a card. A run with an unknown '
+    "outcome becomes an `outcome_unknown` dead letter instead of being repeated. It requires a `time_limit` or "
+    '`atomic=False`. `"none"` declares that a handler without a `Session` is idempotent, and silences the startup '
+    "warning.",
     in_use=lambda effects: bool(effects == "external"),
     check=_check_effects,
     fields=_build_external,

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from harness.core.errors import UsageError
 from harness.core.validation import Signature
 from harness.jobs.options.keys import EXPECTED, KeyFunction, build_key_function, is_key_of, list_parameters
 from harness.jobs.options.option import UNSET, Definition, Option, is_mentioned, is_plain_class
@@ -45,14 +46,23 @@ def _build_lock(key: Any, definition: Definition) -> KeyFunction | None:
     return None if key is None else build_key_function(key, definition.signature, definition.name, "lock")
 
 
+def _check(key: Any, definition: Definition) -> None:
+    if _build_lock(key, definition) and definition.values["effects"] == "external" and definition.values["atomic"]:
+        raise UsageError(
+            f"{definition.name}: lock= cannot be combined with effects='external'. Add atomic=False, or use an "
+            "ordering key instead."
+        )
+
+
 LOCK = _Lock(
     name="lock",
     type=Any,
     default=None,
     expected=EXPECTED,
     doc='a template such as `"account:{account_id}"`, or a function of some of the job\'s parameters. Jobs with the '
-    "same lock name exclude each other until they commit. Waiting consumes no attempt.",
-    conflicts=dict.fromkeys(("effects", "together"), "Use an ordering key instead."),
-    check=_build_lock,
+    "same lock name exclude each other until they commit or, with `atomic=False`, return. Waiting consumes no "
+    "attempt.",
+    conflicts={"together": "Use an ordering key instead."},
+    check=_check,
     fields=lambda key, definition: {"lock": _build_lock(key, definition)},
 )

@@ -27,7 +27,9 @@ def _build_permanent(errors: ErrorMatchers, definition: Definition) -> dict[str,
 
 
 def _build_retry(errors: ErrorMatchers | None, definition: Definition) -> dict[str, Any]:
-    return {"retry": None if errors is None else (*errors, _is_transaction_conflict)}
+    if errors is None or not definition.values["atomic"]:  # a retry would repeat the handler's earlier commits
+        return {"retry": errors}
+    return {"retry": (*errors, _is_transaction_conflict)}
 
 
 POLICY = Option(

@@ -1,7 +1,5 @@
 """Celery's `time_limit=` and `soft_time_limit=`, from which a job's timeouts derive."""
 
-from typing import Any
-
 from pydantic import NonNegativeFloat
 
 from harness.core.errors import ConfigError
@@ -24,10 +22,6 @@ def _check_soft_limit(soft: float | None, definition: Definition) -> None:
     )
 
 
-def _build_shortest(soft: float | None, definition: Definition) -> dict[str, Any]:
-    return {"shortest_limit": min(filter(None, (soft, definition.values["time_limit"])), default=None)}
-
-
 TIME_LIMIT = Option(
     name="time_limit",
     type=NonNegativeFloat | None,  # 0 disables it, as in Celery
@@ -46,6 +40,6 @@ SOFT_TIME_LIMIT = Option(
     doc="Celery's soft time limit, in seconds. It cannot exceed the hard one.",
     shares_transaction=True,
     check=_check_soft_limit,
-    fields=_build_shortest,
+    fields=no_fields,
     from_plain_classes=True,
 )

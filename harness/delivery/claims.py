@@ -1,0 +1,100 @@
+"""Attempts that commit a claim before they call the handler: `effects="external"` and `atomic=False`.
+
+The claim turns the fence into `claimed` and stores the message in the inbox, with the claim's number as generation.
+"""
+
+import logging
+import time
+from abc import abstractmethod
+from dataclasses import replace
+
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.failure import Failure, Kind
+from harness.core.outcome import Outcome
+from harness.db.direct import DirectSql
+from harness.db.errors import is_lock_timeout
+from harness.delivery.attempt import Attempt
+from harness.delivery.conflicts import evict_conflicting_row
+from harness.delivery.context import Failed, Held, Result, Rollback
+from harness.delivery.protocol import check_age, take_ownership
+from harness.store.checkpoints import Checkpoint
+from harness.store.fence import FenceState
+
+log = logging.getLogger("harness")
+
+
+class ClaimedAttempt(Attempt):
+    """An attempt that can be repeated during an outage, but calls its handler once."""
+
+    #: Whether the claim is known to be committed.
+    is_claimed = False
+    _called = False
+    #: Whether the claim's COMMIT was sent, so that it may have taken effect without a confirmation.
+    _claim_sent = False
+
+    def claim(self) -> Result | None:
+        """Commit the claim, or return why the job cannot start."""
+        refused = None
+        try:
+            with self.context.begin("claim") as session:
+                if refused := self.write_claim(session):
+                    raise Rollback
+                self._claim_sent = True
+        except DBAPIError as error:
+            if is_lock_timeout(error):
+                raise
+            return Failed(self.spec.classify(error), error)
+        self.is_claimed, self._admitted = refused is None, time.perf_counter()
+        return refused
+
+    def write_claim(self, session: Session) -> Result | None:
+        context, sql = self.context, DirectSql.of(session)
+        held = take_ownership(context, sql, FenceState.CLAIMED)
+        if not isinstance(held, Held):
+            return None if self._claim_sent and self._find_own_claim(session) else held
+        self.row, self.progress = held.row, Checkpoint.decode(held.checkpoint)
+        refused = None if self.progress.number else check_age(context, sql, held.row)
+        return refused or self.store_message(session) or self.run_steps_at_admission(session)
+
+    def _find_own_claim(self, session: Session) -> bool:
+        fence = self.context.store.fence.get(session, self.key)
+        self.row = self.context.store.inbox.lock(session, self.key, self.context.claim)
+        return bool(self.row and fence and fence.state is FenceState.CLAIMED)
+
+    @abstractmethod
+    def store_message(self, session: Session) -> Result | None:
+        """Write the claim's inbox row."""
+
+    def mark_claimed(self, session: Session, seconds: float) -> None:
+        """Give the job an inbox row that belongs to the claim, and becomes due in `seconds`."""
+        store, arrival = self.context.store, self.context.delivery.arrival
+        # A producer's transaction, or a delivery that found the fence busy, may have inserted a row.
+        if self.row is None and not store.inbox.add(session, arrival, deliveries=1):
+            if evict_conflicting_row(session, store, arrival):
+                store.inbox.add(session, arrival, deliveries=1)
+            else:
+                self.row = store.inbox.find(session, self.key)
+        store.inbox.mark_claimed(session, self.key, self.context.claim, seconds_left=seconds)
+
+    @abstractmethod
+    def report_if_late(self, outcome: Outcome) -> None:
+        """Report a handler that ended after its claim had been given up."""
+
+    def note_late_result(self, ended: str) -> None:
+        """Add how the handler ended to the job's dead letter, if it has one. Never raises."""
+        store, worker = self.context.store, self.context.delivery.worker
+        try:
+            with self.context.begin("late_return") as session:
+                store.fence.get(session, self.key, lock=True)
+                store.dead_letters.note(session, self.key, "came_late", handler=ended, worker=worker)
+        except Exception as error:
+            message = "Could not record the late result in the dead letter of job %s: %s"
+            log.warning(message, self.key.job_id, type(error).__name__)
+
+
+def as_unknown(failure: Failure) -> Failure:
+    """Return the failure of a job with external effects that was cut off in its handler."""
+    text = f"{failure.message}; its handler had been called, so the job may have taken effect"
+    return replace(failure, kind=Kind.outcome_unknown, message=text)

@@ -1,0 +1,130 @@
+"""Take and release the names that a run holds, such as its `lock=`. Jobs get a name in the order of their arrival."""
+
+import logging
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from sqlalchemy.orm import Session
+
+from harness.core.errors import UsageError
+from harness.db.direct import DirectSql
+from harness.delivery.context import Context, Wait
+from harness.store.holders import LOCK, build_name
+from harness.store.locks import take_lock, try_lock
+from harness.store.waiters import Place
+
+log = logging.getLogger("harness")
+
+#: Seconds to wait for a lock in the worker, if no other job is waiting. Waking a job in the inbox takes about as long.
+LOCK_WAIT = 0.05
+#: Seconds between checks of a lock whose holder is running its after-commit callbacks.
+_POLL = 0.002
+
+
+def take(context: Context, session: Session, name: str, capacity: int = 1) -> bool:
+    """Hold one of the `capacity` slots of a name from the session's commit until the run's outcome.
+
+    Return False if all are taken, or if an earlier job is waiting for one. Raises MissingMigration.
+    """
+    sql, store = DirectSql.of(session), context.store
+    store.holders.require(sql, context.delivery.arrival.task)
+    context.names[name] = capacity
+    if store.waiters.has_earlier(sql, get_place(context, name)):
+        return False
+    take_lock(sql, f"{context.delivery.arrival.service}/{name}", 0)
+    return store.holders.add_if_room(sql, context.holder, name, capacity)
+
+
+def get_place(context: Context, name: str) -> Place:
+    """Return the job's place in line for a name."""
+    return Place(context.delivery.arrival.service, name, context.due_since)
+
+
+class Lock:
+    """A job's `lock=`.
+
+    A job that is one transaction holds an advisory lock, which a crash releases at once, and a lease from its commit
+    until its after-commit callbacks have run. A job with `atomic=False` holds a lease throughout. Each kind checks for
+    the other's.
+    """
+
+    def __init__(self, context: Context, key: str, *, eager: bool = False) -> None:
+        self.context, self.eager, self.name = context, eager, build_name(LOCK, key)
+        self._advisory = f"{context.delivery.arrival.service}/{key}"
+        self._has_leases = False
+
+    def take_lease(self, sql: DirectSql) -> Wait | None:
+        """Hold the lock from this transaction's commit until it is released."""
+        context = self.context
+        context.names[self.name] = 1
+        if self._is_behind(sql) or not try_lock(sql, self._advisory).taken:
+            return Wait(self.name)
+        return None if context.store.holders.add_if_room(sql, context.holder, self.name, 1) else Wait(self.name)
+
+    def take_in_transaction(self, sql: DirectSql) -> Wait | None:
+        """Hold the lock until the job's transaction ends. Raises UsageError under REPEATABLE READ."""
+        self._has_leases = self.context.store.holders.is_available(sql)
+        taken, isolation = try_lock(sql, self._advisory)
+        if isolation == "repeatable read":
+            raise UsageError(
+                "lock= cannot be used under REPEATABLE READ: the job's snapshot predates the lock, so it would miss "
+                "the previous holder's writes. Use READ COMMITTED or SERIALIZABLE."
+            )
+        if not self._has_leases:
+            return None if taken or self._wait(sql) else Wait(self.name)
+        self.context.names[self.name] = 1
+        with self._read_committed(sql, isolation) as reader:
+            is_ours = not self._is_behind(reader) and (taken or self._wait(sql)) and self._outwait_lease(reader)
+        return None if is_ours else Wait(self.name)
+
+    def extend_past_commit(self, sql: DirectSql) -> None:
+        """Keep the lock after the job's transaction commits, until it is released."""
+        if self._has_leases and not self.eager:  # an eager job's transaction may be its caller's
+            self.context.store.holders.add(sql, self.context.holder, self.name)
+
+    def _is_behind(self, sql: DirectSql) -> bool:
+        return not self.eager and self.context.store.waiters.has_earlier(sql, get_place(self.context, self.name))
+
+    def _wait(self, sql: DirectSql) -> bool:
+        return take_lock(sql, self._advisory, 0.0 if self.eager else LOCK_WAIT)
+
+    def _outwait_lease(self, sql: DirectSql) -> bool:
+        deadline = time.monotonic() + LOCK_WAIT
+        while self.context.store.holders.is_held(sql, self.context.holder, self.name):
+            is_late = time.monotonic() > deadline
+            if is_late and not self.eager:
+                return False
+            time.sleep(LOCK_WAIT if is_late else _POLL)
+        return True
+
+    @contextmanager
+    def _read_committed(self, sql: DirectSql, isolation: str) -> Iterator[DirectSql]:
+        """Provide a transaction that sees the leases committed since the job's snapshot."""
+        if isolation == "serializable":
+            with self.context.database.begin("read_leases") as session:
+                yield DirectSql.of(session)
+        else:
+            yield sql
+
+
+def release(context: Context, *, only: str | None = None, is_short: bool = False) -> None:
+    """Release the run's leases, or `only` one, and wake a waiter of each name that it held or asked for.
+
+    Never raises: a lease expires, and the relay finds waiters that were missed.
+    """
+    store, service = context.store, context.delivery.arrival.service
+    try:
+        with context.begin("release_leases") as session:
+            sql = DirectSql.of(session)
+            if not store.holders.is_available(sql):
+                return
+            sql.first_row("SELECT set_config('synchronous_commit', 'off', true)", {})
+            names = store.holders.release(sql, context.claim, only) | ({} if only else context.names)
+            if names:
+                # A short job ends before the next one has come through the broker, so keep one more on its way.
+                store.waiters.wake(sql, service, names, most=1, spare=int(is_short))
+    except Exception as error:
+        log.warning(
+            "Could not release the leases of job %s, so they will expire: %s", context.delivery.key.job_id, error
+        )

@@ -1,0 +1,91 @@
+"""Renew the leases of running jobs from a thread, because a handler can block the worker's timers."""
+
+import logging
+import os
+import sys
+import time
+import weakref
+from _thread import start_new_thread
+from collections.abc import Callable
+from threading import Lock
+from typing import Any
+
+from harness.db.database import Database
+from harness.db.direct import DirectSql
+from harness.store.holders import Holders
+
+log = logging.getLogger("harness")
+
+#: The number of renewals per lease.
+RENEWALS = 6
+#: Maximum seconds between attempts while PostgreSQL is unavailable.
+RETRY_AFTER = 1.0
+
+
+class Renewer:
+    """Renews the leases of the runs that this process has started or given to its pool.
+
+    The thread exists only while there are any, and connects only once a run has lasted a sixth of its lease.
+    """
+
+    def __init__(self, database: Database, holders: Holders, lease: float) -> None:
+        self.database, self.holders, self.lease = database, holders, lease
+        self._reset()
+
+    def _reset(self) -> None:
+        self._pid, self._lock, self._is_running = os.getpid(), Lock(), False
+        self._runs: dict[int, weakref.ref[Any]] = {}
+
+    def add(self, claim: int, owner: object) -> None:
+        """Renew the leases of a claim until it is removed, or `owner` is garbage collected."""
+        if self.database.test_connection is not None:  # nothing expires in a test's transaction
+            return
+        if self._pid != os.getpid():
+            self._reset()
+        with self._lock:
+            self._runs[claim] = weakref.ref(owner)
+            if not self._is_running:
+                _get_native("_thread", "start_new_thread", start_new_thread)(self._run, ())
+                self._is_running = True
+
+    def remove(self, claim: int) -> None:
+        """Stop renewing the leases of a claim."""
+        self._runs.pop(claim, None)
+
+    def _run(self) -> None:
+        sleep, interval = _get_native("time", "sleep", time.sleep), self.lease / RENEWALS
+        database, failed = self.database.clone(), False
+        while earlier := self._list_runs():
+            sleep(min(interval, RETRY_AFTER) if failed else interval)
+            if due := earlier & self._runs.keys():
+                failed = not self._renew(database, due, quiet=failed)
+            else:
+                database.dispose()
+        database.dispose()
+
+    def _list_runs(self) -> set[int]:
+        """Return the claims to renew. If there are none, the thread must end."""
+        with self._lock:
+            for claim, owner in list(self._runs.items()):
+                if owner() is None:
+                    self.remove(claim)
+            claims = set(self._runs)
+            self._is_running = bool(claims)
+        return claims
+
+    def _renew(self, database: Database, claims: set[int], *, quiet: bool) -> bool:
+        try:
+            with database.begin("renew_leases") as session:
+                if self.holders.is_available(sql := DirectSql.of(session)):
+                    self.holders.renew(sql, claims, self.lease)
+        except Exception as error:
+            if not quiet:
+                log.warning("Could not renew the leases of %d running jobs, retrying: %s", len(claims), error)
+            return False
+        return True
+
+
+def _get_native(module: str, name: str, usual: Callable[..., Any]) -> Any:
+    """Return a function as it was before gevent's monkey patching: a busy greenlet would keep others from running."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey.get_original(module, name) if monkey else usual

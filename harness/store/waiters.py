@@ -1,0 +1,110 @@
+"""Jobs that wait in the inbox for a name that others hold (see `harness.store.holders`).
+
+A waiter's row is set aside like one that waits for its turn: `relay_error` says why, and the relay ignores it until
+`leased_until`. `available_at` keeps its place in line. Waking it is only a hint, because the job checks again.
+"""
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import NamedTuple
+
+from sqlalchemy import Table
+
+from harness.db.direct import DirectSql
+from harness.store.fence import Key
+from harness.store.holders import LOCK
+from harness.store.locks import get_lock_number
+from harness.store.tables import IS_WAITER, WAITS_FOR
+
+#: Seconds (±25%) after which a waiter that was never woken checks again.
+RECHECK_AFTER = 3600.0
+#: Matches the waiters that a release may wake. The others wait for a time.
+_IN_LINE = f"service = %(service)s AND {IS_WAITER} AND available_at <= now()"
+
+
+class Place(NamedTuple):
+    """A job's place in line for `name`. `since` is None for a job that has just arrived."""
+
+    service: str
+    name: str
+    since: datetime | None
+
+
+def get_name_lock(service: str, name: str) -> int:
+    """Return the number of the advisory lock that guards a name."""
+    return get_lock_number(f"{service}/{name.removeprefix(f'{LOCK}:')}")
+
+
+class Waiters:
+    """Queries on the inbox rows that wait for a name."""
+
+    def __init__(self, inbox: Table, holders: Table, channel: str) -> None:
+        self._inbox, self._holders, self._channel = inbox.fullname, holders.fullname, channel
+
+    def park(self, sql: DirectSql, key: Key, place: Place, delay: float | None) -> None:
+        """Set aside a row that this transaction has deferred, until it is woken or `delay` seconds have passed."""
+        later = "now() + make_interval(secs => %(delay)s)"
+        recheck = f"now() + make_interval(secs => {RECHECK_AFTER} * (0.75 + random() / 2))"
+        available, leased = ("coalesce(%(since)s, now())", recheck) if delay is None else (later, later)
+        statement = f"""UPDATE {self._inbox}
+            SET relay_error = '{WAITS_FOR}' || %(name)s, available_at = {available}, leased_until = {leased}
+            WHERE consumer = %(consumer)s AND job_id = %(job_id)s RETURNING 1"""
+        sql.first_row(statement, key._asdict() | place._asdict() | {"delay": delay})
+
+    def has_earlier(self, sql: DirectSql, place: Place) -> bool:
+        """Return whether another job has waited longer for the name."""
+        query = f"""SELECT 1 FROM {self._inbox}
+            WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
+              AND available_at < coalesce(CAST(%(since)s AS timestamptz), 'infinity') ORDER BY available_at LIMIT 1"""
+        return sql.first_row(query, place._asdict()) is not None
+
+    def wake(self, sql: DirectSql, service: str, names: Mapping[str, int], most: int, spare: int = 0) -> int:
+        """Make the oldest waiters of each name due if it has room, notify the relays and return the number woken.
+
+        Args:
+            names: The capacity of each name.
+            most: The maximum number to wake for each name.
+            spare: How many more to wake than there is room for.
+        """
+        # A job that is one transaction holds its `lock=` as an advisory lock, without a row.
+        statement = f"""WITH names AS MATERIALIZED (
+                SELECT name, least(%(most)s, capacity - (
+                    SELECT count(*) FROM {self._holders} h WHERE h.service = %(service)s AND h.name = n.name
+                )) AS room
+                FROM unnest(%(names)s::text[], %(capacities)s::int[], %(locks)s::bigint[]) AS n (name, capacity, lock)
+                WHERE NOT starts_with(name, '{LOCK}:') OR pg_try_advisory_xact_lock_shared(lock)
+            ), woken AS (
+                UPDATE {self._inbox} SET leased_until = NULL, relay_error = NULL WHERE id = ANY(ARRAY(
+                    SELECT oldest.id FROM names CROSS JOIN LATERAL (
+                        SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || names.name
+                        ORDER BY available_at LIMIT names.room + %(spare)s FOR UPDATE SKIP LOCKED
+                    ) oldest WHERE names.room > 0
+                )) RETURNING 1
+            )
+            SELECT count(*), CASE WHEN count(*) > 0 THEN pg_notify('{self._channel}', %(service)s)::text END
+            FROM woken"""
+        values = {"service": service, "most": most, "spare": spare, "names": [*names], "capacities": [*names.values()]}
+        return int(sql.first_row(statement, values | {"locks": [get_name_lock(service, name) for name in names]})[0])
+
+    def list_names(self, sql: DirectSql, service: str, after: str, limit: int) -> dict[str, int]:
+        """Return up to `limit` names after `after` that have waiters, in order, with one index probe for each.
+
+        The values are their capacities, as far as their holders tell.
+        """
+
+        def following(reason: str) -> str:
+            return f"""SELECT relay_error FROM {self._inbox}
+                WHERE service = %(service)s AND {IS_WAITER} AND relay_error > {reason} ORDER BY relay_error LIMIT 1"""
+
+        query = f"""WITH RECURSIVE found AS (
+                SELECT ({following("%(after)s")}) AS reason, 1 AS n
+                UNION ALL
+                SELECT ({following("found.reason")}), n + 1 FROM found WHERE reason IS NOT NULL AND n < %(limit)s
+            ), names AS (
+                SELECT substr(reason, {len(WAITS_FOR) + 1}) AS name, n FROM found WHERE reason IS NOT NULL
+            )
+            SELECT json_object_agg(name, coalesce((
+                SELECT min(capacity) FROM {self._holders} h WHERE h.service = %(service)s AND h.name = names.name
+            ), 1) ORDER BY n) FROM names"""
+        values = {"service": service, "after": after and WAITS_FOR + after, "limit": limit}
+        return dict(sql.first_row(query, values)[0] or {})
