@@ -14,8 +14,8 @@ from harness.core.attached import Attached, serialize_content
 from harness.core.errors import UsageError
 from harness.jobs.activation import activate
 from harness.jobs.bases import combine
-from harness.jobs.enqueue import Enqueues
 from harness.jobs.handlers import check_function, reject_duplicate_name
+from harness.jobs.once import Once
 from harness.jobs.sending import current_sink
 from harness.jobs.task import JobTask
 from harness.jobs.typed import BoundDecorator, Decorator, F, TypedJob
@@ -26,7 +26,7 @@ from harness.watch import schedule
 from harness.worker import bootsteps
 
 
-class Harness(Enqueues, Receives):
+class Harness(Once, Receives):
     """Enable jobs and tracked tasks on a Celery app. Settings are read and connections opened on first use.
 
     Args:

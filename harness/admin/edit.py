@@ -19,7 +19,15 @@ from kombu.utils import json as kombu_json
 from sqlalchemy.orm import Session
 
 from harness.admin.masking import Masker, without_values
-from harness.admin.replay import WAIT_MS, check_reason, check_unchanged, lock_dead_letter, mark_discarded, wake_key
+from harness.admin.replay import (
+    WAIT_MS,
+    check_reason,
+    check_unchanged,
+    copy_once_fences,
+    lock_dead_letter,
+    mark_discarded,
+    wake_key,
+)
 from harness.brokers.messages import SENT_AT, decode_payload
 from harness.core.errors import Refused
 from harness.core.message import Message, build_view, digest, job_key, jsonable
@@ -173,6 +181,7 @@ def edit(
             arrival = replace(arrival, sequence=letter.sequence if sequence is None else sequence)
         if not store.inbox.add(session, arrival):
             raise NotToEdit(f"A job {arrival.job_id!r} already exists.")
+        copy_once_fences(session, store, letter, arrival)
         # Sealed entries cannot be erased, so they name the arguments but hold no values.
         contents = {
             "before": without_values(build_view(letter.message)),

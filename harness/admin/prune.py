@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 
 from sqlalchemy.orm import Session
 
@@ -72,6 +73,7 @@ def prune(
         database, store, service, timedelta(seconds=processed_ttl), timedelta(seconds=dead_letters_ttl), progress, actor
     )
     run.keep(remember or {})
+    run.once_fences(batch)
     run.fences(batch)
     run.dead_letters()
     run.leftovers()
@@ -132,6 +134,21 @@ class _Run:
         for old in plan:
             if not self._fences(old, limit):
                 self._each_consumer(old, limit)
+
+    def once_fences(self, limit: int) -> None:
+        """Prune the fences that `once()` wrote for tasks that ended long ago. They count as fences."""
+        once, ttl = self.store.once, self.processed_ttl
+        after: str | None = ""
+        while after is not None:
+            with self.database.begin("prune_plan") as session:
+                if not once.is_available(session):
+                    return
+                expired, after = once.find_expired(session, self.service, ttl, after, BATCH)
+            delete = partial(once.delete, service=self.service, job_ids=expired, ttl=ttl, limit=limit)
+            deleted: int | None = limit if expired else 0
+            while deleted == limit:
+                deleted = self._batch("fences", "the fences of once()", delete)
+            self.counts["failed"] += deleted is None
 
     def _each_consumer(self, old: Expired, limit: int) -> None:
         """Retry a failed batch per consumer, so that only the faulty ones are skipped."""

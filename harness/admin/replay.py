@@ -45,6 +45,7 @@ from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Destination
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
+from harness.store.once import get_scope
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
@@ -146,6 +147,7 @@ def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: D
     arrival, changes = _redirected(letter.arrival, to)
     if arrival.consumer != letter.consumer:
         _move_fence(session, store, letter, Key(letter.job_id, arrival.consumer))
+        copy_once_fences(session, store, letter, arrival)
     if changes:
         store.dead_letters.redirect(session, letter.id, arrival)
     store.fence.set_state(session, Key(letter.job_id, arrival.consumer), FenceState.WAITING)
@@ -155,6 +157,15 @@ def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: D
     store.dead_letters.replayed(session, [letter.id], actor)
     store.dead_letters.audit_action(session, letter, actor, Action.replayed, reason, **changes)
     failpoint("replay_written", letter.job_id)
+
+
+def copy_once_fences(session: Session, store: Store, letter: DeadLetter, successor: Arrival) -> None:
+    """Keep the steps that a dead job has committed from running again under another ID or consumer."""
+    old, new = (
+        get_scope(job.service, Key(job.job_id, job.consumer), job.message.headers.get("id"))
+        for job in (letter.arrival, successor)
+    )
+    store.once.copy(session, old, new)
 
 
 def _redirected(arrival: Arrival, to: Destination) -> tuple[Arrival, dict[str, Any]]:
