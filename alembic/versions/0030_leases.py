@@ -46,7 +46,7 @@ def upgrade() -> None:
     op.create_index(
         "inbox_waiters_idx",
         "inbox",
-        ["service", "relay_error", "available_at"],
+        ["service", "relay_error", "created_at"],
         schema=schema,
         postgresql_where=sa.text("starts_with(relay_error, 'waits for: ')"),
     )

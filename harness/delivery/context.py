@@ -32,7 +32,7 @@ class Context:
         delivery: Replaced as more becomes known about it.
         spec: None if this worker does not know the task.
         payload: The decoded arguments, stored in a dead letter for people to read.
-        due_since: When the job's inbox row became due, which is its place in line. None if it has no row.
+        stored_at: When the job's inbox row was created, which is its place in line. None if it has no row.
         names: The capacity of each name that the run holds or has asked for. Their waiters are woken at its end.
     """
 
@@ -42,7 +42,7 @@ class Context:
     limits: Limits
     spec: JobSpec | None = None
     payload: Any = None
-    due_since: datetime | None = None
+    stored_at: datetime | None = None
     names: dict[str, int] = field(default_factory=dict)
     _claim: int = 0
 

@@ -38,7 +38,7 @@ def take(context: Context, session: Session, name: str, capacity: int = 1) -> bo
 
 def get_place(context: Context, name: str) -> Place:
     """Return the job's place in line for a name."""
-    return Place(context.delivery.arrival.service, name, context.due_since)
+    return Place(context.delivery.arrival.service, name, context.stored_at)
 
 
 class Lock:

@@ -48,7 +48,7 @@ def take_ownership(
         return NotOwner()
     match admit(ticket, Stored(None, row.generation if row else None, has_turn=turn is Turn.ours)).step:
         case Step.RUN:
-            context.due_since = row.available_at if row else None
+            context.stored_at = row.created_at if row else None
             return Held(row, taken.result)
         case Step.WAIT_FOR_TURN:
             return OutOfTurn(turn is Turn.taken)

@@ -14,11 +14,11 @@ from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.delivery.conflicts import has_different_arguments
 from harness.delivery.context import Context, Held, NotOwner, Rollback, Wait
-from harness.delivery.leases import get_place
 from harness.delivery.protocol import take_ownership
 from harness.delivery.verdict import defer
 from harness.store.fence import FenceState
 from harness.store.holders import LOCK
+from harness.store.inbox import InboxRow
 
 #: Seconds until the relay reconsiders a paused job. A worker may learn later than the relay that a pause has ended.
 PAUSE_DELAY = 1.0
@@ -52,19 +52,25 @@ def wait_for_name(context: Context, wait: Wait) -> Deferred | NotOwner:
         sql = DirectSql.of(session)
         if not store.holders.is_available(sql):  # nothing would wake it
             return _park(context, session, context.limits.busy_delay * random.uniform(0.1, 1.0), reason)
-        deferred = _park(context, session, wait.delay or 0.0, reason)
-        store.waiters.park(sql, context.delivery.key, get_place(context, wait.name), wait.delay)
-        return deferred
+        row = _defer(context, session, wait.delay or 0.0)
+        # A job that kills its worker may find its own lease taken, and must still reach the poison limit.
+        store.waiters.park(sql, context.delivery.key, wait.name, wait.delay, max(row.deliveries - 1, 0) if row else 0)
+        return Deferred(0, wait.delay or 0.0, reason, False)
     return NotOwner()
 
 
 def _park(context: Context, session: Session, delay: float, reason: Failure) -> Deferred:
+    _defer(context, session, delay)
+    return Deferred(0, delay, reason, False)
+
+
+def _defer(context: Context, session: Session, delay: float) -> InboxRow | None:
     held = take_ownership(context, DirectSql.of(session), FenceState.WAITING)
     if not isinstance(held, Held):
         raise Rollback
     row = held.row
     defer(context, session, row, delay, row.attempts if row else 0, row.failures if row else [])
-    return Deferred(0, delay, reason, False)
+    return row
 
 
 def wait_for_turn(context: Context, running: bool) -> Deferred | Stale:

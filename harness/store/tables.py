@@ -239,7 +239,7 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
     lane = map(text, (PRIORITY_CLASS, *LANE.values(), DUE))
     Index("inbox_routes_idx", table.c.service, *lane, table.c.id, _table=table)
     Index("inbox_paused_idx", table.c.service, table.c.available_at, postgresql_where=text("relay_error = 'paused'"))
-    waiters = (table.c.service, table.c.relay_error, table.c.available_at)
+    waiters = (table.c.service, table.c.relay_error, table.c.created_at)
     Index("inbox_waiters_idx", *waiters, postgresql_where=text(IS_WAITER))
     Index("inbox_in_flight_idx", table.c.service, table.c.consumer, postgresql_where=text(IN_FLIGHT))
     Index(

@@ -1,7 +1,7 @@
 """Jobs that wait in the inbox for a name that others hold (see `harness.store.holders`).
 
 A waiter's row is set aside like one that waits for its turn: `relay_error` says why, and the relay ignores it until
-`leased_until`. `available_at` keeps its place in line. Waking it is only a hint, because the job checks again.
+`leased_until`. `created_at` is its place in line. Waking it is only a hint, because the job checks again.
 """
 
 from collections.abc import Mapping
@@ -41,21 +41,22 @@ class Waiters:
     def __init__(self, inbox: Table, holders: Table, channel: str) -> None:
         self._inbox, self._holders, self._channel = inbox.fullname, holders.fullname, channel
 
-    def park(self, sql: DirectSql, key: Key, place: Place, delay: float | None) -> None:
-        """Set aside a row that this transaction has deferred, until it is woken or `delay` seconds have passed."""
-        later = "now() + make_interval(secs => %(delay)s)"
-        recheck = f"now() + make_interval(secs => {RECHECK_AFTER} * (0.75 + random() / 2))"
-        available, leased = ("coalesce(%(since)s, now())", recheck) if delay is None else (later, later)
-        statement = f"""UPDATE {self._inbox}
-            SET relay_error = '{WAITS_FOR}' || %(name)s, available_at = {available}, leased_until = {leased}
+    def park(self, sql: DirectSql, key: Key, name: str, delay: float | None, deliveries: int = 0) -> None:
+        """Set aside a row that this transaction has deferred, until it is woken or `delay` seconds have passed.
+
+        `deliveries` is the number of earlier ones that ended without an outcome.
+        """
+        seconds = f"{RECHECK_AFTER} * (0.75 + random() / 2)" if delay is None else "%(delay)s"
+        statement = f"""UPDATE {self._inbox} SET relay_error = '{WAITS_FOR}' || %(name)s, deliveries = %(deliveries)s,
+                leased_until = now() + make_interval(secs => {seconds})
             WHERE consumer = %(consumer)s AND job_id = %(job_id)s RETURNING 1"""
-        sql.first_row(statement, key._asdict() | place._asdict() | {"delay": delay})
+        sql.first_row(statement, key._asdict() | {"name": name, "delay": delay, "deliveries": deliveries})
 
     def has_earlier(self, sql: DirectSql, place: Place) -> bool:
         """Return whether another job has waited longer for the name."""
         query = f"""SELECT 1 FROM {self._inbox}
             WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
-              AND available_at < coalesce(CAST(%(since)s AS timestamptz), 'infinity') ORDER BY available_at LIMIT 1"""
+              AND created_at < coalesce(CAST(%(since)s AS timestamptz), 'infinity') ORDER BY created_at LIMIT 1"""
         return sql.first_row(query, place._asdict()) is not None
 
     def wake(self, sql: DirectSql, service: str, names: Mapping[str, int], most: int, spare: int = 0) -> int:
@@ -74,10 +75,11 @@ class Waiters:
                 FROM unnest(%(names)s::text[], %(capacities)s::int[], %(locks)s::bigint[]) AS n (name, capacity, lock)
                 WHERE NOT starts_with(name, '{LOCK}:') OR pg_try_advisory_xact_lock_shared(lock)
             ), woken AS (
-                UPDATE {self._inbox} SET leased_until = NULL, relay_error = NULL WHERE id = ANY(ARRAY(
+                UPDATE {self._inbox} SET available_at = clock_timestamp(), leased_until = NULL, relay_error = NULL
+                WHERE id = ANY(ARRAY(
                     SELECT oldest.id FROM names CROSS JOIN LATERAL (
                         SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || names.name
-                        ORDER BY available_at LIMIT names.room + %(spare)s FOR UPDATE SKIP LOCKED
+                        ORDER BY created_at LIMIT names.room + %(spare)s FOR UPDATE SKIP LOCKED
                     ) oldest WHERE names.room > 0
                 )) RETURNING 1
             )
