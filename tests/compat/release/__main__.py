@@ -36,7 +36,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.compat.release", description=__doc__, allow_abbrev=False)
     recorded = [name for name in RELEASED if get_differences_file(name).exists()]
     parser.add_argument("--release", choices=recorded, default=recorded[-1])
-    parser.add_argument("--changed", action="store_true", help="only tests that have since been edited or deleted")
+    parser.add_argument("--changed", action="store_true", help="only examples, and tests since edited or deleted")
     options, pytest_arguments = parser.parse_known_args()
     differences = get_differences_file(options.release)
     with tempfile.TemporaryDirectory(prefix="release-") as folder:

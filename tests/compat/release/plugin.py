@@ -10,6 +10,8 @@ import pytest
 
 #: The sections of differences.toml. Each maps a reason to the tests that it excuses.
 SECTIONS = ("repository", "internals", "corrected")
+#: Their tests run the release's pages and examples, which can be edited without editing a test.
+EXAMPLES = ["examples", "tests/project/docs", "tests/project/examples"]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -40,8 +42,8 @@ def find_changed(old: Path, new: Path) -> set[str] | None:
 
 
 def _find_changed(path: Path, config: pytest.Config) -> set[str] | None:
-    checkout = config.getoption("changed_in")
-    return find_changed(path, checkout / path.relative_to(config.rootpath)) if checkout else None
+    checkout, name = config.getoption("changed_in"), path.relative_to(config.rootpath)
+    return find_changed(path, checkout / name) if checkout and not is_listed(name.as_posix(), EXAMPLES) else None
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
