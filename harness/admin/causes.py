@@ -14,8 +14,10 @@ from typing import Any
 
 from harness.admin.errors import NotFound
 from harness.admin.identity import Permission
-from harness.admin.reader import MAX_COUNT, Reader
+from harness.admin.jobs import JobReader
+from harness.admin.letters import MAX_COUNT, DeadLetterReader
 from harness.admin.records import Row
+from harness.admin.scope import Scope
 from harness.core.failure import Reason
 from harness.core.reasons import CHECK_BEFORE_REPLAY
 from harness.db.database import Database
@@ -36,10 +38,10 @@ def count_causes(database: Database, store: Store, service: str) -> int:
 
 
 class CauseReader:
-    """Query the causes that `reader` may see. Methods may raise Forbidden, NotFound or DatabaseUnavailable."""
+    """Query the causes that `scope` may see. Methods may raise Forbidden, NotFound or DatabaseUnavailable."""
 
-    def __init__(self, reader: Reader) -> None:
-        self.reader, self.store, self.service = reader, reader.store.causes, reader.service
+    def __init__(self, scope: Scope) -> None:
+        self.scope, self.store, self.service = scope, scope.store.causes, scope.service
         #: Set when limited clearance made the counts cover only the newest dead letters.
         self.is_partial = False
         self._visible: list[Row] | None = None
@@ -49,26 +51,26 @@ class CauseReader:
         self, *, tenant: str | None = None, closed: bool = False, limit: int = 50, offset: int = 0, **which: Any
     ) -> list[Cause]:
         """Return matching causes, most urgent first. `which` is passed to `Causes.find`."""
-        self.reader.require(Permission.view)
-        if which.get("words") and Permission.view_payload not in self.reader.permissions:
-            readable = CauseReader(self.reader.narrowed(Permission.view_payload))
+        self.scope.require(Permission.view)
+        if which.get("words") and Permission.view_payload not in self.scope.permissions:
+            readable = CauseReader(self.scope.narrowed(Permission.view_payload))
             return readable.find(tenant=tenant, closed=closed, limit=limit, offset=offset, **which)
-        if not self.reader.sees_all_levels:
+        if not self.scope.sees_all_levels:
             found = [] if closed else [cause for cause in self._build_causes(tenant) if _matches(cause, **which)]
             return found[offset : offset + limit]
         options = {"states": [State.closed] if closed else None, "limit": limit, "offset": offset, **which}
         if "ids" in which or "consumer" in which:  # a single cause is cheap and must be current
             return self._find(tenant, options)
         key = (f"{name}={value}" for name, value in options.items())
-        return self.reader.cached(lambda: self._find(tenant, options), "causes", tenant, *key)
+        return self.scope.cached(lambda: self._find(tenant, options), "causes", tenant, *key)
 
     def _find(self, tenant: str | None, options: dict[str, Any]) -> list[Cause]:
-        with self.reader.begin() as session:
+        with self.scope.begin() as session:
             is_late = self.store.lag(session, self.service) > MAX_LAG
         if is_late:
-            count_causes(self.reader.database, self.reader.store, self.service)
+            count_causes(self.scope.database, self.scope.store, self.service)
         tenants = self._tenants(tenant)
-        with self.reader.begin() as session:
+        with self.scope.begin() as session:
             found = self.store.find(session, self.service, tenants, **options)
         return self._redact(found)
 
@@ -90,8 +92,8 @@ class CauseReader:
         With limited clearance, a job that failed again after a replay counts only once.
         """
         ids = [cause.id for cause in causes]
-        if self.reader.sees_all_levels:
-            with self.reader.begin() as session:
+        if self.scope.sees_all_levels:
+            with self.scope.begin() as session:
                 return self.store.bars(session, ids, self._tenants(), BARS)
         numbers, bars = self._numbers(), {number: [0] * BARS for number in ids}
         slot = int(datetime.now(UTC).timestamp()) // SLOT
@@ -103,21 +105,21 @@ class CauseReader:
 
     def affected(self, cause: Cause) -> list[tuple[str | None, int]]:
         """Return the number of open dead letters per tenant, largest first."""
-        if not self.reader.sees_all_levels:
+        if not self.scope.sees_all_levels:
             return Counter(row.tenant for row in self._rows() if _key(row) == _key(cause)).most_common()
-        with self.reader.begin() as session:
+        with self.scope.begin() as session:
             return self.store.affected(session, cause.id, self._tenants())
 
     def names(self) -> tuple[list[str], list[str], int]:
         """Return the tasks and tenants that have dead letters, and the number of open ones."""
         if self._known is not None:
             return self._known
-        self._known = self.reader.cached(self._find_names, "names")
+        self._known = self.scope.cached(self._find_names, "names")
         return self._known
 
     def _find_names(self) -> tuple[list[str], list[str], int]:
-        if self.reader.sees_all_levels:
-            with self.reader.begin() as session:
+        if self.scope.sees_all_levels:
+            with self.scope.begin() as session:
                 rows = [tuple(row) for row in self.store.names(session, self.service, self._tenants())]
         else:
             rows = [(row.task, row.tenant, 1) for row in self._rows()]
@@ -126,30 +128,30 @@ class CauseReader:
 
     def _tenants(self, tenant: str | None = None) -> list[str | None] | None:
         """Return the tenants to count, in the form that `Causes` expects."""
-        names = self.reader.tenants.names
+        names = self.scope.tenants.names
         if tenant is not None:
             return [tenant] if names is None or tenant in names else []
         if names is None:
             # Rows without a tenant require the platform permission.
-            return None if self.reader.tenants.unowned else self._named()
+            return None if self.scope.tenants.unowned else self._named()
         return [*names]
 
     def _named(self) -> list[str | None]:
         def find() -> list[str | None]:
-            with self.reader.begin() as session:
+            with self.scope.begin() as session:
                 return [*{row.tenant for row in self.store.names(session, self.service) if row.tenant}]
 
-        return self.reader.cached(find, "tenants")
+        return self.scope.cached(find, "tenants")
 
     def _redact(self, causes: list[Cause]) -> list[Cause]:
         """Mask each error through its dead letter, and hide what operators of other tenants have written."""
         ids = tuple(cause.newest for cause in causes if cause.newest)
-        rows = self.reader.dead_letters(Filter(ids=ids), limit=len(ids), payload=False).rows if ids else []
+        rows = DeadLetterReader(self.scope).find(Filter(ids=ids), limit=len(ids), payload=False).rows if ids else []
         errors = {(row.id, row.fingerprint): (row.error_message or "")[:LONGEST_MESSAGE] for row in rows}
-        readable = self.reader.identity.tenants_for(Permission.view_payload).names
+        readable = self.scope.identity.tenants_for(Permission.view_payload).names
 
         def redact(cause: Cause) -> Cause:
-            if self.reader.tenants.names is not None:
+            if self.scope.tenants.names is not None:
                 cause = replace(cause, muted_by=None, muted_reason=None)
             notes = [
                 note
@@ -164,7 +166,7 @@ class CauseReader:
     def _any_error(self, cause: Cause) -> str:
         """Return an error of a cause whose newest dead letter was pruned, or failed differently on replay."""
         which = Filter(consumer=cause.consumer, reason=cause.reason, fingerprint=cause.fingerprint)
-        rows = self.reader.dead_letters(which, limit=1, payload=False).rows
+        rows = DeadLetterReader(self.scope).find(which, limit=1, payload=False).rows
         return (rows[0].error_message or "")[:LONGEST_MESSAGE] if rows else ""
 
     # -- limited clearance ---------------------------------------------------------------------------------------------
@@ -172,13 +174,13 @@ class CauseReader:
     def _rows(self) -> list[Row]:
         """Return the visible open dead letters."""
         if self._visible is None:
-            page = self.reader.dead_letters(Filter(unresolved=True), limit=MAX_COUNT, payload=False)
+            page = DeadLetterReader(self.scope).find(Filter(unresolved=True), limit=MAX_COUNT, payload=False)
             self._visible, self.is_partial = page.rows, page.truncated
         return self._visible
 
     def _numbers(self) -> dict[tuple[str, str, str], int]:
         """Map each cause's key to its ID."""
-        with self.reader.begin() as session:
+        with self.scope.begin() as session:
             found = self.store.find(session, self.service, states=[*State], limit=None)
         return {_key(cause): cause.id for cause in found}
 
@@ -188,7 +190,7 @@ class CauseReader:
             if tenant is None or row.tenant == tenant:
                 groups[_key(row)].append(row)
         keys = (
-            {key["letter_id"] for key in self.reader.blocked_keys(limit=MAX_COUNT) if key["waiting"]}
+            {key["letter_id"] for key in JobReader(self.scope).blocked_keys(limit=MAX_COUNT) if key["waiting"]}
             if groups
             else set()
         )

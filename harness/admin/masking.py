@@ -143,3 +143,8 @@ def mask_audit_entry(entry: dict[str, Any]) -> dict[str, Any]:
     if entry["action"] != "edited":
         return entry
     return entry | {"details": details | {name: without_values(details.get(name)) for name in ("before", "after")}}
+
+
+def present_audit_entry(entry: dict[str, Any], readable: bool) -> dict[str, Any]:
+    """Return an audit entry for display. Its job ID and details are removed unless payloads are `readable`."""
+    return mask_audit_entry(entry) if readable else entry | {"job_id": None, "details": {}}

@@ -1,4 +1,4 @@
-"""The records that `Reader` returns. Secrets in them are masked."""
+"""The records that `Admin` returns. Secrets in them are masked."""
 
 from __future__ import annotations
 

@@ -18,6 +18,7 @@ from harness.admin.cache import GRACE, QueryCache
 from harness.admin.clearance import Clearance, JobData
 from harness.admin.errors import Forbidden, NotFound, QueryTimeout, requiring_audit
 from harness.admin.identity import HIGHEST, Identity, Permission
+from harness.core.errors import TablesUnusable
 from harness.core.message import build_view
 from harness.db.database import Database
 from harness.db.errors import sqlstate
@@ -35,6 +36,12 @@ BATCH = 200
 QUERY_CANCELED = "57014"
 
 T = TypeVar("T")
+#: Called inside an action's transaction with its result.
+Then = Callable[[Session, Any], None]
+
+
+def noop(session: Session, result: Any) -> None:
+    """Add nothing to an action's transaction."""
 
 
 class Scope:
@@ -76,6 +83,13 @@ class Scope:
         scope._limit_to(*self.permissions, *permissions)
         return scope
 
+    def only(self, permission: Permission) -> Self:
+        """Return a copy that sees the rows to which `permission` applies, with or without `view`. Raises Forbidden."""
+        self.require(permission)
+        scope = copy(self)
+        scope._limit_to(permission)
+        return scope
+
     def require(self, *permissions: Permission) -> None:
         """Raise Forbidden unless the identity has these permissions; with `platform`, for every tenant."""
         for permission in permissions:
@@ -112,45 +126,61 @@ class Scope:
                 raise
             raise self._timed_out() from error
 
+    def require_everything(self, *permissions: Permission) -> None:
+        """Raise Forbidden unless `permissions` and `platform` apply to every row, at every level."""
+        if not self.narrowed(Permission.view, Permission.platform, *permissions).sees_everything:
+            raise Forbidden(Permission.platform, "at every level")
+
+    @contextmanager
+    def begin_with(self, tables: Any, *permissions: Permission) -> Iterator[Session]:
+        """Authorise, and open a transaction on a part of the store that an older schema may lack."""
+        self.require_everything(*permissions)
+        with self.begin() as session:
+            if not tables.exists(session):
+                raise TablesUnusable("The tables are older than this release. Run: celery -A yourapp harness migrate")
+            yield session
+
     def _timed_out(self) -> QueryTimeout:
         return QueryTimeout(f"The query did not finish within {self.timeout} s. Narrow the filter.")
 
-    def _for_filter(self, which: Filter) -> Self:
+    def for_filter(self, which: Filter) -> Self:
         """Return the scope of a search. Matching on content would disclose it, so that requires `view_payload`."""
         self.require(Permission.view)
         by_content = which.error or which.arguments or which.id_prefix or which.any_argument
         return self.narrowed(Permission.view_payload) if by_content else self
 
-    def _summaries(self, session: Session, which: Filter, **options: Any) -> list[Summary]:
+    def summaries(self, session: Session, which: Filter, **options: Any) -> list[Summary]:
         """Return matches in this scope's tenants, whatever their level."""
         return self.store.dead_letters.summaries(session, self.service, replace(which, tenants=self.tenants), **options)
 
-    def _by_id(self, session: Session, ids: Iterable[int | None]) -> dict[int, Summary]:
+    def visible_by_id(self, session: Session, ids: Iterable[int | None]) -> dict[int, Summary]:
         """Return the visible dead letters among `ids`."""
         wanted = tuple({each for each in ids if each is not None})
-        found = self._summaries(session, Filter(ids=wanted), limit=None) if wanted else []
-        return {each.id: each for each in self._visible(session, found)}
+        found = self.summaries(session, Filter(ids=wanted), limit=None) if wanted else []
+        return {each.id: each for each in self.visible(session, found)}
 
-    def _find(self, session: Session, letter_id: int, *permissions: Permission) -> tuple[Summary, DeadLetter]:
+    def load(self, session: Session, letter_id: int, *permissions: Permission) -> tuple[Summary, DeadLetter]:
         """Load a dead letter. Raises NotFound if it is hidden, and Forbidden if `permissions` do not apply to it."""
         self.require(Permission.view, *permissions)
-        summary = self._by_id(session, [letter_id]).get(letter_id)
+        summary = self.visible_by_id(session, [letter_id]).get(letter_id)
         letter = self.store.dead_letters.get(session, self.service, letter_id) if summary else None
         if summary is None or letter is None:
             raise NotFound("No such dead letter.")
         for permission in permissions:
-            if not self.may(permission, letter.tenant) and not self.narrowed(permission)._by_id(session, [letter_id]):
+            if not self.may(permission, letter.tenant) and not self.narrowed(permission).visible_by_id(
+                session, [letter_id]
+            ):
                 raise Forbidden(permission, "for this dead letter")
         return summary, letter
 
-    def _visible(self, session: Session, letters: list[Summary]) -> list[Summary]:
+    def visible(self, session: Session, letters: list[Summary]) -> list[Summary]:
         data = (
             self.clearance.data(each.id, each.task, each.job_id, each.tenant, each.arguments, each.headers)
             for each in letters
         )
         return self._cleared(session, letters, data)
 
-    def _visible_jobs(self, session: Session, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    def visible_jobs(self, session: Session, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         data = (
             self.clearance.data(
                 index, row["task"], row["job_id"], row["tenant"], build_view(row["message"]), row["message"].headers
@@ -159,8 +189,8 @@ class Scope:
         )
         return self._cleared(session, rows, data)
 
-    def _with_visible_letter(self, session: Session, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        visible = self._by_id(session, (row["letter_id"] for row in rows))
+    def with_visible_letter(self, session: Session, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        visible = self.visible_by_id(session, (row["letter_id"] for row in rows))
         return [row for row in rows if row["letter_id"] in visible]
 
     def _cleared(self, session: Session, rows: list[T], data: Iterable[JobData]) -> list[T]:
@@ -174,7 +204,7 @@ class Scope:
             if levels[job.id] <= self.identity.clearance_for(job.tenant, *self.permissions)
         ]
 
-    def _scan(
+    def scan(
         self,
         session: Session,
         fetch: Callable[[T | None, int], list[T]],
@@ -194,13 +224,20 @@ class Scope:
             found += visible(session, batch)
         return found[:limit]
 
-    def _audit_read(self, session: Session, letter: DeadLetter, *, reveal: bool = False) -> None:
+    def audit_action(self, session: Session, action: Action, reason: str | None, **details: Any) -> None:
+        """Record an action that is about no single job."""
+        actor = self.identity.name
+        self.store.audit.write(
+            session, service=self.service, actor=actor, action=action, reason=reason, details=details
+        )
+
+    def audit_read(self, session: Session, letter: DeadLetter, *, reveal: bool = False) -> None:
         action = Action.revealed if reveal else Action.viewed
         self.store.dead_letters.audit_action(
             session, letter, self.identity.name, action, str(letter.reason), status=letter.status
         )
 
-    def _audit_list(
+    def audit_list(
         self, session: Session, key: str, rows: Iterable[tuple[str | None, Any]], *, reveal: bool = False
     ) -> None:
         """Record that the payloads of these (tenant, ID) pairs were read. Each tenant gets its own entry."""
@@ -213,3 +250,11 @@ class Scope:
             common: dict[str, Any] = {"service": self.service, "actor": self.identity.name, "action": str(action)}
             entries = [common | {"tenant": tenant, "details": {key: ids}} for tenant, ids in by_tenant.items()]
             session.execute(insert(self.store.audit.table), entries)
+
+
+class Collaborator:
+    """One group of operations, carried out within a scope."""
+
+    def __init__(self, scope: Scope) -> None:
+        self.scope, self.actor = scope, scope.identity.name
+        self.harness, self.store, self.service = scope.harness, scope.store, scope.service

@@ -42,7 +42,7 @@ def list_(closed: bool, limit: int, as_json: bool) -> None:
 
     Shows the delivery status for each channel.
     """
-    found = current_admin().list_alerts(closed=closed, limit=limit)
+    found = current_admin().alerting.find(closed=closed, limit=limit)
     if as_json:
         write_json(found)
     elif found:
@@ -76,7 +76,7 @@ def retry(ids: tuple[int, ...]) -> None:
 
     Applies to the given alerts, or to all. They are otherwise retried every few minutes.
     """
-    count = current_admin().retry_alerts(ids)
+    count = current_admin().alerting.retry(ids)
     if not count:
         fail("No undelivered notifications.", NO_MATCH)
     write_line(f"{pluralize(count, 'message')} due: the watch process will send them")
@@ -107,7 +107,7 @@ def unmute(ids: tuple[int, ...], actor: str) -> None:
 
 def _mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
     try:
-        current_admin(actor).mute_alerts(ids, reason, seconds)
+        current_admin(actor).alerting.mute(ids, reason, seconds)
     except NotFound as error:
         fail(f"{error} To list alerts: celery -A yourapp harness alerts list", NO_MATCH)
 

@@ -68,7 +68,7 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
 
     With --json, pass `next` to --before to get the next page. It is null on the last page.
     """
-    rows = current_admin().audit(limit=limit + 1, before=before, **given)
+    rows = current_admin().audit_log.find(limit=limit + 1, before=before, **given)
     more, rows = len(rows) > limit, rows[:limit]
     if as_json:
         listed = [to_public_entry(row, "tenant", "message_sha256") for row in rows]
@@ -110,7 +110,7 @@ def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
     A `dead_lettered` entry retains the message and failures, even after the dead letter is deleted. Secrets are masked,
     and the read is audited.
     """
-    row = current_admin(actor).audit_entry(audit_id, reveal=reveal)
+    row = current_admin(actor).audit_log.get(audit_id, reveal=reveal)
     if as_json:
         write_json(row)
         return
@@ -138,7 +138,7 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
     if not reason.strip():
         raise click.UsageError("--reason is empty. Give a reason for the audit log.")
     try:
-        current_admin(actor).erase(audit_ids, reason)
+        current_admin(actor).audit_log.erase(audit_ids, reason)
     except NothingToErase as error:
         fail(f"{error} Nothing was erased.")
     except DBAPIError as error:
@@ -200,7 +200,7 @@ def export(after: int, messages: bool, actor: str) -> None:
     harness = current_harness()
     service = harness.settings.service
     if messages:
-        current_admin(actor).audit_download("exported_after", [max(after, 0)], reveal=True)
+        current_admin(actor).audit_log.record_download("exported_after", [max(after, 0)], reveal=True)
     with audit_seals.reading(harness.database) as session:
         for entry in audit_seals.chain(session, harness.store, after):
             line: dict[str, Any] = {"id": entry.id, "row": entry.row}

@@ -49,7 +49,7 @@ def console(ctx: click.Context, host: str, port: int) -> None:
         fail("The console requires an extra: pip install 'celery-job-harness[console]'")
     from harness.console.serve import serve  # requires the extra
 
-    current_admin().list_tokens()  # fails early if the tables are missing
+    current_admin().tokens.find()  # fails early if the tables are missing
     serve(current_harness(), host, port, os_user() if is_loopback(host) else None)
 
 
@@ -111,7 +111,7 @@ def create(
     if not name.strip():
         raise click.UsageError("NAME is empty. Name the token's owner.")
     scope = None if all_tenants or "platform" in permissions else tenants
-    secret = current_admin(actor).create_token(name.strip(), permissions, scope, clearance, expires)
+    secret = current_admin(actor).tokens.create(name.strip(), permissions, scope, clearance, expires)
     if as_json:
         write_json({"name": name, "token": secret})
     else:
@@ -122,7 +122,7 @@ def create(
 @json_option
 def list_(as_json: bool) -> None:
     """List valid tokens, oldest first."""
-    tokens = current_admin().list_tokens()
+    tokens = current_admin().tokens.find()
     if as_json:
         names = ("id", "name", "permissions", "tenants", "clearance", "created_at", "expires_at")
         write_json([{name: getattr(each, name) for name in names} for each in tokens])
@@ -148,7 +148,7 @@ def list_(as_json: bool) -> None:
 @actor_option
 def revoke(token_ids: tuple[int, ...], actor: str) -> None:
     """Revoke tokens and end their sessions."""
-    revoked = current_admin(actor).revoke_tokens(token_ids)
+    revoked = current_admin(actor).tokens.revoke(token_ids)
     if len(revoked) < len(token_ids):
         missing = ", ".join(str(each) for each in token_ids if each not in revoked)
         fail(f"There is no token {missing}. {pluralize(len(revoked), 'token')} revoked.", NO_MATCH)

@@ -16,6 +16,7 @@ from harness.admin.errors import NotFound
 from harness.admin.masking import mask_audit_entry
 from harness.admin.records import ErrorGroup
 from harness.admin.replay import Result, no_such_dead_letter
+from harness.admin.review import DeadLetterReview
 from harness.admin.service import Admin
 from harness.cli.show import audit_json, command, dead_letter_json, spent_attempts, write_dead_letter
 from harness.cli.terminal import (
@@ -148,7 +149,7 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
     --before for the next page, or null.
     """
     admin, now = current_admin(), datetime.now(UTC)
-    letters, total = admin.list_records(_filter(given), limit=limit + 1, before=before)
+    letters, total = admin.letters.list_records(_filter(given), limit=limit + 1, before=before)
     has_more, letters = len(letters) > limit, letters[:limit]
     if as_json:
         found = [dead_letter_json(dead_letter, brief=True) for dead_letter in letters]
@@ -179,7 +180,7 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
     first. Each shows its newest error and a suggested command.
     """
     admin, now = current_admin(), datetime.now(UTC)
-    admin.update_causes()
+    admin.triage.update()
     which: dict[str, Any] = {"reason": None if reason is None else Reason(reason), "limit": limit, **given}
     found = [cause for cause in CauseReader(admin).find(tenant=tenant, **which) if cause.pending]
     if as_json:
@@ -238,7 +239,7 @@ def _nothing_matches(admin: Admin, task: str | None) -> str:
     text = "no dead letter matches"
     if task is None:
         return text
-    known = admin.task_names()
+    known = admin.letters.task_names()
     if task in known:
         return text
     ends = sorted(name for name in known if name.endswith(f".{task}"))
@@ -260,7 +261,7 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
     harness = current_harness()
     service, store = harness.settings.service, harness.store
     try:
-        dead_letter = current_admin(actor).record(dead_letter_id, reveal=reveal)
+        dead_letter = current_admin(actor).letters.record(dead_letter_id, reveal=reveal)
     except NotFound:
         fail(str(no_such_dead_letter(service, dead_letter_id)), NO_MATCH)
     with harness.database.begin("cli") as session:
@@ -294,7 +295,7 @@ def replay(to_task: str | None, to_queue: str | None, **given: Any) -> None:
     the first job. Select these by ID or with --reason. A conflict always needs confirmation.
     """
     to = current_harness().destination(to_task, to_queue)
-    _bulk("replay", partial(Admin.replay_many, to=to), skipped_reasons=EXCLUDED_FROM_BULK, **given)
+    _bulk("replay", partial(DeadLetterReview.replay_many, to=to), skipped_reasons=EXCLUDED_FROM_BULK, **given)
 
 
 retry = copy(replay)
@@ -311,7 +312,7 @@ def discard(**given: Any) -> None:
     If a job has already succeeded, its dead letter is resolved instead. With filters, confirm the number of matches at
     the prompt, with --expect or with --yes.
     """
-    _bulk("discard", Admin.discard_many, **given)
+    _bulk("discard", DeadLetterReview.discard_many, **given)
 
 
 def _bulk(
@@ -333,8 +334,8 @@ def _bulk(
     found, named = _choose(admin, ids, given, skipped_reasons)
     found = found[:limit]
     if len(found) > 1 and not (named or as_json):
-        _write_errors(admin.distinct_errors(found), len(found))
-    if verb == "replay" and admin.has_tracked(found):
+        _write_errors(admin.letters.distinct_errors(found), len(found))
+    if verb == "replay" and admin.letters.has_tracked(found):
         click.echo(f"Warning: {REPLAY_WARNING}", err=True)
     if dry_run or not found:
         if as_json:
@@ -354,7 +355,7 @@ def _bulk(
     _confirm(verb, len(found), expect, confirmed=(named and not conflicts) or yes)
     done: list[tuple[int, Result | Exception]] = []
     counts = action(
-        admin,
+        admin.review,
         found,
         reason=note,
         progress=lambda dead_letter_id, what: done.append((dead_letter_id, what)),
@@ -396,10 +397,10 @@ def _choose(
             raise click.UsageError(f"Specify IDs or filters. For all pending dead letters: {all_open}")
         return list(dict.fromkeys(ids)), True
     which = _filter(given, ids)
-    found = admin.matching_ids(which)
+    found = admin.letters.matching_ids(which)
     if not skipped_reasons or ids or which.reason in skipped_reasons:
         return found, False
-    kept = admin.matching_ids(replace(which, without=skipped_reasons))
+    kept = admin.letters.matching_ids(replace(which, without=skipped_reasons))
     if left := len(found) - len(kept):
         what = f"{pluralize(left, 'dead letter')} skipped: {', '.join(skipped_reasons)}"
         click.echo(f"{what} must be selected by ID or with --reason", err=True)
@@ -408,7 +409,7 @@ def _choose(
 
 def _conflicts(admin: Admin, ids: list[int]) -> int:
     """Count the ID conflicts among these dead letters."""
-    return len(admin.matching_ids(Filter(ids=tuple(ids), reason=Reason.conflict, unresolved=True)))
+    return len(admin.letters.matching_ids(Filter(ids=tuple(ids), reason=Reason.conflict, unresolved=True)))
 
 
 def _confirm(verb: str, count: int, expect: int | None, *, confirmed: bool) -> None:

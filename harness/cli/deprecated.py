@@ -99,7 +99,7 @@ def _translate_discard(line: _Line) -> list[str]:
 def inbox_job(ctx: click.Context, job_id: str, as_json: bool) -> None:
     """Show a job that is in the inbox. Deprecated: use the `job` command."""
     listed = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
-    found = current_admin().job_records(job_id, payload=as_json)
+    found = current_admin().jobs.records(job_id, payload=as_json)
     rows = [each.row for each in found if each.row and each.consumer in listed]
     if not rows:
         hint = f"celery -A yourapp harness job {quote_positional(job_id)}"

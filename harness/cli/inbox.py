@@ -95,7 +95,7 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
     """
     if not job_ids and task is None:
         raise click.UsageError("Specify job IDs or --task.")
-    due = current_admin(actor).run_now(job_ids or None, task=task)
+    due = current_admin(actor).steering.run_now(job_ids or None, task=task)
     if as_json:
         write_json({"due": due})
     elif due:
@@ -121,7 +121,7 @@ def resend_(ctx: click.Context, queue: str | None, actor: str, as_json: bool) ->
     Without this, they are resent when their lease expires (harness_lease). It is safe if the broker still has the
     messages: the fence deduplicates them. Running, scheduled and paused jobs are not affected.
     """
-    job_ids = current_admin(actor).resend(queue)
+    job_ids = current_admin(actor).steering.resend(queue)
     if as_json:
         write_json({"due": job_ids})
     else:
@@ -144,7 +144,7 @@ def cancel_(job_id: str, task: str | None, note: str, actor: str, as_json: bool)
     if not note.strip():
         raise click.UsageError("--note is empty. Give a reason for the audit log.")
     try:
-        dead = current_admin(actor).cancel(job_id, note, task=task)
+        dead = current_admin(actor).steering.cancel(job_id, note, task=task)
     except NotInInbox as error:
         fail(str(error), NO_MATCH)
     if as_json:
@@ -177,7 +177,7 @@ def postpone_(
     """
     if until is None:
         raise click.UsageError("Specify --until or --for.")
-    moved = current_admin(actor).postpone(job_ids, until, note, task=task)
+    moved = current_admin(actor).steering.postpone(job_ids, until, note, task=task)
     if as_json:
         write_json({"postponed": moved})
     else:
@@ -197,7 +197,7 @@ def received(ctx: click.Context, source: str | None, since: float, limit: int, a
     Requires harness_keep_received. Unreadable messages are dead letters instead.
     """
     harness = current_harness()
-    found = current_admin().received(source, timedelta(seconds=since), limit)
+    found = current_admin().jobs.received(source, timedelta(seconds=since), limit)
     if as_json:
         write_json([asdict(one) for one in found])
     elif found:
@@ -214,7 +214,7 @@ def received(ctx: click.Context, source: str | None, since: float, limit: int, a
 def list_waiting(**which: Any) -> list[dict[str, Any]]:
     """Return inbox rows with masked errors and without arguments."""
     omitted = ("cursor", "arguments", "correlation_id")
-    rows = current_admin().inbox(payload=False, **which)
+    rows = current_admin().jobs.inbox(payload=False, **which)
     return [{name: value for name, value in row.items() if name not in omitted} for row in rows]
 
 

@@ -57,7 +57,7 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
     """
     harness = current_harness()
     service = harness.settings.service
-    found = current_admin(actor).job_records(job_id, payload=full or as_json, reveal=reveal)
+    found = current_admin(actor).jobs.records(job_id, payload=full or as_json, reveal=reveal)
     listed = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
     with harness.database.begin("cli") as session:
         conflicts = harness.store.dead_letters.find_conflicts(session, service, job_id)
@@ -212,7 +212,7 @@ def attachment(url: str, actor: str, output: IO[bytes]) -> None:
     URL is in the job's arguments, next to `harness_attached`. The content's SHA-256 is printed on standard error for
     comparison. The read is audited.
     """
-    current_admin(actor).audit_download("attachments", [masked(url)])
+    current_admin(actor).audit_log.record_download("attachments", [masked(url)])
     digest, size = hashlib.sha256(), 0
     with current_harness().attachments.open(url) as file:
         while part := file.read(1 << 20):

@@ -61,11 +61,11 @@ def pause(
     """
     harness = current_harness()
     if what is None:
-        _list(current_admin().pauses(), as_json)
+        _list(current_admin().pausing.find(), as_json)
         return
     if reason is None:
         raise click.UsageError("--reason is required.")
-    made = current_admin(actor).pause(*what, reason, until=until, rate=rate)
+    made = current_admin(actor).pausing.pause(*what, reason, until=until, rate=rate)
     if warning := steer.get_pause_warning(harness, *what):
         click.echo(f"Warning: {warning}", err=True)
     if as_json:
@@ -83,7 +83,7 @@ def pause(
 def resume(what: tuple[What, str], rate: float, note: str | None, actor: str, as_json: bool) -> None:
     """End a pause and release its jobs."""
     try:
-        ended = current_admin(actor).resume(*what, note, rate=rate)
+        ended = current_admin(actor).pausing.resume(*what, note, rate=rate)
     except steer.NothingToResume as error:
         fail(str(error), NO_MATCH)
     if as_json:
@@ -118,10 +118,10 @@ def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> 
     """
     current_harness().app.loader.import_default_modules()
     if entry is not None:
-        job_id = current_admin(actor).run_scheduled(entry, note)
+        job_id = current_admin(actor).system.run_scheduled(entry, note)
         write_json({"entry": entry, "job_id": job_id}) if as_json else write_line(f"{entry} runs now: job {job_id}")
         return
-    found = current_admin().schedule()
+    found = current_admin().system.schedule()
     if as_json:
         write_json([{name: getattr(each, name) for name in each.__dataclass_fields__} for each in found])
     elif found:

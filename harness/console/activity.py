@@ -12,7 +12,7 @@ from harness.console.view import View
 
 def build_activity(view: View) -> dict[str, Any]:
     """Return the template's model. Service-wide figures are None for a user who cannot see every job."""
-    reader, workers = view.reader, view.reader.workers()
+    reader, workers = view.reader, view.reader.system.workers()
     running = [
         job | {"worker": worker["name"], "started": datetime.fromtimestamp(job["started"], UTC)}
         for worker in workers
@@ -20,9 +20,9 @@ def build_activity(view: View) -> dict[str, Any]:
     ]
     model: dict[str, Any] = {"workers": workers, "running": running, "queues": None, "throughput": None}
     if reader.sees_everything:
-        stats = reader.queues({name for worker in workers for name in worker["queues"]})
+        stats = reader.system.queues({name for worker in workers for name in worker["queues"]})
         model["queues"] = [describe_queue(each, workers) for each in stats]
-        model |= {"throughput": reader.throughput(BARS)}
+        model |= {"throughput": reader.system.throughput(BARS)}
     return model
 
 

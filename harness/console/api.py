@@ -196,7 +196,7 @@ def list_dead_letters(
     after: Annotated[Id | None, Query(description="Cursor for the previous page: only higher IDs.")] = None,
 ) -> Page:
     """`X-Total-Count` counts the visible matches, up to 1000. `X-Truncated: true` means that there may be more."""
-    page = admin.dead_letters(which, limit=limit, before=None if after else before, after=after)
+    page = admin.letters.find(which, limit=limit, before=None if after else before, after=after)
     response.headers["X-Total-Count"] = str(page.total)
     if page.truncated:
         response.headers["X-Truncated"] = "true"
@@ -210,7 +210,7 @@ def show_dead_letter(
     reveal: Annotated[bool, Query(description="Show masked values. Audited.")] = False,
 ) -> DeadLetter:
     """Secrets are masked. The read is audited."""
-    found = admin.dead_letter(dead_letter_id, reveal=reveal)
+    found = admin.letters.get(dead_letter_id, reveal=reveal)
     shown = {field.name: getattr(found, field.name) for field in fields(found)}
     shown["message"] = found.message and MessageView.of(found.message)
     return DeadLetter(**shown | {"audit": [to_public_entry(row) for row in found.audit]})
@@ -222,7 +222,7 @@ def show_dead_letter(
 def show_message(dead_letter_id: DeadLetterId, admin: CurrentAdmin) -> Response:
     """The exact bytes, as a download. If they contain secrets, this is audited as a reveal."""
     name = f'attachment; filename="dead-letter-{dead_letter_id}.bin"'
-    body = admin.message(dead_letter_id).body
+    body = admin.letters.message(dead_letter_id).body
     return Response(body, media_type="application/octet-stream", headers={"Content-Disposition": name})
 
 
@@ -235,7 +235,7 @@ def show_attached(
     admin: CurrentAdmin,
 ) -> Response:
     """Served as a download. The response is aborted if the checksum does not match."""
-    content = admin.attached(dead_letter_id, sha256)
+    content = admin.letters.attached(dead_letter_id, sha256)
     name = f'attachment; filename="dead-letter-{dead_letter_id}-{sha256[:8]}.bin"'
     headers = {"Content-Disposition": name, "Content-Length": str(content.size)}
     file = BytesIO(content.read()) if content.url is None else admin.harness.attachments.open(content.url)
@@ -274,7 +274,7 @@ def list_causes(
 @router.get("/jobs/{job_id:path}", summary="Get a job")
 def show_job(job_id: Annotated[Text, Path(description="The job ID.")], admin: CurrentAdmin) -> list[JobLife]:
     """The state and timeline of each task's job with this ID."""
-    return admin.job(job_id)
+    return admin.jobs.get(job_id)
 
 
 After = Annotated[Text | None, Query(description="Cursor for the next page, from the `Link` header.")]
@@ -314,7 +314,7 @@ def list_inbox(
     ordering_key: Annotated[Text | None, Query(description="Filter by ordering key. Requires view_payload.")] = None,
 ) -> list[dict[str, Any]]:
     """Includes retries, replays, scheduled jobs and jobs that wait for their ordering key."""
-    rows = admin.inbox(limit=limit + 1, ordering_key=ordering_key, after=_cursor(after))
+    rows = admin.jobs.inbox(limit=limit + 1, ordering_key=ordering_key, after=_cursor(after))
     page = _page(request, response, rows, limit, lambda row: row["cursor"])
     return [{name: value for name, value in row.items() if name != "cursor"} for row in page]
 
@@ -324,7 +324,7 @@ def list_keys(
     request: Request, response: Response, admin: CurrentAdmin, limit: Limit = 50, after: After = None
 ) -> list[dict[str, Any]]:
     """Oldest first. A key resumes when its dead letter is replayed successfully or discarded."""
-    rows = admin.blocked_keys(limit=limit + 1, after=_cursor(after))
+    rows = admin.jobs.blocked_keys(limit=limit + 1, after=_cursor(after))
     page = _page(request, response, rows, limit, lambda row: (row["since"], row["letter_id"]))
     return [{"dead_letter_id": row.pop("letter_id"), **row} for row in page]
 
@@ -332,13 +332,13 @@ def list_keys(
 @router.get("/heartbeats", summary="List process heartbeats")
 def list_heartbeats(admin: CurrentAdmin) -> list[Heartbeat]:
     """Newest first. Ages are in seconds."""
-    return admin.heartbeats()
+    return admin.system.heartbeats()
 
 
 @router.get("/schedule", summary="List the beat schedule")
 def list_schedule(admin: CurrentAdmin) -> list[Scheduled]:
     """Includes the last and next run, where known."""
-    return admin.schedule()
+    return admin.system.schedule()
 
 
 @router.get("/checks", summary="Run the configuration checks")
@@ -357,7 +357,7 @@ def list_audit(
     dead_letter_id: Annotated[Id | None, Query(description="Filter by dead letter.")] = None,
 ) -> list[dict[str, Any]]:
     """Newest first."""
-    rows = admin.audit(limit=limit, before=before, actor=actor, action=action, letter_id=dead_letter_id)
+    rows = admin.audit_log.find(limit=limit, before=before, actor=actor, action=action, letter_id=dead_letter_id)
     return [to_public_entry(row) for row in rows]
 
 
@@ -487,7 +487,7 @@ class Edited(BaseModel):
 @router.get("/dead-letters/{dead_letter_id}/form", summary="Get editable arguments")
 def show_form(dead_letter_id: DeadLetterId, admin: CurrentAdmin) -> Form:
     """The handler's JSON schema and the current values, with secrets masked. Returns 409 if they cannot be edited."""
-    return admin.form(dead_letter_id)
+    return admin.letters.form(dead_letter_id)
 
 
 @router.post(
@@ -499,7 +499,7 @@ def show_form(dead_letter_id: DeadLetterId, admin: CurrentAdmin) -> Form:
 def edit_dead_letter(dead_letter_id: DeadLetterId, admin: CurrentAdmin, execute: Idempotent, given: Edit) -> Response:
     """Creates a new job and closes the dead letter. Returns 422 for invalid arguments."""
     admin.require(Permission.view, Permission.view_payload, Permission.edit)
-    call = partial(admin.edit, dead_letter_id, given.arguments, given.note, seen=given.seen)
+    call = partial(admin.review.edit, dead_letter_id, given.arguments, given.note, seen=given.seen)
     return execute(call, lambda job_id: {"dead_letter_id": dead_letter_id, "job_id": job_id}, 202)
 
 
@@ -530,7 +530,7 @@ def replay_dead_letter(
     if options.to_task or options.to_queue:
         admin.require(Permission.edit)
     to = admin.harness.destination(options.to_task, options.to_queue)
-    call = partial(admin.replay, dead_letter_id, options.note, seen=options.seen, to=to)
+    call = partial(admin.review.replay, dead_letter_id, options.note, seen=options.seen, to=to)
     done = execute(call, lambda result: {"dead_letter_id": dead_letter_id, "result": result}, 202)
     done.headers["Location"] = f"/api/v1/dead-letters/{dead_letter_id}"
     return done
@@ -542,5 +542,5 @@ def discard_dead_letter(
 ) -> Response:
     """Its job will not run again."""
     admin.require(Permission.view, Permission.discard)
-    call = partial(admin.discard, dead_letter_id, given.note, seen=given.seen)
+    call = partial(admin.review.discard, dead_letter_id, given.note, seen=given.seen)
     return execute(call, lambda result: {"dead_letter_id": dead_letter_id, "result": result}, 200)

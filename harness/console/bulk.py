@@ -52,7 +52,7 @@ def begin_bulk(admin: CurrentAdmin, which: QueryFilter, execute: Idempotent, giv
     skipped = () if given.ids or given.action == "discard" else EXCLUDED_FROM_BULK
     which = replace(which, ids=tuple(given.ids or ()), newest=given.newest, without=skipped)
     wanted = BulkRequest(str(action), given.note, given.rate, given.stop_after)
-    call = partial(admin.start_bulk, wanted, which, expect=given.expect, limit=given.limit)
+    call = partial(admin.bulk.start, wanted, which, expect=given.expect, limit=given.limit)
     started = execute(call, lambda act_id: {"id": act_id}, 202)
     act_id = json.loads(bytes(started.body))["id"]
     return JSONResponse(jsonable_encoder(show_act(act_id, admin)), 202, headers={"Location": f"/api/v1/bulk/{act_id}"})
@@ -61,7 +61,7 @@ def begin_bulk(admin: CurrentAdmin, which: QueryFilter, execute: Idempotent, giv
 @router.get("/bulk", summary="List bulk operations")
 def list_acts(admin: CurrentAdmin, limit: Limit = 50) -> list[BulkAct]:
     """Newest first: your own, or all with `platform`."""
-    return admin.bulk_operations(limit=limit)
+    return admin.bulk.find(limit=limit)
 
 
 @router.get("/bulk/{act_id}", summary="Get a bulk operation")
@@ -69,7 +69,7 @@ def show_act(
     act_id: Annotated[int, Path(ge=1, lt=2**63, description="The bulk operation's ID.")], admin: CurrentAdmin
 ) -> BulkAct:
     """Includes the number of dead letters with each result."""
-    found = admin.bulk_operations(act_id)
+    found = admin.bulk.find(act_id)
     if not found:
         raise NotFound("No such bulk operation.")
     return found[0]
@@ -83,6 +83,6 @@ def cancel_bulk(
 ) -> Response:
     """The remaining dead letters stay open. Jobs already replayed continue."""
     admin.require(Permission.view, Permission.bulk)
-    call = partial(admin.stop_bulk, act_id)
+    call = partial(admin.bulk.stop, act_id)
     execute(call, lambda _: {"id": act_id}, 200)
     return JSONResponse(jsonable_encoder(show_act(act_id, admin)))

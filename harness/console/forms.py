@@ -70,7 +70,7 @@ def rejection(view: View, error: Refused | InvalidPayload) -> Notice:
         case AlreadyReplayed() | DeadLetterChanged() | DeadLetterClosed():
             number = view.path.rpartition("/")[2]
             if view.path.startswith("/dead-letters/") and number.isdecimal():
-                found = view.reader.dead_letter(int(number), payload=False)
+                found = view.reader.letters.get(int(number), payload=False)
                 if found.reviewer is not None and found.reviewed_at is not None:
                     did = "discarded" if found.row.status == "discarded" else "replayed"
                     before = format_duration(view.clock.age(found.reviewed_at))
@@ -95,7 +95,7 @@ def _number(form: Form, name: str) -> int | None:
 
 
 def _replay(view: View, form: Form, ids: Sequence[int]) -> str:
-    return str(view.reader.replay(ids[0], form.get("reason") or None, seen=_number(form, "seen")))
+    return str(view.reader.review.replay(ids[0], form.get("reason") or None, seen=_number(form, "seen")))
 
 
 def _replay_with_reason(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -104,7 +104,7 @@ def _replay_with_reason(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _discard(view: View, form: Form, ids: Sequence[int]) -> str:
-    return str(view.reader.discard(ids[0], form.get("reason", ""), seen=_number(form, "seen")))
+    return str(view.reader.review.discard(ids[0], form.get("reason", ""), seen=_number(form, "seen")))
 
 
 def _reveal(view: View, form: Form, ids: Sequence[int]) -> Rendering:
@@ -113,16 +113,16 @@ def _reveal(view: View, form: Form, ids: Sequence[int]) -> Rendering:
 
 def _review(view: View, form: Form, ids: Sequence[int]) -> Rendering:
     """Validate the edited arguments and show the differences. Nothing is sent yet."""
-    original = view.reader.form(ids[0])
+    original = view.reader.letters.form(ids[0])
     arguments = parse_arguments(original, form)
-    view.reader.validate_edit(ids[0], arguments)
+    view.reader.review.validate_edit(ids[0], arguments)
     view.given = form
     return letter(view, ids[0], diff=build_diff(original, arguments))
 
 
 def _change(view: View, form: Form, ids: Sequence[int]) -> str:
-    arguments = parse_arguments(view.reader.form(ids[0]), form)
-    view.reader.edit(ids[0], arguments, form.get("reason", ""), seen=_number(form, "seen"))
+    arguments = parse_arguments(view.reader.letters.form(ids[0]), form)
+    view.reader.review.edit(ids[0], arguments, form.get("reason", ""), seen=_number(form, "seen"))
     return "changed"
 
 
@@ -150,11 +150,11 @@ def _run_each(action: Callable[..., object]) -> None:
 def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
     view.reader.require(Permission.replay)
     _check_selection(ids)
-    rows = view.reader.dead_letters(Filter(ids=tuple(ids)), payload=False).rows
+    rows = view.reader.letters.find(Filter(ids=tuple(ids)), payload=False).rows
     if risky := [str(row.id) for row in rows if row.reason in EXCLUDED_FROM_BULK]:
         which = ", ".join(risky[:3]) + ", …" * (len(risky) > 3)
         raise Refused(f"These may take effect a second time: {which}. Review them individually.")
-    _run_each(partial(view.reader.replay_many, ids, form.get("reason") or None))
+    _run_each(partial(view.reader.review.replay_many, ids, form.get("reason") or None))
     return "replaying"
 
 
@@ -167,7 +167,7 @@ def _ask_discard(view: View, form: Form, ids: Sequence[int]) -> Rendering:
 def _discard_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
     view.reader.require(Permission.discard)
     _check_selection(ids)
-    _run_each(partial(view.reader.discard_many, ids, form.get("reason", "")))
+    _run_each(partial(view.reader.review.discard_many, ids, form.get("reason", "")))
     return "discarding"
 
 
@@ -184,7 +184,7 @@ def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest,
     which = replace(
         which, newest=_number(form, "newest"), without=EXCLUDED_FROM_BULK if wanted.action == "replay" else ()
     )
-    return f"act={view.reader.start_bulk(wanted, which, expect=_number(form, 'seen') or 0, limit=limit)}"
+    return f"act={view.reader.bulk.start(wanted, which, expect=_number(form, 'seen') or 0, limit=limit)}"
 
 
 def _rendered_at(form: Form) -> datetime:
@@ -195,7 +195,7 @@ def _rendered_at(form: Form) -> datetime:
 
 
 def _probe(view: View, form: Form, ids: Sequence[int]) -> str:
-    found = view.reader.narrowed(Permission.replay, Permission.bulk).select_pending(
+    found = view.reader.narrowed(Permission.replay, Permission.bulk).letters.select_pending(
         cause_filter(view.causes.get(ids[0])), PROBE
     )
     return _start_bulk(view, {"seen": str(len(found))}, ids, BulkRequest("replay", "As a probe"), PROBE)
@@ -220,29 +220,29 @@ def _replay_one(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _only_pending(view: View, cause_id: int, newest: int | None) -> list[int]:
-    found = view.reader.select_pending(replace(cause_filter(view.causes.get(cause_id)), newest=newest), 2)
+    found = view.reader.letters.select_pending(replace(cause_filter(view.causes.get(cause_id)), newest=newest), 2)
     if len(found) != 1:
         raise Refused("This cause no longer has exactly one pending dead letter.")
     return [found[0][0]]
 
 
 def _stop(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.stop_bulk(number := _number(form, "number") or 0)
+    view.reader.bulk.stop(number := _number(form, "number") or 0)
     return f"act={number}"
 
 
 def _note(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.add_note(ids[0], form.get("reason", ""))
+    view.reader.triage.add_note(ids[0], form.get("reason", ""))
     return "noted"
 
 
 def _mute(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.mute(ids[0], form.get("reason", ""), parse_until(form))
+    view.reader.triage.mute(ids[0], form.get("reason", ""), parse_until(form))
     return "muted"
 
 
 def _unmute(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.mute(ids[0], "ended", 0.0)
+    view.reader.triage.mute(ids[0], "ended", 0.0)
     return "unmuted"
 
 
@@ -250,26 +250,26 @@ def _unmute(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _now(view: View, form: Form, ids: Sequence[int]) -> str:
-    if not view.reader.run_now([view.query.get("id", "")], task=form.get("task")):
+    if not view.reader.steering.run_now([view.query.get("id", "")], task=form.get("task")):
         raise NotWaiting("The job is no longer waiting.")
     return "now"
 
 
 def _postpone(view: View, form: Form, ids: Sequence[int]) -> str:
     reason = check_reason(form.get("reason", ""))
-    if not view.reader.postpone([view.query.get("id", "")], parse_until(form), reason, task=form.get("task")):
+    if not view.reader.steering.postpone([view.query.get("id", "")], parse_until(form), reason, task=form.get("task")):
         raise NotWaiting("The job is no longer waiting.")
     return "postponed"
 
 
 def _cancel(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.cancel(view.query.get("id", ""), form.get("reason", ""), task=form.get("task"))
+    view.reader.steering.cancel(view.query.get("id", ""), form.get("reason", ""), task=form.get("task"))
     return "cancelled"
 
 
 def _pause(view: View, form: Form, ids: Sequence[int]) -> str:
     target = _pause_target({**form, "name": form.get("name", "").strip()})
-    view.reader.pause(*target, form.get("reason", ""), until=parse_until(form) if form.get("until") else None)
+    view.reader.pausing.pause(*target, form.get("reason", ""), until=parse_until(form) if form.get("until") else None)
     return "unknown-queue" if steer.get_pause_warning(view.reader.harness, *target) else "paused"
 
 
@@ -278,7 +278,7 @@ def _pause_job(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _resume(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.resume(*_pause_target(form))
+    view.reader.pausing.resume(*_pause_target(form))
     return "resumed"
 
 
@@ -289,7 +289,7 @@ def _pause_target(form: Form) -> tuple[What, str]:
 
 
 def _run(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.run_scheduled(form.get("name", ""))
+    view.reader.system.run_scheduled(form.get("name", ""))
     return "run"
 
 

@@ -49,9 +49,9 @@ def job(view: View) -> Rendering:
     if not job_id:
         return Rendering("job.html", model)
     try:
-        found = view.reader.job(job_id, payload=not view.live)
+        found = view.reader.jobs.get(job_id, payload=not view.live)
     except NotFound:
-        if model["can_read"] and not view.live and any(results := view.reader.search(job_id, limit=ROWS)):
+        if model["can_read"] and not view.live and any(results := view.reader.jobs.search(job_id, limit=ROWS)):
             rows = [build_row(view, row, by_error=False) for row in results[0]]
             listed = {"words": job_id, "letters": rows, "waiting": [_waiting(row) for row in results[1]]}
             return Rendering("search.html", listed | {"is_cut": max(len(rows), len(results[1])) >= ROWS, "live": ""})
@@ -75,7 +75,7 @@ def _get_job_id(view: View) -> str:
     typed = view.query.get("id", "")
     if typed != typed.strip():
         with suppress(NotFound):
-            return view.reader.job(typed, payload=False)[0].job_id
+            return view.reader.jobs.get(typed, payload=False)[0].job_id
     return typed.strip()
 
 
@@ -115,10 +115,10 @@ def _related(view: View, jobs: list[JobLife]) -> list[dict[str, str]]:
     ]
     found = {}
     for correlation in {*known} - {None}:
-        for row in view.reader.dead_letters(Filter(correlation_id=correlation), limit=MAX_RELATED, payload=False).rows:
+        for row in view.reader.letters.find(Filter(correlation_id=correlation), limit=MAX_RELATED, payload=False).rows:
             ended = "discarded" if row.status == "discarded" else "succeeded"
             found[str(row.job_id), row.task] = "is a dead letter" if row.resolved_at is None else ended
-        for each in view.reader.inbox(correlation_id=correlation, limit=MAX_RELATED, payload=False):
+        for each in view.reader.jobs.inbox(correlation_id=correlation, limit=MAX_RELATED, payload=False):
             found[each["job_id"], each["task"]] = "is waiting"
     mine = {job.job_id for job in jobs}
     return [{"job_id": job, "task": task, "state": state} for (job, task), state in found.items() if job not in mine]
@@ -164,24 +164,24 @@ WAITS = (
 
 def inbox(view: View) -> Rendering:
     """Show blocked ordering keys, pauses and waiting jobs."""
-    stuck = view.reader.blocked_keys(limit=ROWS, with_jobs=True)
+    stuck = view.reader.jobs.blocked_keys(limit=ROWS, with_jobs=True)
     before = Filter(ids=tuple(key["letter_id"] for key in stuck))
     errors = (
-        {row.id: row.error_message for row in view.reader.dead_letters(before, payload=False).rows} if stuck else {}
+        {row.id: row.error_message for row in view.reader.letters.find(before, payload=False).rows} if stuck else {}
     )
-    waits = view.reader.waits()
+    waits = view.reader.jobs.count_waiting()
     total = sum(each.jobs for each in waits.values())
     key, kind = view.query.get("key"), view.query.get("for")
     jobs = None
     label = ""
     if key or kind:
-        jobs = view.reader.inbox(ordering_key=key or None, kind=None if key else kind, limit=ROWS, payload=False)
+        jobs = view.reader.jobs.inbox(ordering_key=key or None, kind=None if key else kind, limit=ROWS, payload=False)
         label = (
             f"Jobs with the ordering key {key}"
             if key
             else next((what for name, what, *_ in WAITS if name == kind), "Jobs")
         )
-    can_steer, paused = view.may("steer"), view.reader.pauses()
+    can_steer, paused = view.may("steer"), view.reader.pausing.find()
     heading = "Retries and scheduled"
     lead = "These jobs run automatically when they are due. No ordering key is blocked."
     if stuck:
@@ -216,7 +216,7 @@ def _paused(view: View, pause: Pause) -> dict[str, Any]:
 
 def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> dict[str, Any]:
     name = row["ordering_key"]
-    behind = view.reader.inbox(limit=3, ordering_key=name, payload=False) if name and together <= 10 else []
+    behind = view.reader.jobs.inbox(limit=3, ordering_key=name, payload=False) if name and together <= 10 else []
     return {
         "name": name or "–",
         "title": f"{row['task']}: {first_line(error) or ADVICE[Reason(row['reason'])].said}",

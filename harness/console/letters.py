@@ -11,7 +11,7 @@ from typing import Any
 
 from harness.admin.bulk import MAX_BULK
 from harness.admin.identity import Permission
-from harness.admin.reader import MAX_COUNT
+from harness.admin.letters import MAX_COUNT
 from harness.admin.records import Details, Page, Row
 from harness.console.editing import build_fields
 from harness.console.format import build_url, in_one_line, number, pluralize, truncate
@@ -86,7 +86,7 @@ def causes(view: View) -> Rendering:
     # A cause stores only its latest error, so older dead letters can match even if no cause does.
     matches = None
     if view.query.get("q"):
-        matches = view.reader.dead_letters(matching(view), limit=1, payload=False)
+        matches = view.reader.letters.find(matching(view), limit=1, payload=False)
         heading = heading if shown or not (matches.rows or matches.truncated) else "No cause matches"
     lead = "Failed jobs are kept with their messages until they are replayed or discarded."
     model = {
@@ -123,7 +123,7 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
     """List dead letters, newest first. `asked` holds the IDs whose discard needs confirmation."""
     job, correlation, closed = view.query.get("job"), view.query.get("correlation"), view.query.get("which") == "closed"
     which = matching(view)
-    page = view.reader.dead_letters(
+    page = view.reader.letters.find(
         which, limit=ROWS, before=view.number("before"), after=view.number("after"), payload=not view.live
     )
     filtered = any(view.query.get(name) for name in ("job", "reason", "correlation", "since", "tenant", "q"))
@@ -137,7 +137,7 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
         "letters": [build_row(view, row, by_error=True) for row in page.rows],
         "asked": asked,
         "warning": REPLAY_WARNING if any(is_tracked(row.consumer) for row in page.rows) else "",
-        "errors": view.reader.distinct_errors(asked) if asked else [],
+        "errors": view.reader.letters.distinct_errors(asked) if asked else [],
         "second": "Error",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
         "choose": choose,
@@ -301,7 +301,7 @@ def cause(view: View, cause_id: int) -> Rendering:
     bars = view.causes.bars([found]).get(found.id, [])
     status, summary = get_cause_status(found, view.clock, bars), summarize_cause(found)
     which = replace(cause_filter(found), unresolved=found.state is not State.closed)
-    page = view.reader.dead_letters(
+    page = view.reader.letters.find(
         which, limit=ROWS // 2, before=view.number("before"), after=view.number("after"), payload=not view.live
     )
     affected = view.causes.affected(found)
@@ -310,7 +310,7 @@ def cause(view: View, cause_id: int) -> Rendering:
     hours = [f"{view.clock.local(view.clock.now - timedelta(hours=ago)):%H:%M}" for ago in (3, 2, 1)]
     asked = view.asks([*buttons, *notes])
     readable = [row.id for row in page.rows if row.error_message is not None and not view.live]
-    example = view.reader.record(readable[0]) if readable else None
+    example = view.reader.letters.record(readable[0]) if readable else None
     model = {
         "example": example,
         "frames": application_frames(example.traceback) if example else "",
@@ -350,9 +350,9 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
     if action and view.may("bulk"):
         scope = scope.narrowed(Permission.bulk)
     which = replace(which, without=EXCLUDED_FROM_BULK if action == "replay" else ())
-    ids = [letter_id for letter_id, _ in scope.select_pending(which, MAX_BULK)]
-    errors = scope.distinct_errors(ids) if action else []
-    warning = REPLAY_WARNING if action == "replay" and scope.has_tracked(ids) else ""
+    ids = [letter_id for letter_id, _ in scope.letters.select_pending(which, MAX_BULK)]
+    errors = scope.letters.distinct_errors(ids) if action else []
+    warning = REPLAY_WARNING if action == "replay" and scope.letters.has_tracked(ids) else ""
     return {
         "count": len(ids),
         "errors": errors,
@@ -364,7 +364,7 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
 def active_bulk(view: View) -> BulkAct | None:
     """Return the bulk operation that was started from this page."""
     number = view.number("act")
-    return next(iter(view.reader.bulk_operations(number)), None) if number is not None else None
+    return next(iter(view.reader.bulk.find(number)), None) if number is not None else None
 
 
 def get_cause_buttons(view: View, found: Cause, safe: bool) -> list[Button]:
@@ -393,7 +393,7 @@ def get_note_buttons(view: View, found: Cause) -> list[Button]:
     if not view.may("replay"):
         return []
     mute = Button("unmute", "Unmute") if found.muted_until else Button("mute", "Mute…", asks=True)
-    return [Button("note", "Add a note…", asks=True), *[mute] * view.reader.may_mute]
+    return [Button("note", "Add a note…", asks=True), *[mute] * view.reader.triage.may_mute]
 
 
 def permission_hint(view: View, permission: str) -> str:
@@ -422,7 +422,7 @@ def _build_cause_history(found: Cause) -> list[dict[str, Any]]:
 
 def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[str, str]] | None = None) -> Rendering:
     """Show one dead letter."""
-    found = view.reader.dead_letter(letter_id, payload=not view.live, reveal=reveal)
+    found = view.reader.letters.get(letter_id, payload=not view.live, reveal=reveal)
     row = found.row
     cause = view.causes.of(row)
     behind = _behind(view, row.id) if found.blocks else 0
@@ -441,7 +441,7 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "permission_hint": permission_hint(view, "replay") if row.resolved_at is None else "",
         "behind": behind,
         "diff": diff,
-        "fields": build_fields(view.reader.form(row.id), view.given) if view.asks(buttons) == "change" else [],
+        "fields": build_fields(view.reader.letters.form(row.id), view.given) if view.asks(buttons) == "change" else [],
         "can_read": found.message is not None,
         "attached": find_attachments(found.message) if found.message else [],
         "frames": application_frames(found.traceback),
@@ -454,7 +454,7 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
 def _behind(view: View, letter_id: int) -> int:
     """Count the jobs that a dead letter blocks."""
     return next(
-        (key["waiting"] for key in view.reader.blocked_keys(limit=MAX_COUNT) if key["letter_id"] == letter_id), 0
+        (key["waiting"] for key in view.reader.jobs.blocked_keys(limit=MAX_COUNT) if key["letter_id"] == letter_id), 0
     )
 
 

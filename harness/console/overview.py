@@ -68,7 +68,7 @@ def overview(view: View) -> Rendering:
         "process_list": process_list,
     }
     model["activity"] = activity
-    recent = [act for act in view.reader.bulk_operations(limit=10) if view.clock.age(act.created_at) < DAY]
+    recent = [act for act in view.reader.bulk.find(limit=10) if view.clock.age(act.created_at) < DAY]
     model["replays"] = replays = [act for act in recent if act.action == "replay"]
     named = {act.cause_id for act in replays} - {None}
     model["causes"] = {each.id: get_title(each) for each in view.causes.find(ids=named)} if named else {}
@@ -92,7 +92,7 @@ def _backlogs(view: View, activity: dict[str, Any]) -> list[Item]:
             do = "Start a worker for it, unless another service consumes it or harness_watch is off."
             status = Status("No worker", "amber")
             items.append(Item(f"queue-{index}", status, title, "/system", do=do, count=queue["depth"], urgent=False))
-    if pauses := view.reader.pauses():
+    if pauses := view.reader.pausing.find():
         names = truncate(", ".join(f"{each.what} {each.name}" for each in pauses), 200)
         title = pluralize(len(pauses), "active pause")
         items.append(Item("paused", Status("Paused", "amber"), title, "/inbox", names, urgent=False))
@@ -114,11 +114,11 @@ def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[s
         return "Nothing urgent", kept
     if count := view.causes.names()[2]:
         return "Nothing urgent", f"Muted causes have {pluralize(count, 'open dead letter')}."
-    if view.reader.dead_letters(Filter(unresolved=True), limit=1, payload=False).rows:
+    if view.reader.letters.find(Filter(unresolved=True), limit=1, payload=False).rows:
         return "New dead letters", "They will appear here in a few seconds."
     if not view.reader.sees_everything:
         return "No problems in the jobs you can see", "Other jobs may be failing."
-    if not view.reader.heartbeats():
+    if not view.reader.system.heartbeats():
         return "No worker has been seen", "There are no open dead letters, but nothing has sent a heartbeat."
     return "All clear", "No open dead letters, blocked ordering keys or missing processes."
 
@@ -159,12 +159,12 @@ def _since(mark: str) -> str:
 
 
 def _blocked(view: View) -> list[Item]:
-    keys = view.reader.blocked_keys(limit=100, with_jobs=True)
+    keys = view.reader.jobs.blocked_keys(limit=100, with_jobs=True)
     if not keys:
         return []
     longest, behind = keys[0], sum(key["waiting"] for key in keys)
     name = longest["ordering_key"] or "a hidden key"
-    rows = view.reader.dead_letters(Filter(ids=(longest["letter_id"],)), payload=False).rows
+    rows = view.reader.letters.find(Filter(ids=(longest["letter_id"],)), payload=False).rows
     title = "1 ordering key is blocked by a dead letter"
     if len(keys) > 1:
         title = f"{pluralize(len(keys), 'ordering key')} are blocked by dead letters"
@@ -182,7 +182,7 @@ def _blocked(view: View) -> list[Item]:
 
 
 def _overdue(view: View) -> list[Item]:
-    relay = view.reader.waits().get("relay")
+    relay = view.reader.jobs.count_waiting().get("relay")
     if relay is None or relay.late < OVERDUE:
         return []
     due = relay.jobs
@@ -201,7 +201,7 @@ def _overdue(view: View) -> list[Item]:
 
 def _alert_problems(view: View) -> list[Item]:
     """Report a modified audit log, a failing alert loop and undelivered alerts."""
-    opened, undelivered = view.reader.alerts()
+    opened, undelivered = view.reader.alerting.summary()
     items = []
     if "audit" in opened:
         since = _since(view.clock.mark(opened["audit"]))
@@ -238,7 +238,7 @@ class Process:
 def processes(view: View) -> list[Process]:
     """Group heartbeats by role and source, missing processes first."""
     found = []
-    heartbeats = sorted(view.reader.heartbeats(), key=_kind)
+    heartbeats = sorted(view.reader.system.heartbeats(), key=_kind)
     for (role, source), group in groupby(heartbeats, key=_kind):
         beats = sorted(group, key=lambda heartbeat: heartbeat.age)
         fresh = [heartbeat.name for heartbeat in beats if heartbeat.age <= HEARTBEAT_TIMEOUT.get(role, 120.0)]

@@ -79,7 +79,7 @@ def _job_ids(job_ids: list[str]) -> dict[str, list[str]]:
 def run_job_now(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
     """A job that is already published or running is unchanged."""
     admin.require(Permission.view, Permission.steer)
-    call = partial(admin.run_now, [given.job_id], given.note, task=given.task)
+    call = partial(admin.steering.run_now, [given.job_id], given.note, task=given.task)
     return execute(call, _job_ids, 200)
 
 
@@ -90,7 +90,7 @@ def postpone_job(admin: CurrentAdmin, execute: Idempotent, given: Postpone) -> R
     until = given.until if given.seconds is None else given.seconds
     if until is None or (given.until and given.seconds):
         raise BadRequest("Specify either until or seconds.")
-    call = partial(admin.postpone, [given.job_id], until, given.note, task=given.task)
+    call = partial(admin.steering.postpone, [given.job_id], until, given.note, task=given.task)
     return execute(call, _job_ids, 200)
 
 
@@ -98,20 +98,20 @@ def postpone_job(admin: CurrentAdmin, execute: Idempotent, given: Postpone) -> R
 def cancel_job(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
     """The job becomes a `revoked` dead letter, which can be replayed. Requires a note."""
     admin.require(Permission.view, Permission.steer)
-    call = partial(admin.cancel, given.job_id, given.note or "", task=given.task)
+    call = partial(admin.steering.cancel, given.job_id, given.note or "", task=given.task)
     return execute(call, lambda _: _job_ids([given.job_id]), 200)
 
 
 @router.get("/pauses", summary="List pauses")
 def list_pauses(admin: CurrentAdmin) -> list[Pause]:
     """Oldest first. Without `platform`, only pauses of jobs, queues and your own tenants."""
-    return admin.pauses()
+    return admin.pausing.find()
 
 
 @router.post("/pauses", summary="Pause a job, a queue, a tenant or an ordering key", response_model=Pause)
 def pause_this(admin: CurrentAdmin, execute: Idempotent, given: PauseThis) -> Response:
     """Applies within 5 seconds. Held jobs use no attempts. For an unknown queue, the response has a `warning`."""
-    call = partial(admin.pause, given.what, given.name, given.note, until=given.until, rate=given.rate)
+    call = partial(admin.pausing.pause, given.what, given.name, given.note, until=given.until, rate=given.rate)
     warning = steer.get_pause_warning(admin.harness, given.what, given.name)
     return execute(call, lambda pause: jsonable_encoder(pause) | ({"warning": warning} if warning else {}), 200)
 
@@ -119,11 +119,13 @@ def pause_this(admin: CurrentAdmin, execute: Idempotent, given: PauseThis) -> Re
 @router.post("/pauses/resume", summary="End a pause", response_model=Pause)
 def resume_this(admin: CurrentAdmin, execute: Idempotent, given: ResumeThis) -> Response:
     """Held jobs are released at `rate` per second."""
-    return execute(partial(admin.resume, given.what, given.name, given.note, rate=given.rate), jsonable_encoder, 200)
+    return execute(
+        partial(admin.pausing.resume, given.what, given.name, given.note, rate=given.rate), jsonable_encoder, 200
+    )
 
 
 @router.post("/schedule/run", summary="Run an entry of beat's schedule now", response_model=Changed)
 def run_entry(admin: CurrentAdmin, execute: Idempotent, given: RunEntry) -> Response:
     """The schedule itself is unchanged. Requires `platform`."""
     admin.require(Permission.view, Permission.steer, Permission.platform)
-    return execute(partial(admin.run_scheduled, given.name, given.note), lambda job_id: _job_ids([job_id]), 200)
+    return execute(partial(admin.system.run_scheduled, given.name, given.note), lambda job_id: _job_ids([job_id]), 200)

@@ -9,7 +9,7 @@ from itertools import groupby
 from typing import Any
 
 from harness.admin.identity import Permission
-from harness.admin.reader import MAX_COUNT
+from harness.admin.letters import MAX_COUNT
 from harness.admin.service import Admin
 from harness.checks.finding import Finding, Severity
 from harness.checks.run import diagnose
@@ -91,7 +91,7 @@ def system(view: View) -> Rendering:
             "missed": each.next is not None and view.clock.age(each.next) > LATE,
             "next": each.next,
         }
-        for each in view.reader.schedule()
+        for each in view.reader.system.schedule()
     ]
     model = {
         "heading": heading,
@@ -132,7 +132,7 @@ def _warning(finding: Finding) -> dict[str, str]:
 def audit(view: View) -> Rendering:
     """Show the audit log, newest first."""
     action, actor = view.query.get("what", "").lower(), view.query.get("who") or None
-    rows = view.reader.audit(
+    rows = view.reader.audit_log.find(
         limit=ROWS + 1,
         before=view.number("before"),
         actor=actor,
@@ -171,7 +171,7 @@ def _describe_integrity(reader: Admin) -> tuple[str, str]:
         return "Audit log", "Actions on your tenants’ jobs. Checking the log’s seals requires access to all tenants."
     found = reader.cached(partial(verify, reader.database, reader.store, newest=MAX_COUNT), "seals", grace=CHECKS_GRACE)
     command = "To verify the whole log: celery -A yourapp harness audit verify"
-    if found.differences or "audit" in reader.alerts()[0]:
+    if found.differences or "audit" in reader.alerting.summary()[0]:
         what = found.named[0].capitalize() if found.named else "An older entry does not match its seal"
         return "The audit log was modified", f"{what}. {command}"
     if not found.sealed:

@@ -10,6 +10,8 @@ from types import ModuleType
 
 #: Old path -> current path.
 MOVED = {
+    "harness.admin.platform": "harness.admin.service",
+    "harness.admin.reader": "harness.admin.letters",
     "harness.bulk": "harness.admin.bulk",
     "harness.cancel": "harness.admin.cancel",
     "harness.core.events": "harness.core.outcome",
@@ -31,6 +33,12 @@ MOVED = {
 }
 #: Old path -> the names that did not move with their module, and where they are now.
 RELOCATED = {
+    "harness.admin.platform": {
+        "PlatformAdmin": "harness.admin.service:Admin",
+    },
+    "harness.admin.reader": {
+        "Reader": "harness.admin.service:Admin",
+    },
     "harness.process": {
         "Copy": "harness.delivery.types:Delivery",
     },

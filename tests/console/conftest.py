@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from starlette.testclient import TestClient
 
 from harness.admin.identity import HIGHEST, Identity, Permission
-from harness.admin.reader import Reader
+from harness.admin.service import Admin
 from harness.app import Harness
 from harness.console.app import create_app
 from tests.rigs.dead_letters import SERVICE, Place
@@ -40,9 +40,9 @@ class Console:
 
     def reader(
         self, *permissions: Permission, tenants: set[str] | None = None, clearance: int = HIGHEST, name: str = "ann"
-    ) -> Reader:
+    ) -> Admin:
         who = Identity(name, frozenset(permissions), None if tenants is None else frozenset(tenants), clearance)
-        return Reader(self.harness, who, self.app.state.access.database)
+        return Admin(self.harness, who, self.app.state.access.database)
 
     def client(self, *permissions: Permission, **who: Any) -> TestClient:
         """Return a client whose token has these permissions."""

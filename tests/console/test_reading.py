@@ -1,4 +1,4 @@
-"""`Reader` enforces tenants, levels and permissions consistently in lists and details."""
+"""`Admin` enforces tenants, levels and permissions consistently in lists and details."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from harness.admin import reader as reading
+from harness.admin import letters as reading
 from harness.admin import scope
 from harness.admin.causes import CauseReader, count_causes
 from harness.admin.errors import Forbidden, NotFound

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from harness.admin import reader, scope
+from harness.admin import letters, scope
 from harness.admin.causes import count_causes
 from harness.admin.errors import Forbidden
 from harness.admin.identity import Identity, Permission
@@ -128,7 +128,7 @@ def test_rejected_audit_entry_returns_503_and_changes_nothing(console, place):
 
 
 def test_visible_rows_behind_hidden_ones_are_reachable(start, place, monkeypatch):
-    monkeypatch.setattr(reader, "MAX_COUNT", 3)
+    monkeypatch.setattr(letters, "MAX_COUNT", 3)
     monkeypatch.setattr(scope, "BATCH", 2)
     console = start(levels=lambda session, jobs: {job.id: 0 if "public" in job.job_id else 3 for job in jobs})
     visible = place.dead("public")
@@ -139,7 +139,7 @@ def test_visible_rows_behind_hidden_ones_are_reachable(start, place, monkeypatch
     client = console.client(*Permission, clearance=0)
     assert [row["id"] for row in client.get(f"{API}/dead-letters").json()["rows"]] == [visible]
     assert [row["job_id"] for row in client.get(f"{API}/inbox").json()] == ["also-public"]
-    monkeypatch.setattr(reader, "SKIP_TIMEOUT", 0.0)
+    monkeypatch.setattr(letters, "SKIP_TIMEOUT", 0.0)
     assert 'rel="next"' in client.get("/dead-letters").text
     pages = [client.get(f"{API}/dead-letters").json()]
     while pages[-1]["older"]:
@@ -179,7 +179,7 @@ def test_search_finds_id_prefixes_and_argument_values(console, place):
 
 
 def test_overview_shows_pauses_and_queues_without_a_worker(console, monkeypatch):
-    monkeypatch.setattr(reader, "measure_queues", lambda *_: [QueueStats("payments", 40)])
+    monkeypatch.setattr("harness.admin.system.measure_queues", lambda *_: [QueueStats("payments", 40)])
     client = console.client(*Permission)
     for tenant in ("acme", "globex"):
         client.post(f"{API}/pauses", json={"what": "tenant", "name": tenant, "note": "x"})
@@ -229,7 +229,7 @@ def test_blocked_key_is_shown_behind_keys_without_waiting_jobs(console, place, m
 
 def test_retrying_job_is_listed_behind_a_backlog(console, place):
     with place.database.begin() as session:
-        for number in range(reader.MAX_COUNT):
+        for number in range(letters.MAX_COUNT):
             place.store.inbox.add(session, arrival(f"due-{number}"), fresh=True)
         place.store.inbox.add(session, arrival("second-try"), fresh=True, delay=3600, attempts=1)
     page = console.client(*Permission).get("/inbox?for=attempt").text

@@ -99,12 +99,12 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         query.setdefault("status", "pending_review")
         form, page = FilterForm(query.copy()), None
         if form.is_valid():
-            page = service.dead_letters(form.to_filter(), limit=self.list_per_page, before=form.cleaned_data["before"])
+            page = service.letters.find(form.to_filter(), limit=self.list_per_page, before=form.cleaned_data["before"])
         query.pop("before", None)
         return self._render(request, "list", "Dead letters", form=form, page=page, query=query.urlencode())
 
     def _detail(self, request: Any, service: Admin, letter_id: str) -> Any:
-        details = service.dead_letter(int(letter_id))
+        details = service.letters.get(int(letter_id))
         arguments = details.row.arguments and json.dumps(details.row.arguments, indent=2, ensure_ascii=False)
         return self._render(request, "detail", f"Dead letter {letter_id}", details=details, arguments=arguments)
 
@@ -117,12 +117,12 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
             return back
         action, selected, reason = (form.cleaned_data[name] for name in ("action", "selected", "reason"))
         service.require(Permission(action))
-        letters = [service.dead_letter(letter_id, payload=False) for letter_id in selected]
+        letters = [service.letters.get(letter_id, payload=False) for letter_id in selected]
         if "confirm" not in request.POST:
             repeats = action == "replay" and any(is_tracked(letter.row.consumer) for letter in letters)
             context = {"form": form, "action": action, "letters": letters, "warning": repeats and REPLAY_WARNING}
             return self._render(request, "confirm", f"{action.title()} these dead letters?", **context)
-        run: Callable[..., object] = service.replay if action == "replay" else service.discard
+        run: Callable[..., object] = service.review.replay if action == "replay" else service.review.discard
         for letter_id, seen in selected.items():
             try:
                 result = run(letter_id, reason if action == "discard" else reason or None, seen=seen)

@@ -1,0 +1,168 @@
+"""Read jobs on behalf of one identity, with the same scoping, masking and auditing as dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from harness.admin.errors import NotFound
+from harness.admin.history import JobHistory, histories, waiting
+from harness.admin.identity import Permission
+from harness.admin.letters import DeadLetterReader
+from harness.admin.masking import Masker, get_signature, mask_dead_letter, mask_inbox_row
+from harness.admin.records import JobLife, Row
+from harness.admin.scope import Collaborator
+from harness.core.message import jsonable
+from harness.store import counts
+from harness.store.dead_letters import Filter, Summary
+from harness.store.tables import PageCursor
+
+_PRIVATE_FIELDS = ("job_id", "correlation_id", "ordering_key", "error_message", "traceback", "arguments", "relay_error")
+
+
+class JobReader(Collaborator):
+    """Query jobs and the inbox. `payload` and `reveal` are as for `DeadLetterReader`."""
+
+    def get(self, job_id: str, *, payload: bool = True) -> list[JobLife]:
+        """Return the state and history of each consumer's job with this ID."""
+        with self.scope.begin() as session:
+            found, waits, newest = self._load_job(session, job_id, payload=payload)
+            if not found:
+                raise NotFound("No such job.")
+        return [
+            JobLife(
+                life.job_id,
+                life.task,
+                life.consumer,
+                life.state,
+                life.since,
+                life.steps,
+                self._waiting(waits[life.consumer], payload=payload) if life.consumer in waits else None,
+                DeadLetterReader(self.scope).to_row(newest[life.consumer], payload=payload)
+                if life.consumer in newest
+                else None,
+            )
+            for life in map(self._mask_history, found)
+        ]
+
+    def records(self, job_id: str, *, payload: bool = True, reveal: bool = False) -> list[JobHistory]:
+        """Like `get`, with the stored rows. Returns an empty list for an unknown ID."""
+        with self.scope.begin() as session:
+            found, _, _ = JobReader(self.scope.narrowed(Permission.view_payload))._load_job(
+                session, job_id, payload=payload or reveal, reveal=reveal
+            )
+        return found if reveal else [self._mask_history(life) for life in found]
+
+    def _load_job(
+        self, session: Session, job_id: str, *, payload: bool, reveal: bool = False
+    ) -> tuple[list[JobHistory], dict[str, dict[str, Any]], dict[str, Summary]]:
+        """Return a job's visible histories, and its inbox row and newest dead letter by consumer."""
+        self.scope.require(Permission.view)
+        found = histories(session, self.store, self.service, job_id, self.scope.tenants)
+        rows = waiting(session, self.store, self.service, job_id=job_id, tenants=self.scope.tenants, messages=True)
+        waits, dead = {row["consumer"]: row for row in rows}, self.scope.summaries(session, Filter(job_id=job_id))
+        if not self.scope.sees_all_levels:
+            # Every row of the job must be visible. A fence alone has no level.
+            visible = {each.id for each in self.scope.visible(session, dead)}
+            hidden = {each.consumer for each in dead if each.id not in visible}
+            hidden |= waits.keys() - {row["consumer"] for row in self.scope.visible_jobs(session, rows)}
+            known = {each.consumer for each in dead} | waits.keys()
+            found = [life for life in found if life.consumer in known - hidden]
+        if payload:
+            read = {(each.tenant, job_id) for life in found for each in (life.row, life.dead_letter) if each}
+            self.scope.audit_list(session, "job_ids", read, reveal=reveal)
+        return found, waits, {each.consumer: each for each in reversed(dead)}
+
+    def _mask_history(self, life: JobHistory) -> JobHistory:
+        steps = life.steps
+        for stored in (life.row, life.dead_letter):
+            if stored is not None:
+                readable = self.scope.may(Permission.view_payload, stored.tenant)
+                scrub = Masker.for_message(self.harness, stored.task, stored.message).scrub
+                steps = [replace(step, error=scrub(step.error) if readable else "") for step in steps]
+        row = life.row and mask_inbox_row(self.harness, life.row)
+        letter = life.dead_letter and mask_dead_letter(self.harness, life.dead_letter)
+        return replace(life, steps=steps, row=row, dead_letter=letter)
+
+    def search(self, words: str, *, limit: int = 50) -> tuple[list[Row], list[dict[str, Any]]]:
+        """Find dead letters by job ID prefix, argument value or `name=value`, and waiting jobs by ID prefix."""
+        name, equals, value = (part.strip() for part in words.partition("="))
+        filters = [Filter(id_prefix=words)]
+        if equals and name.isidentifier():
+            argument = self.harness.argument(name, value)
+            filters.append(Filter(arguments=(replace(argument, value=jsonable(argument.value)),)))
+        tasks = [task for task in self.harness.app.tasks if not task.startswith(("celery.", "harness."))]
+        names = {each for task in tasks for each in get_signature(self.harness, task).parameters}
+        if not (equals and name in names):  # a value can contain "=" too
+            filters.append(Filter(any_argument=(tuple(sorted(names)), words)))
+        pages = [DeadLetterReader(self.scope).find(which, limit=limit) for which in filters]
+        rows = {row.id: row for page in pages for row in page.rows}
+        return [*rows.values()], self.inbox(limit=limit, id_prefix=words, payload=False)
+
+    def inbox(
+        self, *, limit: int = 50, after: PageCursor | None = None, payload: bool = True, **which: Any
+    ) -> list[dict[str, Any]]:
+        """Return waiting jobs, next due first. `after` is the `cursor` of the previous page's last row.
+
+        `which` filters by `job_id`, `id_prefix`, `ordering_key`, `correlation_id` or the `kind` of wait.
+        """
+        by_content = any(value is not None for name, value in which.items() if name != "kind")
+        scope = self.scope.narrowed(Permission.view, *[Permission.view_payload] * by_content)
+        with self.scope.begin() as session:
+
+            def fetch(last: dict[str, Any] | None, size: int) -> list[dict[str, Any]]:
+                options = which | {"limit": size, "after": last["cursor"] if last else after, "messages": True}
+                return waiting(session, self.store, self.service, tenants=scope.tenants, **options)
+
+            rows = scope.scan(session, fetch, scope.visible_jobs, limit)
+            if payload:
+                self.scope.audit_list(session, "job_ids", ((row["tenant"], row["job_id"]) for row in rows))
+        return [self._waiting(row, payload=payload) | {"cursor": row["cursor"]} for row in rows]
+
+    def blocked_keys(
+        self, *, limit: int = 50, after: PageCursor | None = None, with_jobs: bool = False
+    ) -> list[dict[str, Any]]:
+        """Return the ordering keys blocked by a dead letter, oldest first. `after` is (`since`, `letter_id`)."""
+        self.scope.require(Permission.view)
+        with self.scope.begin() as session:
+
+            def fetch(last: dict[str, Any] | None, size: int) -> list[dict[str, Any]]:
+                cursor = (last["since"], last["letter_id"]) if last else after
+                return self.store.order.blocked(
+                    session, self.service, size, self.scope.tenants, cursor, with_jobs=with_jobs
+                )
+
+            rows = self.scope.scan(session, fetch, self.scope.with_visible_letter, limit)
+        hidden = {"ordering_key": None, "job_id": None}
+        return [row if self.scope.may(Permission.view_payload, row["tenant"]) else row | hidden for row in rows]
+
+    def count_waiting(self) -> dict[str, Any]:
+        """Count waiting jobs by state. Empty with limited clearance, as counts would disclose hidden jobs."""
+        self.scope.require(Permission.view)
+        if not self.scope.sees_all_levels:
+            return {}
+
+        def find() -> dict[str, Any]:
+            with self.scope.begin() as session:
+                return {
+                    row.kind: row for row in counts.waits(session, self.store.schema, self.service, self.scope.tenants)
+                }
+
+        return self.scope.cached(find, "waits")
+
+    def received(self, source: str | None, since: timedelta, limit: int) -> Sequence[Any]:
+        """Return the records of messages that sources have ingested."""
+        with self.scope.begin_with(self.store.received, Permission.view_payload) as session:
+            return self.store.received.find(session, self.service, source=source, since=since, limit=limit)
+
+    def _waiting(self, row: dict[str, Any], *, payload: bool) -> dict[str, Any]:
+        shown = {name: value for name, value in row.items() if name not in ("message", "cursor")}
+        if self.scope.may(Permission.view_payload, row["tenant"]):
+            masker = Masker.for_message(self.harness, row["task"], row["message"])
+            return masker.failure(shown) | {"arguments": masker.arguments if payload else None}
+        waits_for = row["waits_for"] and ("a pause" if row["paused"] else "other jobs of its key")
+        return shown | dict.fromkeys(_PRIVATE_FIELDS) | {"waits_for": waits_for}

@@ -1,0 +1,44 @@
+"""Create, list and revoke the console's access tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from harness.admin.identity import Permission
+from harness.admin.scope import Collaborator
+from harness.store.audit import Action
+from harness.store.console import Token
+
+
+class AccessTokens(Collaborator):
+    """Manage tokens. This requires every permission, because a token can grant any."""
+
+    def find(self) -> list[Token]:
+        """Return the valid tokens, oldest first."""
+        with self.scope.begin_with(self.store.tokens, *Permission) as session:
+            return self.store.tokens.all(session, self.service)
+
+    def create(
+        self,
+        name: str,
+        permissions: Collection[str],
+        tenants: Collection[str] | None,
+        clearance: int = 0,
+        expires: float | None = None,
+    ) -> str:
+        """Create a token and return its secret. `tenants=None` means all, and `expires` is in seconds."""
+        grant: dict[str, Any] = {"permissions": sorted(permissions), "clearance": clearance}
+        grant["tenants"] = None if tenants is None else sorted(tenants)
+        with self.scope.begin_with(self.store.tokens, *Permission) as session:
+            secret = self.store.tokens.create(session, self.service, name, lasts=expires, **grant)
+            self.scope.audit_action(session, Action.token_created, None, token=name, **grant)
+        return secret
+
+    def revoke(self, ids: Sequence[int]) -> list[int]:
+        """Revoke tokens and end their sessions. Return the IDs that existed."""
+        with self.scope.begin_with(self.store.tokens, *Permission) as session:
+            revoked = [each for each in ids if self.store.tokens.revoke(session, self.service, each)]
+            for each in revoked:
+                self.scope.audit_action(session, Action.token_revoked, None, token=each)
+        return revoked
