@@ -4,13 +4,26 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Mapping
+from base64 import b64decode
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from harness.brokers.messages import unpacked_body
-from harness.core.message import Message, build_view
-from harness.core.redaction import MASK, build_scrubber, mask_by_repr, mask_by_signature, mask_headers, masked_values
+from harness.core.message import LARGEST, Message, build_view
+from harness.core.redaction import (
+    MASK,
+    build_scrubber,
+    is_credential,
+    mask_by_name,
+    mask_by_repr,
+    mask_by_signature,
+    mask_headers,
+    masked_values,
+    mentions_credential,
+)
+from harness.core.reprs import with_reprs
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
@@ -31,7 +44,9 @@ class Masker:
     def __init__(self, harness: Runtime, task: str, view: Any, headers: Mapping[str, Any]) -> None:
         self.harness, self.task = harness, task
         self.arguments = self._mask_view(task, view, headers)
-        secrets = set(masked_values(view, self.arguments))
+        secrets = set(
+            masked_values(view, self.arguments) if _is_call(view) else _undecoded_secrets(view, self.arguments, headers)
+        )
         self.has_secrets = bool(secrets)
         self.scrub = build_scrubber(secrets | set(masked_values(dict(headers), mask_headers(headers))))
 
@@ -53,7 +68,8 @@ class Masker:
             if any(masked_values([args, kwargs, embed], masked)):
                 body = json.dumps(self.scrub(masked)).encode()
         except (ValueError, TypeError, KeyError, RecursionError):  # another serializer or protocol
-            if self.has_secrets:
+            # The reprs are abbreviated, so the body can hold a credential that they do not show.
+            if self.has_secrets or mentions_credential(body[:LARGEST].decode("latin-1")):
                 body = json.dumps(self.arguments).encode()
         if body != message.body:
             headers.pop("compression", None)
@@ -63,10 +79,14 @@ class Masker:
 
     def _mask_view(self, task: str, view: Any, headers: Mapping[str, Any]) -> Any:
         signature = get_signature(self.harness, task)
-        if not _is_call(view):  # undecoded, so the secrets cannot be located
+        if not _is_call(view):
             reprs = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if name in headers]
             is_hidden = any("***" in each or not each.startswith(("(", "[", "{")) for each in reprs)
-            return {"body": MASK} if view and (is_hidden or "Secret" in str(signature)) else view
+            if not is_hidden and _is_call(described := with_reprs(view, headers)):
+                return mask_by_signature(described, signature)
+            # The secrets cannot be located.
+            is_hidden = is_hidden or "Secret" in str(signature) or _may_hold_credential(view, signature)
+            return {"body": MASK} if view and is_hidden else mask_by_name(view)
         amqp, hints = self.harness.app.amqp, [each.annotation for each in signature.parameters.values()]
         masked = {
             "args": mask_by_repr(view["args"], headers.get("argsrepr"), amqp.argsrepr_maxsize, hints),
@@ -90,6 +110,21 @@ class Masker:
 
 def _is_call(view: Any) -> bool:
     return isinstance(view, dict) and isinstance(view.get("args"), list) and isinstance(view.get("kwargs"), dict)
+
+
+def _may_hold_credential(view: Any, signature: inspect.Signature) -> bool:
+    """Return whether an undecoded body, or the handler that it is for, names a credential."""
+    body = view.get("body") if isinstance(view, dict) else None
+    if not isinstance(body, str):
+        return False
+    if body.startswith("base64:"):
+        with suppress(ValueError):
+            body = b64decode(body[7:].rstrip("…")[: (len(body) - 8) // 4 * 4] + "==").decode("latin-1")
+    return mentions_credential(body) or any(map(is_credential, signature.parameters))
+
+
+def _undecoded_secrets(view: Any, masked: Any, headers: Mapping[str, Any]) -> Iterator[str]:
+    return masked_values(with_reprs(view, headers) if _is_call(masked) else view, masked)
 
 
 def get_signature(harness: Runtime, name: str) -> inspect.Signature:
@@ -117,6 +152,11 @@ def mask_dead_letter(harness: Runtime, letter: DeadLetter) -> DeadLetter:
         traceback=masker.scrub(letter.traceback),
         failures=[masker.failure(each) for each in letter.failures],
     )
+
+
+def unmasked_dead_letter(letter: DeadLetter) -> DeadLetter:
+    """Return a copy for display that keeps its secrets."""
+    return replace(letter, payload=with_reprs(letter.payload, letter.message.headers))
 
 
 def mask_inbox_row(harness: Runtime, row: InboxRow) -> InboxRow:

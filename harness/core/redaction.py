@@ -1,7 +1,7 @@
 """Find the secrets in a job's arguments and replace them with a mask.
 
-A value is secret if its type hint is one of pydantic's secret types, or if the producer left it out of `argsrepr` or
-`kwargsrepr`. These functions work on decoded JSON and never modify their input.
+A value is secret if its name says so, if its type hint is one of pydantic's secret types, or if the producer left it
+out of `argsrepr` or `kwargsrepr`. These functions work on decoded JSON and never modify their input.
 """
 
 import dataclasses
@@ -16,6 +16,7 @@ from typing import Annotated, Any, NotRequired, Required, Union, Unpack, get_arg
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
+from harness.core.reprs import Repr
 from harness.core.text import clean
 
 MASK = "**********"
@@ -23,6 +24,13 @@ MASK = "**********"
 CREDENTIAL_HEADER = re.compile(
     r"token|secret|passw|credential|authorization|cookie|(?:api|access|auth)[-_]?key|(?:^|[-_])(?:auth|jwt)\b", re.I
 )
+#: Matches the name of a credential, once it is in snake case.
+_CREDENTIAL_NAME = re.compile(
+    r"(?:pass(?:word|wd|phrase|code)|secret|token|credential|authorization|cookie)s?(?![a-z])"
+    r"|(?:api|access|auth|private|signing|encryption)_?keys?(?![a-z])|(?<![a-z])(?:(?:pwd|jwt|otp)(?![a-z])|auth$)"
+)
+#: Matches the name of a fact about a credential, such as `token_id`.
+_METADATA_NAME = re.compile(r"_(?:ids?|pk|count|type|length|limit|ttl|at|in|expiry|expires)$")
 #: Celery abbreviates containers from this depth on.
 _REPR_DEPTH = 3
 #: Types that a repr and a JSON view spell differently: a mark in the repr, and a pattern for the view.
@@ -32,6 +40,34 @@ _CONVERTED = (
     ("nan", "NaN$"),
     ("inf", "-?Infinity$"),
 )
+
+
+def is_credential(name: str) -> bool:
+    """Return whether a name such as `password` or `accessToken` denotes a credential."""
+    words = re.sub(r"(?<=[a-z])(?=[A-Z])|\W+", "_", name[:200]).lower()
+    return bool(_CREDENTIAL_NAME.search(words)) and not _METADATA_NAME.search(words)
+
+
+def mentions_credential(text: str) -> bool:
+    """Return whether text that cannot be parsed may contain a named credential."""
+    return bool(_CREDENTIAL_NAME.search(text.lower()))
+
+
+def mask_by_name(value: Any, name: str = "") -> Any:
+    """Mask `value` if `name` denotes a credential, and otherwise the items that are named so, at any depth."""
+    is_count = type(value) in (int, float) and name.lower().endswith("tokens")
+    if is_credential(name) and value not in (None, "") and not isinstance(value, bool) and not is_count:
+        return MASK
+    match value:
+        case dict():
+            return {key: mask_by_name(item, str(key)) for key, item in value.items()}
+        case [str(key), str(item)] if key.replace("-", "_").isidentifier():  # a header or a form field
+            return [key, mask_by_name(item, key)]
+        case list():
+            return [mask_by_name(item) for item in value]
+        case Repr() if mentions_credential(value):
+            return MASK
+    return value
 
 
 def mask_by_hint(value: Any, hint: Any) -> Any:
@@ -82,18 +118,21 @@ def _field_hints(cls: type) -> dict[str, Any]:
 
 
 def mask_by_signature(view: Mapping[str, Any], signature: inspect.Signature, skip: int = 0) -> dict[str, Any]:
-    """Mask `args` and `kwargs` by a handler's type hints. `skip` positional arguments will be prepended later."""
+    """Mask `args` and `kwargs` by their names and hints. `skip` positional arguments will be prepended later."""
     parameters = signature.parameters.values()
+    names = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][skip:]
+    names += [next((each.name for each in parameters if each.kind is each.VAR_POSITIONAL), "")] * len(view["args"])
+    args = [mask_by_name(value, name) for value, name in zip(view["args"], names, strict=False)]
     positional = [each.annotation for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][skip:]
     rest = next((each.annotation for each in parameters if each.kind is each.VAR_POSITIONAL), Any)
     extra = next((each.annotation for each in parameters if each.kind is each.VAR_KEYWORD), Any)
     hints = {each.name: each.annotation for each in parameters}
-    kwargs = view["kwargs"]
+    kwargs = mask_by_name(view["kwargs"])
     if get_origin(extra) is Unpack:
         kwargs, extra = mask_by_hint(kwargs, extra), Any
     positional += [rest] * len(view["args"])
     return {
-        "args": [mask_by_hint(value, hint) for value, hint in zip(view["args"], positional, strict=False)],
+        "args": [mask_by_hint(value, hint) for value, hint in zip(args, positional, strict=False)],
         "kwargs": {name: mask_by_hint(value, hints.get(name, extra)) for name, value in kwargs.items()},
     }
 

@@ -4,6 +4,7 @@ import json
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Annotated
 from uuid import UUID
 
@@ -12,15 +13,17 @@ import sentry_sdk
 from celery.utils.saferepr import saferepr
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from kombu.serialization import dumps as serialize
 from kombu.utils.json import dumps
 from pydantic import BaseModel, Field, SecretStr, TypeAdapter, ValidationError
 
 from harness.admin.causes import count_causes
 from harness.admin.identity import Permission
 from harness.core.failure import Failure, Kind, Reason, classify
-from harness.core.message import build_view, jsonable
+from harness.core.message import Message, build_view, jsonable
 from harness.core.outcome import Dead
-from harness.core.redaction import MASK, build_scrubber, mask_by_hint, mask_by_repr
+from harness.core.redaction import MASK, build_scrubber, mask_by_hint, mask_by_name, mask_by_repr
+from harness.core.reprs import with_reprs
 from harness.observe import build_event, send_to_sentry
 from tests.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, arrival, message
@@ -183,3 +186,60 @@ def test_model_default_is_not_mistaken_for_a_hidden_value():
 
     order = {"amount": 2.0, "weight": 0.5, "coupon": "hidden"}
     assert mask_by_repr([order], "[{'amount': 2}]", 1024, [Order | None]) == [order | {"coupon": MASK}]
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["password", "db_password", "accessToken", "api_key", "X-Api-Key", "client_secret", "auth", "reset_token_url"],
+)
+def test_credential_names_are_masked_at_any_depth(name):
+    value = {"a": [{name: "s"}], name: {"b": 1}, "headers": [[name, "s"]]}
+    assert mask_by_name(value) == {"a": [{name: MASK}], name: MASK, "headers": [[name, MASK]]}
+
+
+def test_similar_names_are_not_masked():
+    value = {"token_id": 7, "max_tokens": 100, "tokenizer": "bpe", "author": "kim", "secretary": "kim", "token": None}
+    value |= {"reset_password": True, "cache_key": "k", "token_expires_at": "2027-01-01"}
+    assert mask_by_name(value) == value
+
+
+class Account7:
+    def __repr__(self):
+        return "<Account: O'Brien, 7>"
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_named_secrets_of_a_plain_task_are_masked_until_revealed(console, place, serializer):
+    @console.celery.task(name="sign_up", bind=True, shared=False)
+    def sign_up(self, email, password, profile=None, **more): ...
+
+    args, kwargs = ("kim@example.org", "dummy-pass"), {"profile": {"token": "dummy-token", "plan": "pro"}}
+    if serializer == "pickle":
+        kwargs |= {"account": Account7(), "login": SimpleNamespace(secret="dummy-repr"), "ids": {1}}
+    content_type, encoding, body = serialize([args, kwargs, {}], serializer)
+    headers = {"id": "s", "task": "sign_up", "argsrepr": saferepr(args), "kwargsrepr": saferepr(kwargs)}
+    sent = Message(body if serializer == "pickle" else body.encode(), content_type, encoding, headers, {}, "q")
+    failure = Failure(Kind.transient, "Rejected", "dummy-pass is too short", "", "f").to_dict()
+    with place.database.begin() as session:
+        history = {"attempts": 1, "deliveries": 1, "failures": [failure], "payload": None}
+        place.store.dead_letters.write(
+            session, arrival("s", "sign_up", message=sent), reason=Reason.exhausted, **history
+        )
+        place.store.inbox.add(session, arrival("w", "sign_up", message=sent), delay=60)
+
+    client = console.client(*Permission)
+    for path in ("/dead-letters/1", "/api/v1/dead-letters", "/api/v1/dead-letters/1", "/api/v1/inbox", "/jobs?id=w"):
+        text = client.get(path).text
+        assert ("kim@example.org" in text, "dummy-" in text, "base64:" in text) == (True, False, False), path
+    shown = client.get("/api/v1/dead-letters/1").json()["row"]["arguments"]
+    assert (shown["args"], shown["kwargs"]["profile"]) == (["kim@example.org", MASK], {"token": MASK, "plan": "pro"})
+    assert serializer == "json" or shown["kwargs"]["account"] == "<Account: O'Brien, 7>"
+    revealed = client.get("/api/v1/dead-letters/1?reveal=true").json()["row"]["arguments"]
+    assert (revealed["args"], count(place, "revealed")) == (list(args), 1)
+
+
+@settings(derandomize=True, max_examples=100)
+@given(VALUES, st.integers(5, 200))
+def test_any_repr_can_be_displayed(value, length):
+    view = with_reprs({"body": "base64:"}, {"argsrepr": saferepr((value,), length), "kwargsrepr": "{}"})
+    assert json.loads(json.dumps(view)).keys() in ({"args", "kwargs"}, {"body"})

@@ -1,0 +1,68 @@
+"""Recover a call's arguments from Celery's `argsrepr` and `kwargsrepr` headers, for a body that must not be decoded."""
+
+import ast
+from collections.abc import Mapping
+from typing import Any
+
+from harness.core.message import Message, build_view, jsonable
+
+#: Longer headers are not parsed. Celery's default limit is 1,024 characters.
+_MAX_LENGTH = 20_000
+_CLOSERS = {"(": ")", "[": "]", "{": "}", "<": ">"}
+
+
+class Repr(str):
+    """The repr of a value that is not a Python literal, such as `<User: 7>`."""
+
+    __slots__ = ()
+
+
+def display_view(message: Message) -> Any:
+    """Like `build_view`, but show a pickled or oversized message through its reprs. Never raises."""
+    return with_reprs(build_view(message), message.headers)
+
+
+def with_reprs(view: Any, headers: Mapping[str, Any]) -> Any:
+    """Replace an undecoded body with the arguments that its headers describe, if they do."""
+    if not (isinstance(view, dict) and isinstance(view.get("body"), str)):
+        return view
+    args, kwargs = (_parse(str(headers.get(name, ""))[:_MAX_LENGTH], 0) for name in ("argsrepr", "kwargsrepr"))
+    return {"args": args, "kwargs": kwargs} if isinstance(args, list) and isinstance(kwargs, dict) else view
+
+
+def _parse(text: str, depth: int) -> Any:
+    """Convert a repr to JSON values, as far as it consists of containers and literals."""
+    text = text.strip()
+    if text[:1] in ("(", "[", "{") and text[-1] == _CLOSERS[text[0]] and depth < 10:
+        items = _split(text[1:-1], ",")
+        if items is None:
+            return Repr(text)
+        pairs = [_split(item, ":") or [item] for item in items if item.strip()]
+        if text[0] != "{" or (pairs and len(pairs[0]) == 1):  # a tuple, list or set
+            return [_parse(item, depth + 1) for item in items if item.strip()]
+        return {str(_parse(key, 10)): _parse(":".join(rest) or "...", depth + 1) for key, *rest in pairs}
+    if text[:1] == "'" == text[-1:]:  # Celery escapes only the quotes
+        return jsonable(text[1:-1].replace("\\'", "'"))
+    try:
+        return Repr(text) if "..." in text or "\\" in text else jsonable(ast.literal_eval(text))
+    except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+        return Repr(jsonable(text))
+
+
+def _split(text: str, separator: str) -> list[str] | None:
+    """Split outside quotes and brackets. Return None if those are unbalanced."""
+    parts, start, quote = [], 0, ""
+    closers: list[str] = []
+    for index, character in enumerate(text):
+        if quote:
+            quote = "" if character == quote and text[index - 1] != "\\" else quote
+        elif character in "'\"" and closers[-1:] != [">"]:  # `<User: O'Brien>` quotes nothing
+            quote = character
+        elif character in _CLOSERS:
+            closers.append(_CLOSERS[character])
+        elif closers[-1:] == [character]:
+            closers.pop()
+        elif character == separator and not closers:
+            parts.append(text[start:index])
+            start = index + 1
+    return None if quote or closers else [*parts, text[start:]]
