@@ -132,7 +132,7 @@ def test_channel_at_prefetch_limit_reconnects(own_redis: Valkey) -> None:
 def test_only_changed_lists_are_polled(own_redis: Valkey, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redis_fetch, "FETCH_ALL_AFTER", 3600.0)
     with consuming(own_redis.url, *(f"queue{n}" for n in range(50))) as channel:
-        drained(channel, 1)
+        until(lambda: drained(channel, 1) or count_empty_fetches(own_redis), 30, "the first fetch of every list")
         before = calls(own_redis, "rpop")
         for n in range(1, 6):
             publish(own_redis.url, {"n": n}, f"queue{7 * n}")

@@ -85,6 +85,7 @@ def test_batch_matches_individual_actions(
     console: Console, place: Place, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
     """Covers every job state."""
+    monkeypatch.setattr(bulk, "SLICE", 3600.0)
     together, found = bulk._process_batch, []
     for settle in (together, lambda *_: 0):
         monkeypatch.setattr(bulk, "_process_batch", settle)
