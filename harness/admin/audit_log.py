@@ -11,7 +11,8 @@ from harness.admin.identity import Permission
 from harness.admin.masking import Masker, mask_audit_entry, present_audit_entry
 from harness.admin.replay import check_reason
 from harness.admin.scope import Collaborator
-from harness.core.message import Message, build_view
+from harness.core.message import Message
+from harness.core.reprs import display_view
 from harness.store.inbox import loads
 
 
@@ -30,14 +31,14 @@ class AuditReader(Collaborator):
             rows = scope.scan(session, fetch, scope.with_visible_letter, limit)
         return [present_audit_entry(row, scope.may(Permission.view_payload, row.get("tenant"))) for row in rows]
 
-    def get(self, audit_id: int, *, reveal: bool = False) -> dict[str, Any]:
+    def get(self, audit_id: int, *, payload: bool = True, reveal: bool = False) -> dict[str, Any]:
         """Return an audit entry with the message and failures that it retains. Reading those is audited."""
         self.scope.require_everything(Permission.audit, Permission.view_payload)
         with self.scope.begin() as session:
             rows = self.store.audit.find(session, self.service, limit=1, id=audit_id)
             if not rows:
                 raise NotFound(f"The audit log of service {self.service!r} has no entry {audit_id}.")
-            retained = self.store.audit.message(session, audit_id)
+            retained = self.store.audit.message(session, audit_id) if payload or reveal else None
             if retained is not None or reveal:
                 self.scope.audit_list(session, "audit_ids", [(rows[0].get("tenant"), audit_id)], reveal=reveal)
         entry = rows[0] if reveal else mask_audit_entry(rows[0])
@@ -52,7 +53,7 @@ class AuditReader(Collaborator):
         if not reveal:
             masker = Masker.for_message(self.harness, job["task"], message)
             message, job["failures"] = masker.message(message), [masker.failure(each) for each in job["failures"]]
-        return entry | job | {"message": build_view(message), "body": message.body}
+        return entry | job | {"message": display_view(message), "body": message.body}
 
     def record_download(self, key: str, ids: Sequence[int | str], *, reveal: bool = False) -> None:
         """Authorise and record a read of content that the caller streams: an export or an attachment."""

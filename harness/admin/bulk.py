@@ -21,7 +21,7 @@ from harness.core.outcome import Discarded, Events, Replayed
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.store.audit import Action
-from harness.store.bulk import ActState, BulkRequest, Leased
+from harness.store.bulk import ActState, BulkRequest, Leased, Tally
 from harness.store.fence import FenceState
 from harness.store.store import Store
 
@@ -104,11 +104,11 @@ def drive(database: Database, store: Store, service: str, events: Events) -> int
     done = 0
     for operation in operations:
         with database.begin("bulk") as session:
-            failed = store.bulk.settle(session, operation.id)
-            if operation.stop_after is not None and failed >= operation.stop_after:
+            tally = store.bulk.settle(session, service, operation.id)
+            if operation.stop_after is not None and tally.failed >= operation.stop_after:
                 store.bulk.stop(session, service, operation.id, ActState.stopped)
         handled = (
-            _process(database, store, service, events, operation, SLICE / running)
+            _process(database, store, service, events, operation, SLICE / running, _allowed(operation, tally))
             if operation.state == ActState.running
             else 0
         )
@@ -124,11 +124,20 @@ def _credit(operation: Leased, rate: float) -> float:
     return min(operation.behind, max(0.0, SLICE - 1 / rate))
 
 
-def _allowed(operation: Leased) -> float:
-    """Return how many dead letters the rate allows now."""
+def _allowed(operation: Leased, tally: Tally) -> float:
+    """Return how many dead letters the rate and the failure limit allow now.
+
+    A tracked task repeats its effects even if it fails again. So only as many are sent as may still fail, plus one for
+    each that has not: the number in flight doubles for as long as they succeed.
+    """
+    window = math.inf
+    if tally.tracked and operation.action == "replay" and operation.stop_after is not None:
+        window = operation.stop_after - tally.failed + tally.passed - tally.pending
     if operation.rate is None:
-        return math.inf
-    return 1 + math.floor(_credit(operation, operation.rate) * operation.rate) if operation.behind >= 0 else 0
+        return window
+    return (
+        min(window, 1 + math.floor(_credit(operation, operation.rate) * operation.rate)) if operation.behind >= 0 else 0
+    )
 
 
 def _pause(operation: Leased, handled: int) -> float:
@@ -136,9 +145,11 @@ def _pause(operation: Leased, handled: int) -> float:
     return 0.0 if operation.rate is None else handled / operation.rate - _credit(operation, operation.rate)
 
 
-def _process(database: Database, store: Store, service: str, events: Events, operation: Leased, seconds: float) -> int:
+def _process(
+    database: Database, store: Store, service: str, events: Events, operation: Leased, seconds: float, allowed: float
+) -> int:
     """Process an operation's next dead letters and return how many were handled."""
-    until, allowed, handled = time.monotonic() + seconds, _allowed(operation), 0
+    until, handled = time.monotonic() + seconds, 0
     try:
         while handled < allowed and time.monotonic() < until:
             size = int(min(BATCH, allowed - handled))

@@ -67,7 +67,7 @@ class CauseReader:
     def _find(self, tenant: str | None, options: dict[str, Any]) -> list[Cause]:
         with self.scope.begin() as session:
             is_late = self.store.lag(session, self.service) > MAX_LAG
-        if is_late:
+        if is_late and not self.scope.is_read_only():
             count_causes(self.scope.database, self.scope.store, self.service)
         tenants = self._tenants(tenant)
         with self.scope.begin() as session:

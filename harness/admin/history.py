@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -13,7 +14,7 @@ from harness.brokers.messages import SENT_AT
 from harness.core.failure import Kind
 from harness.core.message import Message
 from harness.core.reasons import is_tracked
-from harness.store.dead_letters import DeadLetter, Filter
+from harness.store.dead_letters import CONFIRMED, DeadLetter, Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
 from harness.store.ordering import WAITS_ITS_TURN
@@ -23,6 +24,7 @@ from harness.store.tables import ALL_TENANTS, Tenants
 
 #: Maximum number of dead letters read per job, newest first.
 MOST_DEAD_LETTERS = 20
+REPLAY_SUCCEEDED = "replay succeeded"
 
 
 class JobState(StrEnum):
@@ -44,11 +46,12 @@ class JobState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """An event in a job's timeline."""
+    """An event in a job's timeline. `tone` is `good`, `bad` or empty."""
 
     at: datetime
     what: str
     error: str = ""
+    tone: str = ""
 
     def __str__(self) -> str:
         return f"{self.what}: {self.error}" if self.error else self.what
@@ -66,6 +69,11 @@ class JobHistory:
     row: InboxRow | None
     dead_letter: DeadLetter | None
     steps: list[Step]
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether this is a tracked task whose replay has succeeded."""
+        return self.dead_letter is not None and is_confirmed(self.dead_letter.lineage)
 
 
 def histories(
@@ -93,8 +101,11 @@ def histories(
         task = known.task if known else consumer.removeprefix(f"{service}/")
         steps = _steps(session, store, row, letters)
         if state is JobState.done:
-            steps.append(Step(since, "replay published" if is_tracked(consumer) else "took effect"))
-        steps.sort(key=lambda step: step.at)
+            steps.append(
+                Step(since, "replay published") if is_tracked(consumer) else Step(since, "took effect", tone="good")
+            )
+        # A quick task can succeed before the relay has recorded its publication.
+        steps.sort(key=lambda step: (step.what == REPLAY_SUCCEEDED, step.at))
         found.append(JobHistory(job_id, consumer, task, state, since, row, newest, steps))
     return found
 
@@ -156,28 +167,44 @@ def _state(
 def _steps(session: Session, store: Store, row: InboxRow | None, letters: list[DeadLetter]) -> list[Step]:
     first: InboxRow | DeadLetter | None = letters[-1] if letters else row
     steps = [Step(sent, "sent by its producer")] if first and (sent := _sent_at(first.message)) else []
-    failures = [failure for letter in letters for failure in letter.failures] + (row.failures if row else [])
-    steps += [
-        _failed(failure) for failure in {_failure_key(each): each for each in failures}.values() if failure.get("at")
-    ]
+    steps += failure_steps(
+        [failure for letter in letters for failure in letter.failures] + (row.failures if row else [])
+    )
     for letter in letters:
         trail = store.audit.for_dead_letter(session, letter.id)
         if not trail or trail[0]["action"] != "dead_lettered":
-            steps.append(Step(letter.created_at, f"dead letter {letter.id} written: {letter.reason}"))
-        for entry in trail:
-            if entry["action"] in ("viewed", "revealed"):
-                continue
-            why = f": {entry['reason']}" if entry["reason"] else ""
-            who = "" if entry["action"] == "dead_lettered" else f" by {entry['actor']}"
-            steps.append(
-                Step(entry["at"], f"dead letter {letter.id} {_DONE.get(entry['action'], entry['action'])}{who}{why}")
-            )
+            steps.append(Step(letter.created_at, f"dead letter {letter.id} written: {letter.reason}", tone="bad"))
+        steps += dead_letter_steps(f"dead letter {letter.id}", trail, letter.lineage)
     if row is not None:
         steps.append(Step(row.created_at, "put into the inbox"))
     return steps
 
 
-_DONE = {"dead_lettered": "written"}
+def failure_steps(failures: Iterable[dict[str, Any]]) -> list[Step]:
+    """Return one step for each distinct failure."""
+    return [
+        _failed(failure) for failure in {_failure_key(each): each for each in failures}.values() if failure.get("at")
+    ]
+
+
+def dead_letter_steps(name: str, trail: Iterable[dict[str, Any]], lineage: list[dict[str, Any]]) -> Iterator[Step]:
+    """Yield what happened to the dead letter called `name`, according to its audit entries and lineage."""
+    for entry in trail:
+        action, why = entry["action"], f": {entry['reason']}" if entry["reason"] else ""
+        if action == "dead_lettered":
+            yield Step(entry["at"], f"{name} written{why}", tone="bad")
+        elif action not in ("viewed", "revealed"):
+            yield Step(entry["at"], f"{name} {action} by {entry['actor']}{why}")
+    for event in lineage:
+        if event.get("event") == CONFIRMED:
+            yield Step(datetime.fromisoformat(event["at"]), REPLAY_SUCCEEDED, tone="good")
+
+
+def is_confirmed(lineage: list[dict[str, Any]]) -> bool:
+    """Return whether a worker has reported that the latest replay of a tracked task succeeded."""
+    return [event.get("event") for event in lineage if event.get("event") != "resolved"][-1:] == [CONFIRMED]
+
+
 #: Failures that end a job without calling its handler.
 _NO_ATTEMPT = (Kind.revoked, Kind.expired)
 
@@ -192,11 +219,11 @@ def _failed(failure: dict[str, Any]) -> Step:
     if failure.get("kind") == Kind.not_ready:
         repeats = f", {failure['times']} times since {failure['first_at'][:19]}" if failure.get("times") else ""
         return Step(at, f"not ready{repeats}", str(failure.get("message")))
-    error = f"{failure.get('error_type')}: {failure.get('message')}"
+    error = f"{failure['error_type']}: {failure.get('message')}" if "error_type" in failure else ""
     if failure.get("kind") in _NO_ATTEMPT:
-        return Step(at, str(failure.get("kind")), error)
+        return Step(at, str(failure.get("kind")), error, "bad")
     worker = f" on {failure['worker']}" if failure.get("worker") else ""
-    return Step(at, f"attempt {failure.get('attempt', '?')} failed{worker}", error)
+    return Step(at, f"attempt {failure.get('attempt', '?')} failed{worker}", error, "bad")
 
 
 def _sent_at(message: Message) -> datetime | None:

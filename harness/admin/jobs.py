@@ -57,6 +57,12 @@ class JobReader(Collaborator):
             )
         return found if reveal else [self._mask_history(life) for life in found]
 
+    def conflicts(self, job_id: str) -> list[tuple[int, str]]:
+        """Return the ID and status of each dead letter of a message that reused this job ID."""
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            return self.store.dead_letters.find_conflicts(session, self.service, job_id)
+
     def _load_job(
         self, session: Session, job_id: str, *, payload: bool, reveal: bool = False
     ) -> tuple[list[JobHistory], dict[str, dict[str, Any]], dict[str, Summary]]:

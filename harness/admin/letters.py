@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from harness.admin.edit import Form, build_form
 from harness.admin.errors import NotFound
 from harness.admin.identity import Permission
-from harness.admin.masking import Masker, mask_dead_letter, present_audit_entry, without_payload
+from harness.admin.masking import Masker, mask_dead_letter, present_audit_entry, unmasked_dead_letter, without_payload
 from harness.admin.records import Details, ErrorGroup, Page, Row
 from harness.admin.scope import Collaborator, Scope
 from harness.core.attached import Attached
@@ -102,7 +102,8 @@ class DeadLetterReader(Collaborator):
             blocks = self.store.order.blocks(session, letter_id)
             if payload or reveal:
                 self.scope.audit_read(session, stored, reveal=reveal)
-        letter = stored if reveal else mask_dead_letter(self.harness, stored)
+        plain = unmasked_dead_letter(stored)
+        letter = plain if reveal else mask_dead_letter(self.harness, stored)
         readable = payload and self.scope.may(Permission.view_payload, letter.tenant)
         if not self.scope.may(Permission.audit, letter.tenant):
             trail = [each for each in trail if each["action"] not in (Action.viewed, Action.revealed)]
@@ -124,16 +125,18 @@ class DeadLetterReader(Collaborator):
             in_inbox,
             blocks,
             [present_audit_entry(each, readable) for each in trail],
-            readable and letter != stored,
+            readable and letter != plain,
         )
 
-    def record(self, letter_id: int, *, reveal: bool = False) -> DeadLetter:
+    def record(self, letter_id: int, *, payload: bool = True, reveal: bool = False) -> DeadLetter:
         """Return every stored column of a dead letter."""
         with self.scope.begin() as session:
             _, letter = self.scope.load(session, letter_id, Permission.view_payload)
-            masked = mask_dead_letter(self.harness, letter)
-            self.scope.audit_read(session, letter, reveal=reveal and masked != letter)
-        return letter if reveal else masked
+            plain, masked = unmasked_dead_letter(letter), mask_dead_letter(self.harness, letter)
+            if not (payload or reveal):
+                return without_payload(masked)
+            self.scope.audit_read(session, letter, reveal=reveal and masked != plain)
+        return plain if reveal else masked
 
     def message(self, letter_id: int) -> Message:
         """Return a dead letter's exact message. This counts as a reveal if it contains secrets."""

@@ -4,10 +4,12 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
+
+from kombu.exceptions import ChannelError
 
 from harness.brokers.connection import get_queue_length
 from harness.brokers.messages import GENERATION, SENT_AT, parse_timestamp
@@ -15,6 +17,8 @@ from harness.runtime import Runtime
 
 #: Seconds that a caller waits for the broker.
 BROKER_TIMEOUT = 2.0
+#: Maximum number of messages that are read in search of a job, and the number per round trip.
+MAX_SEARCHED, SEARCH_PAGE = 50_000, 200
 #: Bounds the threads that an unresponsive broker can tie up.
 _probes = threading.BoundedSemaphore(4)
 
@@ -28,9 +32,39 @@ class QueueStats:
     oldest: float | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class Queued:
+    """A job's message in the broker. `ahead` counts the messages that will be delivered before it."""
+
+    queue: str
+    task: str
+    ahead: int
+
+
+@dataclass(frozen=True, slots=True)
+class QueueSearch:
+    """The result of a search for a job. `unread` counts the messages that were not searched, and is None if unknown."""
+
+    queues: list[QueueStats]
+    found: Queued | None
+    unread: int | None
+
+
 def get_queue_names(harness: Runtime) -> list[str]:
     """Return the queues that the app declares or routes its tasks to."""
-    return sorted({*harness.app.amqp.queues, *get_routed_queues(harness, [*harness.app.tasks.values()])})
+    routed = get_routed_queues(harness, [*harness.app.tasks.values()])
+    return sorted({*harness.app.amqp.queues, *routed, *_get_configured_queues(harness)})
+
+
+def _get_configured_queues(harness: Runtime) -> Iterator[str]:
+    """Yield the queues that `task_routes` and the beat schedule name, also for tasks that this process lacks."""
+    routes = [entry.get("options") for entry in (harness.app.conf.beat_schedule or {}).values()]
+    for router in harness.app.amqp.routes or ():
+        routes += [*getattr(router, "map", {}).values(), *getattr(router, "patterns", {}).values()]
+    for route in routes:
+        queue = route.get("queue") if isinstance(route, Mapping) else route
+        if isinstance(name := getattr(queue, "name", queue), str):
+            yield name
 
 
 def get_routed_queues(harness: Runtime, tasks: Iterable[Any]) -> set[str]:
@@ -47,25 +81,74 @@ def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
     """Query the broker without consuming anything. Never raises, and returns within `BROKER_TIMEOUT`."""
     stats = {name: QueueStats(name) for name in sorted(names)}
 
-    def probe() -> None:
+    def measure(channel: Any) -> None:
+        for name in stats:
+            with suppress(ChannelError):
+                depth = get_queue_length(channel, name)
+                stats[name] = QueueStats(name, depth, _peek_oldest(channel, name) if depth else 0.0)
+
+    _probe(harness, measure)
+    return [*stats.values()]
+
+
+def search_queues(harness: Runtime, names: Iterable[str], job_id: str) -> QueueSearch:
+    """Look for a job's message without consuming anything. Only Redis queues can be read. Never raises."""
+    queues, found, searched = measure_queues(harness, names), list[Queued](), set[str]()
+
+    def search(channel: Any) -> None:
+        left, deadline = MAX_SEARCHED, time.monotonic() + BROKER_TIMEOUT
+        for queue in [each.name for each in queues if each.depth and hasattr(channel, "priority_steps")]:
+            for ahead, raw in _read_messages(channel, queue):
+                if (headers := _get_headers(raw)).get("id") == job_id:
+                    found.append(Queued(queue, str(headers.get("task")), ahead))
+                if found or (left := left - 1) < 0 or time.monotonic() > deadline:
+                    return
+            searched.add(queue)
+
+    if any(each.depth for each in queues):
+        _probe(harness, search)
+    depths = [each.depth for each in queues if each.name not in searched]
+    return QueueSearch(queues, next(iter(found), None), None if None in depths else sum(filter(None, depths)))
+
+
+def _read_messages(channel: Any, queue: str) -> Iterator[tuple[int, bytes]]:
+    """Yield each message of a Redis queue with the number that will be delivered before it."""
+    urgent = 0
+    for priority in channel.priority_steps:
+        name, start = channel._q_for_pri(queue, priority), 0
+        length = channel.client.llen(name)  # kombu adds the key prefix to this command, but not to LRANGE
+        # Read from the producers' end, where a concurrent push can only repeat a message and a pop moves none.
+        while page := channel.client.lrange(channel.global_keyprefix + name, start, start + SEARCH_PAGE - 1):
+            for index, raw in enumerate(page, start + 1):
+                yield urgent + max(0, length - index), raw
+            start += SEARCH_PAGE
+        urgent += length
+
+
+def _get_headers(raw: bytes) -> dict[str, Any]:
+    try:
+        return dict(json.loads(raw)["headers"])
+    except (ValueError, TypeError, KeyError):  # a foreign message
+        return {}
+
+
+def _probe(harness: Runtime, read: Callable[[Any], None]) -> None:
+    """Call `read` with a broker channel in a thread, and wait for at most `BROKER_TIMEOUT`."""
+
+    def run() -> None:
         try:
             with harness.app.connection_for_read(connect_timeout=BROKER_TIMEOUT) as connection:
                 connection.ensure_connection(max_retries=1, interval_start=0, timeout=BROKER_TIMEOUT)
-                channel = connection.channel()
-                for name in stats:
-                    with suppress(*connection.channel_errors):
-                        depth = get_queue_length(channel, name)
-                        stats[name] = QueueStats(name, depth, _peek_oldest(channel, name) if depth else 0.0)
+                read(connection.channel())
         except Exception as error:  # each transport has its own
-            logging.getLogger("harness").debug("Cannot measure the queues: %s", type(error).__name__)
+            logging.getLogger("harness").debug("Cannot read the queues: %s", type(error).__name__)
         finally:
             _probes.release()
 
     if _probes.acquire(blocking=False):
-        thread = threading.Thread(target=probe, daemon=True)
+        thread = threading.Thread(target=run, daemon=True)
         thread.start()
         thread.join(BROKER_TIMEOUT)
-    return [*stats.values()]
 
 
 def _peek_oldest(channel: Any, queue: str) -> float | None:

@@ -140,6 +140,14 @@ class Scope:
                 raise TablesUnusable("The tables are older than this release. Run: celery -A yourapp harness migrate")
             yield session
 
+    def is_read_only(self) -> bool:
+        """Return whether the connection is to a standby, or its role or transactions may not write the audit log."""
+        query = text(
+            "SELECT current_setting('transaction_read_only')::boolean OR NOT has_table_privilege(:table, 'INSERT')"
+        )
+        with self.begin() as session:
+            return bool(session.scalar(query, {"table": self.store.audit.table.fullname}))
+
     def _timed_out(self) -> QueryTimeout:
         return QueryTimeout(f"The query did not finish within {self.timeout} s. Narrow the filter.")
 

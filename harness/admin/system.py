@@ -8,7 +8,7 @@ from typing import Any, cast
 from harness.admin import steer
 from harness.admin.errors import requiring_audit
 from harness.admin.identity import Permission
-from harness.admin.queues import QueueStats, get_queue_names, measure_queues
+from harness.admin.queues import QueueSearch, QueueStats, get_queue_names, measure_queues, search_queues
 from harness.admin.scope import Collaborator, Then, noop
 from harness.admin.steer import Scheduled, schedule
 from harness.jobs.enqueue import Enqueues
@@ -49,6 +49,12 @@ class System(Collaborator):
         return self.scope.cached(
             lambda: measure_queues(self.harness, {*get_queue_names(self.harness), *extra}), "queues"
         )
+
+    def search_queues(self, job_id: str) -> QueueSearch:
+        """Look for a job in every queue that the app or one of its live workers knows."""
+        self.scope.require_everything(Permission.view_payload)
+        consumed = (name for worker in self.workers() for name in worker["queues"])
+        return search_queues(self.harness, {*get_queue_names(self.harness), *consumed}, job_id)
 
     def throughput(self, slots: int) -> dict[str, list[int]]:
         """Return the numbers of completed, retried and failed jobs in the last `slots` five-minute intervals."""

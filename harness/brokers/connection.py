@@ -72,7 +72,9 @@ def batched_acks(channel: Any) -> AbstractContextManager[None]:
 
 
 def get_queue_length(channel: Any, queue: str) -> int:
-    """Return a queue's length, or 0 if it is missing, as empty Redis queues are."""
+    """Return a queue's length, or 0 if it is missing."""
+    if isinstance(channel, kombu_redis.Channel):  # kombu's passive declaration ignores `global_keyprefix`
+        return int(channel._size(queue))
     try:
         return int(channel.queue_declare(queue, passive=True).message_count)
     except ChannelError as error:

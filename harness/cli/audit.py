@@ -21,6 +21,7 @@ from harness.cli.terminal import (
     fail,
     format_time,
     json_option,
+    may_read_payloads,
     pluralize,
     rerun_command,
     reveal_option,
@@ -110,7 +111,8 @@ def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
     A `dead_lettered` entry retains the message and failures, even after the dead letter is deleted. Secrets are masked,
     and the read is audited.
     """
-    row = current_admin(actor).audit_log.get(audit_id, reveal=reveal)
+    admin = current_admin(actor)
+    row = admin.audit_log.get(audit_id, payload=may_read_payloads(admin, reveal=reveal), reveal=reveal)
     if as_json:
         write_json(row)
         return

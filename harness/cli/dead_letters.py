@@ -13,7 +13,6 @@ import click
 
 from harness.admin.causes import CauseReader
 from harness.admin.errors import NotFound
-from harness.admin.masking import mask_audit_entry
 from harness.admin.records import ErrorGroup
 from harness.admin.replay import Result, no_such_dead_letter
 from harness.admin.review import DeadLetterReview
@@ -34,6 +33,7 @@ from harness.cli.terminal import (
     fail,
     format_duration,
     json_option,
+    may_read_payloads,
     one_line,
     options,
     pluralize,
@@ -180,7 +180,8 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
     first. Each shows its newest error and a suggested command.
     """
     admin, now = current_admin(), datetime.now(UTC)
-    admin.triage.update()
+    if not admin.is_read_only():
+        admin.triage.update()
     which: dict[str, Any] = {"reason": None if reason is None else Reason(reason), "limit": limit, **given}
     found = [cause for cause in CauseReader(admin).find(tenant=tenant, **which) if cause.pending]
     if as_json:
@@ -256,28 +257,22 @@ def _nothing_matches(admin: Admin, task: str | None) -> str:
 def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: bool) -> None:
     """Show a dead letter's error, arguments and attempts.
 
-    Secrets are masked unless --reveal is given. The read is audited.
+    Secrets are masked unless --reveal is given. The read is audited, so a read-only connection omits the arguments.
     """
-    harness = current_harness()
-    service, store = harness.settings.service, harness.store
+    admin = current_admin(actor)
     try:
-        dead_letter = current_admin(actor).letters.record(dead_letter_id, reveal=reveal)
-    except NotFound:
-        fail(str(no_such_dead_letter(service, dead_letter_id)), NO_MATCH)
-    with harness.database.begin("cli") as session:
-        entries = store.audit.for_dead_letter(session, dead_letter_id)
-        trail = [mask_audit_entry(each) for each in entries if each["action"] != "viewed"]
-        fence = store.fence.get(session, dead_letter.key)
-        waits = store.inbox.find(session, dead_letter.key) is not None
-        blocks = store.order.blocks(session, dead_letter_id)
-    if as_json:
-        state = None if fence is None else fence.state
-        write_json(
-            dead_letter_json(dead_letter)
-            | {"audit": audit_json(trail), "fence": state, "in_inbox": waits, "blocks": blocks}
+        dead_letter = admin.letters.record(
+            dead_letter_id, payload=may_read_payloads(admin, reveal=reveal), reveal=reveal
         )
+        details = admin.letters.get(dead_letter_id, payload=False)
+    except NotFound:
+        fail(str(no_such_dead_letter(admin.service, dead_letter_id)), NO_MATCH)
+    trail = [each for each in details.audit if each["action"] != "viewed"]
+    if as_json:
+        state = {"fence": details.fence, "in_inbox": details.in_inbox, "blocks": details.blocks}
+        write_json(dead_letter_json(dead_letter) | {"audit": audit_json(trail)} | state)
     else:
-        write_dead_letter(dead_letter, trail, fence, waits, full=full, blocks=blocks)
+        write_dead_letter(dead_letter, trail, details.fence, details.in_inbox, full=full, blocks=details.blocks)
 
 
 @dead_letters.command("replay", epilog=EXIT_CODES)

@@ -8,9 +8,8 @@ import click
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from harness.admin.history import JobHistory, JobState
-from harness.app import Harness
-from harness.brokers.connection import get_queue_length
+from harness.admin.history import REPLAY_SUCCEEDED, JobHistory, JobState
+from harness.admin.queues import QueueSearch
 from harness.cli.inbox import due, list_waiting
 from harness.cli.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
 from harness.cli.terminal import (
@@ -26,6 +25,7 @@ from harness.cli.terminal import (
     format_duration,
     format_time,
     json_option,
+    may_read_payloads,
     one_line,
     pluralize,
     reveal_option,
@@ -38,10 +38,11 @@ from harness.core.failure import Kind
 from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import is_tracked
 from harness.core.text import masked
+from harness.runtime import Runtime
 
 _CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 unknown job."
-#: Timeouts in seconds for worker replies and for connecting to the broker.
-REPLY_TIMEOUT, CONNECT_TIMEOUT = 0.3, 1.0
+#: Seconds to wait for workers' replies.
+REPLY_TIMEOUT = 0.3
 
 
 @click.command(epilog=_CODES)
@@ -55,28 +56,27 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
 
     JOB_ID is the Celery task ID. If several tasks have used it, all are shown.
     """
-    harness = current_harness()
-    service = harness.settings.service
-    found = current_admin(actor).jobs.records(job_id, payload=full or as_json, reveal=reveal)
+    admin = current_admin(actor)
+    payload = (full or as_json or reveal) and may_read_payloads(admin, reveal=reveal)
+    found = admin.jobs.records(job_id, payload=payload, reveal=reveal)
     listed = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
-    with harness.database.begin("cli") as session:
-        conflicts = harness.store.dead_letters.find_conflicts(session, service, job_id)
     held = {}
     if not found or any(each.state is JobState.sent for each in found):
-        held = _find_workers(harness.app, job_id)
+        held = _find_workers(admin.harness.app, job_id)
+    search = None if found or held else admin.system.search_queues(job_id)
     if as_json:
-        known = [_json(each, listed.get(each.consumer), held) for each in found] or _unknown_json(held)
+        known = [_json(each, listed.get(each.consumer), held, payload) for each in found] or _unknown_json(held, search)
         write_json(known)
         click.get_current_context().exit(OK if known else NO_MATCH)
     elif found:
         for each in found:
-            _write(each, listed.get(each.consumer), held, full)
-        for letter_id, status in conflicts:
+            _write(each, listed.get(each.consumer), held, full and payload)
+        for letter_id, status in admin.jobs.conflicts(job_id):
             then = "" if status == "pending_review" else f", {status}"
             echo(f"\nA message with this ID and different arguments is dead letter {letter_id}{then}:")
             write_line(command(f"show {letter_id}"))
     else:
-        _report_unknown(harness, job_id, held)
+        _report_unknown(admin.harness, job_id, held, search)
 
 
 def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], full: bool) -> None:
@@ -103,7 +103,9 @@ def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str],
 def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) -> str:
     match job.state:
         case JobState.done:
-            return "replay published" if is_tracked(job.consumer) else "done"
+            return (
+                "done" if not is_tracked(job.consumer) else REPLAY_SUCCEEDED if job.is_confirmed else "replay published"
+            )
         case JobState.claimed:
             return "running an external call"
         case JobState.sent:
@@ -133,7 +135,8 @@ def _is_stuck(listed: dict[str, Any]) -> bool:
     return bool(listed["relay_error"]) and not listed["waits_for"]
 
 
-def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) -> dict[str, Any]:
+def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], payload: bool) -> dict[str, Any]:
+    waiting = waiting_json(job.row, listed) if payload and job.row is not None and listed is not None else listed
     return {
         "job_id": job.job_id,
         "task": job.task,
@@ -142,12 +145,12 @@ def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) 
         "since": job.since,
         "held_by": held if job.state is JobState.sent else {},
         "dead_letter": job.dead_letter and dead_letter_json(job.dead_letter, brief=True),
-        "waiting": waiting_json(job.row, listed) if job.row is not None and listed is not None else None,
+        "waiting": waiting,
         "life": [{"at": step.at, "what": str(step)} for step in job.steps],
     }
 
 
-# -- unknown jobs ------------------------ -----------------------------------------------------------------------------
+# -- unknown jobs ------------------------------------------------------------------------------------------------------
 
 
 def _find_workers(app: Celery, job_id: str) -> dict[str, str]:
@@ -160,46 +163,43 @@ def _find_workers(app: Celery, job_id: str) -> dict[str, str]:
     return {node: doing.get(known[job_id][0], "held") for node, known in answers.items() if job_id in (known or {})}
 
 
-def _unknown_json(held: dict[str, str]) -> list[dict[str, Any]]:
+def _unknown_json(held: dict[str, str], search: QueueSearch | None) -> list[dict[str, Any]]:
+    if search is not None and (queued := search.found) is not None:
+        return [{"state": "queued", "held_by": {}, "task": queued.task, "queue": queued.queue, "ahead": queued.ahead}]
     released = {node: "at work" if what == "running" else what for node, what in held.items()}
     return [{"state": "held", "held_by": released}] if held else []
 
 
-def _report_unknown(harness: Harness, job_id: str, held: dict[str, str]) -> None:
-    if held:
+def _report_unknown(harness: Runtime, job_id: str, held: dict[str, str], search: QueueSearch | None) -> None:
+    if search is None:
         for node, what in held.items():
             write_line(f"{job_id}: {what} on {node} (first attempt)")
         return
+    if (queued := search.found) is not None:
+        write_line(f"{queued.task} {job_id}: queued in {queued.queue}, behind {pluralize(queued.ahead, 'message')}")
+        return
     own = [job.remember for job in harness.jobs().values() if job.remember]
-    why = why_unknown(*_get_queue_depths(harness.app), format_duration(min([harness.settings.processed_ttl, *own])))
-    fail(
-        f"Service {harness.settings.service!r} has no record of job {escape(job_id)}, and no worker has it. {why}",
-        NO_MATCH,
+    details = ", ".join(
+        f"{each.name}: {'unknown' if each.depth is None else pluralize(each.depth, 'message')}"
+        for each in search.queues
     )
+    why = why_unknown(search.unread, details, format_duration(min([harness.settings.processed_ttl, *own])))
+    service = harness.settings.service
+    fail(f"Service {service!r} has no record of job {escape(job_id)}, and no worker reports it. {why}", NO_MATCH)
 
 
 def why_unknown(count: int | None, details: str, remembered: str) -> str:
-    """Explain why a job is unknown. `count` is the number of queued messages, if known, and `details` lists them."""
-    rest = f"it was never sent, completed more than {remembered} ago, or is a plain task with no dead letter."
+    """Explain why a job is unknown. `count` is the number of queued messages that were not searched, if known."""
+    rest = (
+        f"it was never sent, completed more than {remembered} ago, or is a plain task with no dead letter. "
+        "If you send it again, keep its ID: under a new one it could run twice."
+    )
     if count == 0:
-        return f"The queues of this app are empty ({details}). So most likely {rest}"
+        return (
+            f"It is not in the queues that this app knows ({details}). It may be in another queue, or with a worker "
+            f"that is busy or has just died. Otherwise {rest}"
+        )
     return f"{'Most likely' if count else 'Perhaps'} it is still queued ({details}). Otherwise {rest}"
-
-
-def _get_queue_depths(app: Celery) -> tuple[int | None, str]:
-    """Return the total queue depth, or None if unknown, and a description per queue."""
-    details, count = [], 0
-    try:
-        with app.connection_for_read() as connection:
-            connection.ensure_connection(max_retries=1, timeout=CONNECT_TIMEOUT)
-            channel = connection.channel()
-            for name in app.amqp.queues:
-                waits = get_queue_length(channel, name)
-                count += waits
-                details.append(f"{name}: {pluralize(waits, 'message')}")
-    except Exception as error:  # this is only a hint
-        return None, f"queue depth unavailable: {type(error).__name__}"
-    return count, ", ".join(details)
 
 
 @click.command(epilog=EXIT_CODES)

@@ -17,20 +17,21 @@ from harness.cli.terminal import (
     write_line,
 )
 from harness.core.failure import Reason, application_frames
-from harness.core.message import Message, build_view, jsonable
+from harness.core.message import Message, jsonable
 from harness.core.quoting import quote_positional
 from harness.core.reasons import advice_for
+from harness.core.reprs import display_view
 from harness.core.text import idempotency_key
 from harness.deprecated.names import AUDIT_COLUMNS
 from harness.store.dead_letters import DeadLetter
-from harness.store.fence import FenceRow, FenceState
+from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
 
 #: Longer bodies are truncated.
 MAX_BODY_LENGTH = 20_000
 
 
-def build_advice(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) -> list[str]:
+def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> list[str]:
     """Return advice and suggested commands for an open dead letter."""
     if dead_letter.resolved_at is not None:
         return []
@@ -38,7 +39,7 @@ def build_advice(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) -
         command(f"replay {dead_letter.id}"),
         command(f'discard {dead_letter.id} --note "REASON"'),
     )
-    if fence is not None and fence.state is FenceState.DONE:
+    if fence == FenceState.DONE:
         return ["It has already succeeded. A replay only closes the dead letter, and sends nothing.", replay]
     if waits:
         return [
@@ -98,7 +99,7 @@ def waiting_json(row: InboxRow, listed: dict[str, Any]) -> dict[str, Any]:
     """Extend a waiting job's list entry, `listed`, with its failures and message."""
     names = ("generation", "sequence", "priority", "correlation_id", "failures")
     more = {name: getattr(row, name) for name in names}
-    return listed | more | {"arguments": build_view(row.message), "message": _message_json(row.message)}
+    return listed | more | {"arguments": display_view(row.message), "message": _message_json(row.message)}
 
 
 def _message_json(message: Message) -> dict[str, Any]:
@@ -127,7 +128,7 @@ def _text(body: bytes) -> str | None:
 def write_dead_letter(
     dead_letter: DeadLetter,
     trail: Iterable[dict[str, Any]],
-    fence: FenceRow | None,
+    fence: str | None,
     waits: bool,
     *,
     full: bool,
@@ -157,7 +158,8 @@ def write_dead_letter(
         _write_value(place)
     _write_job(dead_letter.payload, dead_letter.failures, full=full)
     if full:
-        _write_message(dead_letter.message)
+        if dead_letter.payload is not None:
+            _write_message(dead_letter.message)
         _write_history(dead_letter.lineage, trail)
     if lines := build_advice(dead_letter, fence, waits):
         echo("\nwhat to do")
@@ -165,8 +167,8 @@ def write_dead_letter(
             write_line(f"  {each}")
 
 
-def _write_more(dead_letter: DeadLetter, fence: FenceRow | None, waits: bool) -> None:
-    state = ("missing" if fence is None else str(fence.state)) + (", waits in the inbox" if waits else "")
+def _write_more(dead_letter: DeadLetter, fence: str | None, waits: bool) -> None:
+    state = (fence or "missing") + (", waits in the inbox" if waits else "")
     _write_facts(
         "",
         (
@@ -215,7 +217,7 @@ def write_waiting(row: InboxRow, listed: dict[str, Any], due: str) -> None:
         ("replay of", row.letter_id and f"dead letter {row.letter_id}: {command(f'show {row.letter_id}').strip()}"),
         ("created", f"{format_time(row.created_at)}, {format_duration(listed['age'])} ago"),
     )
-    _write_job(build_view(row.message), row.failures, full=True)
+    _write_job(display_view(row.message), row.failures, full=True)
     _write_message(row.message)
 
 
@@ -233,8 +235,9 @@ def _write_facts(title: str, *facts: tuple[str, Any]) -> None:
 
 def _write_job(arguments: Any, failures: Sequence[dict[str, Any]], *, full: bool) -> None:
     """Print arguments and failures, with tracebacks if `full`."""
-    echo("\narguments")
-    _write_value(_without_empty(arguments))
+    if arguments is not None:
+        echo("\narguments")
+        _write_value(_without_empty(arguments))
     echo("\n" + pluralize(len(failures), "failure"))
     for failure in failures:
         who = f"  worker {failure['worker']}" if failure.get("worker") else ""

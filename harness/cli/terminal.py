@@ -55,6 +55,17 @@ def current_admin(actor: str | None = None) -> Admin:
     return Admin(harness, Identity.superuser(actor or os_user()), timeout=0)
 
 
+def may_read_payloads(admin: Admin, *, reveal: bool) -> bool:
+    """Return whether a read of arguments can be audited. If not, say so on stderr, or fail for `reveal`."""
+    if not admin.is_read_only():
+        return True
+    why = "reading them is recorded in the audit log, and this connection is read-only."
+    if reveal:
+        fail(f"Cannot reveal the arguments: {why} Connect to the primary with a role that can write.")
+    click.echo(f"The arguments and the message are not shown: {why}", err=True)
+    return False
+
+
 def where(harness: Harness) -> str:
     """Describe the schema and database, without the password."""
     settings = harness.settings

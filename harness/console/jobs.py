@@ -11,7 +11,7 @@ from harness.admin.errors import NotFound
 from harness.admin.history import JobState
 from harness.admin.records import JobLife
 from harness.console.format import build_url, format_duration, number, pluralize, truncate
-from harness.console.letters import UNTIL, build_row, first_line
+from harness.console.letters import UNTIL, build_row, describe_step, first_line
 from harness.console.summaries import describe_job
 from harness.console.view import ROWS, Button, Rendering, View
 from harness.core.failure import Reason
@@ -21,15 +21,6 @@ from harness.store.pauses import Pause, What
 
 #: Maximum number of related dead letters, and of related waiting jobs.
 MAX_RELATED = 20
-#: The CSS class of a timeline event, by its first words.
-_KINDS = {
-    "attempt": "bad",
-    "not ready": "",
-    "took effect": "good",
-    "dead letter": "bad",
-    "expired": "bad",
-    "revoked": "bad",
-}
 
 
 def job(view: View) -> Rendering:
@@ -81,7 +72,7 @@ def _get_job_id(view: View) -> str:
 
 def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     answer, lead = describe_job(job, view.clock)
-    steps = [_step(step.at, step.what, step.error) for step in job.steps]
+    steps = [describe_step(step) for step in job.steps]
     waits = job.waits
     if job.state in (JobState.waiting, JobState.sent, JobState.claimed, JobState.dead):
         steps.append({"at": None, "what": "Now", "kind": "now", "error": ""})
@@ -126,13 +117,6 @@ def _related(view: View, jobs: list[JobLife]) -> list[dict[str, str]]:
 
 def _get_fields(row: Any) -> dict[str, Any]:
     return {name: getattr(row, name) for name in ("tenant", "ordering_key", "queue", "arguments")}
-
-
-def _step(at: Any, what: str, error: str) -> dict[str, Any]:
-    kind = next((kind for begin, kind in _KINDS.items() if what.startswith(begin)), "")
-    if " discarded" in what or " replayed" in what or " viewed" in what:
-        kind = ""
-    return {"at": at, "what": what[:1].upper() + what[1:], "kind": kind, "error": truncate(error, 300)}
 
 
 def _get_buttons(view: View, job: JobLife) -> list[Button]:

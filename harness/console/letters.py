@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from harness.admin.bulk import MAX_BULK
+from harness.admin.history import Step, dead_letter_steps, failure_steps
 from harness.admin.identity import Permission
 from harness.admin.letters import MAX_COUNT
 from harness.admin.records import Details, Page, Row
@@ -494,37 +495,15 @@ def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
     return buttons
 
 
-_DONE = {
-    "dead_lettered": ("Dead-lettered", "bad"),
-    "replayed": ("Replayed", ""),
-    "resolved": ("Succeeded", "good"),
-    "discarded": ("Discarded", ""),
-    "viewed": ("Viewed", ""),
-}
-
-
 def _build_letter_history(found: Details) -> list[dict[str, Any]]:
-    """Return attempts and actions in chronological order, without views."""
-    events = []
-    for failure in found.failures:
-        if failure.get("at"):
-            worker = f" on {failure['worker']}" if failure.get("worker") else ""
-            what = f"Attempt {failure.get('attempt', '?')} failed{worker}"
-            events.append({"at": datetime.fromisoformat(failure["at"]), "what": what, "kind": "bad"})
-    for event in found.lineage:
-        if event.get("event") in ("failed_again", "resolved", "superseded"):
-            good = event["event"] == "resolved"
-            what = {"failed_again": "Its replay failed", "resolved": "Resolved"}.get(event["event"], "Superseded")
-            kind = "good" if good else "bad"
-            events.append({"at": datetime.fromisoformat(event["at"]), "what": what, "kind": kind})
-    for entry in found.audit:
-        what, kind = _DONE.get(entry["action"], (entry["action"].replace("_", " ").capitalize(), ""))
-        if entry["action"] in ("viewed", "resolved"):
-            continue
-        by = "" if entry["action"] == "dead_lettered" else f" by {entry['actor']}"
-        why = f": “{entry['reason']}”" if entry["reason"] else ""
-        events.append({"at": entry["at"], "what": f"{what}{by}{why}", "kind": kind})
-    return sorted(events, key=lambda each: each["at"])
+    steps = [*failure_steps(found.failures), *dead_letter_steps("dead letter", found.audit, found.lineage)]
+    return [describe_step(step) for step in sorted(steps, key=lambda step: step.at)]
+
+
+def describe_step(step: Step) -> dict[str, Any]:
+    """Return an event of a timeline."""
+    what = step.what[:1].upper() + step.what[1:]
+    return {"at": step.at, "what": what, "kind": step.tone, "error": truncate(step.error, 300)}
 
 
 def parse_ids(values: Iterable[str]) -> tuple[int, ...]:

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 from markupsafe import Markup
 
-from harness.admin.history import JobState
+from harness.admin.history import REPLAY_SUCCEEDED, JobState, is_confirmed
 from harness.admin.records import Details, JobLife
 from harness.console.format import Clock, format_duration, number, pluralize
 from harness.core.failure import Reason
@@ -30,7 +30,8 @@ from harness.store.causes import Cause, State
 RED, AMBER, GREEN, INK = "red", "amber", "green", ""
 #: Number of dead letters in a probe replay.
 PROBE = 10
-_PUBLISHED = "The task was sent again. If it fails, its dead letter reopens."
+_PUBLISHED = "The task was sent again, and no worker has reported its outcome. If it fails, its dead letter reopens."
+_CONFIRMED = "The task was sent again, and succeeded."
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +161,7 @@ def describe_bulk(operation: BulkAct) -> str:
         return f"{done}, {number(operation.waiting)} to go." if operation.waiting else f"{done}."
     left, how = operation.waiting + operation.replayed, f"{number(operation.succeeded + operation.resolved)} succeeded"
     how += f", {number(operation.failed_again)} failed again" if operation.failed_again else ""
+    how += f", {number(operation.unconfirmed)} sent with no outcome reported" if operation.unconfirmed else ""
     how += f", {number(operation.refused)} were handled elsewhere" if operation.refused else ""
     if operation.state == "running" or (operation.state == "done" and operation.replayed):
         rate = f", {operation.rate:g} per second" if operation.rate and operation.total > operation.rate else ""
@@ -188,6 +190,8 @@ def get_letter_status(letter: Details, clock: Clock, behind: int = 0, cause: Cau
         if letter.lineage and letter.lineage[-1].get("event") == "superseded":
             return Status("Closed", INK, rest="It was superseded by another dead letter of the same job.")
         if is_tracked(row.consumer):
+            if is_confirmed(letter.lineage):
+                return Status("Succeeded", GREEN, rest=_CONFIRMED)
             return Status("Replayed", INK, rest=_PUBLISHED)
         text = Markup("It completed {}. The dead letter is closed.").format(_when(row.resolved_at, clock))
         return Status("Succeeded", GREEN, rest=text)
@@ -231,6 +235,7 @@ def summarize_letter(letter: Details, cause: Cause | None = None) -> Summary:
         what = what.replace("Each of its attempts", f"Each of its {row.attempts} attempts")
     if row.resolved_at is not None:
         then = _PUBLISHED if is_tracked(row.consumer) else "It took effect exactly once."
+        then = _CONFIRMED if is_confirmed(letter.lineage) else then
         then = "It will not run." if row.status == "discarded" else then
         return Summary(what, then, "Nothing.", "Nothing to replay", INK, ".")
     if letter.fence == "done":
@@ -264,7 +269,7 @@ def describe_job(job: JobLife, clock: Clock) -> tuple[str, str]:
     letter = job.dead_letter
     match job.state:
         case JobState.done if is_tracked(job.consumer):
-            return "Replayed", _PUBLISHED
+            return ("Completed", _CONFIRMED) if job.steps[-1].what == REPLAY_SUCCEEDED else ("Replayed", _PUBLISHED)
         case JobState.done:
             return "Completed", Markup("It took effect {}, once.").format(_when(job.since, clock))
         case JobState.claimed:

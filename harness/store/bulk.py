@@ -7,12 +7,14 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
+from harness.core.reasons import tracked_consumer
 from harness.store import capabilities
+from harness.store.dead_letters import CONFIRMED
 from harness.store.fence import FenceState
 from harness.store.tables import ALL_TENANTS, Tables, Tenants
 
@@ -20,6 +22,8 @@ from harness.store.tables import ALL_TENANTS, Tables, Tenants
 LEASE = 60
 #: Days to retain a finished operation.
 KEPT = 30
+#: Seconds after which a tracked task's replay that is neither running nor reported counts as unconfirmed.
+CONFIRM_WITHIN = 3600
 
 
 class ActState(StrEnum):
@@ -54,10 +58,11 @@ class BulkAct:
 
     Attributes:
         waiting: Not processed.
-        replayed: Running again. These move to `succeeded` or `failed_again`.
+        replayed: Running again. These move to `succeeded`, `failed_again` or `unconfirmed`.
         resolved: The job had already succeeded.
         refused: Skipped, because another action came first.
         settled_at: When the last outcome became known.
+        unconfirmed: A plain task was sent again, and no worker has reported its outcome.
     """
 
     id: int
@@ -79,6 +84,16 @@ class BulkAct:
     created_at: datetime
     ended_at: datetime | None
     settled_at: datetime | None
+    unconfirmed: int = 0
+
+
+class Tally(NamedTuple):
+    """The outcomes of an operation's replays so far. `tracked` tells whether the next ones include a tracked task."""
+
+    pending: int
+    failed: int
+    passed: int
+    tracked: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,13 +110,14 @@ class Leased:
     behind: float
 
 
-_RESULTS = ("replayed", "succeeded", "failed_again", "resolved", "discarded", "refused")
+_RESULTS = ("replayed", "succeeded", "failed_again", "resolved", "discarded", "refused", "unconfirmed")
 
 
 class Bulk:
     """The SQL of `bulk_acts` and `bulk_dead_letters`."""
 
     def __init__(self, tables: Tables) -> None:
+        self._runs = tables.tracked_runs
         self.acts, self.rows, self.letters, self.fences, self.inbox = (
             table.fullname
             for table in (
@@ -246,19 +262,39 @@ class Bulk:
         values = {"act": act_id, "letter": letter_id, "result": result, "error": error}
         return session.scalar(text(query), values) is not None
 
-    def settle(self, session: Session, act_id: int) -> int:
-        """Record the outcomes of replayed jobs. Return the total that have failed again."""
-        session.execute(
-            text(f"""
-                UPDATE {self.rows} b SET at = now(), result = CASE
-                    WHEN d.status = 'pending_review' THEN 'failed_again'
-                    WHEN d.status = 'discarded' THEN 'discarded' ELSE 'succeeded' END
-                FROM {self.letters} d WHERE b.act_id = :id AND b.result = 'replayed' AND d.id = b.letter_id
-                  AND (d.resolved_at IS NOT NULL OR d.status = 'pending_review')"""),
-            {"id": act_id},
-        )
-        failed = f"SELECT count(*) FROM {self.rows} WHERE act_id = :id AND result = 'failed_again'"
-        return int(session.scalar(text(failed), {"id": act_id}) or 0)
+    def settle(self, session: Session, service: str, act_id: int) -> Tally:
+        """Record the outcomes of replayed jobs, and count them.
+
+        A plain task's dead letter is closed when the task is published, so that alone is no success.
+        """
+        values = {"id": act_id, "tracked": tracked_consumer(service, "")}
+        running = f"EXISTS (SELECT FROM {self._runs.fullname} r WHERE r.letter_id = d.id)"
+        outcome = f"""CASE
+            WHEN d.status = 'pending_review' THEN 'failed_again'
+            WHEN d.status = 'discarded' THEN 'discarded'
+            WHEN d.lineage @> jsonb_build_array(jsonb_build_object('event', '{CONFIRMED}', 'replay', d.replays))
+                THEN 'succeeded'
+            WHEN d.resolved_at IS NULL THEN NULL
+            WHEN (SELECT state FROM {self.fences} f WHERE f.job_id = d.job_id AND f.consumer = d.consumer) = 'done'
+                THEN 'succeeded'
+            WHEN NOT starts_with(d.consumer, :tracked) THEN 'unconfirmed'
+            WHEN d.resolved_at < now() - interval '{CONFIRM_WITHIN} s'
+                AND NOT {running if capabilities.has(session, self._runs, "SELECT") else "false"} THEN 'unconfirmed'
+        END"""
+        record = f"""
+            UPDATE {self.rows} b SET at = now(), result = {outcome} FROM {self.letters} d
+            WHERE b.act_id = :id AND b.result = 'replayed' AND d.id = b.letter_id AND {outcome} IS NOT NULL"""
+        session.execute(text(record), values)
+        count = f"""
+            SELECT count(*) FILTER (WHERE result = 'replayed'), count(*) FILTER (WHERE result = 'failed_again'),
+                count(*) FILTER (WHERE result IN ('succeeded', 'unconfirmed')), EXISTS (
+                    SELECT FROM (
+                        SELECT letter_id FROM {self.rows} WHERE act_id = :id AND result IS NULL
+                        ORDER BY letter_id LIMIT 1000
+                    ) b JOIN {self.letters} d ON d.id = b.letter_id WHERE starts_with(d.consumer, :tracked)
+                )
+            FROM {self.rows} WHERE act_id = :id"""
+        return Tally(*session.execute(text(count), values).one())
 
     def close(self, session: Session, act_id: int) -> None:
         """Mark an operation done once all its dead letters are processed, and settled once all outcomes are known."""

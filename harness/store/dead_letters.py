@@ -37,6 +37,9 @@ from harness.store.inbox import Arrival, load_message, loads, seconds
 from harness.store.search import error_contains, search_errors
 from harness.store.tables import ALL_TENANTS, Tenants
 
+#: The lineage event of a tracked task whose replay has succeeded.
+CONFIRMED = "confirmed"
+
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
@@ -346,6 +349,17 @@ class DeadLetters:
         t = self.table
         noted = update(t).where(*self._open(key)).values(lineage=self._lineage(event, **more))
         return session.execute(noted.returning(t.c.id)).scalar()
+
+    def confirm(self, session: Session, letter_id: int, key: Key) -> None:
+        """Add the success of a tracked task's replay to its dead letter's history."""
+        t = self.table
+        replayed = (
+            t.c.id == letter_id,
+            t.c.consumer == key.consumer,
+            t.c.job_id == key.job_id,
+            t.c.status == "replayed",
+        )
+        session.execute(update(t).where(*replayed).values(lineage=self._lineage(CONFIRMED, replay=t.c.replays)))
 
     def rekey(self, session: Session, letter_id: int, consumer: str, actor: str) -> None:
         """Move an open dead letter to another consumer. An open one that is already there supersedes it."""

@@ -80,6 +80,12 @@ def withdraw(session: Session, store: Store, run: Run, *, redelivered: bool = Fa
             store.fence.forget(session, key)
 
 
+def confirm_replay(session: Session, store: Store, run: Run) -> None:
+    """Record that a replayed task has succeeded. Its dead letter was closed as soon as it was published."""
+    if run.letter_id is not None:
+        store.dead_letters.confirm(session, run.letter_id, _keys(run)[0])
+
+
 def _keys(run: Run) -> tuple[Key, Key]:
     """Return the run's key, and the key to use if another run with the same task ID has an open dead letter."""
     consumer = tracked_consumer(run.service, run.task)

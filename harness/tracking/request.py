@@ -58,6 +58,8 @@ class TrackedRequest(Request):  # type: ignore[misc]
                     self.abort_run(value)
                 else:
                     self._finish_run(None)
+                    if REPLAY in self.request_dict:
+                        self.journal.add(Entry(Change.replay_succeeded, self._run))
 
         cls.on_success = tracked_on_success
 

@@ -13,7 +13,7 @@ from harness.core.failure import Failure
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store.tracked import Run
-from harness.tracking.dead_letters import record_failure, withdraw
+from harness.tracking.dead_letters import confirm_replay, record_failure, withdraw
 
 log = logging.getLogger("harness")
 
@@ -29,6 +29,7 @@ class Change(Enum):
     started = auto()
     redelivered = auto()
     finished = auto()
+    replay_succeeded = auto()
 
 
 class Entry(NamedTuple):
@@ -62,7 +63,7 @@ class Writer:
         run = entry.run
         if entry.change is Change.started:
             self._running[run.id] = self._to_insert[run.id] = run
-        elif entry.change is Change.redelivered:
+        elif entry.change in (Change.redelivered, Change.replay_succeeded):
             self._defer(entry)
         elif self._running.pop(run.id, None) is not None or entry.failure is not None:
             was_written = self._to_insert.pop(run.id, None) is None
@@ -124,7 +125,9 @@ class Writer:
                 if self.has_tables:
                     remove = store.tracked.remove_earlier_deliveries if redelivered else store.tracked.remove
                     remove(session, run)
-                if entry.failure is None:
+                if entry.change is Change.replay_succeeded:
+                    confirm_replay(session, store, run)
+                elif entry.failure is None:
                     withdraw(session, store, run, redelivered=redelivered)
                 else:
                     event = record_failure(session, store, run, entry.failure)

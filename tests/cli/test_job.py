@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 
+import pytest
+
 from harness.cli.job import why_unknown
 from harness.core.failure import Reason
 from harness.store.fence import FenceState
@@ -108,7 +110,28 @@ def test_unknown_job_is_explained(shell: Shell) -> None:
 def test_unknown_job_hint_uses_queue_depth() -> None:
     assert why_unknown(9, "celery: 9 messages", "7d").startswith("Most likely it is still queued")
     assert why_unknown(None, "the broker does not say", "7d").startswith("Perhaps it is still queued")
-    assert "empty (celery: 0 messages). So most likely it was never sent" in why_unknown(0, "celery: 0 messages", "7d")
+    assert why_unknown(0, "celery: 0 messages", "7d").startswith("It is not in the queues that this app knows")
+
+
+@pytest.mark.parametrize("prefix", ["", "shop:"])
+def test_queued_job_is_found_in_a_routed_queue(shell: Shell, redis_url: str, prefix: str) -> None:
+    options = {"global_keyprefix": prefix}
+    shell.app.conf.update(broker_url=redis_url, broker_transport_options=options, task_routes={"mail.*": "mail"})
+    for number in range(393):
+        shell.app.send_task("mail.send", task_id=f"m{number}")
+    assert "mail.send m7: queued in mail, behind 7 messages" in shell("job", "m7").stdout
+    assert shell.json("job", "m392")[0] | {"state": "queued", "ahead": 392} == shell.json("job", "m392")[0]
+    assert "mail: 393 messages). It may be in another queue" in " ".join(shell("job", "x", code=3).stderr.split())
+    shell.app.close()
+
+
+def test_queue_that_cannot_be_read_is_reported_with_its_depth(shell: Shell) -> None:
+    shell.app.conf.task_routes = {"pay": {"queue": "unreadable"}}
+    shell.app.send_task("pay", task_id="p1")
+    printed = " ".join(shell("job", "p1", code=3).stderr.split())
+    shell.app.connection().default_channel.queue_purge("unreadable")
+    assert "Most likely it is still queued" in printed
+    assert "unreadable: 1 message" in printed
 
 
 def test_retrying_job_suggests_run_now(place: Place, shell: Shell) -> None:
