@@ -66,6 +66,7 @@ nav:
       - Streams, Pub/Sub and broker dead letters: howto/receive-streams.md
   - Operations:
       - Deployment: howto/deploy.md
+      - Several Celery apps: howto/several-apps.md
       - Failover and brokers: howto/failover.md
       - Upgrading: howto/upgrades.md
       - Runbook: howto/runbook.md

@@ -41,6 +41,7 @@ from harness.delivery.context import (
     Wait,
 )
 from harness.delivery.external import ExternalAttempt, build_abandoned_failure
+from harness.delivery.handover import take_over
 from harness.delivery.non_atomic import EagerNonAtomicAttempt, NonAtomicAttempt, resume_abandoned
 from harness.delivery.outage import hold_during_outage
 from harness.delivery.poison import adopt_checkpoint_row, build_crash_failure, count_delivery
@@ -118,6 +119,8 @@ class Executor:
 
     def _start(self) -> Result:
         context, work = self.context, self.work
+        if stale := take_over(context):
+            return stale
         if isinstance(work, Call):
             return self._admit() or self._attempt(work)
         if context.delivery.suspicious and isinstance(counted := count_delivery(context), NotOwner):

@@ -334,6 +334,11 @@ class Inbox:
         )
         return session.execute(select(t.c.id).where(*same)).first() is not None
 
+    def reassign(self, session: Session, row: InboxRow, service: str, consumer: str) -> None:
+        """Move a locked row to another service. It keeps its generation, so its delivery still owns it."""
+        t = self.table
+        session.execute(update(t).where(t.c.id == row.id).values(service=service, consumer=consumer, letter_id=None))
+
     def link_dead_letter(self, session: Session, key: Key, letter_id: int) -> None:
         """Link the row to the dead letter that it replays, unless it is already linked."""
         t = self.table

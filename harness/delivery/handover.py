@@ -1,0 +1,46 @@
+"""Take over a job that another service enqueued to one of this service's queues.
+
+A job is deduplicated by the service that runs it, but its inbox row belongs to the service that sent it. Unless the
+row moves, no outcome ever deletes it.
+"""
+
+from harness.core.outcome import Stale
+from harness.db.direct import DirectSql
+from harness.delivery.conflicts import has_different_arguments, reject_row
+from harness.delivery.context import Context
+from harness.store.fence import FenceState, Key
+
+
+def take_over(context: Context) -> Stale | None:
+    """Move the row of a message from another service's relay into this service.
+
+    Returns:
+        Stale if the sender's tables show that the message is out of date. Otherwise None, and the delivery continues.
+    """
+    store, delivery = context.store, context.delivery
+    arrival, sender = delivery.arrival, delivery.relay_consumer
+    if delivery.generation is None or sender is None or sender.partition("/")[0] == arrival.service:
+        return None
+    theirs = Key(arrival.job_id, sender)
+    with context.begin("take_over") as session:
+        store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
+        fence = store.fence.get(session, theirs, lock=True)
+        row = store.inbox.lock(session, theirs, delivery.generation)
+        if row is None:
+            return Stale() if fence or store.inbox.find(session, theirs) else None
+        if row.task != arrival.task or (fence and fence.state is not FenceState.WAITING):
+            return Stale()
+        store.dead_letters.resolve(session, theirs, delivery.worker)  # another failure is this service's dead letter
+        store.fence.forget(session, theirs)
+        if (ours := store.inbox.find(session, delivery.key)) is None:
+            store.inbox.reassign(session, row, arrival.service, arrival.consumer)
+            checkpoint = fence.result if fence else None
+            if checkpoint and store.fence.take(session, delivery.key, FenceState.WAITING, relayed=False):
+                store.fence.keep_result(DirectSql.of(session), delivery.key, checkpoint)
+        elif has_different_arguments(store, ours, row.arrival):
+            reject_row(session, store, row, ours.arrival, delivery.worker)
+        else:
+            store.inbox.remove(session, theirs)
+    if row.ordering_key is not None:
+        store.wake.next_in_key(context.database, row.service, row.ordering_key)
+    return None if ours is None else Stale()
