@@ -455,6 +455,11 @@ def project_keys(conf: Any) -> dict[str, str]:
     return keys
 
 
+def override_setting(conf: Any, name: str, value: Any) -> None:
+    """Change a Celery setting. Before Celery 5.7, a namespaced key such as `CELERY_BEAT_SCHEDULE` hides a plain one."""
+    conf[name] = conf[project_keys(conf).get(name, name)] = value
+
+
 def _describe_invalid(name: str, value: object, why: str, from_environment: str | None) -> str:
     why = why.removeprefix("Value error, ")
     if name.startswith("alerts"):  # it may hold a secret, although it should not

@@ -12,7 +12,7 @@ from kombu.utils.imports import symbol_by_name
 from harness.brokers.messages import is_redis
 from harness.core.errors import ConfigError
 from harness.runtime import Runtime
-from harness.settings import project_keys
+from harness.settings import override_setting
 from harness.tracking.journal import Journal
 from harness.tracking.observer import Observer
 from harness.tracking.profile import Collector
@@ -72,8 +72,7 @@ def _record_memory_error(task: Any, **_: Any) -> None:
 def _keep_visibility_timeout(conf: Any) -> None:
     """Turn off early redelivery on Redis by default. Without a fence, a stalled worker's tasks would run twice."""
     if is_redis(conf):
-        key = project_keys(conf).get("broker_transport_options", "broker_transport_options")
-        conf[key] = conf.broker_transport_options = {"heartbeat_timeout": 0, **conf.broker_transport_options}
+        override_setting(conf, "broker_transport_options", {"heartbeat_timeout": 0, **conf.broker_transport_options})
 
 
 def _warn_about_gaps(harness: Runtime, tasks: list[Any]) -> None:

@@ -21,7 +21,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.deprecated.names import PRUNE_COUNTS, with_old_keys
 from harness.observe import report_forgotten
 from harness.runtime import Runtime
-from harness.settings import project_keys
+from harness.settings import override_setting, project_keys
 from harness.store.alerts import LEASE
 from harness.store.heartbeats import BEAT, HeartbeatSender
 from harness.tracking.reaper import Reaper
@@ -166,4 +166,4 @@ def _schedule(harness: Runtime, sender: Any, **_: Any) -> None:
             ours[name] = {"task": name, "schedule": float(every), "options": options}
     theirs = dict(sender.conf.beat_schedule or {})
     if any(name not in theirs for name in ours):
-        sender.conf.beat_schedule = {**ours, **theirs}
+        override_setting(sender.conf, "beat_schedule", {**ours, **theirs})

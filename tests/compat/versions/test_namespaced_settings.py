@@ -1,0 +1,22 @@
+"""The harness's additions to a setting survive a namespaced key, which takes precedence before Celery 5.7."""
+
+from types import SimpleNamespace
+
+from celery import Celery
+
+from harness import Harness
+
+
+def test_namespaced_settings_keep_the_harness_defaults() -> None:
+    settings = SimpleNamespace(
+        CELERY_BROKER_URL="redis://127.0.0.1:1",
+        CELERY_BEAT_SCHEDULE={"report": {"task": "report", "schedule": 60}},
+        CELERY_BROKER_TRANSPORT_OPTIONS={"visibility_timeout": 600},
+    )
+    with Celery("shop", set_as_current=False) as app:
+        app.config_from_object(settings, namespace="CELERY")
+        Harness(app)
+        assert {"report", "harness.prune"} <= set(app.conf.beat_schedule)
+        assert {"visibility_timeout", "unacked_restore_interval"} <= set(app.conf.broker_transport_options)
+        app.add_periodic_task(60, app.signature("later"), name="later")
+        assert "later" in app.conf.beat_schedule
