@@ -14,8 +14,9 @@ from celery.worker import state as worker_state
 from celery.worker.components import Pool
 
 from harness.brokers.messages import is_redis
+from harness.canvas import django_chords
 from harness.runtime import Runtime
-from harness.settings import project_keys
+from harness.settings import override_setting, project_keys
 from harness.sources.receiver import run_receiver
 from harness.watch.activity import ACTIVITY
 from harness.watch.counters import EventCounter, WorkerCounts
@@ -63,7 +64,7 @@ def install(harness: Runtime) -> None:
 def _configure(sender: Any, source: Any = None, **_: Any) -> None:
     if sender.conf.worker_consumer == DEFAULTS["worker_consumer"]:
         # A custom consumer is left in place and reported by the `consumer-class` check.
-        sender.conf.worker_consumer = CONSUMER
+        override_setting(sender.conf, "worker_consumer", CONSUMER)
     if is_redis(sender.conf):
         # With kombu's defaults, restoring an unacknowledged message takes up to 90 seconds instead of 15.
         options = dict(sender.conf.broker_transport_options or {})
@@ -72,7 +73,7 @@ def _configure(sender: Any, source: Any = None, **_: Any) -> None:
         # A worker killed while holding this mutex blocks all restoring until it expires, by default after 300 seconds.
         # Restoring takes milliseconds and is safe to run concurrently.
         options.setdefault("unacked_mutex_expire", 10)
-        sender.conf.broker_transport_options = options
+        override_setting(sender.conf, "broker_transport_options", options)
         if "broker_channel_error_retry" not in project_keys(sender.conf):
             # Reconnect instead of exiting on errors such as READONLY during a failover, or OOM.
             sender.conf.broker_channel_error_retry = True
@@ -104,6 +105,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self.harness = Runtime.of(worker.app)
         remember_worker()
         monitoring.install_log_filters()
+        django_chords.install(worker.app.backend)
         settings = self.harness.settings
         if not getattr(worker.pool_cls, "uses_semaphore", False):  # all tasks run in this process
             self.harness.database.fit_pool(worker.concurrency)

@@ -1,0 +1,31 @@
+"""Chords with django-celery-results, whose backend counts outcomes instead of members."""
+
+from pathlib import Path
+
+from celery import Celery
+
+from tests.canvas.helpers import replay
+from tests.rigs.workers import State, Worker, on_one_broker, until
+
+
+class DjangoResultsWorker(Worker):
+    app = "tests.canvas.django_results_app"
+
+
+@on_one_broker
+def test_chord_completes_if_a_member_is_replayed_while_another_runs(
+    broker_url: str, database: str, sender: Celery, state: State, tmp_path: Path
+) -> None:
+    fixed, released = tmp_path / "fixed", tmp_path / "released"
+    worker = DjangoResultsWorker(broker_url, database, tmp_path / "worker.log").start()
+    try:
+        sender.send_task("start", [str(fixed), str(released)])
+        until(lambda: state.sql("SELECT FROM django_celery_results_chordcounter WHERE count = 1"), 60, "the failure")
+        fixed.touch()
+        replay(database, "replayed", state)
+        until(lambda: state.fence("replayed") == "done" and state.settled("replayed"), 60, "the replay")
+        released.touch()
+        until(lambda: state.effects("body"), 30, "the chord's body")
+        assert state.sql("SELECT note FROM ledger") == [("3",)]
+    finally:
+        worker.end()
