@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import sys
 from collections.abc import Callable, Generator, Sequence
 from functools import lru_cache, partial
 from types import SimpleNamespace
@@ -68,6 +69,7 @@ def run_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: boo
             statement = steps.send(execute(statement))
     except StopIteration as end:
         results = list(end.value)
+    mark_changed(session)
     if harness.settings.notify and any(result.is_new for result in results):
         channel, service = harness.store.wake.channel, harness.settings.service
         if isinstance(session, Session):
@@ -75,6 +77,17 @@ def run_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: boo
         elif is_django(session):
             hint_after_django_commit(session, channel, service)
     return results
+
+
+def mark_changed(session: Any) -> None:
+    """Tell zope.sqlalchemy about a write. It rolls back a transaction in which it saw no ORM change."""
+    if (zope := sys.modules.get("zope.sqlalchemy.datamanager")) is None:
+        return
+    if isinstance(session, Connection):
+        transactions = (joined.get_transaction() for joined in list(zope._SESSION_STATE))
+        session = next((each.session for each in transactions if each and session in each._connections), None)
+    if isinstance(session, Session) and session in zope._SESSION_STATE:
+        zope.mark_changed(session)
 
 
 async def run_async(harness: Runtime, session: Any, steps: Steps[T]) -> list[T]:
