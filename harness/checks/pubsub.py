@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -38,9 +39,10 @@ def _read(source: str, origin: PubSub) -> PubSubFacts:
             topic = str(found.dead_letter_policy.dead_letter_topic)
             granted: dict[str, bool | None] = {}
             if topic:
-                publisher = pubsub_v1.PublisherClient()
+                publisher, agent = pubsub_v1.PublisherClient(), _find_agent(name.split("/")[1])
                 for role, where, reads in (("publisher", topic, publisher), ("subscriber", name, client)):
-                    granted[f"roles/pubsub.{role} on {where}"] = _is_granted(reads, where, f"roles/pubsub.{role}")
+                    right = f"roles/pubsub.{role}"
+                    granted[f"{right} on {where}"] = _is_granted(reads, where, right, agent)
         return PubSubFacts(
             source,
             name,
@@ -54,17 +56,35 @@ def _read(source: str, origin: PubSub) -> PubSubFacts:
         return PubSubFacts(source, name, problem=(str(error).splitlines() or [type(error).__name__])[0][:200])
 
 
-def _is_granted(client: Any, resource: str, role: str) -> bool | None:
-    """Return whether Pub/Sub's service agent has `role` on the resource or its project, or None if that is unknown."""
+def _find_agent(project: str) -> str | None:
+    """Return the IAM member that forwards a project's dead letters, or None if the project's number is unknown."""
+    if project.isdigit():
+        return f"serviceAccount:service-{project}{AGENT}"
+    with suppress(Exception), _google_session() as session:  # usually the caller lacks resourcemanager.projects.get
+        response = session.get(f"{RESOURCE_MANAGER}/v1/projects/{project}", timeout=TIMEOUT)
+        response.raise_for_status()
+        return f"serviceAccount:service-{response.json()['projectNumber']}{AGENT}"
+    return None
+
+
+def _is_granted(client: Any, resource: str, role: str, agent: str | None) -> bool | None:
+    """Return whether `agent` has `role` on the resource or its project, or None if that is unknown.
+
+    If the agent is unknown, a grant to any project's agent may be the right one.
+    """
+
+    def is_agent(member: str) -> bool:
+        return member == agent if agent else member.endswith(AGENT)
+
     answer: bool | None = False
     for read_bindings in (partial(_resource_bindings, client), _project_bindings):
         try:
-            roles = {name for name, members in read_bindings(resource) if any(m.endswith(AGENT) for m in members)}
+            roles = {name for name, members in read_bindings(resource) if any(map(is_agent, members))}
         except Exception:  # usually the caller lacks getIamPolicy
             answer = None
             continue
         if roles & {role, *_BROAD_ROLES}:
-            return True
+            return True if agent else None
         if any(not name.startswith("roles/") for name in roles):  # a custom role may include it
             answer = None
     return answer
@@ -125,8 +145,8 @@ def pubsub_retry_policy(facts: Facts) -> Iterator[Observation]:
     ),
     Diagnosis(
         Severity.unknown,
-        means="The roles may come from a custom role, or from a policy that these credentials cannot read.",
-        do="Check the project's IAM policy, or run the check with resourcemanager.projects.getIamPolicy.",
+        means="The roles may come from a custom role, or these credentials cannot read the project's number or policy.",
+        do="Check the project's IAM policy, or run the check with resourcemanager.projects.get and getIamPolicy.",
     ),
     start=AtStartup.skipped,
     part="pubsub",

@@ -52,10 +52,12 @@ def test_subscription_settings_and_roles_are_checked(database: str, monkeypatch:
             patch.setattr("harness.checks.pubsub.RESOURCE_MANAGER", project.url)
             patch.setattr("harness.checks.pubsub._google_session", httpx2.Client)
             assert verdicts()[1] == "unknown"
-            policy = {"bindings": [{"role": "roles/pubsub.editor", "members": agent}]}
+            policy = {"projectNumber": "7", "bindings": [{"role": "roles/pubsub.editor", "members": agent}]}
             project.answer = lambda request: (200, {}, json.dumps(policy).encode())
             assert verdicts()[1] == "ok"
-            assert project.requests[0].path == "/v1/projects/test:getIamPolicy"
+            assert {request.path for request in project.requests} >= {"/v1/projects/test:getIamPolicy"}
+            policy["projectNumber"] = "77"
+            assert verdicts()[1] == "broken", "the agent of another project does not count"
         server.rights = {TOPIC: {"roles/pubsub.publisher": agent}, SUBSCRIPTION: {"roles/pubsub.subscriber": agent}}
         server.subscription = types.Subscription(
             name=SUBSCRIPTION,
@@ -64,6 +66,8 @@ def test_subscription_settings_and_roles_are_checked(database: str, monkeypatch:
             dead_letter_policy=types.DeadLetterPolicy(dead_letter_topic=TOPIC),
             retry_policy=types.RetryPolicy(minimum_backoff=timedelta(seconds=10)),
         )
+        assert verdicts() == ["ok", "unknown", "ok"], "without the project's number, the agent may be anyone's"
+        monkeypatch.setattr("harness.checks.pubsub._find_agent", lambda project: agent[0])
         assert verdicts() == ["ok", "ok", "ok"]
         server.close()
         monkeypatch.setattr("harness.checks.pubsub.TIMEOUT", 0.5)
