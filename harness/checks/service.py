@@ -191,3 +191,20 @@ def alerts(facts: Facts) -> Iterator[Observation]:
             UNDELIVERED.substitute("CHANNEL", label),
             f"{messages} messages to {label} could not be delivered: {error}",
         )
+
+
+@check(
+    "the application's Alembic `env.py`",
+    Diagnosis(
+        Severity.warning,
+        means="Autogenerate would write a migration that drops the harness's tables.",
+        do="Pass include_name=exclude_harness_tables(), from harness.contrib.alembic, to context.configure().",
+    ),
+    start=AtStartup.skipped,
+)
+def alembic_autogenerate(facts: Facts) -> Iterator[Observation]:
+    for path in sorted(path for depth in (1, 2, 3) for path in Path().glob("*/" * depth + "env.py")):
+        with suppress(OSError):
+            source = re.sub(r"#.*", "", path.read_text(errors="replace"))
+            if re.search(r"include_schemas\W+True", source) and not re.search(r"include_(name|object)", source):
+                yield f"{path} sets include_schemas=True without a filter."

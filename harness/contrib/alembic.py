@@ -1,0 +1,35 @@
+"""Hide the harness's tables from an application's own Alembic.
+
+With `include_schemas=True`, autogenerate would otherwise drop them, because the application's metadata lacks them.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from harness.store.revisions import VERSION_TABLE
+from harness.store.tables import check_schema_name, tables_of
+
+__all__ = ["exclude_harness_tables"]
+
+IncludeName = Callable[[str | None, str, Mapping[Any, str | None]], bool]
+
+
+def exclude_harness_tables(include_name: Callable[..., bool] | None = None, *, schema: str = "core") -> IncludeName:
+    """Build an `include_name` hook for Alembic's `context.configure()`.
+
+    Args:
+        include_name: The application's own hook, which decides about everything else.
+        schema: The value of `harness_schema`. The application's tables in that schema are still compared.
+
+    Returns:
+        The hook.
+    """
+    names = {VERSION_TABLE, *(table.name for table in tables_of(check_schema_name(schema)).metadata.tables.values())}
+
+    def include(name: str | None, kind: str, parents: Mapping[Any, str | None]) -> bool:
+        # Alembic calls the connection's default schema None.
+        if kind == "table" and name in names and (parents.get("schema_name") or "public") == schema:
+            return False
+        return include_name is None or include_name(name, kind, parents)
+
+    return include
