@@ -118,6 +118,9 @@ RACES ?= 2000
 races: $(READY) ## Race duplicate deliveries on both brokers [RACES=5000]
 	RACES=$(RACES) $(BIN)/python -m pytest --timeout 0 tests/worker/test_races.py
 
+cancel-race: $(READY) ## Cancel 1,000 jobs at the moment of their commit [COUNT=100] [ADAPTER=async-asyncpg]
+	$(BIN)/python -m tests.campaigns.cancellation --count $(COUNT) $(if $(ADAPTER),--adapter $(ADAPTER))
+
 fuzz: $(READY) ## Run the state machine and send 10,000 mutated messages (10 min)
 	$(BIN)/python -m tests.campaigns.state_machine
 	$(BIN)/python -m tests.campaigns.fuzz

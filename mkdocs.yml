@@ -49,6 +49,7 @@ nav:
       - Migrating from Celery: howto/from-plain-celery.md
       - Choosing a setup: howto/setup.md
       - Django: howto/django.md
+      - Django's tasks framework: howto/django-tasks.md
       - SQLAlchemy, Flask and FastAPI: howto/sqlalchemy.md
       - Tracked tasks: howto/tracking.md
   - Guides:
@@ -59,6 +60,7 @@ nav:
       - Chains, groups and chords: howto/canvas.md
       - Ordering: howto/ordering.md
       - External effects: howto/external-effects.md
+      - Status, progress and cancellation: howto/status.md
       - Batching: howto/batching.md
       - Testing: howto/testing.md
       - Sources: howto/receive.md

@@ -17,6 +17,7 @@ _EXPORTS = {
     "harness.app": ["Harness"],
     "harness.core.attached": ["Attached"],
     "harness.core.errors": [
+        "Cancelled",
         "ConflictingJob",
         "DualWrite",
         "HarnessError",
@@ -29,6 +30,7 @@ _EXPORTS = {
         "UsageError",
     ],
     "harness.core.policy": ["Policy", "backoff"],
+    "harness.core.status": ["Cancellation", "JobState", "JobStatus", "Progress"],
     "harness.delivery.types": ["Batch", "Job"],
     "harness.jobs.task": ["JobTask"],
     "harness.sources.dead_letter_queues": ["DeadLetterQueue"],
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from harness.app import Harness
     from harness.core.attached import Attached
     from harness.core.errors import (
+        Cancelled,
         ConflictingJob,
         DualWrite,
         HarnessError,
@@ -57,6 +60,7 @@ if TYPE_CHECKING:
         UsageError,
     )
     from harness.core.policy import Policy, backoff
+    from harness.core.status import Cancellation, JobState, JobStatus, Progress
     from harness.delivery.types import Batch, Job
     from harness.jobs.task import JobTask
     from harness.sources.dead_letter_queues import DeadLetterQueue
@@ -83,6 +87,8 @@ else:
 __all__ = [
     "Attached",
     "Batch",
+    "Cancellation",
+    "Cancelled",
     "CloudEvents",
     "ConflictingJob",
     "DeadLetterQueue",
@@ -97,12 +103,15 @@ __all__ = [
     "Incoming",
     "InvalidPayload",
     "Job",
+    "JobState",
+    "JobStatus",
     "JobTask",
     "NoRoute",
     "NotReady",
     "OutcomeUnknown",
     "Permanent",
     "Policy",
+    "Progress",
     "PubSub",
     "Received",
     "RedisStream",

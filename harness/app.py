@@ -6,6 +6,7 @@ from typing import Any, Literal, overload
 
 from celery import Celery, Task
 
+from harness.admin.control import Controls
 from harness.brokers import sending
 from harness.canvas import chords
 from harness.canvas import map as canvas
@@ -26,7 +27,7 @@ from harness.watch import schedule
 from harness.worker import bootsteps
 
 
-class Harness(Once, Receives):
+class Harness(Once, Controls, Receives):
     """Enable jobs and tracked tasks on a Celery app. Settings are read and connections opened on first use.
 
     Args:

@@ -18,13 +18,17 @@ from harness.core import errors
 PARTS: dict[str, dict[str, str]] = {
     "Jobs": {
         "Harness": "job enqueue enqueue_many sending send_immediately attach receive source webhooks of settings "
-        "database jobs migrate close",
+        "status status_many cancel astatus astatus_many acancel database jobs migrate close",
         "JobTask": "apply_async retry",
-        "Job": "state commit checkpoint outside_transaction",
+        "Job": "state commit checkpoint progress outside_transaction",
         "Batch": "",
         "Policy": "",
         "backoff": "window",
         "Enqueued": "",
+        "JobStatus": "is_finished",
+        "JobState": "",
+        "Progress": "fraction",
+        "Cancellation": "",
         "Attached": "read",
     },
     "Sources": {
@@ -45,14 +49,14 @@ PARTS: dict[str, dict[str, str]] = {
     "Errors that a handler raises": dict.fromkeys(("Permanent", "RetryLater", "NotReady", "OutcomeUnknown"), ""),
     "Errors and warnings from the harness": dict.fromkeys(
         (
-            "InvalidPayload", "NoRoute", "UsageError", "ConflictingJob", "SignatureError", "TransactionRefused",
-            "ConfigError", "TablesUnusable", "ContentNotStored", "DualWrite",
+            "Cancelled", "InvalidPayload", "NoRoute", "UsageError", "ConflictingJob", "SignatureError",
+            "TransactionRefused", "ConfigError", "TablesUnusable", "ContentNotStored", "DualWrite",
         ),
         "",
     ),
     "harness.testing": {
-        "Jobs": "run drain advance replay can_replay sent assert_enqueued assert_not_enqueued assert_deferred "
-        "assert_dead assert_done",
+        "Jobs": "run drain advance replay can_replay sent progress cancel_at assert_enqueued assert_not_enqueued "
+        "assert_deferred assert_dead assert_done",
         "Worker": "start stop kill fail until wait wait_dead wait_deferred",
         "delays": "",
         "steady_jitter": "",
@@ -112,10 +116,11 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
         owner = next(base for base in kind.__mro__ if member in vars(base))
         # Take the last definition: the earlier ones are overloads.
         found = [node for node in _definition(owner).body if getattr(node, "name", "") == member][-1]
-        assert isinstance(found, ast.FunctionDef)
+        assert isinstance(found, ast.FunctionDef | ast.AsyncFunctionDef)
         is_method = not any("property" in ast.unparse(decorator) for decorator in found.decorator_list)
         whole = f"{name}.{member}"
         shown = _call(whole, _arguments(found.args)[1:]) if is_method else whole
+        shown = f"await {shown}" if isinstance(found, ast.AsyncFunctionDef) else shown
         yield f"#### {whole}\n\n```python\n{shown}{_returns(found)}\n```\n"
         yield _markdown(ast.get_docstring(found)) + "\n"
 
@@ -127,7 +132,7 @@ def _function(function: Any) -> str:
     return f"### {function.__name__}\n\n```python\n{shown}\n```\n\n{_markdown(inspect.getdoc(function))}\n"
 
 
-def _returns(function: ast.FunctionDef) -> str:
+def _returns(function: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
     """Format the return type as a caller sees it."""
     returns = f" -> {ast.unparse(function.returns)}" if function.returns else ""
     is_manager = any("contextmanager" in ast.unparse(decorator) for decorator in function.decorator_list)

@@ -9,9 +9,10 @@ from sqlalchemy.orm import Session
 
 from harness.admin.replay import WAIT_MS, lock_fence
 from harness.core.errors import JobBusy, NotWaiting
-from harness.core.failure import Failure, Kind, Reason
+from harness.core.failure import Reason
 from harness.core.outcome import Dead, Events
 from harness.core.quoting import escape, quote_positional
+from harness.core.status import build_cancellation_failure
 from harness.db.database import Database
 from harness.db.errors import is_lock_timeout
 from harness.delivery.context import Context, Failed
@@ -33,6 +34,7 @@ def cancel(
     note: str,
     *,
     then: Callable[[Session], None] = lambda session: None,
+    wait_ms: int = WAIT_MS,
 ) -> Dead:
     """Cancel an inbox row's job, release its ordering key and return its dead letter.
 
@@ -42,8 +44,8 @@ def cancel(
     hint = f"celery -A yourapp harness job {quote_positional(row.job_id)}"
 
     def take(session: Session) -> InboxRow:
-        store.fence.set_lock_timeout(session, WAIT_MS)
-        state = lock_fence(session, store, row.key, WAIT_MS)
+        store.fence.set_lock_timeout(session, wait_ms)
+        state = lock_fence(session, store, row.key, wait_ms)
         if state is FenceState.CLAIMED:
             raise NotWaiting(f"Job {escape(row.job_id)} is making an external call and cannot be cancelled.")
         known = None if state is FenceState.DONE else store.inbox.find(session, row.key)
@@ -67,14 +69,14 @@ def cancel(
         return held
 
     context = Context(database, store, Delivery(row.arrival, worker=actor), Limits())
-    failure = Failure(Kind.revoked, "Cancelled", f"by {actor}: {note}")
+    failure = build_cancellation_failure(f"by {actor}: {note}")
     try:
         with context.begin("verdict") as session:
             ended = write_decision(context, session, take(session), Failed(failure, final=Reason.revoked))
     except DBAPIError as error:
         if not is_lock_timeout(error):
             raise
-        raise JobBusy(f"Job {escape(row.job_id)} is running: its rows were locked for {WAIT_MS / 1000:g} s.") from error
+        raise JobBusy(f"Job {escape(row.job_id)} is running: its rows were locked for {wait_ms / 1000:g} s.") from error
     assert isinstance(ended, Dead), "`take` has the fence and the row"
     report(database, store, events, build_event(row.arrival, ended))
     if row.position is not None and row.ordering_key is not None:

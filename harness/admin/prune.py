@@ -74,6 +74,7 @@ def prune(
     )
     run.keep(remember or {})
     run.once_fences(batch)
+    run.statuses()
     run.fences(batch)
     run.dead_letters()
     run.leftovers()
@@ -149,6 +150,14 @@ class _Run:
             while deleted == limit:
                 deleted = self._batch("fences", "the fences of once()", delete)
             self.counts["failed"] += deleted is None
+
+    def statuses(self) -> None:
+        """Prune the progress and results of jobs that ended long ago."""
+        statuses, deleted = self.store.statuses, BATCH
+        while deleted == BATCH:
+            with self.database.begin("prune_statuses") as session:
+                is_available = statuses.is_available(session)
+                deleted = statuses.prune(session, self.service, self.processed_ttl, BATCH) if is_available else 0
 
     def _each_consumer(self, old: Expired, limit: int) -> None:
         """Retry a failed batch per consumer, so that only the faulty ones are skipped."""

@@ -330,7 +330,7 @@ def cancel(
     name = quote_positional(job_id)
     if not rows:
         raise NotInInbox(f"Job {escape(job_id)} is not waiting in the inbox. See: celery -A yourapp harness job {name}")
-    if any(_has_callbacks(harness, row) for row in rows):
+    if any(has_callbacks(harness, row) for row in rows):
         raise Refused(
             f"Job {escape(job_id)} has callbacks or is part of a chord, which only a worker can notify. Run "
             f"`celery -A yourapp control revoke {name}`, then celery -A yourapp harness inbox now {name}"
@@ -344,7 +344,7 @@ def cancel(
     return dead
 
 
-def _has_callbacks(harness: Runtime, row: InboxRow) -> bool:
+def has_callbacks(harness: Runtime, row: InboxRow) -> bool:
     """Return whether the job has callbacks. False if its message cannot be decoded."""
     try:
         payload = decode_payload(row.message, harness.accepts)

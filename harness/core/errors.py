@@ -29,6 +29,8 @@
         ├ NotWaiting         the job is running or finished, so it cannot be cancelled
         └ ReasonMissing      a discard without a reason
 
+`Cancelled` stands apart: it is a BaseException.
+
 All of them can be pickled, so that a pool process can pass them to its parent.
 """
 
@@ -99,6 +101,13 @@ class OutcomeUnknown(JobError):
     """An external call may or may not have taken effect, for example after a read timeout.
 
     The job becomes an `outcome_unknown` dead letter, and runs again only if an operator replays it.
+    """
+
+
+class Cancelled(BaseException):
+    """Raised by `job.progress()` after `harness.cancel()`. The job becomes a `revoked` dead letter.
+
+    Like `asyncio.CancelledError`, it passes through `except Exception`. Catch it only to clean up, then re-raise it.
     """
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from harness.core.errors import InvalidPayload, NotReady, OutcomeUnknown, Permanent, RetryLater, UsageError
+from harness.core.errors import Cancelled, InvalidPayload, NotReady, OutcomeUnknown, Permanent, RetryLater, UsageError
 from harness.core.message import MessageChanges
 from harness.core.statements import describe_statement
 from harness.core.text import bounded, safe_str, type_name
@@ -225,6 +225,8 @@ def _classify_chain(
 def _classify_one(
     exc: BaseException, permanent: ErrorMatchers, unknown: ErrorMatchers, retry: ErrorMatchers
 ) -> _Classification | None:
+    if isinstance(exc, Cancelled):
+        return Kind.revoked, None
     if isinstance(exc, Permanent | UsageError):
         return Kind.permanent, None
     if isinstance(exc, RetryLater):
@@ -259,7 +261,7 @@ def _matches(exc: BaseException, entry: type[BaseException] | Callable[[BaseExce
 def _classify_group(members: list[_Classification | None]) -> _Classification | None:
     """Return the most severe classification. `not_ready` uses no attempt, so it requires all members to agree."""
     classified = [member for member in members if member is not None]
-    for kind in (Kind.outcome_unknown, Kind.permanent, Kind.timed_out, Kind.retry_later):
+    for kind in (Kind.outcome_unknown, Kind.revoked, Kind.permanent, Kind.timed_out, Kind.retry_later):
         delays = [delay or 0.0 for found, delay in classified if found is kind]
         if delays:
             return kind, max(delays) if kind is Kind.retry_later else None

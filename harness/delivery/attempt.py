@@ -52,7 +52,7 @@ class Attempt(ABC):
         self.key = context.delivery.key
         self.row: InboxRow | None = None
         self.result: Any = None
-        self.steps = () if call.eager else self.spec.steps
+        self.steps = [step for step in self.spec.steps if step.commits_eagerly] if call.eager else self.spec.steps
         self._began = self._admitted = time.perf_counter()
 
     @abstractmethod
@@ -82,6 +82,7 @@ class Attempt(ABC):
         return first_result(step.acquire(self.context, self.arguments, session) for step in self.steps)
 
     def run_steps_before_commit(self, sql: DirectSql, *, final: bool) -> Result | None:
+        self.context.result = self.result
         return first_result(step.before_commit(self.context, sql, final=final) for step in self.steps)
 
     def complete(self, returned: float | None = None) -> Completed:
@@ -124,7 +125,7 @@ class FencedAttempt(Attempt):
 
     def _start(self) -> Result | None:
         """Admit the job. What its options acquire is committed separately, so that other jobs see it at once."""
-        if (refused := self.admit()) or not self.steps:
+        if (refused := self.admit()) or not self.steps or self.call.eager:
             return refused
         with self.context.begin("acquire") as session:
             if refused := self.run_steps_at_admission(session):

@@ -34,6 +34,7 @@ class Context:
         payload: The decoded arguments, stored in a dead letter for people to read.
         stored_at: When the job's inbox row was created, which is its place in line. None if it has no row.
         names: The capacity of each name that the run holds or has asked for. Their waiters are woken at its end.
+        result: The handler's return value when the job last committed.
     """
 
     database: Database
@@ -44,6 +45,7 @@ class Context:
     payload: Any = None
     stored_at: datetime | None = None
     names: dict[str, int] = field(default_factory=dict)
+    result: Any = None
     _claim: int = 0
 
     @property

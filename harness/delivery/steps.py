@@ -18,8 +18,11 @@ if TYPE_CHECKING:
 class OptionStep:
     """Hooks into a delivery. Each returns None to continue, or the result that ends the attempt.
 
-    `arguments` are the validated `(args, kwargs)`. A job that runs eagerly takes none of these steps.
+    `arguments` are the validated `(args, kwargs)`. A job that runs eagerly takes none of these steps, except for
+    `before_commit` if `commits_eagerly` is set.
     """
+
+    commits_eagerly = False
 
     def screen(self, context: Context, arguments: Arguments) -> Result | None:
         """Act before the fence is taken, in transactions of the step's own."""

@@ -24,6 +24,7 @@ from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.engine_adapter import EngineTransaction
 from harness.db.transaction import MAX_TIMEOUT_MS, JobTransaction, TransactionOptions, suspended
+from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
 from harness.delivery.steps import OptionStep
 from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint
@@ -227,6 +228,34 @@ class Job:
         attempt = self._get_attempt("checkpoint")
         return attempt.invoke(lambda: attempt.checkpoint(state))
 
+    def progress(self, done: float, total: float | None = None, message: str = "") -> Any:
+        """Report progress, which `harness.status()` shows at once, and stop if the job has been cancelled.
+
+        It is cheap enough to call for every item, from any thread. A report that cannot be stored is skipped. Without
+        `status=True` nothing is stored, but a cancellation is still noticed.
+
+        Args:
+            done: The amount of work that is finished.
+            total: The whole amount, if it is known.
+            message: What the job is doing. Truncated to 1,000 bytes.
+
+        Returns:
+            A value that an async handler may await, but need not.
+
+        Raises:
+            Cancelled: The job has been asked to stop.
+            UsageError: An argument has the wrong type.
+        """
+        progress, key, current = (
+            build_progress(done, total, message),
+            Key(self.id, self.consumer),
+            CURRENT_DELIVERY.get(),
+        )
+        reporter = REPORTERS.get(key) or (current.get_reporter() if current else None)
+        if reporter is not None and reporter.key == key:
+            reporter.report(progress)
+        return Reported()
+
     def outside_transaction(self) -> AbstractContextManager[None]:
         """Return a context manager in which new sessions and other Django aliases commit on their own.
 
@@ -300,6 +329,7 @@ class JobSpec:
         transaction: Creates the job's transaction.
         lock: Returns the name of the job's lock from its validated `(args, kwargs)`.
         atomic: Whether the handler runs in the fence's transaction.
+        status: Whether its commits and retry decisions race `harness.cancel()` for its outcome row.
         steps: What its options add to the executor.
     """
 
@@ -326,6 +356,7 @@ class JobSpec:
     lock: Callable[[tuple[Any, ...], dict[str, Any]], str | None] | None = None
     session_type: type | None = None
     atomic: bool = True
+    status: bool = False
     steps: tuple[OptionStep, ...] = ()
 
     @property
@@ -407,6 +438,9 @@ class RunningDelivery(Protocol):
 
     def run(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Bring the delivery to its outcome, and return or raise what Celery's tracer should see."""
+
+    def get_reporter(self) -> Reporter:
+        """Return what `job.progress()` uses in a job without `status=True`."""
 
     def call_hooks(self, request: Any, raised: Exception | None) -> bool:
         """Call the task's hooks for the outcome, once. Return False if the outcome has none."""

@@ -10,6 +10,7 @@ from harness.core.failure import Kind, Reason
 from harness.core.message import jsonable
 from harness.core.outcome import Dead, Deferred
 from harness.core.policy import GiveUp, Retry, decide
+from harness.core.status import build_cancellation_failure
 from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
 from harness.delivery.conflicts import evict_conflicting_row, utc_now
@@ -18,6 +19,7 @@ from harness.delivery.protocol import take_claim, take_ownership
 from harness.delivery.types import with_row
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
+from harness.store.status import Owner, StopRequest
 
 Failures = list[dict[str, Any]]
 #: A job can fail many times without consuming an attempt. Only its newest failures are kept.
@@ -40,7 +42,36 @@ def record_failure(context: Context, failed: Failed) -> Deferred | Dead | NotOwn
 
 
 def write_decision(context: Context, session: Session, row: InboxRow | None, failed: Failed) -> Deferred | Dead:
-    """Write the retry decision in a transaction that holds the fence and `row`."""
+    """Write the retry decision in a transaction that holds the fence and `row`.
+
+    A pending cancellation replaces a retry. If it is binding, it also replaces any other dead letter.
+    """
+    request = _take_stop_request(context, session)
+    if request and (request.binding or failed.failure.kind is Kind.revoked):
+        failed = _as_cancelled(request)
+    return _write_decision(context, session, row, failed, request)
+
+
+def _take_stop_request(context: Context, session: Session) -> StopRequest | None:
+    statuses, sql, arrival = context.store.statuses, DirectSql.of(session), context.delivery.arrival
+    if not statuses.is_available(sql, per_job=True):
+        return None
+    if context.spec is not None and context.spec.status:
+        request = statuses.lock_outcome(sql, Owner.of(arrival))
+    else:
+        request = statuses.get_request(sql, context.delivery.key)
+    if request is not None:
+        statuses.clear_request(sql, context.delivery.key)
+    return request
+
+
+def _as_cancelled(request: StopRequest) -> Failed:
+    return Failed(build_cancellation_failure(request.message), final=Reason.revoked)
+
+
+def _write_decision(
+    context: Context, session: Session, row: InboxRow | None, failed: Failed, request: StopRequest | None = None
+) -> Deferred | Dead:
     failure, attempt = failed.failure, (row.attempts if row else 0) + 1
     earlier = row.failures if row else []
     if earlier and "lost" in earlier[-1]:
@@ -57,6 +88,8 @@ def write_decision(context: Context, session: Session, row: InboxRow | None, fai
         waited -= entry[_NOT_READY_AFTER]
     failures = add_failure(earlier, entry)
     match GiveUp(failed.final) if failed.final else decide(failure, attempt, context.policy, waited):
+        case Retry() if request is not None:
+            return _write_decision(context, session, row, _as_cancelled(request))
         case Retry(delay, spends_attempt):
             defer(context, session, row, delay, attempt if spends_attempt else attempt - 1, failures)
             if failure.changes is not None:

@@ -3,8 +3,8 @@
 import asyncio
 import inspect
 import sys
-from collections.abc import Callable, Generator, Sequence
-from functools import lru_cache, partial
+from collections.abc import Generator, Sequence
+from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
@@ -57,16 +57,11 @@ def unscoped(session: Any) -> Any:
 def run_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: bool = True) -> list[T]:
     """Execute `steps` on a synchronous session or connection, and wake the relays when it commits."""
     session = unscoped(session)
-    execute: Callable[[Statement], Sequence[Any]]
-    if is_django(session):
-        execute = partial(_execute_django, harness, session)
-    else:
-        target = session.connection() if isinstance(session, Session) and not autoflush else session
-        execute = partial(_execute, harness, target)
+    target = session.connection() if isinstance(session, Session) and not autoflush else session
     try:
         statement = next(steps)
         while True:
-            statement = steps.send(execute(statement))
+            statement = steps.send(execute(harness, target, statement))
     except StopIteration as end:
         results = list(end.value)
     mark_changed(session)
@@ -93,6 +88,11 @@ def mark_changed(session: Any) -> None:
 async def run_async(harness: Runtime, session: Any, steps: Steps[T]) -> list[T]:
     """Execute `steps` on an asynchronous session or connection."""
     return list(await unscoped(session).run_sync(lambda sync: run_steps(harness, sync, steps)))
+
+
+def execute(harness: Runtime, session: Any, statement: Statement) -> Sequence[Any]:
+    """Run one statement on a synchronous session, or on a SQLAlchemy or Django connection, and return its rows."""
+    return (_execute_django if is_django(session) else _execute)(harness, session, statement)
 
 
 def _execute(harness: Runtime, session: Session | Connection, statement: Statement) -> Sequence[Any]:

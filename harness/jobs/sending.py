@@ -5,7 +5,7 @@ this app becomes an ordinary inbox row. Any other message goes to the outbox (se
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
@@ -29,7 +29,7 @@ from harness.brokers.outbox import EVENT, get_publish_time, with_route
 from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.text import bounded, uuid7
-from harness.db.transaction import JobTransaction, current_transaction
+from harness.db.transaction import JobTransaction, current_transaction, suspended
 from harness.jobs.caller import is_async, is_django, run_steps, unscoped
 from harness.runtime import Runtime
 from harness.store.enqueue import Enqueued, Entry, Steps
@@ -74,6 +74,18 @@ def current_sink(harness: Runtime) -> Sink | None:
     if enabled is None:
         enabled = harness.settings.sends_on_commit
     return partial(_send_in_job, harness, transaction) if enabled else None
+
+
+def store_immediately(harness: Runtime) -> AbstractContextManager[None]:
+    """Commit the messages sent in the block to the inbox, unless the caller has chosen where they go."""
+    if _current_block(harness) or current_sink(harness):
+        return nullcontext()
+    return redirect(harness, partial(_send_alone, harness))
+
+
+def _send_alone(harness: Runtime, captured: Captured) -> None:
+    with suspended(), harness.database.begin("send") as own:
+        run_steps(harness, own, _insert(harness, captured))
 
 
 def is_dual_write(harness: Runtime) -> bool:
@@ -169,8 +181,14 @@ def _insert(harness: Runtime, captured: Captured) -> Steps:
     # A job whose ID is already known is published verbatim. As with any .delay(), the worker then decides whether it
     # is a duplicate or a conflict.
     if entry is None or not (yield sql.insert(harness.settings.service, [entry])):
-        entry = build_outbox_entry(harness, captured)
-        yield sql.insert_new(entry)
+        return (yield from insert_into_outbox(harness, captured))
+    return [Enqueued(entry.key.job_id)]
+
+
+def insert_into_outbox(harness: Runtime, captured: Captured) -> Steps:
+    """Yield the statement that stores a message for the relay to publish verbatim."""
+    entry = build_outbox_entry(harness, captured)
+    yield harness.store.enqueueing.insert_new(entry)
     return [Enqueued(entry.key.job_id)]
 
 

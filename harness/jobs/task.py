@@ -5,6 +5,7 @@ import inspect
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any, ClassVar, NoReturn, Self
@@ -32,8 +33,9 @@ from harness.jobs.invocation import Invocation, build_run, intercept_decorated, 
 from harness.jobs.options import OPTIONS, build_spec, check_options, declare_options, read_options
 from harness.jobs.options.messages import apply_job_options
 from harness.jobs.options.names import check_names
+from harness.jobs.options.status import STATUS
 from harness.jobs.options.values import spells_flag
-from harness.jobs.sending import is_dual_write
+from harness.jobs.sending import is_dual_write, store_immediately
 from harness.jobs.transactions import check_transaction_options
 from harness.runtime import Runtime
 
@@ -295,7 +297,14 @@ class JobTask(Task):  # type: ignore[misc]
             args, kwargs = self.signature_of_handler.write(args or (), kwargs or {})
         headers = self.job_headers(options.pop("headers", None))
         headers |= build_errback_headers(self.signature_of_handler.sent, args, kwargs or {}, options.get("parent_id"))
-        return super().apply_async(args, kwargs, task_id=task_id or uuid7(), headers=headers, **options)
+        is_stored = self._is_stored and not self.app.conf.task_always_eager
+        with store_immediately(self.harness) if is_stored else nullcontext():
+            return super().apply_async(args, kwargs, task_id=task_id or uuid7(), headers=headers, **options)
+
+    @cached_property
+    def _is_stored(self) -> bool:
+        """Whether sending the job writes it to the inbox. `spec` needs settings that a producer may lack."""
+        return bool(STATUS.read(type(self)))
 
     def apply(self, *args: Any, **options: Any) -> Any:
         """Run the job in this process. Takes the arguments of Celery's `apply`, and `tenant`."""

@@ -25,6 +25,7 @@ from harness.store.ordering import Order, Wake
 from harness.store.pauses import Pauses
 from harness.store.received import ReceivedMessages
 from harness.store.runs import Runs
+from harness.store.status import Statuses
 from harness.store.tables import tables_of
 from harness.store.tracked import TrackedTasks
 from harness.store.waiters import Waiters
@@ -56,6 +57,7 @@ class Store:
         self.alerts = Alerts(tables)
         self.heartbeats = Heartbeats(tables.presence)
         self.maintenance = Maintenance(tables.maintenance)
+        self.statuses = Statuses(tables)
         self.tracked = TrackedTasks(tables)
         self.tokens = Tokens(tables.console_tokens)
         self.bulk = Bulk(tables)

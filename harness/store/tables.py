@@ -130,6 +130,8 @@ class Tables:
     bulk_dead_letters: Table
     workers: Table
     job_counts: Table
+    job_progress: Table
+    job_outcomes: Table
     tracked_runs: Table
     task_profiles: Table
     maintenance: Table
@@ -168,6 +170,8 @@ def tables_of(schema: str) -> Tables:
         bulk_dead_letters(metadata),
         workers(metadata),
         job_counts(metadata),
+        job_progress(metadata),
+        job_outcomes(metadata),
         tracked_runs(metadata),
         task_profiles(metadata),
         maintenance(metadata),
@@ -466,6 +470,50 @@ def job_counts(metadata: MetaData) -> Table:
         Column("retried", BigInteger, nullable=False),
         PrimaryKeyConstraint("service", "slot"),
     )
+
+
+def job_progress(metadata: MetaData) -> Table:
+    """The latest run of each job with `status=True`."""
+    return _status_table(
+        "job_progress",
+        metadata,
+        "started_at",
+        Column("run", BigInteger, nullable=False),
+        Column("worker", Text, nullable=False),
+        Column("binding", Boolean, nullable=False),
+        Column("attempt", Integer, nullable=False),
+        time_column("attempted_at"),
+        Column("done", Double),
+        Column("total", Double),
+        Column("message", Text),
+    )
+
+
+def job_outcomes(metadata: MetaData) -> Table:
+    """The row for which a job's commits and its cancellation race."""
+    return _status_table(
+        "job_outcomes",
+        metadata,
+        "updated_at",
+        Column("done", Boolean, nullable=False, server_default=text("false")),
+        Column("result", LargeBinary),
+        Column("cancellation", Text),
+        Column("binding", Boolean, nullable=False, server_default=text("false")),
+    )
+
+
+def _status_table(name: str, metadata: MetaData, time: str, *columns: Column[Any]) -> Table:
+    table = Table(
+        name,
+        metadata,
+        *(Column(column, Text, nullable=False) for column in ("job_id", "consumer", "service", "task")),
+        Column("tenant", Text),
+        *columns,
+        time_column(time),
+        PrimaryKeyConstraint("job_id", "consumer"),
+    )
+    Index(f"{name}_prune_idx", table.c.service, table.c[time])
+    return table
 
 
 def tracked_runs(metadata: MetaData) -> Table:

@@ -19,6 +19,7 @@ from harness.brokers.outbox import EVENT
 from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.outcome import Outcome
+from harness.core.status import Progress
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.dev.environment import get_harness, has_database
@@ -29,6 +30,7 @@ from harness.store.tables import tables_of
 from harness.testing.application import django_connection, joined_sessions, reject_async_engine
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
 from harness.testing.clock import Clock
+from harness.testing.progress import RecordingStatuses
 from harness.testing.sent import WORKER, Sent, attribute, captured, decode_sent, dispatched
 from harness.testing.transaction import SavepointDatabase
 from harness.worker.child import CurrentDelivery
@@ -88,9 +90,11 @@ class Jobs(Assertions):
         self.settings = self.harness.settings.model_copy(update={"outage_hold": 0.1})
         self.clock = Clock(self.settings.schema_name, self.settings.service)
         self.app.loader.import_default_modules()  # register jobs that are sent by name, as a worker does
+        self._statuses = RecordingStatuses(tables_of(self.settings.schema_name))
         with ExitStack() as stack:
             stack.enter_context(attribute(self.harness, "settings", self.settings))
             stack.enter_context(attribute(self.harness, "database", self.database))
+            stack.enter_context(attribute(self.harness.store, "statuses", self._statuses))
             stack.enter_context(captured(self.app, self._take))
             stack.enter_context(joined_sessions(self.harness, self.database))
             self._until_exit = stack.pop_all()
@@ -192,6 +196,21 @@ class Jobs(Assertions):
         if isinstance(self.bind, Session):
             self.bind.expire_all()
         return Ran(job_id, name, cast(Outcome, current.outcome))
+
+    # Progress and cancellation
+
+    @property
+    def progress(self) -> list[Progress]:
+        """Every report that jobs with `status=True` have made with `job.progress()`, in order."""
+        return list(self._statuses.reports)
+
+    def cancel_at(self, done: float) -> None:
+        """Cancel the next job with `status=True` that reports this much progress, while it runs.
+
+        Args:
+            done: The least value of the first argument of `job.progress()` at which it raises `Cancelled`.
+        """
+        self._statuses.threshold = done
 
     # Replay
 

@@ -40,7 +40,9 @@ from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, 
 from harness.core.validation import find_shape_error
 from harness.delivery.context import Call
 from harness.delivery.executor import Executor, wait_if_early
+from harness.delivery.progress import Reporter
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
+from harness.jobs.options.option import warn_once
 from harness.jobs.task import JobTask
 from harness.observe import build_event
 from harness.runtime import Runtime
@@ -187,6 +189,7 @@ class CurrentDelivery:
         #: Whether the failure or retry hooks have run.
         self._hooks_called = False
         self._begun = False
+        self._reporter: Reporter | None = None
         self._attempted: Completed | Failure | None = None
 
     def trace(self, attempted: Completed | Failure | None = None) -> Reply:
@@ -274,6 +277,13 @@ class CurrentDelivery:
             Callbacks(self.harness, self.task, self.delivery, request).follow(self.outcome, self.error)
         except Unpublished as error:
             self.unrecorded = error
+
+    def get_reporter(self) -> Reporter:
+        if self._reporter is None:
+            if not self.task.spec.status:
+                warn_once(f"{self.task.name} calls job.progress(). To see it in harness.status(), set status=True.")
+            self._reporter = Reporter(self.harness.database, self.harness.store.statuses, self.delivery.key)
+        return self._reporter
 
     def call_hooks(self, request: Any, raised: Exception | None, *, traced: bool = True) -> bool:
         if self._hooks_called or self.outcome is None:

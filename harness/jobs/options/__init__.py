@@ -21,6 +21,7 @@ from harness.jobs.options.messages import apply_job_options, describe_invalid_op
 from harness.jobs.options.option import Definition, Option
 from harness.jobs.options.replays import CAN_REPLAY, MAX_AGE, MAX_REPLAYS
 from harness.jobs.options.retries import PERMANENT, POLICY, RETRY
+from harness.jobs.options.status import STATUS
 from harness.jobs.options.time_limits import SOFT_TIME_LIMIT, TIME_LIMIT
 from harness.jobs.options.together import TOGETHER
 from harness.jobs.options.values import printable
@@ -56,6 +57,7 @@ OPTIONS: tuple[Option, ...] = (
     MAX_AGE,
     ON_DEAD,
     MAX_IN_FLIGHT,
+    STATUS,
     LOCK,
     DEFER_COMMITS,
     SEND_ON_COMMIT,

@@ -6,7 +6,7 @@ import sys
 import time
 from typing import Any
 
-from . import checkpoints, contents, key_locks, order, outside
+from . import cancellation, checkpoints, contents, key_locks, order, outside
 from .search import search
 from .worlds import BAD, DEEP, DESIGN
 
@@ -16,6 +16,7 @@ SMALL: dict[str, Any] = {
     "contents": contents,
     "key locks": key_locks,
     "checkpoints": checkpoints,
+    "cancellation": cancellation,
 }
 
 

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.campaigns.model import checkpoints, contents, key_locks, order, outside
+from tests.campaigns.model import cancellation, checkpoints, contents, key_locks, order, outside
 from tests.campaigns.model.__main__ import SMALL
 
 #: A search must visit more states than this to be meaningful.
-MIN_STATES = {checkpoints: 500, contents: 2_000, key_locks: 500, order: 2_000, outside: 500}
+MIN_STATES = {cancellation: 500, checkpoints: 500, contents: 2_000, key_locks: 500, order: 2_000, outside: 500}
 DESIGNS = [
     pytest.param(model, world, id=f"{name}: {world.name}") for name, model in SMALL.items() for world in model.DESIGN
 ]
@@ -31,5 +31,5 @@ def test_known_bad_variant_violates_its_invariant(model, world, invariant):
     broken, _, path = model.search(world, (invariant,))
     assert broken == invariant, path
     assert len(path) > 2
-    if model is not checkpoints:  # its variants have the bounds of its design, which is tested above
+    if hasattr(model, "Variant"):  # the others' variants have the bounds of their design, which is tested above
         assert not model.search(replace(world, variant=model.Variant()))[0], "the design fails within the same bounds"

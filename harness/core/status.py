@@ -1,0 +1,91 @@
+"""The values that `harness.status()` and `harness.cancel()` return."""
+
+from dataclasses import dataclass
+from datetime import datetime
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+from harness.core.failure import Failure, Kind
+
+
+class JobState(StrEnum):
+    """The state of a job: `waiting`, `running`, `done`, `failed` or `cancelled`. Each equals its string."""
+
+    waiting = "waiting"
+    """It has not started, or waits for another attempt."""
+    running = "running"
+    """A worker holds a live lease on it."""
+    done = "done"
+    """It has succeeded, and its writes are committed."""
+    failed = "failed"
+    """It is a dead letter. A replay makes it wait again."""
+    cancelled = "cancelled"
+    """It was cancelled or revoked. It can be replayed like a failed job."""
+
+
+class Cancellation(StrEnum):
+    """The result of `harness.cancel()`: `cancelled`, `requested` or `too_late`. Each equals its string."""
+
+    cancelled = "cancelled"
+    """Nothing that the job wrote after its last checkpoint will commit."""
+    requested = "requested"
+    """The job is running and may still finish. It stops at its next `job.progress()`, and is not retried."""
+    too_late = "too_late"
+    """The job had already succeeded or failed."""
+
+
+class Progress(NamedTuple):
+    """The arguments of a call to `job.progress()`, as the named tuple `(done, total, message)`."""
+
+    done: float
+    total: float | None = None
+    message: str = ""
+
+    @property
+    def fraction(self) -> float | None:
+        """The completed share from 0 to 1, or None without a total."""
+        return min(self.done / self.total, 1.0) if self.total else None
+
+
+@dataclass(frozen=True, slots=True)
+class JobStatus:
+    """A snapshot of one job.
+
+    Attributes:
+        progress: The last report of its latest attempt.
+        result: The return value of a job that is done, as decoded from JSON.
+        error: The type and message of the latest failure, unless the job is done.
+        waiting_for: For a waiting job: "worker", "schedule", "retry", "pause", "ordering_key", or the name of a lock or
+            limit, such as "lock:account:7".
+        attempts: The attempts so far, including one that is running.
+        worker: The worker of the latest attempt.
+        started_at: When the first attempt started.
+        cancel_requested: Whether an unfinished job has been asked to stop.
+        dead_letter_id: The dead letter of a job that failed, was cancelled or is being replayed.
+    """
+
+    job_id: str
+    task: str
+    consumer: str
+    state: JobState
+    tenant: str | None = None
+    progress: Progress | None = None
+    result: Any = None
+    error: str | None = None
+    waiting_for: str | None = None
+    attempts: int = 0
+    worker: str | None = None
+    started_at: datetime | None = None
+    finished_at: datetime | None = None
+    cancel_requested: bool = False
+    dead_letter_id: int | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the job is done, failed or cancelled."""
+        return self.state not in (JobState.waiting, JobState.running)
+
+
+def build_cancellation_failure(message: str) -> Failure:
+    """Return the failure that the dead letter of a cancelled job records."""
+    return Failure(Kind.revoked, "Cancelled", message)

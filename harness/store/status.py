@@ -1,0 +1,236 @@
+"""SQL for a job's progress and outcome row, and for reading its status.
+
+`job_progress` is written on a second connection while the job's transaction is open. `job_outcomes` is written in that
+transaction, and by `cancel()`: whichever locks the row first wins. It comes after the inbox row in the lock order.
+"""
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from harness.core.status import Progress
+from harness.db.direct import DirectSql
+from harness.store import capabilities
+from harness.store.enqueue import Statement, with_texts
+from harness.store.fence import Key
+from harness.store.holders import RUN
+from harness.store.inbox import Arrival
+from harness.store.tables import Tables
+
+_PRIVILEGES = "SELECT, INSERT, UPDATE, DELETE"
+_JOB = "job_id = %(job_id)s AND consumer = %(consumer)s"
+#: Makes a transaction give way to any other, and skip the wait for the WAL flush.
+_BEST_EFFORT = "SELECT set_config('lock_timeout', '1s', true), set_config('synchronous_commit', 'off', true)"
+
+
+class Owner(NamedTuple):
+    """The columns that identify a job in both tables."""
+
+    job_id: str
+    consumer: str
+    service: str
+    task: str
+    tenant: str | None
+
+    @classmethod
+    def of(cls, arrival: Arrival) -> "Owner":
+        return cls(arrival.job_id, arrival.consumer, arrival.service, arrival.task, arrival.tenant)
+
+    @property
+    def key(self) -> Key:
+        return Key(self.job_id, self.consumer)
+
+
+class StopRequest(NamedTuple):
+    """A cancellation that the job has not acted on. `binding`: the caller was told that nothing more will commit."""
+
+    message: str
+    binding: bool
+
+
+class Statuses:
+    """Statements on `job_progress` and `job_outcomes`."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        self._progress, self._outcomes = tables.job_progress.fullname, tables.job_outcomes.fullname
+        self._columns, self._values = ", ".join(Owner._fields), ", ".join(f"%({name})s" for name in Owner._fields)
+        self._get_request = f"SELECT cancellation, binding FROM {self._outcomes} WHERE {_JOB}"
+        self._lock_outcome = (
+            f"INSERT INTO {self._outcomes} AS o ({self._columns}) VALUES ({self._values}) "
+            "ON CONFLICT (job_id, consumer) DO UPDATE SET updated_at = now() RETURNING cancellation, binding"
+        )
+        self._read = {full: with_texts(_build_read(tables, full), "service", "ids") for full in (False, True)}
+
+    def is_available(self, session: Session | DirectSql, *, per_job: bool = False) -> bool:
+        """Return whether the tables exist and the current role may read them."""
+        return capabilities.has(session, self._tables.job_outcomes, "SELECT", per_job=per_job)
+
+    def require(self, session: Session | DirectSql, feature: str = "status=True") -> None:
+        """Raise MissingMigration unless the current role may write to the tables."""
+        capabilities.require(session, self._tables.job_outcomes, _PRIVILEGES, feature=feature)
+
+    def start(self, sql: DirectSql, owner: Owner, run: int, worker: str, *, binding: bool) -> StopRequest | None:
+        """Record that a run has started, and forget an earlier one's progress. Return any pending cancellation."""
+        attempt = f"coalesce((SELECT attempts FROM {self._tables.inbox.fullname} WHERE {_JOB}), 0) + 1"
+        row = sql.first_row(
+            f"WITH started AS (INSERT INTO {self._progress} ({self._columns}, run, worker, binding, attempt) "
+            f"VALUES ({self._values}, %(run)s, %(worker)s, %(binding)s, {attempt}) "
+            "ON CONFLICT (job_id, consumer) DO UPDATE SET run = excluded.run, worker = excluded.worker, "
+            "binding = excluded.binding, attempt = excluded.attempt, attempted_at = now(), tenant = excluded.tenant, "
+            f"done = NULL, total = NULL, message = NULL) {self._get_request}",
+            owner._asdict() | {"run": run, "worker": worker, "binding": binding},
+        )
+        return _to_request(row)
+
+    def report(self, sql: DirectSql, key: Key, run: int, progress: Progress) -> StopRequest | None:
+        """Store a run's progress, unless a later run has started. Return the job's pending cancellation, if any."""
+        row = sql.first_row(
+            f"{_BEST_EFFORT}; WITH reported AS (UPDATE {self._progress} "
+            f"SET done = %(done)s, total = %(total)s, message = %(message)s WHERE {_JOB} AND run = %(run)s) "
+            + self._get_request,
+            key._asdict() | progress._asdict() | {"run": run},
+        )
+        return _to_request(row)
+
+    def get_request(self, sql: DirectSql, key: Key) -> StopRequest | None:
+        """Return the job's pending cancellation, if any."""
+        return _to_request(sql.first_row(self._get_request, key._asdict()))
+
+    def lock_outcome(self, sql: DirectSql, owner: Owner) -> StopRequest | None:
+        """Keep `cancel()` waiting until this transaction ends. Return the cancellation that came first, if any."""
+        return _to_request(sql.first_row(self._lock_outcome, owner._asdict()))
+
+    def finish(self, sql: DirectSql, owner: Owner, result: bytes | None, *, unless_cancelled: bool) -> bool:
+        """Lock the outcome row and store the result. Return False if a cancellation prevents that."""
+        condition = "WHERE o.cancellation IS NULL " if unless_cancelled else ""
+        statement = (
+            f"INSERT INTO {self._outcomes} AS o ({self._columns}, done, result, updated_at) "
+            f"VALUES ({self._values}, true, %(result)s, clock_timestamp()) "
+            "ON CONFLICT (job_id, consumer) DO UPDATE SET done = true, "
+            "result = excluded.result, tenant = excluded.tenant, cancellation = NULL, binding = false, "
+            f"updated_at = excluded.updated_at {condition}RETURNING 1"
+        )
+        return sql.first_row(statement, owner._asdict() | {"result": result}) is not None
+
+    def request_stop(self, sql: DirectSql, owner: Owner, request: StopRequest) -> None:
+        """Write a cancellation, after any commit in progress. The caller must then check that the job is unfinished."""
+        sql.first_row(
+            f"INSERT INTO {self._outcomes} AS o ({self._columns}, cancellation, binding) "
+            f"VALUES ({self._values}, %(message)s, %(binding)s) ON CONFLICT (job_id, consumer) DO UPDATE SET "
+            "cancellation = coalesce(o.cancellation, excluded.cancellation), binding = o.binding OR excluded.binding, "
+            "updated_at = now() RETURNING 1",
+            owner._asdict() | request._asdict(),
+        )
+
+    def clear_request(self, sql: DirectSql, key: Key) -> None:
+        """Delete a cancellation that has been acted on, so that it does not stop a replay."""
+        sql.first_row(f"DELETE FROM {self._outcomes} WHERE {_JOB} RETURNING 1", key._asdict())
+
+    def read(self, service: str, ids: str, *, extended: bool) -> Statement:
+        """Read every table's view of the job IDs in the JSON array `ids`, in one snapshot. One row per consumer.
+
+        Without `extended`, the tables of this module and the leases are treated as empty.
+        """
+        return Statement(self._read[extended], {"service": service, "ids": ids})
+
+    def read_message(self, key: Key, letter_id: int | None) -> Statement:
+        """Read a job's message and its `failures`, as JSON text, from its inbox row or else from a dead letter."""
+        columns = "body, content_type, content_encoding, headers, properties, queue, CAST(failures AS text) AS failures"
+        query = text(
+            f"SELECT 1 AS rank, {columns} FROM {self._tables.inbox.fullname} "
+            "WHERE consumer = :consumer AND job_id = :job_id "
+            f"UNION ALL SELECT 2, {columns} FROM {self._tables.dead_letters.fullname} WHERE id = :letter_id ORDER BY 1"
+        )
+        return Statement(query, key._asdict() | {"letter_id": letter_id})
+
+    def probe_fences(self, session: Session, job_id: str, consumers: Sequence[str]) -> None:
+        """Wait for the job's uncommitted fences, which no query can see. The transaction must be rolled back."""
+        insert = text(
+            f"INSERT INTO {self._tables.processed_jobs.fullname} (job_id, consumer, state) "
+            "SELECT :job_id, unnest(CAST(:consumers AS text[])), 'waiting' ON CONFLICT DO NOTHING"
+        )
+        session.execute(insert, {"job_id": job_id, "consumers": list(consumers)})
+
+    def prune(self, session: Session, service: str, ttl: timedelta, limit: int) -> int:
+        """Delete up to `limit` rows of each table whose job ended over `ttl` ago. Return the larger count."""
+        t, same = self._tables, "x.job_id = s.job_id AND x.consumer = s.consumer"
+        unneeded = (
+            f"(SELECT 1 FROM {t.inbox.fullname} x WHERE {same}) IS NULL "
+            f"AND (SELECT 1 FROM {t.dead_letters.fullname} x WHERE {same} AND x.resolved_at IS NULL) IS NULL "
+            f"AND (SELECT 1 FROM {t.processed_jobs.fullname} x WHERE {same} AND x.processed_at > now() - :ttl) IS NULL"
+        )
+        counts = []
+        for table, column in ((self._progress, "started_at"), (self._outcomes, "updated_at")):
+            statement = text(
+                f"WITH gone AS (DELETE FROM {table} WHERE ctid = ANY(ARRAY(SELECT s.ctid FROM {table} s "
+                f"WHERE s.service = :service AND s.{column} < now() - :ttl AND {unneeded} "
+                "LIMIT :limit FOR UPDATE OF s SKIP LOCKED)) RETURNING 1) SELECT count(*) FROM gone"
+            )
+            counts.append(int(session.scalar(statement, {"service": service, "ttl": ttl, "limit": limit})))
+        return max(counts)
+
+
+def _to_request(row: Any) -> StopRequest | None:
+    return None if row is None or row[0] is None else StopRequest(row[0], row[1])
+
+
+_EXTENDED_COLUMNS = (
+    "p.task AS run_task", "p.tenant AS run_tenant", "p.worker", "p.binding AS run_is_binding",
+    "p.attempt", "p.started_at", "p.attempted_at",
+    "p.done AS progress_done", "p.total AS progress_total", "p.message AS progress_message",
+    "o.task AS outcome_task", "o.tenant AS outcome_tenant", "o.done AS has_result", "o.result", "o.cancellation",
+    "o.binding", "o.updated_at AS outcome_at", "h.worker AS leased_by",
+)  # fmt: skip
+
+
+def _build_read(t: Tables, extended: bool) -> str:
+    inbox, fences, letters = t.inbox.fullname, t.processed_jobs.fullname, t.dead_letters.fullname
+
+    def join(table: str, alias: str, condition: str = "") -> str:
+        # LATERAL with a LIMIT keeps the planner from hashing a whole table for a long list of IDs.
+        same = f"{alias}.job_id = k.job_id AND {alias}.consumer = k.consumer"
+        return f"LEFT JOIN LATERAL (SELECT * FROM {table} {alias} WHERE {same} {condition} LIMIT 1) {alias} ON true"
+
+    sources = [(fences, ""), (letters, "AND x.service = :service")]
+    sources.append((inbox, "AND x.consumer = ANY(ARRAY(SELECT consumer FROM consumers))"))
+    columns = ", ".join(f"NULL AS {column.replace('.', ' ').split()[-1]}" for column in _EXTENDED_COLUMNS)
+    joins = ""
+    if extended:
+        sources += [(t.job_progress.fullname, ""), (t.job_outcomes.fullname, "")]
+        live = f"AND h.name = '{RUN}' AND h.generation IN (p.run, i.generation) AND h.expires_at > clock_timestamp()"
+        joins = " ".join(
+            (
+                join(t.job_progress.fullname, "p"),
+                join(t.job_outcomes.fullname, "o"),
+                join(t.holders.fullname, "h", live),
+            )
+        )
+        columns = ", ".join(_EXTENDED_COLUMNS)
+    found = " UNION ".join(
+        f"SELECT x.consumer FROM {table} x WHERE x.job_id = ids.job_id {condition}" for table, condition in sources
+    )
+    # The inbox is indexed by consumer first, so `consumers` skips through that index.
+    return f"""
+        WITH RECURSIVE consumers AS (
+            SELECT min(consumer) AS consumer FROM {inbox}
+            UNION ALL SELECT (SELECT min(x.consumer) FROM {inbox} x WHERE x.consumer > c.consumer)
+            FROM consumers c WHERE c.consumer IS NOT NULL
+        ), k AS MATERIALIZED (
+            SELECT ids.job_id, found.consumer FROM json_array_elements_text(CAST(:ids AS json)) AS ids (job_id),
+                LATERAL ({found}) found
+            WHERE split_part(found.consumer, '/', 1) = :service
+        )
+        SELECT k.job_id, k.consumer, f.state AS fence, f.processed_at, f.result AS fence_result,
+            i.task AS row_task, i.tenant AS row_tenant, i.attempts AS row_attempts, i.relay_error,
+            i.available_at > clock_timestamp() AS is_early, i.letter_id AS replay_of,
+            i.failures -> -1 ->> 'error_type' AS row_error_type, i.failures -> -1 ->> 'message' AS row_error,
+            d.id AS letter_id, d.task AS letter_task, d.tenant AS letter_tenant, d.reason, d.status AS letter_status,
+            d.attempts AS letter_attempts, d.error_type, d.error_message, d.updated_at AS letter_at, {columns}
+        FROM k {join(fences, "f")} {join(inbox, "i")}
+        {join(letters, "d", "AND d.service = :service ORDER BY d.id + 0 DESC")} {joins}
+        ORDER BY k.job_id, k.consumer
+    """

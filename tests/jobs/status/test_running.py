@@ -1,0 +1,109 @@
+"""Watching and cancelling jobs on a worker, in the cases that do not depend on the adapter."""
+
+import os
+import signal
+
+import pytest
+
+from tests.campaigns.cancellation.race import race
+from tests.jobs.status.site import open_site
+from tests.rigs.workers import until
+
+
+@pytest.fixture(scope="module")
+def site(servers, tmp_path_factory):
+    with open_site(servers, tmp_path_factory.mktemp("status"), "factory-psycopg2") as opened:
+        for name in ("without_status", "external", "another"):
+
+            @opened.harness.job(name=name, shared=False)
+            def job() -> None: ...
+
+        yield opened
+
+
+def test_cancellations_around_the_commit_give_true_answers(site):
+    answers = race(site, 40)
+    assert set(answers) == {("cancelled", 0), ("too_late", 1)}
+
+
+@pytest.mark.parametrize("task", ["swallows_cancelled", "fails_later", "dies"])
+def test_cancelled_job_ends_as_cancelled_whatever_its_handler_does(site, task):
+    with site.running(task) as job_id:
+        assert [site.harness.cancel(job_id, actor="ada", reason="no") for _ in range(2)] == ["cancelled"] * 2
+    assert (site.wait(job_id).attempts, site.notes(job_id)) == (1, [])
+    letter = site.state.letter(job_id)
+    assert (letter.reason, letter.error_type, letter.error_message) == ("revoked", "Cancelled", "by ada: no")
+    actions = site.state.sql("SELECT action FROM core.audit_log WHERE job_id = :id ORDER BY id", id=job_id)
+    assert actions == [("cancelled",), ("dead_lettered",)]
+
+
+def test_failed_job_shows_its_error(site):
+    found = site.wait(site.send("fails_later"))
+    assert (found.state, found.error, found.attempts) == ("failed", "ValueError: boom", 3)
+    assert site.harness.cancel(found.job_id) == "too_late"
+
+
+def test_other_tenant_can_neither_see_nor_cancel_a_running_job(site):
+    with site.running("reports", tenant="acme") as job_id:
+        assert site.harness.status(job_id, tenant="other") is None
+        assert site.harness.cancel(job_id, tenant="other") is None
+    assert site.wait(job_id).state == "done"
+
+
+def test_job_is_done_at_its_early_commit_and_gets_its_result_later(site):
+    with site.running("commits_early") as job_id:
+        assert (site.harness.status(job_id).state, site.harness.cancel(job_id)) == ("done", "too_late")
+    until(lambda: site.harness.status(job_id).result == "late")
+
+
+def test_last_of_many_reports_from_a_thread_is_stored(site):
+    with site.running("reports_often") as job_id:
+        until(lambda: site.harness.status(job_id).progress.done == 5000)
+
+
+def test_job_succeeds_although_its_progress_cannot_be_stored(site):
+    site.state.sql("ALTER TABLE core.job_progress ADD CONSTRAINT broken CHECK (done IS NULL) NOT VALID")
+    try:
+        found = site.wait(site.send("reports"))
+    finally:
+        site.state.sql("ALTER TABLE core.job_progress DROP CONSTRAINT broken")
+    assert (found.state, found.progress) == ("done", None)
+
+
+def test_external_job_is_only_asked_to_stop(site):
+    with site.running("external") as job_id:
+        assert (site.harness.status(job_id).state, site.harness.cancel(job_id)) == ("running", "requested")
+    assert (site.wait(job_id).result, site.notes(job_id)) == ("charged", ["a"])
+
+
+@pytest.mark.parametrize(("job_id", "state"), [("checks", "cancelled"), ("fails", "cancelled"), ("ignores", "done")])
+def test_job_without_status_is_only_asked_to_stop(site, job_id, state):
+    with site.running("without_status", job_id=job_id):
+        assert site.harness.status(job_id) is None
+        assert site.harness.cancel(job_id) == "requested"
+    found = site.wait(job_id)
+    assert (found.state, found.attempts) == (state, 1)
+
+
+def test_job_without_status_writes_only_its_fence(site):
+    job_id = site.wait(site.send("without_status", task_id="checks-only")).job_id
+    for table in ("job_progress", "job_outcomes", "holders"):
+        assert site.state.sql(f"SELECT FROM core.{table} WHERE job_id = :id", id=job_id) == []
+
+
+def test_cancelled_waiting_job_calls_its_errback(site):
+    job_id = site.send("reports", countdown=3600, link_error=site.harness.app.signature("errback"))
+    assert until(lambda: site.harness.status(job_id)).waiting_for == "schedule"
+    assert site.harness.cancel(job_id) == "cancelled"
+    assert until(lambda: site.notes(job_id)) == ["errback"]
+
+
+def test_job_of_a_frozen_worker_is_not_shown_as_running(site):
+    with site.running("reports") as job_id:
+        os.killpg(site.process.pid, signal.SIGSTOP)
+        try:
+            until(lambda: site.harness.status(job_id).state == "waiting")
+            assert site.harness.cancel(job_id) == "cancelled"
+        finally:
+            os.killpg(site.process.pid, signal.SIGCONT)
+    assert (site.wait(job_id).state, site.notes(job_id)) == ("cancelled", [])
