@@ -2,6 +2,7 @@
 
 import os
 import re
+from importlib.util import find_spec
 from pathlib import Path
 from pkgutil import resolve_name
 
@@ -106,5 +107,7 @@ def test_named_paths_and_imports_exist(page: Path) -> None:
     paths = set(re.findall(rf"(?<![\w./-])(?:{FOLDERS})/[\w./-]*\w", text))
     assert {path for path in paths if not (ROOT / path).exists()} == set()
     for dotted in re.findall(r"(?<![\w./])harness(?:\.\w+){2,}", text):
-        if dotted.split(".")[1] not in OF_THE_OBJECT:
+        if dotted.startswith("harness.contrib.django.backend.") and not find_spec("django.tasks"):
+            assert f"class {dotted.rpartition('.')[2]}(" in (ROOT / "harness/contrib/django/backend.py").read_text()
+        elif dotted.split(".")[1] not in OF_THE_OBJECT:
             resolve_name(dotted)

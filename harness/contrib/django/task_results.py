@@ -1,0 +1,167 @@
+"""Build the `TaskResult`s of `django.tasks` from the harness's tables.
+
+An unfinished or failed task is described by its stored message. A successful one has no message left, so its job
+returns the whole `TaskResult` as JSON.
+"""
+
+import builtins
+import json
+from dataclasses import asdict, replace
+from datetime import datetime
+from typing import Any
+
+from django.conf import settings
+from django.db import connections
+from django.tasks import Task, TaskResult, TaskResultStatus
+from django.tasks.base import TaskError
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from harness.admin.status import build_status, read_rows
+from harness.app import Harness
+from harness.brokers.messages import decode_arguments
+from harness.contrib.django.project import get_alias
+from harness.core.status import JobState
+from harness.jobs.caller import execute
+from harness.store.fence import Key
+from harness.store.inbox import load_message
+
+#: The message header that holds the value of `describe`.
+HEADER = "harness_django_task"
+_STATUSES = {JobState.waiting: TaskResultStatus.READY, JobState.running: TaskResultStatus.RUNNING}
+_TIMES = ("started_at", "last_attempted_at", "finished_at")
+
+
+def build_ready(task: Task, result_id: str, args: Any, kwargs: Any, backend: str) -> TaskResult:
+    """Return the result of a task that is being enqueued. Raises TypeError for arguments that are not JSON."""
+    fields = {"args": args, "kwargs": kwargs, "backend": backend, "errors": [], "worker_ids": []}
+    times = dict.fromkeys(_TIMES) | {"enqueued_at": timezone.now()}
+    return TaskResult(task=task, id=result_id, status=TaskResultStatus.READY, **fields, **times)
+
+
+def build_running(
+    task: Task, result_id: str, args: Any, kwargs: Any, details: str | None, worker: str, earlier: TaskResult | None
+) -> TaskResult:
+    """Return the result of an attempt that starts now. `earlier` supplies the failures of the previous ones."""
+    now, errors = timezone.now(), earlier.errors if earlier else []
+    return replace(
+        _restore(task, result_id, args, kwargs, details),
+        status=TaskResultStatus.RUNNING,
+        started_at=earlier.started_at if earlier else now,
+        last_attempted_at=now,
+        errors=errors,
+        worker_ids=[*(earlier.worker_ids[: len(errors)] if earlier else ()), worker],
+    )
+
+
+def with_return_value(result: TaskResult, value: Any) -> TaskResult:
+    """Set a result's return value in place, as Django's own backends do."""
+    object.__setattr__(result, "_return_value", value)
+    return result
+
+
+def describe(result: TaskResult) -> str:
+    """Serialize how a task was enqueued."""
+    task = result.task
+    fields = {"backend": result.backend, "priority": task.priority, "queue_name": task.queue_name}
+    return json.dumps(fields | {"run_after": _format(task.run_after), "enqueued_at": _format(result.enqueued_at)})
+
+
+def dump(result: TaskResult) -> dict[str, Any]:
+    """Convert a successful result to JSON types."""
+    return {
+        HEADER: describe(result),
+        "args": result.args,
+        "kwargs": result.kwargs,
+        "return_value": result.return_value,
+        "errors": [asdict(error) for error in result.errors],
+        "worker_ids": result.worker_ids,
+        **{name: _format(getattr(result, name)) for name in _TIMES},
+    }
+
+
+def load(harness: Harness, result_id: str, *, own: bool = False) -> TaskResult | None:
+    """Read a result on Django's connection or, with `own`, on the harness's. Return None if it is unknown."""
+    with harness.database.begin("status") as session:
+        reader = session if own else connections[get_alias(harness)]
+        for _ in range(2):  # the task may succeed between the two statements
+            if not (rows := read_rows(harness, session, [result_id], reader)):
+                return None
+            status = build_status(harness, rows[0])
+            if (task := _import_task(status.task)) is None:
+                return None
+            if status.state is JobState.done:
+                return _load_successful(task, result_id, status.result)
+            key = Key(status.job_id, status.consumer)
+            if stored := execute(harness, reader, harness.store.statuses.read_message(key, rows[0].letter_id)):
+                return _load_unsuccessful(harness, task, rows[0], stored[0])
+    return None
+
+
+def _import_task(path: str) -> Task | None:
+    try:
+        found = import_string(path)
+    except ImportError:
+        return None
+    return found if isinstance(found, Task) else None
+
+
+def _load_successful(task: Task, result_id: str, stored: Any) -> TaskResult | None:
+    if not isinstance(stored, dict):
+        return None  # pruned or erased
+    result = replace(
+        _restore(task, result_id, stored["args"], stored["kwargs"], stored[HEADER]),
+        status=TaskResultStatus.SUCCESSFUL,
+        errors=[TaskError(**error) for error in stored["errors"]],
+        worker_ids=stored["worker_ids"],
+        **{name: _parse(stored[name]) for name in _TIMES},
+    )
+    return with_return_value(result, stored["return_value"])
+
+
+def _load_unsuccessful(harness: Harness, task: Task, row: Any, stored: Any) -> TaskResult:
+    status, message, failures = build_status(harness, row), load_message(stored), json.loads(stored.failures)
+    try:
+        args, kwargs = decode_arguments(harness.app, message)
+    except Exception:  # erased
+        args, kwargs = (), {}
+    workers = [failure.get("worker", "") for failure in failures] if row.started_at else []
+    return replace(
+        _restore(task, status.job_id, args, kwargs, message.headers.get(HEADER)),
+        status=_STATUSES.get(status.state, TaskResultStatus.FAILED),
+        started_at=_localize(row.started_at),
+        last_attempted_at=_localize(row.attempted_at),
+        finished_at=_localize(status.finished_at),
+        errors=[_build_error(failure) for failure in failures],
+        worker_ids=[*workers, status.worker] if status.state is JobState.running else workers,
+    )
+
+
+def _build_error(failure: dict[str, Any]) -> TaskError:
+    """Convert a recorded failure. One without an exception, such as a crash, gets the class that errbacks see."""
+    name = failure["error_type"]
+    if "." not in name:
+        known = {"Cancelled": "harness.Cancelled"}.get(name, "harness.canvas.callbacks.DeadLettered")
+        name = f"builtins.{name}" if hasattr(builtins, name) else known
+    traceback = failure.get("traceback") or f"{failure['error_type']}: {failure['message']}"
+    return TaskError(exception_class_path=name, traceback=traceback)
+
+
+def _restore(task: Task, result_id: str, args: Any, kwargs: Any, details: str | None) -> TaskResult:
+    """Return a result as it was when it was enqueued. `details` is None for a message that was sent through Celery."""
+    fields = json.loads(details) if details else {}
+    enqueued_at, run_after = _parse(fields.pop("enqueued_at", None)), _parse(fields.pop("run_after", None))
+    task = task.using(**fields, run_after=run_after)
+    return replace(build_ready(task, result_id, args, kwargs, task.backend), enqueued_at=enqueued_at)
+
+
+def _format(moment: datetime | None) -> str | None:
+    return moment.isoformat() if moment else None
+
+
+def _parse(text: str | None) -> datetime | None:
+    return datetime.fromisoformat(text) if text else None
+
+
+def _localize(moment: datetime | None) -> datetime | None:
+    return timezone.make_naive(moment) if moment and timezone.is_aware(moment) and not settings.USE_TZ else moment
