@@ -308,27 +308,15 @@ def _write(
             raise _AlreadyExists(None if fence is None else fence.digest)
         if (row := store.inbox.find(session, key)) is not None:
             raise _AlreadyExists(row.digest or json_digest(row.message))
-        letter_id = store.dead_letters.write(
+        return store.dead_letters.record(
             session,
             arrival,
-            reason=reason,
-            attempts=0,
+            reason,
+            [entry],
             deliveries=0,
-            failures=[entry],
             payload=jsonable({**step.view, "parent": dict(step.parent)}),
+            details={"comes_after": step.parent["job_id"]},
         )
-        store.audit.write(
-            session,
-            service=step.service,
-            actor=worker or "harness",
-            action="dead_lettered",
-            letter_id=letter_id,
-            consumer=key.consumer,
-            job_id=key.job_id,
-            reason=str(reason),
-            details={"attempts": 0, "error_type": failure.error_type, "comes_after": step.parent["job_id"]},
-        )
-    return letter_id
 
 
 def get_reason(failure: Failure) -> Reason:

@@ -96,7 +96,7 @@ def _write_decision(
                 context.store.inbox.change_message(session, context.delivery.key, failure.changes)
             return Deferred(attempt, delay, failure, spends_attempt)
         case GiveUp(reason):
-            return Dead(reason, attempt, failure, _write_dead_letter(context, session, row, reason, attempt, failures))
+            return Dead(reason, attempt, failure, _write_dead_letter(context, session, row, reason, failures))
 
 
 def defer(
@@ -113,35 +113,18 @@ def defer(
 
 
 def _write_dead_letter(
-    context: Context, session: Session, row: InboxRow | None, reason: Reason, attempts: int, failures: Failures
+    context: Context, session: Session, row: InboxRow | None, reason: Reason, failures: Failures
 ) -> int:
     store, delivery = context.store, context.delivery
     store.fence.set_state(session, delivery.key, FenceState.DEAD)
     if row is not None or not evict_conflicting_row(session, store, delivery.arrival):
         store.inbox.remove(session, delivery.key)
-    letter_id = store.dead_letters.write(
-        session,
-        with_row(delivery.arrival, row) if row else delivery.arrival,
-        reason=reason,
-        attempts=attempts,
-        deliveries=row.deliveries if row else 1,
-        failures=failures,
-        payload=jsonable(context.payload),
-    )
+    arrival, deliveries = (with_row(delivery.arrival, row), row.deliveries) if row else (delivery.arrival, 1)
+    payload = jsonable(context.payload)
+    letter_id = store.dead_letters.record(session, arrival, reason, failures, deliveries=deliveries, payload=payload)
     if row is not None and row.position is not None:
         blocks = context.spec is not None and context.spec.on_dead == "block"
         store.order.keep_position(session, letter_id, row.position, blocks=blocks)
-    store.audit.write(
-        session,
-        service=delivery.arrival.service,
-        actor=delivery.worker or "harness",
-        action="dead_lettered",
-        letter_id=letter_id,
-        consumer=delivery.key.consumer,
-        job_id=delivery.key.job_id,
-        reason=str(reason),
-        details={"attempts": attempts, "error_type": failures[-1]["error_type"]},
-    )
     return letter_id
 
 

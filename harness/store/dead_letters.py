@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
@@ -254,6 +254,37 @@ class DeadLetters:
 
     def __init__(self, table: Table, audit: AuditLog) -> None:
         self.table, self.audit = table, audit
+
+    def record(
+        self,
+        session: Session,
+        arrival: Arrival,
+        reason: Reason,
+        failures: Sequence[dict[str, Any]],
+        *,
+        deliveries: int = 1,
+        payload: Any = None,
+        details: Mapping[str, Any] | None = None,
+    ) -> int:
+        """Write a dead letter and its audit row, in a transaction that holds the job's fence. Return its ID.
+
+        The attempt and the worker are those of the last failure. `details` are added to the audit row's.
+        """
+        last = failures[-1]
+        counts = {"attempts": last["attempt"], "deliveries": deliveries}
+        letter_id = self.write(session, arrival, reason=reason, failures=failures, payload=payload, **counts)
+        self.audit.write(
+            session,
+            service=arrival.service,
+            actor=last["worker"] or "harness",
+            action=Action.dead_lettered,
+            letter_id=letter_id,
+            consumer=arrival.consumer,
+            job_id=arrival.job_id,
+            reason=str(reason),
+            details={"attempts": last["attempt"], "error_type": last["error_type"], **(details or {})},
+        )
+        return letter_id
 
     def write(
         self,

@@ -48,20 +48,7 @@ def record_failure(session: Session, store: Store, run: Run, failure: Failure) -
     reason = _REASONS.get(failure.kind, Reason.exhausted)
     context = {"at": datetime.now(UTC).isoformat(), "attempt": run.attempt, "worker": run.worker, "run": run.id}
     failures = [failure.to_dict() | context]
-    letter_id = store.dead_letters.write(
-        session, arrival, reason=reason, attempts=run.attempt, deliveries=1, failures=failures, payload=None
-    )
-    store.audit.write(
-        session,
-        service=run.service,
-        actor=run.worker,
-        action="dead_lettered",
-        letter_id=letter_id,
-        consumer=key.consumer,
-        job_id=key.job_id,
-        reason=str(reason),
-        details={"attempts": run.attempt, "error_type": failure.error_type},
-    )
+    letter_id = store.dead_letters.record(session, arrival, reason, failures)
     return build_event(arrival, Dead(reason, run.attempt, failure, letter_id))
 
 
