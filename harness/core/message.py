@@ -41,16 +41,22 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class MessageChanges:
-    """The changes that `retry()` requests for later attempts. The body never changes."""
+    """The changes that `retry()` requests for later attempts.
+
+    Only a job with `atomic=False` can change its arguments. `digest` is then that of the arguments in `body`.
+    """
 
     queue: str | None = None
     priority: int | None = None
     headers: dict[str, Any] = field(default_factory=dict, hash=False)
+    body: bytes | None = field(default=None, repr=False)
+    digest: bytes | None = None
 
     def apply(self, message: Message) -> Message:
         """Return `message` with these changes."""
         return replace(
             message,
+            body=self.body or message.body,
             queue=self.queue or message.queue,
             headers=message.headers | self.headers,
             properties=message.properties | ({} if self.priority is None else {"priority": self.priority}),

@@ -431,6 +431,7 @@ def parse_claim_number(text: str) -> int:
 class RunningDelivery(Protocol):
     """A delivery that this process has begun to work on. `outcome` is None until it is committed."""
 
+    delivery: Delivery
     outcome: Outcome | None
 
     def begins(self, task: Any) -> bool:

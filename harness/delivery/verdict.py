@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Kind, Reason
-from harness.core.message import jsonable
+from harness.core.message import MessageChanges, jsonable
 from harness.core.outcome import Dead, Deferred
 from harness.core.policy import GiveUp, Retry, decide
 from harness.core.status import build_cancellation_failure
@@ -17,6 +17,7 @@ from harness.delivery.conflicts import evict_conflicting_row, utc_now
 from harness.delivery.context import Context, Failed, Held, NotOwner, Rollback
 from harness.delivery.protocol import take_claim, take_ownership
 from harness.delivery.types import with_row
+from harness.deprecated.digests import ORIGINAL_DIGEST, link_digests
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
 from harness.store.status import Owner, StopRequest
@@ -93,10 +94,19 @@ def _write_decision(
         case Retry(delay, spends_attempt):
             defer(context, session, row, delay, attempt if spends_attempt else attempt - 1, failures)
             if failure.changes is not None:
-                context.store.inbox.change_message(session, context.delivery.key, failure.changes)
+                _change_message(context, session, failure.changes)
             return Deferred(attempt, delay, failure, spends_attempt)
         case GiveUp(reason):
             return Dead(reason, attempt, failure, _write_dead_letter(context, session, row, reason, failures))
+
+
+def _change_message(context: Context, session: Session, changes: MessageChanges) -> None:
+    store, key = context.store, context.delivery.key
+    if changes.digest and (fence := store.fence.get(session, key)) and fence.digest:
+        # Neither the first message nor the new one is a conflict if it is delivered again.
+        link = {ORIGINAL_DIGEST: link_digests(fence.digest, changes.digest)}
+        changes = replace(changes, headers=changes.headers | link)
+    store.inbox.change_message(session, key, changes)
 
 
 def defer(

@@ -2,19 +2,25 @@
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
 from celery import Task
 from celery.app.task import Context
 from celery.exceptions import MaxRetriesExceededError, Retry
+from celery.utils.saferepr import saferepr
+from kombu.serialization import dumps, registry
 from pydantic import BaseModel, Field, NonNegativeFloat, ValidationError
 
+from harness.brokers.messages import as_bytes, decode_arguments, decode_payload
 from harness.core.errors import InvalidPayload, RetryLater, UsageError
 from harness.core.failure import Failure, Kind, request_retry
-from harness.core.message import MessageChanges
+from harness.core.message import MessageChanges, digest
 from harness.core.policy import GiveUp, decide
 from harness.core.text import safe_repr
+from harness.core.validation import Arguments
+from harness.delivery.types import CURRENT_DELIVERY
 from harness.jobs.invocation import CURRENT_INVOCATION
 from harness.jobs.options import describe_invalid_option
 
@@ -51,27 +57,29 @@ class _Retry(Retry):  # type: ignore[misc]
         self.attempts, self.changes = attempts, changes
 
 
-def check_arguments(task: Task, args: Any, kwargs: Any) -> None:
-    """Raise `UsageError` if `retry()` was given arguments that differ from the job's."""
+def find_new_arguments(task: Task, args: Any, kwargs: Any) -> Arguments | None:
+    """Return the arguments given to `retry()` if they differ from the job's. Raises `UsageError` if it is atomic."""
     if (args is None and kwargs is None) or task.request.called_directly:
-        return
+        return None
     signature = task.signature_of_handler
     current = task.request.args or (), task.request.kwargs or {}
     requested = current[0] if args is None else args, current[1] if kwargs is None else kwargs
     for candidate in (requested, (args or (), kwargs or {})):
         try:
             if signature.by_name(*signature.validate(*candidate)) == signature.by_name(*signature.validate(*current)):
-                return
+                return None
         except InvalidPayload:
             continue
+    if not task.spec.atomic:
+        return tuple(requested[0]), dict(requested[1])
     raise UsageError(
         "retry() cannot change a job's arguments: this attempt is rolled back, so new arguments could skip its work. "
-        "Enqueue a new job and return, or count attempts with self.request.retries."
+        "Enqueue a new job and return, count attempts with self.request.retries, or set atomic=False."
     )
 
 
 def build_exception(
-    task: Task, exc: Any, when: datetime | float | None, max_retries: int | None, options: Mapping[str, Any]
+    task: Task, exc: Any, when: datetime | float | None, max_retries: int | None, changes: MessageChanges | None
 ) -> BaseException:
     """Return the exception that `retry()` raises: `Retry`, or the final error if no attempt is left."""
     exc = exc() if isinstance(exc, type) else exc
@@ -79,7 +87,7 @@ def build_exception(
         return exc
     limit = task.max_retries if max_retries is None else max_retries
     attempts = None if limit is BY_POLICY else math.inf if limit is None else limit + 1
-    retry: BaseException = _Retry(exc, when, attempts, _parse_changes(task, options))
+    retry: BaseException = _Retry(exc, when, attempts, changes)
     invocation = CURRENT_INVOCATION.get()
     if invocation is None or invocation.task is not task:
         return retry
@@ -97,6 +105,23 @@ def build_exception(
     # Celery has published the retry by now, so catching the exception does not cancel it.
     invocation.pending_error = retry
     return retry
+
+
+def build_changes(task: Task, arguments: Arguments | None, options: Mapping[str, Any]) -> MessageChanges | None:
+    """Return what `retry()` changes in the job's message. Raises `UsageError` for an option that cannot be applied."""
+    changes, current = _parse_changes(task, options), CURRENT_DELIVERY.get()
+    if arguments is None or current is None or task.request.is_eager:
+        return changes
+    message = current.delivery.arrival.message
+    if "task" not in message.headers:
+        raise UsageError("retry() cannot change the arguments of a protocol 1 message. Send a new job instead.")
+    args, kwargs = task.signature_of_handler.write(*arguments)
+    embed = decode_payload(message, task.harness.accepts)[2]
+    body = as_bytes(dumps([args, kwargs, embed], registry.type_to_name[message.content_type])[2])
+    amqp, changes = task.app.amqp, changes or MessageChanges()
+    headers = changes.headers | {"compression": None, "argsrepr": saferepr(args, amqp.argsrepr_maxsize)}
+    changes = replace(changes, body=body, headers=headers | {"kwargsrepr": saferepr(kwargs, amqp.kwargsrepr_maxsize)})
+    return replace(changes, digest=digest(*decode_arguments(task.app, changes.apply(message))))
 
 
 def _parse_changes(task: Task, options: Mapping[str, Any]) -> MessageChanges | None:

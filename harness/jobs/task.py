@@ -331,13 +331,13 @@ class JobTask(Task):  # type: ignore[misc]
         max_retries: int | None = None,
         **options: Any,
     ) -> Any:
-        """Roll back this attempt and schedule another through the inbox.
+        """End this attempt, rolling back the job's transaction, and schedule another through the inbox.
 
         Args:
-            args: Must be omitted or unchanged: a job keeps its arguments.
-            kwargs: Must be omitted or unchanged.
+            args: Must be omitted or unchanged, unless the job has `atomic=False`.
+            kwargs: As for `args`.
             exc: The error to record for this attempt. A permanent error ends the job.
-            throw: Ignored. This method always raises.
+            throw: With `atomic=False`, pass `False` to continue and retry after the handler has returned.
             eta: When to run again.
             countdown: Seconds to wait. Defaults to `default_retry_delay`.
             max_retries: Overrides the task's `max_retries`. If neither is set, the policy decides.
@@ -346,12 +346,15 @@ class JobTask(Task):  # type: ignore[misc]
         Raises:
             Retry: Another attempt is allowed.
             MaxRetriesExceededError: No attempt is left. If `exc` is given, it is raised instead.
-            UsageError: The arguments were changed, or an option cannot be applied.
+            UsageError: The arguments of an atomic job were changed, or an option cannot be applied.
         """
         if not self.is_job:
             return super().retry(args, kwargs, exc, throw, eta, countdown, max_retries, **options)
-        retries.check_arguments(self, args, kwargs)
-        raise retries.build_exception(self, exc, eta or countdown, max_retries, options)
+        changes = retries.build_changes(self, retries.find_new_arguments(self, args, kwargs), options)
+        error = retries.build_exception(self, exc, eta or countdown, max_retries, changes)
+        if not throw and isinstance(error, Retry) and not self.request.called_directly and not self.spec.atomic:
+            return error
+        raise error
 
     def delay_on_commit(self, *args: Any, **kwargs: Any) -> None:
         """Call `delay` after Django's transaction commits, as `DjangoTask` does."""

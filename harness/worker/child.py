@@ -190,6 +190,8 @@ class CurrentDelivery:
         self._hooks_called = False
         self._begun = False
         self._reporter: Reporter | None = None
+        #: Whether a handler with `atomic=False` has ended by raising `Ignore`.
+        self._ignored = False
         self._attempted: Completed | Failure | None = None
 
     def trace(self, attempted: Completed | Failure | None = None) -> Reply:
@@ -230,6 +232,8 @@ class CurrentDelivery:
         self.decide(args, kwargs)
         self.follow(self.task.request)
         match self.outcome:
+            case Completed() if self._ignored:
+                raise Ignore
             case Completed(result):
                 return result
             case Duplicate(stored):
@@ -254,7 +258,7 @@ class CurrentDelivery:
         started = time.perf_counter()
         harness, delivery = self.harness, self.delivery
         context = harness.build_context(delivery, self.task.spec, {"args": args, "kwargs": kwargs})
-        keep, limit = step.encode_result if self.ask_result else None, get_enforced_limit(self.task, self.request)
+        keep, limit = self._encode_result if self.ask_result else None, get_enforced_limit(self.task, self.request)
         call = Call(args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit)
         try:
             self.outcome = Executor(context, self._attempted or call).run()
@@ -271,7 +275,7 @@ class CurrentDelivery:
     def follow(self, request: Any) -> None:
         """Send the callbacks and store the result. Called once per delivery."""
         self.followed = True
-        if self.outcome is None or (isinstance(self.outcome, Completed) and not self.ask_result):
+        if self.outcome is None or (isinstance(self.outcome, Completed) and (self._ignored or not self.ask_result)):
             return
         try:
             Callbacks(self.harness, self.task, self.delivery, request).follow(self.outcome, self.error)
@@ -303,6 +307,9 @@ class CurrentDelivery:
         left = min(limits, default=float("inf")) - (time.perf_counter() - started)
         return max(0.0, min(hold, left / 2))
 
+    def _encode_result(self, result: Any) -> bytes:
+        return b"" if self._ignored else step.encode_result(result)
+
     def prepare_result(self, result: Any) -> Any:
         """Convert a handler's return value to JSON types if a result backend or a callback needs that."""
         as_json = self.ask_result and result is not None and self.harness.app.conf.result_serializer == "json"
@@ -314,6 +321,10 @@ class CurrentDelivery:
         try:
             return self.prepare_result(self.task.invoke(args, kwargs, session, job))
         except BaseException as error:
+            # Its commits stand, so the job is done. With callbacks it would strand them, and remains a failure.
+            self._ignored = isinstance(error, Ignore) and not (self.task.spec.atomic or self.delivery.has_callbacks)
+            if self._ignored:
+                return None
             self.error = error
             raise
 

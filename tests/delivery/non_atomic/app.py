@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import redis
 import tenacity
 from celery import Celery
+from celery.exceptions import Ignore
 from sqlalchemy import create_engine, event, make_url, orm, text
 from sqlalchemy.exc import OperationalError
 
@@ -120,6 +121,23 @@ def retries_itself(self, job: Job):
         raise self.retry(countdown=0)
 
 
+@job(retry=(), bind=True)
+def pages(self, job: Job, page: int = 0):
+    """Continue with other arguments, and crash once on the way."""
+    write(job.id, page)
+    if page == 1 and count(job.id, "1") == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if page < 2:
+        self.retry(kwargs={"page": page + 1}, countdown=0, max_retries=5, throw=False)
+        write(job.id, "continued")
+
+
+@job()
+def ignores(job: Job):
+    write(job.id, "a")
+    raise Ignore
+
+
 @job(retry=(), soft_time_limit=1)
 def exceeds_soft_limit(job: Job):
     time.sleep(60)
@@ -200,6 +218,7 @@ def locked_callback(session: orm.Session, job: Job, key: str):
                 own.exec_driver_sql(INSERT, (job.id, "start"))
             wait_for(job.id, "go")
 
+    Transaction(session).write(job.id, "ran")
     if IS_DJANGO:
         transaction.on_commit(callback)
     else:

@@ -48,6 +48,21 @@ def test_explicit_retry_overrides_an_empty_retry_option(site):
     assert site.notes(site.wait(site.send("retries_itself"))) == ["0", "1"]
 
 
+def test_retry_can_change_the_arguments_without_causing_a_conflict(site):
+    job_id = site.wait(site.send("pages", page=0))
+    site.send("pages", job_id, page=0)
+    site.wait(site.send("writes"))
+    assert site.notes(job_id) == ["0", "continued", "1", "1", "continued", "2"]
+    assert [letter for letter in site.state.letters() if letter.task == "pages"] == []
+
+
+def test_ignore_ends_the_job_unless_it_would_strand_callbacks(site):
+    job_id = site.wait(site.send("ignores"))
+    assert (site.notes(job_id), site.state.fence(job_id)) == (["a"], "done")
+    linked = site.client.send_task("ignores", link=site.client.signature("writes", immutable=True)).id
+    assert site.state.letter(site.wait(linked)).reason == "permanent"
+
+
 def test_crashes_count_towards_the_poison_limit_and_use_no_attempt(site):
     job_id = site.wait(site.send("crashes"))
     assert site.notes(job_id) == ["1/1", "1/2", "1/3", "1/4", "1/5"]
