@@ -20,11 +20,13 @@ class Mode(NamedTuple):
     jobs: bool
     #: Whether jobs keep the plain task's body, which opens and commits its own session.
     own_sessions: bool = False
+    atomic: bool = True
 
 
 MODES = {
     "plain": Mode(None, jobs=False),
     "sessions": Mode({}, jobs=True, own_sessions=True),
+    "non_atomic": Mode({}, jobs=True, own_sessions=True, atomic=False),
     "tracked": Mode({"track": ["*"]}, jobs=False),
     "single": Mode({"bundle": 1}, jobs=True),
     "bundled": Mode({}, jobs=True),
@@ -57,8 +59,10 @@ def make_app(mode, profile, broker, database):
     def upper(key):
         return key.upper()
 
-    for name, function in {"inner": inner_job if mode.jobs else inner_task, "upper": upper}.items():
-        app.task(name=name, base=JobTask if mode.jobs else Task, shared=False)(function)
+    inner = inner_job if mode.jobs and mode.atomic else inner_task
+    for name, function in {"inner": inner, "upper": upper}.items():
+        options = {"base": JobTask, "atomic": mode.atomic} if mode.jobs else {}
+        app.task(name=name, shared=False, **options)(function)
     return app
 
 
@@ -99,7 +103,7 @@ def register(app, case, mode, function):
     if mode.jobs:
         base = JobTask if base is Task else type(base.__name__, (base, JobTask), {})
         options |= {"retry": (), **job_options}  # by default, a job also retries errors that Celery would not
-        options["defer_commits"] = mode.own_sessions
+        options |= {"defer_commits": mode.own_sessions} if mode.atomic else {"atomic": False}
     if case.style == "class":
         app.register_task(type(case.name, (base,), {"run": function, **options})())
     else:
