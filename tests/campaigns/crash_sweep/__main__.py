@@ -14,7 +14,7 @@ import threading
 import time
 from pathlib import Path
 
-from tests.campaigns.crash_sweep.plan import BUNDLED_PAIRS, IMPOSSIBLE, PAIRS, Pair
+from tests.campaigns.crash_sweep.plan import BUNDLED_PAIRS, IMPOSSIBLE, MODES, NON_ATOMIC_PAIRS, PAIRS, Pair
 from tests.campaigns.crash_sweep.run import Run, Sweep, sweep
 from tests.rigs.apps.adapters import ADAPTERS
 from tests.rigs.servers import Servers, end_on_sigterm, rabbitmq_missing
@@ -58,7 +58,7 @@ def _arguments() -> argparse.Namespace:
         action="append",
         default=[],
         metavar="NAME",
-        help="a point, fault, mode (bundle, together, batch) or POINT:FAULT[:MODE]; repeatable",
+        help="a point, fault, mode (bundle, together, batch, non_atomic) or POINT:FAULT[:MODE]; repeatable",
     )
     parser.add_argument("--adapter", choices=ADAPTERS, default=ADAPTERS[0], help="the connection that jobs run on")
     parser.add_argument("--lanes", type=int, default=3, help="parallel workers per broker (default: 3)")
@@ -67,7 +67,7 @@ def _arguments() -> argparse.Namespace:
 
 
 def _chosen(only: list[str]) -> list[Pair]:
-    names = {pair: {*pair, str(pair)} for pair in (*PAIRS, *BUNDLED_PAIRS)}
+    names = {pair: {*pair, str(pair)} for pair in (*PAIRS, *BUNDLED_PAIRS, *NON_ATOMIC_PAIRS)}
     unknown = [one for one in only if not any(one in known for known in names.values())]
     if unknown:
         sys.exit(f"sweep: no such point or pair: {', '.join(unknown)}; see --list")
@@ -102,7 +102,7 @@ def _report(made: Sweep, pairs: list[Pair], brokers: tuple[str, ...], folder: Pa
         for why in dict.fromkeys(cannot.values()):
             print(f"  {', '.join(str(pair) for pair, one in cannot.items() if one == why)}: {why}")
     print(f"{', '.join(brokers)}; {made.polls} invariant checks; {seconds:.0f} s; {os.cpu_count()} processors")
-    print(f"{sum(bool(run.pair.mode) for run in made.runs)} runs in a bundle or a shared transaction")
+    print(f"{sum(run.pair.mode in MODES for run in made.runs)} runs in a bundle or a shared transaction")
     print(f"sweep: points={len(points)} faults={len(faults)} runs={len(made.runs)} violated={made.violated}")
 
 

@@ -21,9 +21,9 @@ LEFT JOIN (SELECT job_id, count(*) AS letters, count(*) FILTER (WHERE resolved_a
            FROM core.dead_letters GROUP BY job_id) d USING (job_id)
 LEFT JOIN (SELECT job_id, count(*) AS rows FROM core.inbox GROUP BY job_id) i USING (job_id)
 WHERE job_id NOT IN (SELECT job_id FROM pruned) AND (
-    coalesce(effects, 0) <> CASE WHEN f.state = 'done' THEN 1 ELSE 0 END
+    coalesce(effects, 0) <> CASE WHEN f.state = 'done' AND f.consumer NOT LIKE '%/own_commits' THEN 1 ELSE 0 END
     OR (f.state = 'done' AND open > 0)
-    OR (f.state = 'waiting' AND rows IS NULL)
+    OR (f.state IN ('waiting', 'claimed') AND rows IS NULL)
     OR (f.state = 'dead' AND letters IS NULL))
 """
 

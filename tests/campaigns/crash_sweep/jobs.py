@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from celery import chain
@@ -9,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from harness.db.direct import DirectSql
 from harness.store.locks import take_lock
-from tests.campaigns.crash_sweep.lane import DEAD, DONE, DONE_NEXT, DONE_OR_UNKNOWN, Lane
+from tests.campaigns.crash_sweep.lane import DEAD, DONE, DONE_IN_STEPS, DONE_NEXT, DONE_OR_UNKNOWN, Lane
 from tests.rigs.held import held
 
 
@@ -72,13 +73,24 @@ def in_parts(lane: Lane, job: str) -> dict[str, str]:
     return {job: DONE}
 
 
-def behind_a_lock(lane: Lane, job: str) -> dict[str, str]:
+def behind_a_lock(lane: Lane, job: str, send: Callable[[Lane, str], dict[str, str]] = in_parts) -> dict[str, str]:
     """The same job while its lock is held."""
     with Session(lane.state.engine.execution_options(isolation_level="READ COMMITTED")) as session:
         take_lock(DirectSql.of(session), f"{lane.name}/{job}", 0)
-        ends = in_parts(lane, job)
+        ends = send(lane, job)
         lane.until(lambda: not [*lane.points.glob("*.armed")], 60, "it waits for the lock")
     return ends
+
+
+def own_commits(lane: Lane, job: str, good: int = 1) -> dict[str, str]:
+    """A job with `atomic=False` that succeeds on attempt `good`."""
+    lane.send("own_commits", job, key=job, good=good)
+    return {job: DONE_IN_STEPS}
+
+
+def own_commits_behind_a_lock(lane: Lane, job: str) -> dict[str, str]:
+    """The same job while its lock is held."""
+    return behind_a_lock(lane, job, own_commits)
 
 
 def keyed(lane: Lane, job: str) -> dict[str, str]:

@@ -23,6 +23,8 @@ DONE, DEAD, DISCARDED, PRUNED = "done", "dead", "discarded", "pruned"
 DONE_NEXT = "done next"
 #: The outcome of a job with external effects: called at most once, and either done or `outcome_unknown`.
 DONE_OR_UNKNOWN = "known or not"
+#: The outcome of a job with `atomic=False`: done, with each of its steps committed once and no lease left.
+DONE_IN_STEPS = "done in steps"
 #: Seconds that a worker may take to start on a busy machine.
 START_TIMEOUT = 240.0
 #: Seconds that a delivery waits for a duplicate's fence.
@@ -62,6 +64,7 @@ class Lane:
             task_default_queue=name,
             result_backend=results,
             harness_fence_wait=FENCE_WAIT,
+            harness_run_lease=3,
             worker_prefetch_multiplier=8,
             worker_max_tasks_per_child=10_000,
             harness_passive_receivers=["tests"],
@@ -150,6 +153,7 @@ class Lane:
         wanted: tuple[tuple[int, str | None, int], ...] = {
             DONE: ((1, "done", 0),),
             DONE_NEXT: ((1, "done", 0),),
+            DONE_IN_STEPS: ((0, "done", 0),),
             DEAD: ((0, "dead", 1),),
             DISCARDED: ((0, "dead", 0),),
             PRUNED: ((1, None, 0), (0, None, 0)),
@@ -159,6 +163,8 @@ class Lane:
             raise Violation(f"{job}: effects, fence and open dead letters are {seen}, expected {wanted[0]}")
         if end == DONE_OR_UNKNOWN:
             self._check_calls(job)
+        if end == DONE_IN_STEPS:
+            self._check_steps(job)
         if end == DONE_NEXT:
             self._check_order(job.removesuffix("-next"), job)
         if end == DISCARDED and [row.status for row in letters] != ["discarded"]:
@@ -169,6 +175,11 @@ class Lane:
         reasons = [row.reason for row in self.state.letters() if row.job_id == job]
         if calls > 1 or reasons not in ([], ["outcome_unknown"]) or (not reasons and not calls):
             raise Violation(f"{job}: called {calls} times, letters {reasons}")
+
+    def _check_steps(self, job: str) -> None:
+        parts = [row[0] for row in self.state.sql("SELECT part FROM parts WHERE job_id = :id ORDER BY 1", id=job)]
+        if parts != [0, 1, 2] or self.state.sql("SELECT FROM core.holders WHERE job_id = :id", id=job):
+            raise Violation(f"{job}: committed the steps {parts}, or still has a lease")
 
     def _check_order(self, *jobs: str) -> None:
         rows = self.state.sql("SELECT job_id FROM ledger WHERE job_id = ANY(:jobs) ORDER BY id", jobs=[*jobs])

@@ -22,7 +22,7 @@ Drive = Callable[[Lane, str], dict[str, str]]
 class Pair(NamedTuple):
     point: str
     fault: Fault
-    #: One of MODES, or empty for a job that is dispatched alone.
+    #: One of MODES, NON_ATOMIC, or empty for a job that is dispatched alone.
     mode: str = ""
 
     def __str__(self) -> str:
@@ -53,6 +53,7 @@ SCENARIOS: dict[str, Scenario] = {
     **dict.fromkeys(("checkpoint_written", "checkpoint_committed", "late_result_written"), Scenario(jobs.in_parts)),
     **dict.fromkeys(("lock_wait_written", "lock_wait_committed"), Scenario(jobs.behind_a_lock)),
     "before_give_up": Scenario(jobs.outside, CLAIMED),
+    **dict.fromkeys(("rerun_written", "rerun_committed"), Scenario(jobs.own_commits, CLAIMED)),
     **dict.fromkeys(("turn_taken", "before_pass_on", "after_pass_on"), Scenario(jobs.keyed)),
     **dict.fromkeys(("before_turn_back", "after_turn_back"), Scenario(jobs.blocked_by_key)),
     **dict.fromkeys(("before_take", "take_written", "take_committed", "take_acknowledged"), Scenario(jobs.received)),
@@ -107,6 +108,22 @@ IN_BUNDLES = {
 }
 BUNDLED_PAIRS = tuple(pair._replace(mode=mode) for mode in MODES for pair in PAIRS if pair.point in IN_BUNDLES)
 
+NON_ATOMIC = "non_atomic"
+#: The points that are swept again with a job that has `atomic=False`.
+WITH_OWN_COMMITS = {
+    **dict.fromkeys(("before_pool", "after_pool", "before_ack", "after_ack"), Scenario(jobs.own_commits)),
+    **dict.fromkeys(("before_claim", "claim_written", "claim_committed"), Scenario(jobs.own_commits)),
+    **dict.fromkeys(("before_handler", "after_handler"), Scenario(jobs.own_commits)),
+    **dict.fromkeys(("checkpoint_written", "checkpoint_committed"), Scenario(jobs.own_commits)),
+    **dict.fromkeys(("before_done", "done_written", "done_committed"), Scenario(jobs.own_commits)),
+    **dict.fromkeys(("before_record", "after_record", "before_give_up"), Scenario(jobs.own_commits, CLAIMED)),
+    **dict.fromkeys(
+        ("before_verdict", "verdict_before_commit", "verdict_after_commit"), Scenario(partial(jobs.own_commits, good=2))
+    ),
+    **dict.fromkeys(("lock_wait_written", "lock_wait_committed"), Scenario(jobs.own_commits_behind_a_lock)),
+}
+NON_ATOMIC_PAIRS = tuple(pair._replace(mode=NON_ATOMIC) for pair in PAIRS if pair.point in WITH_OWN_COMMITS)
+
 
 def expected_frame(pair: Pair) -> str:
     """Return the module or function that is on the stack at the fault if the job really was bundled."""
@@ -118,6 +135,8 @@ def expected_frame(pair: Pair) -> str:
 
 def get_scenario(pair: Pair) -> Scenario:
     """Return how a job reaches the point of `pair`."""
+    if pair.mode == NON_ATOMIC:
+        return WITH_OWN_COMMITS[pair.point]
     if pair.mode:
         return Scenario(partial(jobs.bundled, pair.mode, IN_BUNDLES[pair.point]))
     if pair.point not in COMMANDS:

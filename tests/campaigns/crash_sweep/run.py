@@ -16,7 +16,7 @@ from harness.testing.failpoints import Fault, arm
 from tests.campaigns.crash_sweep.broker import Broker
 from tests.campaigns.crash_sweep.checks import InvariantMonitor
 from tests.campaigns.crash_sweep.lane import Lane, Violation
-from tests.campaigns.crash_sweep.plan import COMMANDS, Pair, expected_frame, get_scenario
+from tests.campaigns.crash_sweep.plan import COMMANDS, MODES, Pair, expected_frame, get_scenario
 from tests.rigs.apps.adapters import get_adapter
 from tests.rigs.servers import Servers
 
@@ -161,7 +161,7 @@ def _once(lane: Lane, run: Run) -> None:
         lane.check(one_job, end)
     if pair.fault in (Fault.lose_database, Fault.lose_broker) and not armed.broken:
         raise Violation("the fault found no open connection, so this run proves nothing")
-    if pair.mode and expected_frame(pair) not in (lane.points / f"{job}.stack").read_text().split():
+    if pair.mode in MODES and expected_frame(pair) not in (lane.points / f"{job}.stack").read_text().split():
         raise Violation(f"the job was not run as {pair.mode!r} at the fault, so this run proves nothing")
 
 

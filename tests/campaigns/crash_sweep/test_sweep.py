@@ -42,6 +42,9 @@ SAMPLE = (
     Pair("after_handler", Fault.kill_process, "together"),
     Pair("before_commit", Fault.lose_database, "together"),
     Pair("after_commit", Fault.kill_process, "batch"),
+    Pair("after_handler", Fault.kill_worker, "non_atomic"),
+    Pair("done_written", Fault.lose_database, "non_atomic"),
+    Pair("rerun_written", Fault.kill_process),
 )
 
 
@@ -114,7 +117,10 @@ def test_command_lists_pairs_and_rejects_unknown_ones() -> None:
         return celery(["tests/campaigns/crash_sweep/__main__.py", *words], os.environ, ROOT)
 
     listed = command("--list", "--only", "before_ack")
-    modes, faults = ("", ":bundle", ":together", ":batch"), ("kill_process", "kill_worker", "lose_broker")
+    modes, faults = (
+        ("", ":bundle", ":together", ":batch", ":non_atomic"),
+        ("kill_process", "kill_worker", "lose_broker"),
+    )
     assert listed.stdout.split() == [f"before_ack:{fault}{mode}" for mode in modes for fault in faults]
     wrong = command("--only", "nowhere")
     assert (wrong.returncode, "no such point or pair: nowhere" in wrong.stderr) == (1, True)

@@ -1,4 +1,4 @@
-"""Worker module: a job that takes a lock, commits checkpoints and completes with `job.commit()`."""
+"""Worker module: jobs that take a lock and commit in parts, with checkpoints or with `atomic=False`."""
 
 from sqlalchemy import text
 from sqlalchemy.orm import Session
@@ -17,3 +17,13 @@ def in_parts(session: Session, job: Job, key: str) -> int:
     effect(session, job)
     job.commit()
     return 3
+
+
+@harness.job(name="own_commits", policy=quick, atomic=False, lock="{key}")
+def own_commits(job: Job, key: str, good: int) -> None:
+    for part in range(3):
+        with harness.database.begin() as session:
+            if harness.once(session, f"part {part}"):
+                session.execute(text("INSERT INTO parts VALUES (:id, :part)"), {"id": job.id, "part": part})
+        job.checkpoint(part)
+        assert job.attempt >= good

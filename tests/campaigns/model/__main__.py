@@ -6,7 +6,7 @@ import sys
 import time
 from typing import Any
 
-from . import cancellation, checkpoints, contents, key_locks, order, outside
+from . import cancellation, checkpoints, contents, key_locks, leases, order, outside
 from .search import search
 from .worlds import BAD, DEEP, DESIGN
 
@@ -17,6 +17,7 @@ SMALL: dict[str, Any] = {
     "key locks": key_locks,
     "checkpoints": checkpoints,
     "cancellation": cancellation,
+    "leases": leases,
 }
 
 

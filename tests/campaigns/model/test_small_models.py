@@ -4,11 +4,19 @@ from dataclasses import replace
 
 import pytest
 
-from tests.campaigns.model import cancellation, checkpoints, contents, key_locks, order, outside
+from tests.campaigns.model import cancellation, checkpoints, contents, key_locks, leases, order, outside
 from tests.campaigns.model.__main__ import SMALL
 
 #: A search must visit more states than this to be meaningful.
-MIN_STATES = {cancellation: 500, checkpoints: 500, contents: 2_000, key_locks: 500, order: 2_000, outside: 500}
+MIN_STATES = {
+    cancellation: 500,
+    checkpoints: 500,
+    contents: 2_000,
+    key_locks: 500,
+    leases: 500,
+    order: 2_000,
+    outside: 500,
+}
 DESIGNS = [
     pytest.param(model, world, id=f"{name}: {world.name}") for name, model in SMALL.items() for world in model.DESIGN
 ]
