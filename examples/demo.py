@@ -14,6 +14,8 @@ from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 
+from sqlalchemy import text
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from examples.demo_kit.check import differences
@@ -24,7 +26,9 @@ from examples.demo_kit.view import View
 from harness.dev.process import ServiceError
 
 #: Seconds allowed for the run once the servers are up.
-TIMEOUT = 55.0
+TIMEOUT = 75.0
+#: The size of the import.
+ROWS = 300
 
 
 class Demo:
@@ -50,8 +54,7 @@ class Demo:
             self.replay()
             self.send("duplicates, later", self.plan.late_duplicates)
             self.settle()
-        self.progress()
-        return differences(self.plan, self.state, self.outcomes())
+            return differences(self.plan, self.state, self.outcomes()) + self.run_import()
 
     def prepare(self) -> None:
         """Create the tables, and an account for each repository but one."""
@@ -95,6 +98,21 @@ class Demo:
             )
             self.sent += 1
         self.settle()
+
+    def run_import(self) -> list[str]:
+        """Run an import that commits row by row and is killed twice, and return any difference."""
+        self.view.echo(f"importing {ROWS} rows with atomic=False and once(), one commit each")
+        with self.harness.database.begin() as session:
+            session.execute(text("CREATE TABLE stars (number int)"))
+        job_id = self.app.tasks["github_ledger.import_stars"].delay(ROWS).id
+        self.sent += 1
+        self.settle()
+        kills = self.worker.outcomes().count(("deferred", job_id))
+        with self.harness.database.begin() as session:
+            rows, distinct = session.execute(text("SELECT count(*), count(DISTINCT number) FROM stars")).one()
+        result = f"the import was killed {kills} times and wrote {rows} rows, {rows - distinct} of them twice"
+        self.view.echo(result)
+        return [] if rows == distinct == ROWS else [result]
 
     def send(self, what: str, messages: Iterable[Message]) -> None:
         """Publish the messages without waiting for their results."""

@@ -7,12 +7,13 @@ import os
 import signal
 
 import tenacity
+from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from examples.github_ledger.app import Delivery, app, book, harness
 from harness import Job, Policy, backoff
 
-__all__ = ["app", "fails_always", "fails_twice", "harness", "kills_its_process"]
+__all__ = ["app", "fails_always", "fails_twice", "harness", "import_stars", "kills_its_process"]
 
 SERVICE = os.environ.get("DEMO_SERVICE", "github_ledger_demo")
 SCHEMA = os.environ.get("DEMO_SCHEMA", "core")
@@ -30,6 +31,17 @@ app.conf.update(
         )
     },
 )
+
+
+@harness.job(name="github_ledger.import_stars", atomic=False)
+def import_stars(rows: int) -> None:
+    """Commit row by row, and die a third and two thirds of the way through. Each run starts from the first row."""
+    for number in range(rows):
+        with harness.database.begin() as session:
+            if is_new := harness.once(session, f"star:{number}"):
+                session.execute(text("INSERT INTO stars VALUES (:number)"), {"number": number})
+        if is_new and number in (rows // 3, 2 * rows // 3):
+            os.kill(os.getpid(), signal.SIGKILL)
 
 
 @harness.job(name="github_ledger.fails_twice")
