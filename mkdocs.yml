@@ -54,6 +54,7 @@ nav:
       - Tracked tasks: howto/tracking.md
   - Guides:
       - Retries and automatic replay: howto/retries.md
+      - Jobs that commit for themselves: howto/own-commits.md
       - Locks, commits and checkpoints: howto/transactions.md
       - Transactional enqueue: howto/enqueue.md
       - Arguments and typing: howto/typing.md
