@@ -26,9 +26,13 @@ def take_over(context: Context) -> Stale | None:
         store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
         fence = store.fence.get(session, theirs, lock=True)
         row = store.inbox.lock(session, theirs, delivery.generation)
-        if row is None:
-            return Stale() if fence or store.inbox.find(session, theirs) else None
-        if row.task != arrival.task or (fence and fence.state is not FenceState.WAITING):
+        # A handler may have sent another task under its own ID and with its own headers.
+        if (known := row or store.inbox.find(session, theirs)) is None:
+            is_same_task = sender.partition("/")[2] in (arrival.task, arrival.consumer.partition("/")[2])
+            return Stale() if fence and is_same_task else None
+        if known.task != arrival.task:
+            return None
+        if row is None or (fence and fence.state is not FenceState.WAITING):
             return Stale()
         store.dead_letters.resolve(session, theirs, delivery.worker)  # another failure is this service's dead letter
         store.fence.forget(session, theirs)

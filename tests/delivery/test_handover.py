@@ -7,6 +7,7 @@ from celery import Celery
 from sqlalchemy.orm import Session
 
 from harness import Harness
+from harness.brokers.messages import CONSUMER, GENERATION
 from harness.worker.sidecars import build_relay
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
@@ -54,3 +55,19 @@ def test_job_moves_to_the_service_that_runs_it(
     send(tasks["permanent"].s().set(task_id="dead"), tasks["unknown_to_the_worker"].s().set(task_id="unknown"))
     assert until(lambda: state.letter("dead")).service == "tests"
     assert until(lambda: state.inbox("unknown") or state.letter("unknown")).service == "tests"
+
+
+@on_one_broker
+def test_sender_decides_which_of_its_messages_are_out_of_date(
+    web: Harness, start_worker: Callable[..., Worker], sender: Celery, state: State
+) -> None:
+    with web.database.begin() as session:
+        web.enqueue(session, web.app.tasks["credit"], job_id="cancelled")
+    assert build_relay(web).step() == 1
+    assert web.cancel("cancelled") == "cancelled"
+    # A job of the sender passes its own ID and headers on to another task.
+    state.sql("INSERT INTO core.processed_jobs (job_id, consumer, state) VALUES ('forwarded', 'web/other', 'done')")
+    sender.send_task("credit", task_id="forwarded", headers={CONSUMER: "web/other", GENERATION: "0"})
+    start_worker(concurrency=1)
+    until(lambda: state.effects("forwarded"))
+    assert state.effects("cancelled") == 0
