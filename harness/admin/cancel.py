@@ -38,7 +38,9 @@ def cancel(
 ) -> Dead:
     """Cancel an inbox row's job, release its ordering key and return its dead letter.
 
-    `then` adds writes to the transaction. Raises NotWaiting if the job has finished or is making an external call,
+    `then` adds writes to the transaction, and `wait_ms` limits the wait for the fence.
+
+    Raises NotWaiting if the job has finished or is making an external call,
     JobBusy if it is running, or DatabaseUnavailable. An error changes nothing.
     """
     hint = f"celery -A yourapp harness job {quote_positional(row.job_id)}"
@@ -46,6 +48,7 @@ def cancel(
     def take(session: Session) -> InboxRow:
         store.fence.set_lock_timeout(session, wait_ms)
         state = lock_fence(session, store, row.key, wait_ms)
+        store.fence.set_lock_timeout(session, WAIT_MS)
         if state is FenceState.CLAIMED:
             raise NotWaiting(f"Job {escape(row.job_id)} is making an external call and cannot be cancelled.")
         known = None if state is FenceState.DONE else store.inbox.find(session, row.key)

@@ -38,6 +38,7 @@ class Controls(Runtime):
 
         Raises:
             UsageError: An argument is invalid, or several tasks have used the ID.
+            HarnessError: PostgreSQL is unavailable.
         """
         return self.status_many([job_id], tenant=tenant, task=task).get(str(job_id))
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.errors import ConfigError
@@ -154,10 +155,15 @@ class _Run:
     def statuses(self) -> None:
         """Prune the progress and results of jobs that ended long ago."""
         statuses, deleted = self.store.statuses, BATCH
-        while deleted == BATCH:
-            with self.database.begin("prune_statuses") as session:
-                is_available = statuses.is_available(session)
-                deleted = statuses.prune(session, self.service, self.processed_ttl, BATCH) if is_available else 0
+        try:
+            while deleted == BATCH:
+                with self.database.begin("prune_statuses") as session:
+                    self.store.fence.set_lock_timeout(session, 5000)
+                    is_available = statuses.is_available(session)
+                    deleted = statuses.prune(session, self.service, self.processed_ttl, BATCH) if is_available else 0
+        except DBAPIError as error:
+            log.error("prune: cannot delete old progress and results: %s", error)
+            self.counts["failed"] += 1
 
     def _each_consumer(self, old: Expired, limit: int) -> None:
         """Retry a failed batch per consumer, so that only the faulty ones are skipped."""

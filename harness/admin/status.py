@@ -11,6 +11,7 @@ from harness.core.errors import UsageError
 from harness.core.failure import Reason
 from harness.core.message import job_key
 from harness.core.status import JobState, JobStatus, Progress
+from harness.db.database import call_reconnecting
 from harness.jobs.caller import execute
 from harness.runtime import Runtime
 from harness.store.fence import FenceState
@@ -38,9 +39,18 @@ def find_statuses(
     Raises:
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
-    with harness.database.begin("status") as own:
-        rows = read_rows(harness, own, job_ids)
-    return [status for row in rows if is_selected(status := build_status(harness, row), tenants, task)]
+    statuses = (build_status(harness, row) for row in fetch_rows(harness, list(job_ids)))
+    return [status for status in statuses if is_selected(status, tenants, task)]
+
+
+def fetch_rows(harness: Runtime, job_ids: Sequence[str]) -> Sequence[Any]:
+    """Call `read_rows` in a transaction of its own."""
+
+    def fetch() -> Sequence[Any]:
+        with harness.database.begin("status") as own:
+            return read_rows(harness, own, job_ids)
+
+    return call_reconnecting(fetch)
 
 
 def read_rows(harness: Runtime, own: Session, job_ids: Iterable[str], session: Any = None) -> Sequence[Any]:

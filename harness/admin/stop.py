@@ -7,12 +7,13 @@ row, and its worker writes the dead letter.
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import Any
 
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.admin.cancel import cancel as cancel_row
-from harness.admin.status import build_ambiguity_error, build_status, is_selected, read_rows
+from harness.admin.status import build_ambiguity_error, build_status, fetch_rows, is_selected, read_rows
 from harness.admin.steer import has_callbacks
 from harness.brokers.capture import Captured
 from harness.core.errors import JobBusy, NotWaiting, ReasonMissing
@@ -85,6 +86,7 @@ class _Found:
 
     status: JobStatus
     is_binding: bool = False
+    shares_id: bool = False
 
     @property
     def key(self) -> Key:
@@ -102,15 +104,14 @@ class _Stop:
     then: Callable[[Session], None]
 
     def find(self, tenants: Tenants, task: str | None) -> _Found | None:
-        with self.harness.database.begin("status") as session:
-            found = [one for one in self._read(session) if is_selected(one.status, tenants, task)]
+        rows = fetch_rows(self.harness, [self.job_id])
+        found = [one for one in self._interpret(rows) if is_selected(one.status, tenants, task)]
         if len(found) > 1:
             raise build_ambiguity_error(self.job_id, (one.status.task for one in found))
         return found[0] if found else None
 
-    def _read(self, session: Session) -> list[_Found]:
-        rows = read_rows(self.harness, session, [self.job_id])
-        return [_Found(build_status(self.harness, row), bool(row.run_is_binding)) for row in rows]
+    def _interpret(self, rows: Sequence[Any]) -> list[_Found]:
+        return [_Found(build_status(self.harness, row), bool(row.run_is_binding), len(rows) > 1) for row in rows]
 
     def find_running(self, task: str | None) -> _Found | None:
         """Find a job whose only trace is its uncommitted fence."""
@@ -151,8 +152,9 @@ class _Stop:
             cancel_row(*where, row, self.actor, harness.events, self.reason, then=then, wait_ms=wait)
         except (NotWaiting, JobBusy):
             return False
-        with suppress(Exception):
-            harness.app.backend.mark_as_revoked(self.job_id, f"cancelled by {self.actor}")
+        if not found.shares_id:  # the result backend has one entry for each ID
+            with suppress(Exception):
+                harness.app.backend.mark_as_revoked(self.job_id, f"cancelled by {self.actor}")
         return True
 
     def _notify_callbacks(self, session: Session, row: InboxRow) -> None:
@@ -173,7 +175,8 @@ class _Stop:
                 store.fence.set_lock_timeout(session, harness.settings.limits.fence_wait_ms)
                 owner, sql = Owner(*found.key, service, status.task, status.tenant), DirectSql.of(session)
                 earlier = store.statuses.lock_outcome(sql, owner)
-                now = next(one.status for one in self._read(session) if one.key == found.key)
+                rows = read_rows(harness, session, [self.job_id])
+                now = next(one.status for one in self._interpret(rows) if one.key == found.key)
                 if now.is_finished or (earlier and not found.is_binding):
                     answer = _answer_for(now) if now.is_finished else answer
                     raise Rollback

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from sqlalchemy import Engine, create_engine, event, func, literal, select
@@ -24,6 +24,7 @@ from harness.db.session import StoreSession
 from harness.db.sockets import detach
 from harness.db.urls import with_driver as with_driver
 
+T = TypeVar("T")
 #: The harness's own transactions must see what was committed while they waited for a lock.
 OWN_ISOLATION = "READ COMMITTED"
 _MAX_OVERFLOW = 5
@@ -147,6 +148,14 @@ class Database:
                 raise DatabaseUnavailable(str(error.orig or error)) from error
             raise
         failpoint(f"{name} committed", job_id)
+
+
+def call_reconnecting(operation: Callable[[], T]) -> T:
+    """Call an idempotent operation, and once more if it fails: an idle connection may have been closed long ago."""
+    try:
+        return operation()
+    except DatabaseUnavailable:
+        return operation()
 
 
 def seconds_until(session: Session, moment: datetime) -> float:

@@ -29,6 +29,7 @@ from harness.brokers.outbox import EVENT, get_publish_time, with_route
 from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.text import bounded, uuid7
+from harness.db.database import call_reconnecting
 from harness.db.transaction import JobTransaction, current_transaction, suspended
 from harness.jobs.caller import is_async, is_django, run_steps, unscoped
 from harness.runtime import Runtime
@@ -84,8 +85,11 @@ def store_immediately(harness: Runtime) -> AbstractContextManager[None]:
 
 
 def _send_alone(harness: Runtime, captured: Captured) -> None:
-    with suspended(), harness.database.begin("send") as own:
-        run_steps(harness, own, _insert(harness, captured))
+    def send() -> None:
+        with suspended(), harness.database.begin("send") as own:
+            run_steps(harness, own, _insert(harness, captured))
+
+    call_reconnecting(send)
 
 
 def is_dual_write(harness: Runtime) -> bool:

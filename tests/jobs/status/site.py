@@ -17,8 +17,8 @@ from tests.rigs.workers import ForkedWorker, State, until
 class Site(ForkedWorker):
     app = "tests.jobs.status.app"
 
-    def __init__(self, broker: str, database: str, log: Path, adapter: str) -> None:
-        super().__init__(broker, database, log, environment={"ADAPTER": adapter})
+    def __init__(self, broker: str, database: str, log: Path, adapter: str, pool: str) -> None:
+        super().__init__(broker, database, log, environment={"ADAPTER": adapter}, options=["--pool", pool])
         self.state = State(database)
         self.harness = Harness(Celery("tests", broker=broker, set_as_current=False), database_url=database)
         self.harness.app.conf.task_default_queue = "jobs"
@@ -49,9 +49,11 @@ class Site(ForkedWorker):
 
 
 @contextmanager
-def open_site(servers: Servers, folder: Path, adapter: str, isolation: str = "read committed") -> Iterator[Site]:
+def open_site(
+    servers: Servers, folder: Path, adapter: str, isolation: str = "read committed", pool: str = "prefork"
+) -> Iterator[Site]:
     url = servers.databases().make()
-    site = Site(servers.redis_url(), url, folder / "worker.log", adapter)
+    site = Site(servers.redis_url(), url, folder / "worker.log", adapter, pool)
     site.state.sql(f"ALTER DATABASE {site.state.engine.url.database} SET default_transaction_isolation = '{isolation}'")
     site.state.engine.dispose()
     try:

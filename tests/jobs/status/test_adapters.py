@@ -7,7 +7,9 @@ from tests.db.test_conformance import ALL
 from tests.jobs.status.site import open_site
 from tests.rigs.workers import until
 
-SITES = [(adapter, "read committed") for adapter in ALL] + [("factory-psycopg2", "repeatable read")]
+POOLS = {"own-psycopg": "solo", "sqlmodel-psycopg": "threads"}
+SITES = [(adapter, "read committed", POOLS.get(adapter, "prefork")) for adapter in ALL]
+SITES.append(("factory-psycopg2", "repeatable read", "prefork"))
 
 
 @pytest.fixture(scope="module", params=SITES, ids=" ".join)

@@ -74,6 +74,29 @@ def test_delay_stores_the_job_without_the_broker(harness, tasks):
     assert harness.status(tasks["export"].apply_async(countdown=60).id).waiting_for == "schedule"
 
 
+def test_calls_survive_the_loss_of_an_idle_connection(harness, tasks, state):
+    others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    job_id = tasks["export"].delay().id
+    for call in (lambda: tasks["export"].delay(), lambda: harness.status(job_id), lambda: harness.cancel(job_id)):
+        assert state.sql(f"SELECT pg_terminate_backend(pid, 60000) {others}")
+        assert call()
+
+
+def test_read_does_not_scan_large_tables(harness, tasks, state):
+    job_id = tasks["export"].delay().id
+    copied = "service, task, body, headers, properties, queue"
+    state.sql(
+        f"INSERT INTO core.inbox (job_id, consumer, {copied}) "
+        f"SELECT n, 'shop/' || n % 5, {copied} FROM core.inbox, generate_series(1, 30000) n;"
+        "INSERT INTO core.processed_jobs (job_id, consumer, state) SELECT job_id, consumer, 'waiting' FROM core.inbox;"
+        "ANALYZE core.inbox, core.processed_jobs"
+    )
+    read = harness.store.statuses.read("shop", f'["{job_id}", "7"]', extended=True)
+    [plan] = state.sql(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {read.sql.text}", **read.values)[0][0]
+    assert plan["Plan"]["Actual Rows"] == 2
+    assert plan["Plan"]["Shared Hit Blocks"] + plan["Plan"]["Shared Read Blocks"] < 150
+
+
 def test_delay_in_a_sending_block_follows_that_transaction(harness, tasks):
     with Session(harness.database.engine) as session, harness.sending(session):
         job_id = tasks["export"].delay().id
