@@ -1,11 +1,9 @@
 """Install tracking in a worker. Producers, eager calls and direct calls are not affected."""
 
 import logging
-import sys
 from typing import Any
 
-from billiard.einfo import ExceptionInfo
-from celery import bootsteps, signals
+from celery import bootsteps
 from celery.concurrency.prefork import TaskPool as PreforkPool
 from kombu.utils.imports import symbol_by_name
 
@@ -16,7 +14,7 @@ from harness.settings import override_setting
 from harness.tracking.journal import Journal
 from harness.tracking.observer import Observer
 from harness.tracking.profile import Collector
-from harness.tracking.request import TrackedRequest, current_request
+from harness.tracking.request import TrackedRequest
 from harness.tracking.selection import has_custom_strategy, is_track_only, matches, tracked_tasks
 
 log = logging.getLogger("harness")
@@ -48,8 +46,6 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
             base = symbol_by_name(task.Request)
             attributes = {"journal": self.journal, "runs_in_process": in_process}
             task.Request = type(base.__name__, (TrackedRequest, base), attributes)
-        if in_process:
-            signals.task_postrun.connect(_record_memory_error)
         if is_track_only(harness):
             _keep_visibility_timeout(worker.app.conf)
         _warn_about_gaps(harness, tasks)
@@ -60,13 +56,6 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
             task.Request = request
 
     terminate = stop
-
-
-def _record_memory_error(task: Any, **_: Any) -> None:
-    """Finish a run whose MemoryError escapes Celery's tracer. In-process pools call no callback in that case."""
-    request = current_request.get()
-    if request is not None and request.id == task.request.id and isinstance(sys.exception(), MemoryError):
-        request.abort_run(ExceptionInfo())
 
 
 def _keep_visibility_timeout(conf: Any) -> None:

@@ -5,16 +5,18 @@ holds either the running task or its dead letter. A task that has already succee
 """
 
 import hashlib
+import logging
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import ContextVar
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from celery import states
+from celery.app.trace import TraceInfo
 from celery.exceptions import Ignore, Retry, Terminated, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.worker.request import Request
@@ -25,8 +27,7 @@ from harness.store.tracked import Run
 from harness.tracking.journal import Journal
 from harness.tracking.writer import Change, Entry
 
-#: The request that this thread or greenlet is running. Never set with the prefork pool.
-current_request: ContextVar["TrackedRequest | None"] = ContextVar("harness_tracked_request", default=None)
+log = logging.getLogger("harness")
 
 
 class TrackedRequest(Request):  # type: ignore[misc]
@@ -55,7 +56,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
                 # In-process pools pass a BaseException, such as SystemExit, in place of the result tuple.
                 failed, value = (True, result) if isinstance(result, ExceptionInfo) else result[:2]
                 if failed:
-                    self.abort_run(value)
+                    self._abort_run(value)
                 else:
                     self._finish_run(None)
                     if REPLAY in self.request_dict:
@@ -65,8 +66,8 @@ class TrackedRequest(Request):  # type: ignore[misc]
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         self.journal.start()
-        if self.runs_in_process:
-            current_request.set(self)
+        if self.runs_in_process and not isinstance(self.task.__trace__, _ReportingTracer | None):
+            self.task.__trace__ = _ReportingTracer(self.task)  # the consumer builds a new one whenever it connects
         if self.delivery_info.get("redelivered") or self.request_dict.get("redelivered"):
             self.journal.add(Entry(Change.redelivered, self._run))
         super().on_accepted(pid, time_accepted)
@@ -101,7 +102,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
                 self._before_removal("reject")
         super().reject(requeue=requeue)
 
-    def abort_run(self, exc_info: Any) -> None:
+    def _abort_run(self, exc_info: Any) -> None:
         """Finish a run that ended with an exception which Celery does not pass to `on_failure`."""
         if not self._run_finished:
             self._finish_run(_build_failure(exc_info) if self.acknowledged else None)
@@ -193,6 +194,24 @@ class TrackedRequest(Request):  # type: ignore[misc]
             if exchange and queue.exchange and (queue.exchange.name, queue.routing_key) == (exchange, key):
                 return str(queue.name)
         return str(key or self.app.conf.task_default_queue)
+
+
+class _ReportingTracer:
+    """Return an exception that escapes a task's tracer as its failure, as Celery's `trace_task` does.
+
+    Failure hooks and the result backend can raise one. The prefork pool passes it to the request, but the other pools
+    call no callback, so the run would never finish.
+    """
+
+    def __init__(self, task: Any) -> None:
+        self.name, self.trace = task.name, task.__trace__
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return self.trace(*args, **kwargs)
+        except Exception as error:
+            log.exception("Task %s raised outside its body.", self.name)
+            return ExceptionInfo(), TraceInfo(states.FAILURE, error), 0.0, None
 
 
 def _parse_count(header: Any, limit: int) -> int:

@@ -5,10 +5,10 @@ import os
 import signal
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
 
 from celery import Celery, Task, shared_task, signals
+from celery.backends.redis import RedisBackend
 from celery.exceptions import Ignore, Reject
 from celery.worker.request import Request
 from sqlalchemy import create_engine, make_url, text
@@ -53,6 +53,19 @@ class ShopTask(Task):
 
     def on_failure(self, exc, task_id, *_):
         note(task_id, "Task.on_failure", type(exc).__name__)
+
+
+class BrokenHookTask(Task):
+    def on_failure(self, *_):
+        raise KeyError("hook")
+
+
+unavailable = RedisBackend(app=app, url=f"socket://{FOLDER}/missing.sock")
+unavailable.retry_policy = {"max_retries": 0}
+
+
+class BrokenBackendTask(Task):
+    backend = unavailable
 
 
 class Unpicklable(Exception):
@@ -106,26 +119,7 @@ app.task(name="untracked", bind=True)(perform)
 app.task(name="late", bind=True, acks_late=True)(perform)
 app.task(name="requeued", bind=True, acks_late=True, reject_on_worker_lost=True)(perform)
 app.task(name="custom", bind=True, base=ShopTask)(perform)
+app.task(name="broken_hook", bind=True, base=BrokenHookTask)(perform)
+app.task(name="broken_hook_late", bind=True, base=BrokenHookTask, acks_late=True)(perform)
+app.task(name="broken_backend", bind=True, base=BrokenBackendTask)(perform)
 shared_task(name="auto", bind=True, autoretry_for=(ValueError,), max_retries=1, default_retry_delay=0)(perform)
-
-if "WITH_DJANGO" in os.environ:
-    from django.conf import settings
-    from django.db import DatabaseError, connection, connections, transaction
-
-    alias = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": dict(engine.url.query)}
-    alias |= engine.url.translate_connect_args(
-        host="HOST", database="NAME", username="USER", password="PASSWORD", port="PORT"
-    )
-    settings.configure(DATABASES={"default": alias, "replica": dict(alias)})
-
-    @app.task(name="django")
-    def commit_twice():
-        insert = "INSERT INTO ledger DEFAULT VALUES"
-        connection.cursor().execute(insert)
-        with transaction.atomic():
-            connection.cursor().execute(insert)
-            connection.cursor().execute(insert)
-        with suppress(DatabaseError), transaction.atomic():
-            connection.cursor().execute(insert)
-            connection.cursor().execute("SELECT 1 / 0")
-        connections["replica"].cursor().execute("SELECT 1")

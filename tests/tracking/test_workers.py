@@ -53,6 +53,25 @@ def test_kill_under_load_loses_no_task(shop, pool):
     assert done | with_broker | shop.running() == sent
 
 
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
+def test_error_outside_the_body_leaves_a_dead_letter(shop, pool):
+    shop.start(pool)
+    cases = {
+        "hook": ("broken_hook", "raise", "KeyError"),
+        "late-hook": ("broken_hook_late", "raise", "KeyError"),
+        "failure": ("broken_backend", "raise", "ConnectionError"),
+        "success": ("broken_backend", "write", "ConnectionError"),
+    }
+    for task_id, (task, step, _) in cases.items():
+        shop.send(task_id, step, task=task)
+    for task_id, (_, _, error) in cases.items():
+        assert shop.dead_letter(task_id).error_type.endswith(error)
+    assert "declined" in shop.dead_letter("hook").traceback
+    until(shop.send("next").successful)
+    until(lambda: not shop.running())
+    assert [shop.calls(task_id) for task_id in cases] == [1, 1, 1, 1]
+
+
 def test_long_task_renews_its_lease_and_survives_warm_shutdown(shop):
     worker = shop.start(harness_track_timeout=4)
     result = shop.send("long", "wait")
