@@ -105,6 +105,8 @@ def build_event(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outc
             return outcome.JobStale(**job)
         case Deferred(attempt, delay, failure):
             return outcome.JobDeferred(**job, attempt=attempt, delay=delay, error_type=failure.error_type)
+        case outcome.Expired():
+            return outcome.JobExpired(**job)
         case Dead(reason, attempts, failure, dead_letter_id, job_id):
             return JobDead(
                 **(job | ({"job_id": job_id} if job_id else {})),
@@ -141,6 +143,7 @@ _NAMES: dict[type[Event], tuple[str, int]] = {
     outcome.JobCompleted: ("completed", logging.INFO),
     outcome.JobDuplicate: ("duplicate", logging.INFO),
     outcome.JobStale: ("stale", logging.INFO),
+    outcome.JobExpired: ("expired", logging.INFO),
     outcome.JobDeferred: ("deferred", logging.WARNING),
     outcome.JobDead: ("dead", logging.ERROR),
     outcome.MessageReceived: ("received", logging.INFO),

@@ -126,6 +126,8 @@ def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[s
             letter = job.dead_letter
             error = one_line(f"{short_type(letter.error_type)}: {letter.error_message}", 200)
             return f"dead letter {letter.id}, {letter.reason}: {error}"
+        case JobState.dead:
+            return "will not run: it expired, or its dead letter was pruned"
         case JobState.discarded if job.dead_letter is not None:
             return f"will not run: dead letter {job.dead_letter.id} was discarded: {job.dead_letter.discard_reason}"
     return str(job.state)

@@ -78,6 +78,11 @@ class Dead:
     job_id: str | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class Expired(Dead):
+    """The job expired and was dropped, as `on_expired="drop"` asks. There is no dead letter: `dead_letter_id` is 0."""
+
+
 Outcome = Completed | Duplicate | Stale | Deferred | Dead
 """How a delivery ends."""
 
@@ -142,6 +147,11 @@ class JobDuplicate(JobEvent):
 @dataclass(frozen=True, kw_only=True)
 class JobStale(JobEvent):
     """The delivery was dropped: the job is now in the inbox or a dead letter."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobExpired(JobEvent):
+    """The job expired before it started, and was dropped without a dead letter."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -345,6 +345,7 @@ class JobSpec:
     can_replay: Gate | None = None
     max_replays: int = 3
     max_age: float = 7 * 86_400.0
+    drops_expired: bool = False
     on_dead: OnDead = "go_on"
     max_in_flight: int | None = None
     remember: float = 0.0

@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.failure import Kind, Reason
 from harness.core.message import MessageChanges, jsonable
-from harness.core.outcome import Dead, Deferred
+from harness.core.outcome import Dead, Deferred, Expired
 from harness.core.policy import GiveUp, Retry, decide
 from harness.core.status import build_cancellation_failure
 from harness.db.database import seconds_until
@@ -96,6 +96,9 @@ def _write_decision(
             if failure.changes is not None:
                 _change_message(context, session, failure.changes)
             return Deferred(attempt, delay, failure, spends_attempt)
+        case GiveUp(Reason.expired) if context.spec is not None and context.spec.drops_expired:
+            _end_job(context, session, row)
+            return Expired(Reason.expired, attempt, failure, 0)
         case GiveUp(reason):
             return Dead(reason, attempt, failure, _write_dead_letter(context, session, row, reason, failures))
 
@@ -122,13 +125,18 @@ def defer(
     store.inbox.add(session, arrival, delay=delay, attempts=attempts, failures=failures, fresh=True, replace=True)
 
 
-def _write_dead_letter(
-    context: Context, session: Session, row: InboxRow | None, reason: Reason, failures: Failures
-) -> int:
+def _end_job(context: Context, session: Session, row: InboxRow | None) -> None:
     store, delivery = context.store, context.delivery
     store.fence.set_state(session, delivery.key, FenceState.DEAD)
     if row is not None or not evict_conflicting_row(session, store, delivery.arrival):
         store.inbox.remove(session, delivery.key)
+
+
+def _write_dead_letter(
+    context: Context, session: Session, row: InboxRow | None, reason: Reason, failures: Failures
+) -> int:
+    store, delivery = context.store, context.delivery
+    _end_job(context, session, row)
     arrival, deliveries = (with_row(delivery.arrival, row), row.deliveries) if row else (delivery.arrival, 1)
     payload = jsonable(context.payload)
     letter_id = store.dead_letters.record(session, arrival, reason, failures, deliveries=deliveries, payload=payload)

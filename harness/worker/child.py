@@ -36,7 +36,7 @@ from harness.core.digest import scheduled_run_digest
 from harness.core.errors import Unrecorded
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import digest
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
+from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Expired, Outcome, Stale
 from harness.core.validation import find_shape_error
 from harness.delivery.context import Call
 from harness.delivery.executor import Executor, wait_if_early
@@ -238,7 +238,7 @@ class CurrentDelivery:
                 return result
             case Duplicate(stored):
                 return step.first_result(stored)
-            case Stale() | Dead(Reason.conflict):
+            case Stale() | Dead(Reason.conflict) | Expired():
                 raise Ignore
             case Deferred(_, delay, failure):
                 raise Retry(failure.message, self.error, when=delay)
@@ -380,6 +380,8 @@ def _reply(
             result = saferepr(step.first_result(stored), monitoring.LONGEST)
         case Deferred(failure=failure):
             cause = str(failure.kind)
+        case Expired():
+            return Reply("stale", event=monitoring.monitor_event(outcome, error, result, seconds))
         case Dead(reason):
             cause = str(reason)
     event = monitoring.monitor_event(outcome, error, result, seconds)

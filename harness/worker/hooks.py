@@ -24,7 +24,7 @@ from celery.exceptions import Retry
 from harness.canvas.callbacks import build_error, get_backend_state
 from harness.core.errors import JobError
 from harness.core.failure import Failure, Kind, Reason
-from harness.core.outcome import Dead, Deferred, Outcome
+from harness.core.outcome import Dead, Deferred, Expired, Outcome
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.worker.sentry_broker import reuse_connection_for_sentry
 
@@ -78,6 +78,9 @@ def call_hooks(
     """
     raised = error if isinstance(error, Exception) else None
     match outcome:
+        case Expired(reason, _, failure):  # not a failure, as on Celery
+            with _hook_context(job, request):
+                _notify_revoked(job, request, reason, failure)
         case Dead(reason, _, failure, _, job_id):
             if job_id is not None:  # a conflict: the message's ID belongs to another job
                 request = Context(request.__dict__, id=job_id)

@@ -115,6 +115,29 @@ def test_final_failure_is_reported_once(
 
 
 @on_one_broker
+@pytest.mark.usefixtures("odd_jobs")
+def test_job_that_drops_expired_messages_is_only_revoked(
+    told_to: Path, start_worker: Callable[..., Worker], sender: Celery, broker_url: str, state: State
+) -> None:
+    worker, raw_broker = start_worker(), RawBroker(broker_url)
+    for _ in range(2):
+        raw_broker.send(Raw(body(), {"task": "sweep", "id": "late", "expires": EXPIRED}))
+    # This one expires while it waits in the inbox.
+    soon = (datetime.now(UTC) + timedelta(seconds=1)).isoformat()
+    raw_broker.send(Raw(body(), {"task": "sweep", "id": "scheduled", "eta": soon, "expires": EXPIRED}))
+    sender.send_task("sweep", task_id="in-time", expires=600)
+    for job_id in ("late", "scheduled", "in-time"):
+        until(lambda job_id=job_id: state.settled(job_id), 60, job_id)
+    raw_broker.empty()
+    worker.stop()
+    raw_broker.close()
+    assert state.letters() == []
+    assert [state.effects(job_id) for job_id in ("late", "scheduled", "in-time")] == [0, 0, 1]
+    assert names(told_to, "late") == names(told_to, "scheduled") == {"task_revoked": 1}
+    assert worker.has_logged("expired job_id=late")
+
+
+@on_one_broker
 def test_failed_attempt_reports_retry_but_wait_does_not(
     start_worker: Callable[..., Worker], sender: Celery, state: State, told_to: Path
 ) -> None:

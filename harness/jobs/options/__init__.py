@@ -16,6 +16,7 @@ from harness.jobs.options.commits import DEFER_COMMITS, SEND_ON_COMMIT
 from harness.jobs.options.deduplication import CONSUMER, REMEMBER
 from harness.jobs.options.dispatch import MAX_IN_FLIGHT, ON_DEAD
 from harness.jobs.options.effects import CLAIM_MARGIN, EFFECTS, UNKNOWN
+from harness.jobs.options.expiry import ON_EXPIRED
 from harness.jobs.options.lock import LOCK
 from harness.jobs.options.messages import apply_job_options, describe_invalid_option
 from harness.jobs.options.option import Definition, Option
@@ -55,6 +56,7 @@ OPTIONS: tuple[Option, ...] = (
     CAN_REPLAY,
     MAX_REPLAYS,
     MAX_AGE,
+    ON_EXPIRED,
     ON_DEAD,
     MAX_IN_FLIGHT,
     STATUS,

@@ -223,3 +223,8 @@ def race(session: Session, job: Job, pause: float, switch: str = "") -> None:
 def early(session: Session, job: Job, pause: float) -> None:
     effect(session, job)
     time.sleep(pause)
+
+
+@harness.job(name="sweep", on_expired="drop")
+def sweep(session: Session, job: Job) -> None:
+    effect(session, job)
