@@ -19,15 +19,23 @@ from harness.cli.terminal import (
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
+from harness.tracking.concerns import BLIND_SPOTS
 from harness.tracking.profile import Profile
-from harness.tracking.report import BLIND_SPOTS, TaskReport, build_report, read_profiles
+from harness.tracking.report import TaskReport, build_report, read_profiles
 from harness.tracking.selection import matches, tracked_tasks
 
-_STATUSES = {
-    "ready": "without known concerns",
-    "review": "to review first",
-    "no_writes": "without observed writes",
-    "unobserved": "not observed yet",
+_LEVELS = {
+    "job": "suited to one transaction",
+    "non_atomic": "to promote with atomic=False",
+    "tracked": "to keep tracked for now",
+}
+#: What the report's options preserve. Each is explained once, if any task has it.
+_OPTIONS = {
+    "atomic": "atomic=False keeps a task's commits. A rerun repeats them, so guard the listed writes with once().",
+    "effects": 'effects="external" leaves a dead letter after a crash, where Celery would not have run the task again.',
+    "retry": "retry=() leaves retries to self.retry() and autoretry_for, as on Celery.",
+    "on_expired": 'on_expired="drop" lets a message expire without a dead letter.',
+    "validate": "validate=False passes the arguments on unchecked, as on Celery.",
 }
 
 
@@ -37,8 +45,9 @@ _STATUSES = {
 def adopt(patterns: tuple[str, ...], as_json: bool) -> None:
     """Show how to turn each tracked task into a job.
 
-    Lists what workers observed, what the source suggests and the change to make. PATTERN selects tasks by name, such
-    as 'shop.*'. The command changes nothing.
+    Lists what workers observed, what the source suggests, the change to make and the writes that need once(). One
+    transaction is recommended only on evidence, and atomic=False otherwise. PATTERN selects tasks by name, such as
+    'shop.*'. The command changes nothing.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()
@@ -46,14 +55,15 @@ def adopt(patterns: tuple[str, ...], as_json: bool) -> None:
         fail('No tasks are tracked. Use Harness(app, track=["*"]) and let the workers run for a while.')
     tasks = [task for task in tracked_tasks(harness) if matches(task.name, patterns or ("*", "!celery.*"))]
     profiles, notes = _load(harness)
-    reports = [build_report(task, profiles.get(task.name)) for task in tasks]
+    reports = [build_report(task, profiles.get(task.name), harness.adapters.django_alias) for task in tasks]
+    notes[:0] = [text for name, text in _OPTIONS.items() if any(name in report.options for report in reports)]
     if as_json:
         write_json({"tasks": [asdict(report) for report in reports], "notes": notes, "blind_spots": BLIND_SPOTS})
     elif reports:
         for report in reports:
             _print_report(report)
-        counts = Counter[str](report.status for report in reports)
-        summary = ", ".join(f"{counts[status]} {label}" for status, label in _STATUSES.items() if counts[status])
+        counts = Counter[str](report.level for report in reports)
+        summary = ", ".join(f"{counts[level]} {label}" for level, label in _LEVELS.items() if counts[level])
         echo("\n".join([f"{pluralize(len(reports), 'tracked task')}: {summary}.", *notes]))
         echo(f"\n{INDENT}".join(["\nThis report cannot see:", *BLIND_SPOTS]))
     else:
@@ -64,16 +74,13 @@ def adopt(patterns: tuple[str, ...], as_json: bool) -> None:
 
 def _load(harness: Runtime) -> tuple[dict[str, Profile], list[str]]:
     """Return the profiles, and notes that apply to all tasks."""
-    notes = ["Unlike a plain task, a job retries errors by default. Use retry= to limit that."]
-    if harness.settings.database is None and harness.settings.sessions is None:
-        notes.append('Before promoting a task, pass database="django" or sessions=... to Harness().')
     try:
         profiles = read_profiles(harness)
     except DatabaseUnavailable:
-        return {}, [*notes, "PostgreSQL is unavailable, so this report is based on the source alone."]
+        return {}, ["PostgreSQL is unavailable, so this report is based on the source alone."]
     if profiles is None:
-        notes.append(with_app("Nothing is observed until the tables are up to date: celery -A yourapp harness migrate"))
-    return profiles or {}, notes
+        return {}, [with_app("Nothing is observed until the tables are up to date: celery -A yourapp harness migrate")]
+    return profiles, []
 
 
 def _print_report(report: TaskReport) -> None:
@@ -81,10 +88,13 @@ def _print_report(report: TaskReport) -> None:
     sections = {
         "observed": _describe(report.observed) if report.observed else ["no runs"],
         "source": [f"{kind.replace('_', ' ')}: {it.code} at {it.location}" for kind, it in sorted(first_hints.items())],
-        "first": list(report.concerns.values()),
+        "first" if report.level == "tracked" else "because": list(report.concerns.values()),
         "change": report.change,
+        "once": [
+            line for it in report.once for line in (f"{it.location}: {', '.join(it.statements)}", f"  {it.advice}")
+        ],
     }
-    echo(f"{report.task} ({report.location or 'no source'}): {_STATUSES[report.status]}")
+    echo(f"{report.task} ({report.location or 'no source'}): {_LEVELS[report.level]}")
     for title, lines in sections.items():
         for number, line in enumerate(lines):
             echo(f"{INDENT}{'' if number else title:<10}{line}")
@@ -105,4 +115,4 @@ def _describe(profile: Profile) -> list[str]:
         lines.append(f"sends per run: {profile.sends / runs:,.1f} ({', '.join(profile.sent_tasks)})")
     if profile.databases:
         lines.append(f"databases: {', '.join(profile.databases)}")
-    return lines
+    return lines + [f"{kind.replace('_', ' ')}: at {places[0]}" for kind, places in sorted(profile.effects.items())]

@@ -1,76 +1,22 @@
 """Observe the statements, commits and messages of tracked tasks through Celery's, SQLAlchemy's and Django's hooks."""
 
-import re
+import functools
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from contextvars import ContextVar
-from typing import Any, NamedTuple
+from typing import Any
 
 from celery import signals, states
 from sqlalchemy import URL, Connection, Engine, event
 
-from harness.tracking.profile import MAX_NAMES, Collector, Profile
+from harness.tracking.effects import observe_effects
+from harness.tracking.observation import OBSERVED, Observation
+from harness.tracking.profile import Collector
+from harness.tracking.source import get_function, get_version
 
 #: Maximum number of runs of one task that a process observes in one second.
 RUNS_PER_SECOND = 20
-#: Only the start of a statement is inspected.
-_PREFIX_LENGTH = 2000
-_COMMENT = re.compile(r"/\*.*?\*/|--[^\n]*", re.DOTALL)
-_WRITE = re.compile(
-    r"\s*(?:WITH\b.*[()]\s*)?(?:INSERT|UPDATE|DELETE|MERGE|TRUNCATE|CREATE|ALTER|DROP|REFRESH|CALL)\s",
-    re.IGNORECASE | re.DOTALL,
-)
-_SESSION_LOCK = re.compile(r"pg_(?:try_)?advisory_lock", re.IGNORECASE)
-#: Celery's database result backends write while a task is being observed.
-_RESULT_TABLES = re.compile(r"django_celery_results_|celery_task(?:set)?meta")
-
-
-class Observation:
-    """The activity of one run."""
-
-    def __init__(self, request: Any) -> None:
-        self.request = request
-        self.profile = Profile(runs=1)
-        self.started = time.monotonic()
-        self.had_error = False
-        #: Connections whose open transaction has written.
-        self._dirty: set[int] = set()
-
-    def executed(self, connection: object, database: str, statement: object, *, autocommit: bool) -> bool:
-        """Record a successful statement. Return whether it left a write uncommitted."""
-        sql = _COMMENT.sub(" ", str(statement)[:_PREFIX_LENGTH])
-        if _RESULT_TABLES.search(sql):
-            return False
-        _add_name(self.profile.databases, database)
-        if _SESSION_LOCK.search(sql):
-            self.profile.advisory_locks = 1
-        if not _WRITE.match(sql):
-            return False
-        self._dirty.add(id(connection))
-        if autocommit:
-            self.end_transaction(connection, committed=True)
-        return not autocommit
-
-    def end_transaction(self, connection: object, *, committed: bool) -> None:
-        """Record a commit or rollback."""
-        if id(connection) in self._dirty:
-            self._dirty.discard(id(connection))
-            self.profile.commits += committed
-
-    def finish(self, *, failed: bool) -> Profile:
-        """Return the profile of the finished run."""
-        profile = self.profile
-        profile.seconds = profile.max_seconds = round(time.monotonic() - self.started, 4)
-        profile.max_commits = profile.commits
-        profile.failures = int(failed)
-        profile.failures_after_commit = int(failed and profile.commits > 0)
-        profile.swallowed_errors = int(self.had_error and not failed)
-        return profile
-
-
-_current: ContextVar[Observation | None] = ContextVar("harness_observation", default=None)
 
 
 class Observer:
@@ -78,7 +24,7 @@ class Observer:
 
     def __init__(self, tasks: Iterable[Any], collector: Collector) -> None:
         self.collector = collector
-        self._names = {task.name for task in tasks}
+        self._functions = {task.name: get_function(task) for task in tasks}
         self._second, self._observed = 0, Counter[str]()
         signals.task_prerun.connect(self._start)
         signals.task_postrun.connect(self._finish)
@@ -89,19 +35,27 @@ class Observer:
 
     def _start(self, task: Any, **_: Any) -> None:
         # A task that is called with apply() counts towards its caller.
-        if task.name not in self._names or task.request.is_eager:
+        if task.name not in self._functions or task.request.is_eager:
             return
         if (second := int(time.monotonic())) != self._second:
             self._second, self._observed = second, Counter()
         self._observed[task.name] += 1
         if self._observed[task.name] <= RUNS_PER_SECOND:
-            _hook_django()
-            _current.set(Observation(task.request))
+            observe_effects()
+            _observe_django()
+            function = self._functions[task.name]
+            names = (function.__module__ or "", function.__code__.co_name) if function else ()
+            OBSERVED.set(Observation(task.request, *names))
 
     def _finish(self, task: Any, state: str | None = None, **_: Any) -> None:
-        if (observation := _current.get()) is not None and observation.request is task.request:
-            _current.set(None)
-            self.collector.send(task.name, observation.finish(failed=state not in (states.SUCCESS, states.IGNORED)))
+        if (observation := OBSERVED.get()) is not None and observation.request is task.request:
+            OBSERVED.set(None)
+            profile = observation.finish(failed=state not in (states.SUCCESS, states.IGNORED))
+            profile.retries = int(state == states.RETRY)
+            profile.ignored = int(state == states.IGNORED)
+            profile.expiring = int(task.request.expires is not None)
+            profile.version = get_version(self._functions[task.name])
+            self.collector.send(task.name, profile)
 
 
 def database_label(url: URL) -> str:
@@ -110,37 +64,41 @@ def database_label(url: URL) -> str:
     return f"{url.get_backend_name()}://{url.host or ''}{port}/{url.database or ''}"
 
 
-def _add_name(names: list[str], name: str) -> None:
-    if name not in names and len(names) < MAX_NAMES:
-        names.append(name)
-
-
 def _on_publish(sender: str, headers: dict[str, Any] | None = None, **_: Any) -> None:
-    observation = _current.get()
+    observation = OBSERVED.get()
     if observation is not None and (headers or {}).get("id") != observation.request.id:  # not a retry
-        observation.profile.sends += 1
-        _add_name(observation.profile.sent_tasks, sender)
+        observation.sent(sender)
 
 
 def _on_execute(connection: Connection, cursor: Any, statement: str, *_: Any) -> None:
-    if (observation := _current.get()) is not None:
+    if (observation := OBSERVED.get()) is not None:
         autocommit = getattr(connection.connection.dbapi_connection, "autocommit", False) is True
         observation.executed(connection, database_label(connection.engine.url), statement, autocommit=autocommit)
 
 
 def _on_commit(connection: object) -> None:
-    if (observation := _current.get()) is not None:
+    if (observation := OBSERVED.get()) is not None:
         observation.end_transaction(connection, committed=True)
 
 
 def _on_rollback(connection: object) -> None:
-    if (observation := _current.get()) is not None:
+    if (observation := OBSERVED.get()) is not None:
         observation.end_transaction(connection, committed=False)
 
 
 def _on_error(context: Any) -> None:
-    if (observation := _current.get()) is not None and context.statement is not None:
+    if context.statement is not None:
+        _on_failed_statement()
+
+
+def _on_failed_statement() -> None:
+    if (observation := OBSERVED.get()) is not None and observation.find_origin() is not None:
         observation.had_error = True
+
+
+def _on_commit_callback(connection: object) -> None:
+    if (observation := OBSERVED.get()) is not None and (origin := observation.find_origin()) is not None:
+        observation.add_effect("on_commit", origin)
 
 
 _ENGINE_LISTENERS: dict[str, Callable[..., None]] = {
@@ -149,36 +107,51 @@ _ENGINE_LISTENERS: dict[str, Callable[..., None]] = {
     "rollback": _on_rollback,
     "handle_error": _on_error,
 }
+#: Django has no signals for these methods of a connection.
+_DJANGO_LISTENERS = {"commit": _on_commit, "rollback": _on_rollback, "on_commit": _on_commit_callback}
 
 
-def _hook_django() -> None:
-    """Add the execute wrapper to this thread's Django connections, if the application uses Django."""
+def _observe_django() -> None:
+    """Observe this thread's Django connections, and those opened later, if the application uses Django."""
     if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
+        _patch_django()
         for connection in sys.modules["django.db"].connections.all():
-            if _django_execute not in connection.execute_wrappers:
-                connection.execute_wrappers.insert(0, _django_execute)  # Django pops scoped wrappers off the end
+            _add_wrapper(connection)
+
+
+@functools.cache
+def _patch_django() -> None:
+    from django.db.backends.base.base import BaseDatabaseWrapper  # Django is optional
+    from django.db.backends.signals import connection_created
+
+    connection_created.connect(_add_wrapper)
+    for name, listener in _DJANGO_LISTENERS.items():
+        setattr(BaseDatabaseWrapper, name, _notify_after(getattr(BaseDatabaseWrapper, name), listener))
+
+
+def _notify_after(method: Callable[..., Any], listener: Callable[[object], None]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def observed(connection: object, /, *args: Any, **kwargs: Any) -> Any:
+        result = method(connection, *args, **kwargs)
+        listener(connection)
+        return result
+
+    return observed
+
+
+def _add_wrapper(connection: Any, **_: Any) -> None:
+    if _django_execute not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _django_execute)  # Django pops scoped wrappers off the end
 
 
 def _django_execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    if (observation := _current.get()) is None:
+    if (observation := OBSERVED.get()) is None:
         return execute(sql, params, many, context)
     try:
         result = execute(sql, params, many, context)
     except Exception:
-        observation.had_error = True
+        _on_failed_statement()
         raise
     connection = context["connection"]
-    uncommitted = observation.executed(connection, f"django:{connection.alias}", sql, autocommit=connection.autocommit)
-    hook = _CommitHook(connection)
-    if uncommitted and connection.in_atomic_block and all(entry[1] != hook for entry in connection.run_on_commit):
-        connection.on_commit(hook)
+    observation.executed(connection, f"django:{connection.alias}", sql, autocommit=connection.autocommit)
     return result
-
-
-class _CommitHook(NamedTuple):
-    """An `on_commit` callback that compares equal for the same connection."""
-
-    connection: object
-
-    def __call__(self) -> None:
-        _on_commit(self.connection)

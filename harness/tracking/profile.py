@@ -6,9 +6,10 @@ import os
 import select
 import time
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from enum import StrEnum, auto
 from typing import Any, Self
 
 from harness.runtime import Runtime
@@ -21,6 +22,17 @@ READ_INTERVAL, SAVE_INTERVAL = 0.25, 15.0
 MAX_NAMES = 20
 
 
+class Trait(StrEnum):
+    """A property of an observed transaction."""
+
+    autocommit = auto()
+    #: One run committed it more than once.
+    repeated = auto()
+    awaited = auto()
+    #: zope.sqlalchemy's transaction manager committed it.
+    zope = auto()
+
+
 @dataclass
 class Profile:
     """Totals over the observed runs of one task.
@@ -31,6 +43,14 @@ class Profile:
         failures_after_commit: Failed runs that had committed a write.
         swallowed_errors: Runs that succeeded although one of their statements failed.
         advisory_locks: Runs that took a session-level advisory lock.
+        retries: Runs that Celery retried.
+        ignored: Runs that raised `Ignore`.
+        expiring: Runs whose message had an expiry time.
+        effects: For each kind of effect outside the transaction, where it occurred.
+        functions: The application's functions that led to a write, as `module:name`.
+        version: Identifies the task's code. The following fields start over when it changes.
+        writing_runs: Runs that committed a write and succeeded.
+        transactions: For the first write of each committed transaction, its statements and its `Trait`s.
     """
 
     runs: int = 0
@@ -45,13 +65,26 @@ class Profile:
     max_seconds: float = 0.0
     sent_tasks: list[str] = field(default_factory=list)
     databases: list[str] = field(default_factory=list)
+    retries: int = 0
+    ignored: int = 0
+    expiring: int = 0
+    effects: dict[str, list[str]] = field(default_factory=dict)
+    functions: list[str] = field(default_factory=list)
+    version: str = ""
+    writing_runs: int = 0
+    transactions: dict[str, list[str]] = field(default_factory=dict)
 
     def add(self, values: Mapping[str, Any]) -> Self:
         """Merge the fields of another profile into this one, ignoring those of other releases."""
         own = vars(self)
-        for name in values.keys() & own.keys():
+        if values.get("version") not in (None, "", self.version):
+            self.version, self.writing_runs, self.transactions = values["version"], 0, {}
+        for name in values.keys() & own.keys() - {"version"}:
             if isinstance(own[name], list):
-                own[name] = sorted({*own[name], *values[name]})[:MAX_NAMES]
+                own[name] = _unite(own[name], values[name])
+            elif isinstance(own[name], dict):
+                keys = list(own[name] | values[name])[:MAX_NAMES]
+                own[name] = {key: _unite(own[name].get(key, ()), values[name].get(key, ())) for key in keys}
             elif name.startswith("max_"):
                 own[name] = max(own[name], values[name])
             else:
@@ -78,9 +111,10 @@ class Collector:
 
     def send(self, task: str, profile: Profile) -> None:
         """Submit the profile of a run, from any process or thread of the worker."""
-        line = json.dumps([task, {name: value for name, value in vars(profile).items() if value}]).encode() + b"\n"
-        if len(line) <= select.PIPE_BUF:  # longer writes are not atomic
-            with suppress(OSError):
+        with suppress(OSError):
+            for line in _encode(task, {name: value for name, value in vars(profile).items() if value}):
+                if len(line) > select.PIPE_BUF:  # longer writes are not atomic
+                    return
                 os.write(self._sender, line)
 
     def save(self, harness: Runtime, *, force: bool = False) -> None:
@@ -106,3 +140,20 @@ class Collector:
             for task, profile in sorted(self._profiles.items()):  # one lock order for all workers
                 harness.store.tracked.update_profile(session, harness.settings.service, task, profile.merged_with)
         self._profiles.clear()
+
+
+def _unite(names: Iterable[str], more: Iterable[str]) -> list[str]:
+    return sorted({*names, *more})[:MAX_NAMES]
+
+
+def _encode(task: str, values: dict[str, Any]) -> Iterator[bytes]:
+    """Yield a profile as one line, or as several if it is long. The counts come last, so that they imply the rest."""
+    parts = [values]
+    if len(json.dumps([task, values])) >= select.PIPE_BUF:
+        version = {"version": values.get("version", "")}
+        parts = [{name: {key: it[key]}} for name, it in values.items() if isinstance(it, dict) for key in it]
+        parts += [{name: it} for name, it in values.items() if isinstance(it, list)]
+        parts += [{name: it for name, it in values.items() if not isinstance(it, dict | list)}]
+        parts = [part | version for part in parts]
+    for part in parts:
+        yield json.dumps([task, part]).encode() + b"\n"

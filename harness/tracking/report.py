@@ -1,43 +1,34 @@
-"""Combine a tracked task's profile and source into advice on promoting it to a job."""
+"""Combine a tracked task's profile and source into advice on promoting it to a job.
 
-import ast
-import re
+One transaction changes what a task does, so it is recommended only on evidence. `atomic=False` keeps its commits, and
+is the answer whenever there is doubt.
+"""
+
 from dataclasses import dataclass
-from types import FunctionType
 from typing import Any, Literal
 
-from celery import Celery, Task
+from celery import Task
 
 from harness.runtime import Runtime
-from harness.tracking.profile import Profile
-from harness.tracking.selection import has_custom_strategy
-from harness.tracking.source import MAX_DEPTH, Definition, Hint, find_hints, get_function, locate, parse
+from harness.tracking.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, REAL_COMMITS
+from harness.tracking.definition import TaskDefinition
+from harness.tracking.profile import MAX_NAMES, Profile, Trait
+from harness.tracking.source import Hint, find_function, find_hints, get_version, locate
 
-#: Seconds above which a run is too long for one transaction.
-LONG_RUN = 60.0
-BLIND_SPOTS = (
-    "Branches that no observed run took. Busy tasks are sampled.",
-    "Statements that bypass Django and SQLAlchemy or run in another thread, and writes inside SQL functions.",
-    "Runs whose process was killed.",
-    f"Source more than {MAX_DEPTH} calls deep, in libraries, in signal receivers or in overrides such as save().",
-    "Whether other processes rely on seeing a task's writes before it ends.",
-)
-#: Each concern, and the step that addresses it.
-STEPS = {
-    "lock": "Replace the lock with lock=, or call job.commit() inside it. Otherwise it is released before the commit.",
-    "network": 'Move network calls into their own task, or use effects="external". A rollback cannot undo them.',
-    "write_in_loop": "If progress must survive a failure, call job.checkpoint(). Otherwise all of it is rolled back.",
-    "write_then_raise": "Move writes that record a failure to on_failure or on_retry. A failed job is rolled back.",
-    "swallowed_error": "Wrap statements whose errors are caught in atomic() or begin_nested().",
-    "other_connection": "Use one connection. Others neither commit with the job nor see its writes.",
-    "concurrency": "Keep database access in the task's thread. Other threads and processes are outside the job.",
-    "set_local": "Check SET LOCAL: in a job it stays in force after commit().",
-    "replace": "Remove replace(), which jobs do not support.",
-    "long": f"Split runs of more than {LONG_RUN:g} s with job.checkpoint(). A job holds its locks until it commits.",
-    "strategy": "Remove the custom Strategy. Jobs do not support one, and it may bypass tracking.",
-    "other_app": "Declare all tasks on the app that has the Harness. Another Celery app sends before the job commits.",
-    "no_source": "Review the task by hand: its source is unavailable.",
-}
+#: A run with more commits than this is taken for a loop.
+_MAX_COMMITS = 5
+#: Running these again changes nothing. UPSERT stands for INSERT ... ON CONFLICT DO NOTHING.
+_IDEMPOTENT = {"DELETE", "TRUNCATE", "REFRESH", "UPSERT"}
+Level = Literal["job", "non_atomic", "tracked"]
+
+
+@dataclass(frozen=True, slots=True)
+class Repeatable:
+    """A transaction that a rerun or a replay would repeat, and how to guard it with `once()`."""
+
+    location: str
+    statements: list[str]
+    advice: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,10 +36,13 @@ class TaskReport:
     """The advice for one tracked task.
 
     Attributes:
-        status: `review` if there are concerns. Otherwise `ready`, or `unobserved` before the first run, or
-            `no_writes` if the task has nothing to gain from becoming a job.
-        concerns: The step to take for each concern.
-        change: The lines of a diff that makes the task a job.
+        status: `review` if there are concerns. Otherwise `ready` for one transaction, or `unobserved` before the first
+            run, or `no_writes`.
+        concerns: For each finding, why it rules out one transaction or what to do about it.
+        change: The lines of a diff that makes the task a job. Empty if it should stay tracked.
+        level: `job` for one transaction, `non_atomic` for `atomic=False`, or `tracked`.
+        options: The options that `change` adds, as source code.
+        once: The transactions that need `once()` in a `non_atomic` job.
     """
 
     task: str
@@ -58,6 +52,9 @@ class TaskReport:
     source: list[Hint]
     concerns: dict[str, str]
     change: list[str]
+    level: Level
+    options: dict[str, str]
+    once: list[Repeatable]
 
 
 def read_profiles(harness: Runtime) -> dict[str, Profile] | None:
@@ -69,66 +66,110 @@ def read_profiles(harness: Runtime) -> dict[str, Profile] | None:
     return {task: Profile().add(values) for task, values in stored.items()}
 
 
-def build_report(task: Any, profile: Profile | None) -> TaskReport:
-    """Return the advice for a task. `profile` is None if no run was observed."""
-    function = get_function(task)
-    definition = parse(function) if function else None
-    hints = find_hints(function) if function else []
-    observed = profile or Profile()
-    kinds = {hint.kind for hint in hints}
-    indications = {
-        "write": observed.commits,
-        "commit": observed.commits and not all(name.startswith("django:") for name in observed.databases),
-        "lock": observed.advisory_locks,
-        "write_in_loop": observed.max_commits > 5,
-        "write_then_raise": observed.failures_after_commit,
-        "swallowed_error": observed.swallowed_errors,
-        "other_connection": len(observed.databases) > 1,
-        "long": observed.max_seconds > LONG_RUN,
-        "strategy": has_custom_strategy(task),
-        "other_app": function and (observed.sends or "send" in kinds) and _uses_other_app(task, function),
-        "no_source": definition is None,
-    }
-    kinds |= {kind for kind, present in indications.items() if present}
-    concerns = {kind: step for kind, step in STEPS.items() if kind in kinds}
-    writes = not kinds.isdisjoint(("write", "commit"))
+def build_report(task: Any, profile: Profile | None, alias: str | None = "default") -> TaskReport:
+    """Return the advice for a task.
+
+    Args:
+        task: A tracked task.
+        profile: None if no run was observed.
+        alias: The Django connection that a job's transaction would use, if the harness has one.
+    """
+    definition, observed = TaskDefinition(task), profile or Profile()
+    function = definition.function
+    writers = filter(None, map(find_function, observed.functions))
+    hints = find_hints(function, [*definition.list_wrappers(), *writers]) if function else []
+    is_current = observed.version.partition(":")[0] == get_version(function).partition(":")[0]
+    details = definition.find_blockers()
+    kinds = {hint.kind for hint in hints} | observed.effects.keys() | details.keys()
+    kinds |= _find_indications(definition, observed, kinds, alias or "default")
+    has_evidence = is_current and observed.writing_runs > 0
+    if profile and not kinds.isdisjoint(("write", "commit")) and not has_evidence:
+        kinds.add("no_evidence")
+    texts = BLOCKERS | REAL_COMMITS
+    if has_evidence and alias is None and kinds.isdisjoint(texts):
+        kinds.add("no_database")
+    concerns = {kind: f"{text} {details.get(kind, '')}".strip() for kind, text in texts.items() if kind in kinds}
+    level: Level = "tracked" if kinds & BLOCKERS.keys() else "job" if has_evidence and not concerns else "non_atomic"
+    options = {} if level == "tracked" else _choose_options(definition, profile, kinds, level)
     return TaskReport(
         task=task.name,
         location=locate(function, function.__code__.co_firstlineno) if function else None,
-        status="review" if concerns else "unobserved" if profile is None else "ready" if writes else "no_writes",
+        status="review" if concerns else "unobserved" if profile is None else "ready" if has_evidence else "no_writes",
         observed=profile,
         source=hints,
         concerns=concerns,
-        change=_build_change(task, definition, kinds),
+        change=definition.build_change(options) if options else [],
+        level=level,
+        options=options,
+        once=_list_repeatable(observed, hints) if level == "non_atomic" else [],
     )
 
 
-def _uses_other_app(task: Any, function: FunctionType) -> bool:
-    """Return whether the task was declared on another Celery app, which shares its tasks with this one."""
-    return any(issubclass(type(value), Celery) and value is not task.app for value in function.__globals__.values())
+def _find_indications(definition: TaskDefinition, observed: Profile, kinds: set[str], alias: str) -> set[str]:
+    django = {name for name in observed.databases if name.startswith("django:")}
+    traits = {tag for tags in observed.transactions.values() for tag in tags}
+    indications = {
+        "write": observed.commits,
+        "commit": observed.commits and not django,
+        "lock": observed.advisory_locks,
+        "write_in_loop": observed.max_commits > _MAX_COMMITS or Trait.repeated in traits,
+        "write_then_raise": observed.failures_after_commit,
+        "swallowed_error": observed.swallowed_errors,
+        "other_connection": len(observed.databases) > 1 or django - {f"django:{alias}"},
+        "long": observed.max_seconds > LONG_RUN,
+        "retry": observed.retries or getattr(definition.task, "autoretry_for", None),
+        "ignore": observed.ignored,
+        "expires": observed.expiring or definition.expires(),
+        "at_most_once": definition.is_at_most_once(),
+        "other_app": (observed.sends or "send" in kinds) and definition.uses_other_app(),
+        "deep": len(observed.functions) >= MAX_NAMES,
+        "no_source": definition.tree is None,
+    }
+    return {kind for kind, present in indications.items() if present}
 
 
-def _build_change(task: Any, definition: Definition | None, kinds: set[str]) -> list[str]:
-    options = {"defer_commits": "True"} if "commit" in kinds else {}
-    if definition and any(isinstance(node, ast.arg) and node.annotation for node in ast.walk(definition.args)):
-        options["validate"] = "False"  # Celery has never enforced these hints
-    lines = ["+from harness import JobTask"]
-    decorator = _find_decorator(definition)
-    keywords = decorator.keywords if isinstance(decorator, ast.Call) else []
-    parent = type(task).__bases__[0]
-    base = "JobTask"
-    if parent not in (Task, task.app.Task):
-        written = next((ast.unparse(keyword.value) for keyword in keywords if keyword.arg == "base"), parent.__name__)
-        base = f"{parent.__name__}Job"
-        lines.append(f"+class {base}({written}, JobTask): ...")
-    added = [f"{name}={value}" for name, value in ({"base": base} | options).items()]
-    if decorator is None:
-        return [*lines, f" # Where the task is defined, set {', '.join(added)}."]
-    kept = [ast.unparse(keyword) for keyword in keywords if keyword.arg not in ("base", "acks_late")]
-    name = ast.unparse(decorator.func if isinstance(decorator, ast.Call) else decorator)
-    return [*lines, f"-@{ast.unparse(decorator)}", f"+@{name}({', '.join(kept + added)})"]
+def _choose_options(
+    definition: TaskDefinition, profile: Profile | None, kinds: set[str], level: Level
+) -> dict[str, str]:
+    """Return the options under which a job runs, retries and expires when the plain task would."""
+    task, options = definition.task, {}
+    if level == "non_atomic":
+        options["atomic"] = "False"
+        may_do_harm = profile is None or not kinds.isdisjoint(IRREVERSIBLE)
+        if "at_most_once" in kinds or (may_do_harm and not task.acks_late):
+            options["effects"] = '"external"'
+    options["retry"] = "()"  # self.retry() and autoretry_for still apply
+    if "retry" in kinds and task.max_retries == Task.max_retries:
+        options["max_retries"] = str(task.max_retries)  # or the job's policy would set the limit
+    if "expires" in kinds:
+        options["on_expired"] = '"drop"'
+    if definition.has_type_hints():
+        options["validate"] = "False"  # Celery has never enforced them
+    return options
 
 
-def _find_decorator(definition: Definition | None) -> ast.expr | None:
-    decorators = definition.decorator_list if definition else []
-    return next((node for node in decorators if re.match(r"[\w.]*task(\(|$)", ast.unparse(node))), None)
+def _list_repeatable(observed: Profile, hints: list[Hint]) -> list[Repeatable]:
+    if not observed.transactions:
+        advice = "Not observed. Guard it if a second run would write again."
+        return [Repeatable(hint.location, [hint.code], advice) for hint in hints if hint.kind == "write"]
+    found = []
+    for location, tags in observed.transactions.items():
+        statements = [tag for tag in tags if " " in tag]
+        if verbs := {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT:
+            found.append(Repeatable(location, statements, _advise_once(observed, set(tags), verbs)))
+    return found
+
+
+def _advise_once(observed: Profile, traits: set[str], verbs: set[str]) -> str:
+    is_django = all(name.startswith("django:") for name in observed.databases)
+    name = 'f"name:{item}"' if Trait.repeated in traits else '"name"'
+    call = (
+        f"{'await ' * (Trait.awaited in traits and not is_django)}harness.once({'session, ' * (not is_django)}{name})"
+    )
+    if Trait.zope in traits:
+        advice = f"The transaction manager commits it. Return before the first write unless {call}."
+    elif Trait.autocommit in traits:
+        advice = f"Put it in {'transaction.atomic()' if is_django else 'a transaction'}, behind `if {call}:`."
+    else:
+        advice = f"Put the transaction's writes behind `if {call}:`."
+    return f"{advice} Not needed if it sets the same values again." if verbs == {"UPDATE"} else advice

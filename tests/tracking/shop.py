@@ -12,10 +12,10 @@ APP = "tests.tracking.app"
 
 
 class Shop:
-    def __init__(self, broker, database, folder, *, track=True):
+    def __init__(self, broker, database, folder, *, track=True, app=APP):
         folder.mkdir(exist_ok=True)
         (folder / "events").touch()
-        self.broker, self.database, self.folder = broker, database, folder
+        self.broker, self.database, self.folder, self.app = broker, database, folder, app
         self.environment = {"FOLDER": str(folder), "TRACK": "1" if track else ""}
         self.state = State(database)
         self.client = Celery(broker=broker, backend=f"file://{folder}", set_as_current=False)
@@ -40,12 +40,12 @@ class Shop:
         log = self.folder / f"worker{len(self.workers)}.log"
         settings |= {"options": ["-P", pool], "environment": self.environment, "task_default_queue": self.queue}
         worker = kind(self.broker, self.database, log, **settings)
-        worker.app = APP
+        worker.app = self.app
         self.workers.append(worker)
         return worker.start()
 
     def command(self, *arguments):
-        return forked.celery(["-A", APP, "harness", *map(str, arguments)], self.workers[0].environment, ROOT)
+        return forked.celery(["-A", self.app, "harness", *map(str, arguments)], self.workers[0].environment, ROOT)
 
     def send(self, task_id, *steps, task="early", **options):
         return self.client.send_task(task, steps, task_id=task_id, **options)

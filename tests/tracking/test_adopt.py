@@ -1,21 +1,22 @@
 """`harness adopt`: observations, source hints and the suggested change."""
 
-import json
+import asyncio
+import os
 import smtplib
-from functools import partial
+import subprocess
 from urllib.request import urlopen
 
 import pytest
 from celery import Celery, Task
+from celery.exceptions import Ignore
+from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.core.errors import ConfigError
 from harness.tracking import source
-from harness.tracking.observer import Observation
-from harness.tracking.profile import Profile
+from harness.tracking.observation import Observation
+from harness.tracking.profile import Collector, Profile
 from harness.tracking.report import build_report
-from tests.rigs.workers import until
-from tests.tracking.shop import Shop
 
 app = Celery("adopt", set_as_current=False)
 
@@ -24,9 +25,58 @@ class TenantTask(Task):
     pass
 
 
+class ChargeTask(Task):
+    acks_late = False
+
+
+SHARED = {"shared": False, "acks_late": False}
+
+
 @app.task(name="credit", base=TenantTask, shared=False, acks_late=True)
 def credit(db, points: int):
     db.commit()
+
+
+@app.task(name="debit", shared=False)
+def debit(row):
+    row.save()
+
+
+@app.task(name="charge", shared=False, acks_late=False)
+def charge(row):
+    row.save()
+
+
+@app.task(name="charge_by_base", shared=False, base=ChargeTask)
+def charge_by_base(row):
+    row.save()
+
+
+@app.task(name="charge_by_options", **SHARED)
+def charge_by_options(row):
+    row.save()
+
+
+@app.task(name="poll", shared=False, bind=True, expires=60, acks_late=True, reject_on_worker_lost=False)
+def poll(self):
+    raise self.retry()
+
+
+def observed(name, **more):
+    """Return the profile of a run that made one write through Django."""
+    version = source.get_version(source.get_function(app.tasks[name]))
+    values = {"runs": 1, "commits": 1, "writing_runs": 1, "databases": ["django:default"], "version": version}
+    return Profile(**values | more)
+
+
+def promote(report):
+    """Apply a report's change to an empty function, and return the job."""
+    added = [line[1:] for line in report.change if line.startswith("+")]
+    scope = globals() | {"app": Celery("promoted", set_as_current=False)}
+    exec("\n".join([*added, "def handler(*args): ..."]), scope)
+    job = scope["app"].tasks[report.task]
+    assert (job.is_job, job.refusal) == (True, None)
+    return job
 
 
 def fetch(url):
@@ -59,6 +109,9 @@ def locks_by_hand(redis):
 class Invoice:
     def settle_invoice(self, redis):
         locks(redis)
+
+    def mark_as_rejected(self):
+        self.save()
 
 
 def through_method(invoice):
@@ -94,6 +147,56 @@ def records_failure(row):
         raise
 
 
+def records_failure_by_method(upload):
+    if upload.is_empty():
+        upload.mark_as_rejected()
+        raise KeyError
+
+
+def retries_after_write(self, rows):
+    rows.update(state="waiting")
+    self.retry()
+
+
+HANDLERS = {"fetch": fetch}
+
+
+def dispatches(kind):
+    HANDLERS[kind]("url")
+
+
+def looks_up(plugin, name):
+    handler = getattr(plugin, name)
+    handler()
+
+
+def defers(transaction):
+    transaction.on_commit(mails)
+
+
+def deletes(path):
+    os.remove(path)
+
+
+def converts(path):
+    subprocess.run(["convert", path])
+
+
+def runs_coroutine(coroutine):
+    asyncio.run(coroutine)
+
+
+def pages(self, page):
+    self.retry(args=[page + 1])
+
+
+def ignores():
+    raise Ignore
+
+
+def takes_session(session: Session): ...
+
+
 def harmless(user, values):
     user.unblock_user(user.wall_clock())
     for value in values:
@@ -107,12 +210,20 @@ def harmless(user, values):
         (through_helper, ["network"]),
         (mails, ["network"]),
         (imports_locally, ["network"]),
-        (locks, ["lock"]),
-        (locks_by_hand, ["lock"]),
-        (through_method, ["lock"]),
+        (locks, ["lock", "cache"]),
+        (locks_by_hand, ["lock", "cache"]),
+        (through_method, ["lock", "cache"]),
         (loops, ["write_in_loop"]),
         (swallows, ["swallowed_error"]),
         (records_failure, ["write_then_raise"]),
+        (records_failure_by_method, ["write_then_raise"]),
+        (retries_after_write, ["write_then_raise"]),
+        (dispatches, ["network", "dynamic_call"]),
+        (looks_up, ["dynamic_call"]),
+        (defers, ["network", "on_commit"]),
+        (deletes, ["file"]),
+        (converts, ["subprocess"]),
+        (runs_coroutine, ["coroutine"]),
         (harmless, []),
     ],
 )
@@ -120,6 +231,7 @@ def test_source_reveals_concerns(function, concerns):
     report = build_report(app.task(function, shared=False, lazy=False, autoretry_for=(OSError,)), None)
     assert list(report.concerns) == concerns
     assert report.status == ("review" if concerns else "unobserved")
+    assert (report.options["atomic"], report.options["retry"]) == ("False", "()")
     assert "secret-key" not in repr(report)
 
 
@@ -128,16 +240,77 @@ def test_task_that_sends_through_another_app_needs_review():
     assert list(build_report(shared, Profile(runs=1, sends=1)).concerns) == ["other_app"]
 
 
-def test_suggested_change_defines_a_job_with_the_original_base():
-    report = build_report(app.tasks["credit"], Profile(runs=3, commits=3, max_commits=1))
-    assert report.status == "ready"
-    added = [line[1:] for line in report.change if line.startswith("+")]
-    scope = {"app": Celery("promoted", set_as_current=False), "TenantTask": TenantTask, "__name__": __name__}
-    scope["app"].task = partial(scope["app"].task, shared=False)  # keeps the job out of other tests' apps
-    exec("\n".join([*added, "def credit(points: int): ..."]), scope)
-    job = scope["app"].tasks["credit"]
-    assert isinstance(job, TenantTask)
-    assert (job.is_job, job.refusal, job.defer_commits) == (True, None, True)
+@pytest.mark.parametrize(
+    ("function", "options", "concern"),
+    [
+        (pages, {"bind": True}, "retry_arguments"),
+        (ignores, {}, "ignore"),
+        (takes_session, {}, "injected"),
+        (harmless, {"Request": "tests.rigs.workers:Worker"}, "request"),
+        (harmless, {"countdown": 5}, "option"),
+        (harmless, {"ignore_results": True}, "option"),
+        (harmless, {"policy": "strict"}, "option"),
+    ],
+)
+def test_task_that_a_job_would_reject_stays_tracked(function, options, concern):
+    task = Celery("other", set_as_current=False).task(function, shared=False, lazy=False, **options)
+    report = build_report(task, None)
+    assert (report.level, report.change, list(report.concerns)) == ("tracked", [], [concern])
+
+
+def test_one_transaction_is_recommended_on_evidence():
+    report = build_report(app.tasks["debit"], observed("debit"))
+    assert (report.status, report.level, report.options) == ("ready", "job", {"retry": "()"})
+    promote(report)
+
+
+@pytest.mark.parametrize(
+    ("changes", "concern"),
+    [
+        ({"writing_runs": 0}, "no_evidence"),  # as in the profiles of earlier releases
+        ({"version": "edited:1"}, "no_evidence"),
+        ({"effects": {"file": ["tasks.py:1"]}}, "file"),
+        ({"functions": [f"{__name__}:deletes"]}, "file"),
+        ({"databases": ["django:other"]}, "other_connection"),
+        ({"databases": ["postgresql://db/shop"]}, "commit"),
+        ({"transactions": {"tasks.py:1": ["INSERT rows", "repeated"]}}, "write_in_loop"),
+    ],
+)
+def test_doubt_keeps_the_commits(changes, concern):
+    report = build_report(app.tasks["debit"], observed("debit", **changes))
+    assert (report.status, report.level, list(report.concerns)) == ("review", "non_atomic", [concern])
+    assert report.options == {"atomic": "False", "retry": "()"}
+
+
+def test_one_transaction_needs_the_harness_on_djangos_connection():
+    assert list(build_report(app.tasks["debit"], observed("debit"), None).concerns) == ["no_database"]
+
+
+def test_suggested_change_keeps_the_original_base_and_commits():
+    report = build_report(app.tasks["credit"], observed("credit", databases=["postgresql://db/shop"]))
+    assert report.options == {"atomic": "False", "retry": "()", "validate": "False"}
+    assert isinstance(promote(report), TenantTask)
+
+
+@pytest.mark.parametrize("name", ["charge", "charge_by_base", "charge_by_options"])
+def test_task_that_chose_early_acknowledgement_is_not_rerun(name):
+    report = build_report(app.tasks[name], observed(name))
+    assert list(report.concerns) == ["at_most_once"]
+    assert promote(report).effects == "external"
+
+
+def test_retry_limit_and_expiry_are_preserved():
+    report = build_report(app.tasks["poll"], None)
+    assert report.options == {"atomic": "False", "retry": "()", "max_retries": "3", "on_expired": '"drop"'}
+    assert promote(report).reject_on_worker_lost
+
+
+def test_long_profile_reaches_the_collector():
+    transactions = {f"{'folder/' * 30}tasks.py:{line}": ["INSERT rows"] for line in range(20)}
+    sent, collector = observed("debit", transactions=transactions, effects={"file": ["tasks.py:1"]}), Collector()
+    collector.send("debit", sent)
+    collector.save(None, force=True)  # without a database, it keeps what it has read
+    assert collector._profiles == {"debit": sent}
 
 
 @pytest.mark.parametrize(
@@ -159,30 +332,3 @@ def test_track_rejects_a_bare_string():
     harness = Harness(Celery("shop", set_as_current=False), database_url="postgresql://", track="*")
     with pytest.raises(ConfigError, match="list of task name patterns"):
         _ = harness.settings
-
-
-def test_command_reports_what_the_worker_observed(redis_url, database, tmp_path):
-    with Shop(redis_url, database, tmp_path) as shop:
-        shop.environment["WITH_DJANGO"] = "1"
-        worker = shop.start()
-        results = [
-            shop.send("a", "write", "write", "send", task="late"),
-            shop.send("b", "write", "raise", task="late"),
-            shop.send("c", task="django"),
-        ]
-        until(lambda: all(result.ready() for result in results))
-        worker.terminate()
-        until(lambda: not worker.alive, 60)
-
-        observed = {it["task"]: it["observed"] for it in json.loads(shop.command("adopt", "--json").stdout)["tasks"]}
-        assert observed.keys() == {"auto", "custom", "django", "early", "late", "requeued"}
-        late = {"runs": 2, "commits": 3, "max_commits": 2, "failures_after_commit": 1, "sent_tasks": ["early"]}
-        assert {name: observed["late"][name] for name in late} == late
-        django = {"failures": 0, "commits": 2, "swallowed_errors": 1, "databases": ["django:default", "django:replica"]}
-        assert {name: observed["django"][name] for name in django} == django
-        assert observed["auto"] is None
-
-        text = shop.command("adopt", "lat*").stdout
-        assert "1 failure, 1 after committing a write" in text
-        assert "This report cannot see" in text
-        assert shop.command("adopt", "missing").returncode == 3

@@ -1,0 +1,118 @@
+"""Attribute a statement or a system call to the code that caused it, by reading the call stack."""
+
+import os
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import cache
+from types import FrameType
+
+from harness.core.failure import is_application_file
+
+
+class Role(Enum):
+    """What a module's presence on the stack says about an event."""
+
+    application = auto()
+    #: Imports, logging, messages and results, which work the same in a job.
+    plumbing = auto()
+    database = auto()
+    cache = auto()
+    asyncio = auto()
+    zope = auto()
+    library = auto()
+
+
+_ROLES = {
+    Role.plumbing: ("importlib", "_frozen_importlib", "logging", "tempfile", "kombu", "celery.backends"),
+    Role.database: ("sqlalchemy", "django.db.backends", "psycopg", "asyncpg", "pg8000"),
+    Role.cache: ("redis", "valkey", "pymemcache", "memcache", "django.core.cache"),
+    Role.asyncio: ("asyncio", "asgiref"),
+    Role.zope: ("zope.sqlalchemy", "transaction"),
+}
+#: The modules through which Celery's tracer calls a task's body.
+_BODY_MODULES = ("celery.app.task", "celery.app.autoretry", "celery.app.base")
+_HOOKS = ("before_start", "on_success", "after_return", "store_result", "mark_as_done")
+
+
+@dataclass(slots=True)
+class Origin:
+    """The callers of an event within a task's body.
+
+    Attributes:
+        frames: The application's frames, innermost first.
+        roles: The roles of all callers.
+        libraries: The roles between the event and the application's innermost frame.
+    """
+
+    frames: list[FrameType] = field(default_factory=list)
+    roles: set[Role] = field(default_factory=set)
+    libraries: set[Role] = field(default_factory=set)
+
+
+def find_tracer() -> FrameType | None:
+    """Return the frame of Celery's tracer that is running the current task."""
+    return next((frame for frame in _walk(sys._getframe(1)) if frame.f_code.co_name == "trace_task"), None)
+
+
+def find_origin(tracer: FrameType | None, package: str) -> Origin | None:
+    """Return the origin of the current event, or None if it comes from one of Celery's hooks, signals or callbacks.
+
+    Args:
+        tracer: The result of `find_tracer` at the start of the run.
+        package: The task's top-level package, which is the application's even if it is installed.
+    """
+    origin, outermost = Origin(), None
+    for frame in _walk(sys._getframe(1)):
+        if frame is tracer:
+            return origin if outermost is not None and _is_body(outermost) else None
+        names, outermost = frame.f_globals, frame
+        role = _get_role(names.get("__name__"), names.get("__file__"), package)
+        if role is Role.application:
+            origin.frames.append(frame)
+        elif role is not Role.library:
+            origin.roles.add(role)
+            if not origin.frames:
+                origin.libraries.add(role)
+    return origin  # another thread, to which the task has passed its context
+
+
+def locate(filename: str, line: int) -> str:
+    """Return `file:line`, relative to the working directory if the file is inside it."""
+    return f"{_shorten(filename)}:{line}"
+
+
+@cache
+def _shorten(filename: str) -> str:
+    return filename.removeprefix(os.getcwd() + os.sep)
+
+
+def _walk(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield `frame` and its callers, including those of the greenlet in which SQLAlchemy runs an awaited statement."""
+    greenlet = None
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+        if frame is None and "greenlet" in sys.modules:
+            greenlet = greenlet or sys.modules["greenlet"].getcurrent()
+            if hasattr(greenlet, "__sqlalchemy_greenlet_provider__"):
+                greenlet = greenlet.parent
+                frame = greenlet.gr_frame
+
+
+def _is_body(frame: FrameType) -> bool:
+    module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
+    if module.startswith("celery."):
+        return module in _BODY_MODULES or function == "__protected_call__"
+    return function not in _HOOKS
+
+
+@cache
+def _get_role(module: str | None, filename: str | None, package: str) -> Role:
+    if filename and (str(module).partition(".")[0] == package or is_application_file(filename)):
+        return Role.application
+    names = f"{module}."
+    return next(
+        (role for role, roots in _ROLES.items() if any(names.startswith(f"{it}.") for it in roots)), Role.library
+    )
