@@ -39,7 +39,8 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def create(self, worker: Any) -> None:
         harness = Runtime.of(worker.app)
         tasks, collector = tracked_tasks(harness), Collector()
-        self.journal, self.observer = Journal(harness, collector), Observer(tasks, collector)
+        self.journal = Journal(harness, collector)
+        self.observer = Observer(tasks, collector) if harness.settings.track_observe else None
         self.original_requests = [(task, task.Request) for task in tasks]
         in_process = not issubclass(worker.pool_cls, PreforkPool)
         for task in tasks:

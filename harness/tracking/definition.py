@@ -5,6 +5,7 @@ import inspect
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import cached_property
 from types import FunctionType
 from typing import Any
 
@@ -16,7 +17,7 @@ from harness.core.errors import HarnessError
 from harness.core.validation import Signature
 from harness.jobs.options import OPTIONS
 from harness.jobs.options.names import check_names
-from harness.jobs.options.option import NewOption
+from harness.jobs.options.option import NewOption, is_mentioned
 from harness.jobs.task import INJECTED, JobTask
 from harness.tracking.selection import has_custom_strategy
 from harness.tracking.source import get_function, is_task_decorator, parse
@@ -56,18 +57,36 @@ class TaskDefinition:
             found["strategy"] = ""
         if symbol_by_name(self.task.Request) is not Request:
             found["request"] = ""
-        own = {name: value for name, value in vars(self.cls).items() if name not in _CELERY and name[0] != "_"}
-        try:
-            signature = Signature.of(self.task.run, INJECTED, validate=False, wrapped=True)
-            if signature.injected:
-                found["injected"] = f"({', '.join(signature.injected)})"
-            if clashes := sorted(own.keys() & _RESERVED):
-                return found | {"option": f"({', '.join(clashes)})"}
-            probe = type(self.cls.__name__, (JobTask,), own | {"name": self.task.name, "_decorated": True})
-            check_names(probe, JobTask, OPTIONS, signature)
-        except HarnessError as error:
-            found["option"] = f"({error})"
+        if injected := self._signature.injected:
+            found["injected"] = f"({', '.join(injected)})"
+        if clashes := sorted(self._rejected - self._removable):
+            found["option"] = f"({', '.join(clashes)})"
         return found
+
+    @cached_property
+    def _signature(self) -> Signature:
+        with suppress(HarnessError):
+            return Signature.of(self.task.run, INJECTED, validate=False, wrapped=True)
+        return Signature.of(lambda: None, INJECTED)
+
+    @cached_property
+    def _rejected(self) -> set[str]:
+        """The task's own attributes that a job would take for an option, or for a misspelt one."""
+        own = {name: value for name, value in vars(self.cls).items() if name not in _CELERY and name[0] != "_"}
+        rejected = own.keys() & _RESERVED
+        for name in own.keys() - _RESERVED:
+            try:
+                probe = type("Probe", (JobTask,), {name: own[name], "name": self.task.name, "_decorated": True})
+                check_names(probe, JobTask, OPTIONS, self._signature)
+            except HarnessError:
+                rejected.add(name)
+        return rejected
+
+    @cached_property
+    def _removable(self) -> set[str]:
+        """The rejected options in the decorator that have no effect, such as `countdown=` or `ignore_results=`."""
+        written = {keyword.arg for keyword in self.keywords}
+        return {name for name in self._rejected - _RESERVED if name in written and not is_mentioned(self.cls, name)}
 
     def is_at_most_once(self) -> bool:
         """Return whether the application has chosen early acknowledgement, rather than left it at Celery's default."""
@@ -118,7 +137,11 @@ class TaskDefinition:
         if self.decorator is None:
             return [*lines, f" # Where the task is defined, set {', '.join([f'base={base}', *added])}."]
         call = self.decorator if isinstance(self.decorator, ast.Call) else ast.Call(self.decorator, [], [])
-        kept = [it for it in self.keywords if it.arg != "base" and not _ACKNOWLEDGEMENT.fullmatch(it.arg or "")]
+        kept = [
+            it
+            for it in self.keywords
+            if it.arg not in ("base", *self._removable) and not _ACKNOWLEDGEMENT.fullmatch(it.arg or "")
+        ]
         names = {keyword.arg for keyword in kept}
         added = [f"{name}={value}" for name, value in {"base": base, **options}.items() if name not in names]
         if any(keyword.arg is None for keyword in kept):  # shared options may include a base of their own

@@ -3,6 +3,7 @@
 import re
 import time
 from contextvars import ContextVar
+from functools import lru_cache
 from types import FrameType
 from typing import Any
 
@@ -20,6 +21,9 @@ _WRITE = re.compile(
 _CONTROL = re.compile(r"\s*(?:BEGIN|COMMIT|END|VACUUM|REINDEX|LISTEN|SET\s+TRANSACTION)\b", re.IGNORECASE)
 #: Celery's database result backends write while a task is being observed.
 _RESULT_TABLES = re.compile(r"django_celery_results_|celery_task(?:set)?meta")
+#: After this many writes of one kind to one table, a run no longer reads the stack to locate them.
+_LOOP = 5
+_TRAITS = {Role.asyncio: Trait.awaited, Role.zope: Trait.zope}
 
 
 class Observation:
@@ -41,6 +45,11 @@ class Observation:
         self._tracer, self._package, self._function = find_tracer(), module.partition(".")[0], function
         #: For each connection whose open transaction has written: where it began to, and its statements and traits.
         self._open: dict[int, tuple[str, set[str]]] = {}
+        #: The locations of each write, and the writes that have reached `_LOOP`.
+        self._writes: dict[str, list[str]] = {}
+        self._loops: set[str] = set()
+        #: Where each transaction commits, by the location of its first write.
+        self._commits: dict[str, str] = {}
 
     def find_origin(self) -> Origin | None:
         """Return the origin of the current event, or None if it is not part of the task's body."""
@@ -59,49 +68,51 @@ class Observation:
 
     def executed(self, connection: object, database: str, statement: object, *, autocommit: bool) -> None:
         """Record a successful statement."""
-        sql = _COMMENT.sub(" ", str(statement)[:_PREFIX_LENGTH])
-        write, control, lock = _WRITE.match(sql), _CONTROL.match(sql), "advisory_lock" in sql.lower()
-        if not (write or control or lock) and database in self.profile.databases:
-            return
-        if _RESULT_TABLES.search(sql) or (origin := self.find_origin()) is None:
-            return
-        _add_name(self.profile.databases, database)
-        self.profile.advisory_locks |= lock
-        if control:
-            self.add_effect("transaction_control", origin)
-        if Role.asyncio in origin.roles:
-            self.add_effect("coroutine", origin)
-        if write:
-            self._add_write(connection, write, origin, skips="ON CONFLICT DO NOTHING" in str(statement)[-500:])
-            if autocommit:
-                self.end_transaction(connection, committed=True, implicit=True)
+        text = str(statement)
+        write, control, lock = _classify(text[:_PREFIX_LENGTH], "ON CONFLICT DO NOTHING" in text[-500:])
+        if write not in self._loops:
+            if not (write or control or lock) and database in self.profile.databases:
+                return
+            if _RESULT_TABLES.search(text, 0, _PREFIX_LENGTH) or (origin := self.find_origin()) is None:
+                return
+            _add_name(self.profile.databases, database)
+            self.profile.advisory_locks |= lock
+            if control:
+                self.add_effect("transaction_control", origin)
+            if Role.asyncio in origin.roles:
+                self.add_effect("coroutine", origin)
+            if not write:
+                return
+            self._locate_write(write, origin)
+        self._open.setdefault(id(connection), (self._writes[write][-1], set()))[1].add(write)
+        if autocommit:
+            self.end_transaction(connection, committed=True, implicit=True)
 
-    def _add_write(self, connection: object, write: re.Match[str], origin: Origin, *, skips: bool) -> None:
-        if id(connection) not in self._open:
-            self._open[id(connection)] = self._locate(origin), set()
-        tags, table = self._open[id(connection)][1], write[2].replace('"', "")[:63]
-        tag = f"{'UPSERT' if skips else write[1].upper()} {table}"
-        if tag not in tags:
-            tags.add(tag)
+    def _locate_write(self, write: str, origin: Origin) -> None:
+        location, known = self._locate(origin), self._writes.setdefault(write, [])
+        if location not in known:
             for frame in origin.frames:
                 _add_name(self.profile.functions, f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}")
+        known.append(location)
+        if len(known) == _LOOP:
+            self._loops.add(write)
 
     def end_transaction(self, connection: object, *, committed: bool, implicit: bool = False) -> None:
         """Record a commit or rollback. `implicit` means that a single statement has committed itself."""
-        location, tags = self._open.pop(id(connection), ("", set()))
+        start, tags = self._open.pop(id(connection), ("", set()))
         if not (tags and committed):
             return
         self.profile.commits += 1
         if implicit:
             tags.add(Trait.autocommit)
-        elif (origin := self.find_origin()) is not None:
-            traits = {Role.asyncio: Trait.awaited, Role.zope: Trait.zope}
-            tags.update(traits[role] for role in origin.roles & traits.keys())
-        transactions = self.profile.transactions
+        elif start not in self._commits and (origin := self.find_origin()) is not None:
+            self._commits[start] = self._locate(origin)
+            tags.update(_TRAITS[role] for role in origin.roles & _TRAITS.keys())
+        location, transactions = self._commits.get(start, start), self.profile.transactions
         if location in transactions:
             tags.update(transactions[location], (Trait.repeated,))
         if location in transactions or len(transactions) < MAX_NAMES:
-            transactions[location] = sorted(tags)[:MAX_NAMES]
+            transactions[location] = sorted(tags)
 
     def finish(self, *, failed: bool) -> Profile:
         """Return the profile of the finished run."""
@@ -122,6 +133,16 @@ class Observation:
 
 #: The run that this thread, greenlet or coroutine belongs to, if it is being observed.
 OBSERVED: ContextVar[Observation | None] = ContextVar("harness_observation", default=None)
+
+
+@lru_cache(256)
+def _classify(statement: str, skips_conflicts: bool) -> tuple[str, bool, bool]:
+    """Return a write's verb and table, and whether the statement controls a transaction or takes a session lock."""
+    sql = _COMMENT.sub(" ", statement)
+    match, write = _WRITE.match(sql), ""
+    if match:
+        write = f"{'UPSERT' if skips_conflicts else match[1].upper()} {match[2][:130]}".replace('"', "")
+    return write, _CONTROL.match(sql) is not None, "advisory_lock" in sql.lower()
 
 
 def _locate_frame(frame: FrameType) -> str:

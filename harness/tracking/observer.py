@@ -58,6 +58,7 @@ class Observer:
             self.collector.send(task.name, profile)
 
 
+@functools.lru_cache(64)
 def database_label(url: URL) -> str:
     """Identify a database without its credentials."""
     port = f":{url.port}" if url.port not in (None, 5432) else ""

@@ -50,7 +50,7 @@ class Profile:
         functions: The application's functions that led to a write, as `module:name`.
         version: Identifies the task's code. The following fields start over when it changes.
         writing_runs: Runs that committed a write and succeeded.
-        transactions: For the first write of each committed transaction, its statements and its `Trait`s.
+        transactions: For the location of each commit, its statements and its `Trait`s.
     """
 
     runs: int = 0
@@ -143,7 +143,7 @@ class Collector:
 
 
 def _unite(names: Iterable[str], more: Iterable[str]) -> list[str]:
-    return sorted({*names, *more})[:MAX_NAMES]
+    return sorted({*names, *more}, key=lambda name: (" " in name, name))[:MAX_NAMES]  # traits precede statements
 
 
 def _encode(task: str, values: dict[str, Any]) -> Iterator[bytes]:

@@ -77,7 +77,7 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
     definition, observed = TaskDefinition(task), profile or Profile()
     function = definition.function
     writers = filter(None, map(find_function, observed.functions))
-    hints = find_hints(function, [*definition.list_wrappers(), *writers]) if function else []
+    hints = find_hints(function, list(definition.list_wrappers()), writers) if function else []
     is_current = observed.version.partition(":")[0] == get_version(function).partition(":")[0]
     details = definition.find_blockers()
     kinds = {hint.kind for hint in hints} | observed.effects.keys() | details.keys()
@@ -91,9 +91,10 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
     concerns = {kind: f"{text} {details.get(kind, '')}".strip() for kind, text in texts.items() if kind in kinds}
     level: Level = "tracked" if kinds & BLOCKERS.keys() else "job" if has_evidence and not concerns else "non_atomic"
     options = {} if level == "tracked" else _choose_options(definition, profile, kinds, level)
+    location = locate(function, function.__code__.co_firstlineno) if function else None
     return TaskReport(
         task=task.name,
-        location=locate(function, function.__code__.co_firstlineno) if function else None,
+        location=location,
         status="review" if concerns else "unobserved" if profile is None else "ready" if has_evidence else "no_writes",
         observed=profile,
         source=hints,
@@ -101,7 +102,7 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         change=definition.build_change(options) if options else [],
         level=level,
         options=options,
-        once=_list_repeatable(observed, hints) if level == "non_atomic" else [],
+        once=_list_repeatable(observed, hints, location, "retry" in kinds) if level == "non_atomic" else [],
     )
 
 
@@ -148,7 +149,7 @@ def _choose_options(
     return options
 
 
-def _list_repeatable(observed: Profile, hints: list[Hint]) -> list[Repeatable]:
+def _list_repeatable(observed: Profile, hints: list[Hint], start: str | None, retries: bool) -> list[Repeatable]:
     if not observed.transactions:
         advice = "Not observed. Guard it if a second run would write again."
         return [Repeatable(hint.location, [hint.code], advice) for hint in hints if hint.kind == "write"]
@@ -156,7 +157,10 @@ def _list_repeatable(observed: Profile, hints: list[Hint]) -> list[Repeatable]:
     for location, tags in observed.transactions.items():
         statements = [tag for tag in tags if " " in tag]
         if verbs := {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT:
-            found.append(Repeatable(location, statements, _advise_once(observed, set(tags), verbs)))
+            advice = _advise_once(observed, set(tags), verbs)
+            if retries and observed.failures_after_commit:
+                advice += " If each retry should write, add self.request.retries to the name."
+            found.append(Repeatable(start if start and Trait.zope in tags else location, statements, advice))
     return found
 
 

@@ -7,7 +7,7 @@ import sys
 import textwrap
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -48,7 +48,9 @@ _CALLS = {
     "retry": r"(^self|task)\.retry$",
     "replace": r"(^self|task)\.(replace|add_to_chord)$",
 }
-#: The same for names that need not be called, and for keyword arguments.
+#: Without positional arguments, this is probably a method of a queryset or a row.
+_BARE_WRITE = re.compile(r"(?<!request)(?<!context)(?<!kwargs)(?<!client)\.(create|update|delete)$")
+#: The kinds of hint for names that need not be called, and for keyword arguments.
 _NAMES = {
     "on_commit": "on_commit",
     "addAfterCommitHook": "on_commit",
@@ -77,6 +79,7 @@ _COMMON_METHODS = {
     "filter",
     "execute",
     "post",
+    "__call__",
     *dir(dict),
     *dir(list),
     *dir(set),
@@ -140,11 +143,20 @@ def is_task_decorator(node: ast.expr) -> bool:
     return re.match(r"[\w.]*task(\(|$)", ast.unparse(node)) is not None
 
 
-def find_hints(function: FunctionType, others: Iterable[FunctionType] = ()) -> list[Hint]:
-    """Return the hints in a task's function, in `others` that it is known to run, and in the functions they call."""
-    package = str(function.__module__).partition(".")[0]
-    functions = [function, *(other for other in others if _is_own(other, package))]
-    return list(_limit(hint for each in functions for hint in _scan(each, package, MAX_DEPTH)))
+def find_hints(function: FunctionType, wrappers: Sequence[FunctionType], writers: Iterable[FunctionType]) -> list[Hint]:
+    """Return the hints in a task's function and in the application's functions that it calls.
+
+    Args:
+        function: The task's function.
+        wrappers: The functions that run around it.
+        writers: Other functions that it was observed to call.
+    """
+    package, hints = str(function.__module__).partition(".")[0], []
+    for each in (function, *wrappers, *writers):
+        if each is function or _is_own(each, package):
+            # A wrapper's indirect call is that of the task.
+            hints += [it for it in _scan(each, package, MAX_DEPTH) if it.kind != "dynamic_call" or each not in wrappers]
+    return list(_limit(hints))
 
 
 @cache
@@ -245,7 +257,7 @@ class _Scanner:
             kinds += ("write_then_raise",) if self.has_written else ()
             if call.args or any(keyword.arg in ("args", "kwargs") for keyword in call.keywords):
                 kinds += ("retry_arguments",)
-        if re.search(r"\.(create|update|delete)$", written) and not call.args and not kinds:  # a queryset or a row
+        if _BARE_WRITE.search(written) and not call.args and not kinds:
             kinds += ("write",)
         if written in self.variables or isinstance(call.func, ast.Subscript) or _is_lookup(call.func):
             kinds += ("dynamic_call",)

@@ -57,7 +57,16 @@ def charge_by_options(row):
     row.save()
 
 
-@app.task(name="poll", shared=False, bind=True, expires=60, acks_late=True, reject_on_worker_lost=False)
+@app.task(
+    name="poll",
+    shared=False,
+    bind=True,
+    expires=60,
+    countdown=5,
+    ignore_results=True,
+    acks_late=True,
+    reject_on_worker_lost=False,
+)
 def poll(self):
     raise self.retry()
 

@@ -63,6 +63,7 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         [loop], [awaited], [autocommit] = (reports[task]["once"] for task in ("import_rows", "save_async", "notify"))
         assert 'harness.once(session, f"name:{item}")' in loop["advice"]
         assert loop["statements"] == ["INSERT ledger"]
+        assert read_line(loop["location"]) == "with Session(engine) as session, session.begin():"
         assert 'await harness.once(session, "name")' in awaited["advice"]
         assert "transaction.atomic()" in autocommit["advice"]
 

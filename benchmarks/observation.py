@@ -1,0 +1,92 @@
+"""Measure the CPU time that observation adds to tracked tasks: `python -m benchmarks.observation`.
+
+Each workload runs through Celery's tracer in two processes, one of them observed. SQLite and a socket pair stand in for
+servers, so the tasks never wait and the ratios are upper bounds.
+"""
+
+import copy
+import json
+import socket
+import time
+from collections.abc import Callable
+from multiprocessing import get_context
+
+from celery import Celery
+from celery.app.trace import build_tracer
+from sqlalchemy import create_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+from harness.tracking.observer import RUNS_PER_SECOND, Observer
+from harness.tracking.profile import Collector
+
+ROUNDS = 3
+DOCUMENT = [{"id": number, "tags": ["a", "b"], "price": {"cents": number}} for number in range(500)]
+engine = create_engine("sqlite://")
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Row(Base):
+    __tablename__ = "rows"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+def commit_rows() -> None:
+    for _ in range(50):
+        with Session(engine) as session, session.begin():
+            session.add(Row())
+
+
+def exchange_messages() -> None:
+    client, server = socket.socketpair()
+    with client, server:
+        for _ in range(1000):
+            client.sendall(json.dumps(DOCUMENT[0]).encode())
+            json.loads(server.recv(1024))
+
+
+def compute() -> None:
+    for _ in range(10):
+        sorted(json.loads(json.dumps(DOCUMENT)), key=lambda item: -item["id"])
+
+
+def copy_deeply() -> None:
+    """The worst case: `deepcopy` calls `id()` for every object, which is an audit event."""
+    copy.deepcopy(DOCUMENT)
+
+
+WORKLOADS: tuple[Callable[[], None], ...] = (commit_rows, exchange_messages, compute, copy_deeply)
+
+
+def measure(observed: bool) -> list[float]:
+    """Return the CPU seconds of each workload's fastest run."""
+    Base.metadata.create_all(engine)
+    app = Celery("observation")
+    tasks = [app.task(workload) for workload in WORKLOADS]
+    observer = Observer(tasks, Collector()) if observed else None
+    fastest = []
+    for task in tasks:
+        trace, seconds = build_tracer(task.name, task, app=app), []
+        for number in range(RUNS_PER_SECOND):
+            started = time.process_time()
+            assert trace(str(number), (), {}, {"id": str(number)}).info is None
+            seconds.append(time.process_time() - started)
+        fastest.append(min(seconds))
+    del observer  # it observes for as long as it is alive
+    return fastest
+
+
+def main() -> None:
+    with get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
+        rounds = pool.map(measure, [False, True] * ROUNDS, chunksize=1)
+    for workload, seconds in zip(WORKLOADS, zip(*rounds, strict=True), strict=True):
+        plain, observed = min(seconds[::2]), min(seconds[1::2])
+        print(
+            f"{workload.__name__:<18} {plain * 1000:6.2f} ms, observed {observed * 1000:6.2f} ms: {observed / plain:.2f}x"
+        )
+
+
+if __name__ == "__main__":
+    main()
