@@ -8,8 +8,6 @@ LONG_RUN = 60.0
 #: These keep a task tracked until they are dealt with.
 BLOCKERS = {
     "replace": "Remove replace() and add_to_chord(), which jobs do not support.",
-    "retry_arguments": "Send a new task instead of retrying with other arguments. A job keeps its arguments.",
-    "ignore": "Return instead of raising Ignore or Reject, which would leave a dead letter.",
     "strategy": "Remove the custom Strategy. Jobs do not support one, and it may bypass tracking.",
     "request": "Remove the custom Request, or derive one for the job from harness.worker.request.JobRequest.",
     "injected": "Remove the Session annotation from the parameter. A job would inject its own session there.",
@@ -29,6 +27,8 @@ REAL_COMMITS = {
     "commit": "It commits its own transactions.",
     "write_in_loop": "It writes in a loop. In one transaction, a failure would undo all its progress.",
     "write_then_raise": "It can fail after a write, which one transaction would undo.",
+    "retry_arguments": "It retries with other arguments, which one transaction does not allow.",
+    "ignore": "It raises Ignore or Reject, which would roll one transaction back.",
     "swallowed_error": "It catches errors around a write. A failed statement would abort one transaction.",
     "other_connection": "It uses another connection, which would not see uncommitted writes.",
     "set_local": "It uses SET LOCAL, which would last until the end of one transaction.",

@@ -156,7 +156,8 @@ def _list_repeatable(observed: Profile, hints: list[Hint], start: str | None, re
     found = []
     for location, tags in observed.transactions.items():
         statements = [tag for tag in tags if " " in tag]
-        if verbs := {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT:
+        verbs = {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT
+        if verbs and not any(statement.endswith(".once_fences") for statement in statements):
             advice = _advise_once(observed, set(tags), verbs)
             if retries and observed.failures_after_commit:
                 advice += " If each retry should write, add self.request.retries to the name."

@@ -155,6 +155,16 @@ def save_async():
     fail_if_asked()
 
 
+@app.task(name="guarded")
+def guarded():
+    for number in range(3):
+        with transaction.atomic():
+            if harness.once(f"row:{number}"):
+                write()
+        if number == 1:
+            fail_if_asked()
+
+
 @app.task(name="sweep")
 def sweep():
     connection.cursor().execute("DELETE FROM ledger WHERE job_id = 'old'")

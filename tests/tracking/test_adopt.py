@@ -199,6 +199,10 @@ def pages(self, page):
     self.retry(args=[page + 1])
 
 
+def replaces(self):
+    self.replace(None)
+
+
 def ignores():
     raise Ignore
 
@@ -233,6 +237,8 @@ def harmless(user, values):
         (deletes, ["file"]),
         (converts, ["subprocess"]),
         (runs_coroutine, ["coroutine"]),
+        (pages, ["retry_arguments"]),
+        (ignores, ["ignore"]),
         (harmless, []),
     ],
 )
@@ -252,8 +258,7 @@ def test_task_that_sends_through_another_app_needs_review():
 @pytest.mark.parametrize(
     ("function", "options", "concern"),
     [
-        (pages, {"bind": True}, "retry_arguments"),
-        (ignores, {}, "ignore"),
+        (replaces, {"bind": True}, "replace"),
         (takes_session, {}, "injected"),
         (harmless, {"Request": "tests.rigs.workers:Worker"}, "request"),
         (harmless, {"countdown": 5}, "option"),

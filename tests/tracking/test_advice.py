@@ -1,6 +1,8 @@
 """`harness adopt` on a real worker: what it observes, and what happens when its advice is followed."""
 
 import json
+import re
+from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -21,6 +23,7 @@ EXPECTED = {
     "announce": ("non_atomic", ["on_commit"]),
     "mixed": ("non_atomic", []),
     "import_rows": ("non_atomic", []),
+    "guarded": ("non_atomic", []),
     "save_async": ("non_atomic", ["coroutine"]),
 }
 
@@ -66,9 +69,56 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         assert read_line(loop["location"]) == "with Session(engine) as session, session.begin():"
         assert 'await harness.once(session, "name")' in awaited["advice"]
         assert "transaction.atomic()" in autocommit["advice"]
+        assert reports["guarded"]["once"] == []
 
         text = shop.command("adopt", "con*", "transfer").stdout
         assert "3 tracked tasks: 1 suited to one transaction, 2 to promote with atomic=False." in text
         assert "+@app.task(name='consume', base=JobTask, atomic=False, retry=())" in text
         assert "This report cannot see" in text
         assert shop.command("adopt", "missing").returncode == 3
+
+
+def follow(reports):
+    """Return the application's source with every suggested change applied."""
+    source = SOURCE
+    for task, report in reports.items():
+        added = "\n".join(line[1:] for line in report["change"] if line.startswith("+"))
+        source, count = re.subn(rf'@app.task\(name="{task}".*', added, source)
+        assert count == 1
+    return source
+
+
+def test_following_the_advice_loses_nothing(redis_url, database, tmp_path):
+    # For a task with an injected fault: its rows, and the reason of its dead letter.
+    expected = {
+        "error-transfer": (0, "permanent"),
+        "kill-transfer": (2, None),
+        "error-consume": (1, "permanent"),  # its upload is gone, so the row must stay
+        "kill-consume": (1, "permanent"),
+        "error-announce": (2, "permanent"),
+        "error-notify": (1, "permanent"),
+        "kill-notify": (1, "outcome_unknown"),
+        "kill-call_api": (1, "outcome_unknown"),
+        "error-import_rows": (2, "permanent"),
+        "error-save_async": (1, "permanent"),
+        "kill-guarded": (3, None),
+    }
+    with observe(redis_url, database, tmp_path) as (shop, reports):
+        plain = Counter(row.job_id for row in shop.state.sql("SELECT job_id FROM ledger"))
+        expected |= {f"fine-{task}": (plain[task], None) for task in EXPECTED}
+        (tmp_path / "promoted.py").write_text(follow(reports))
+        shop.app, shop.environment["PYTHONPATH"] = "promoted", str(tmp_path)
+        shop.start(harness_relay_poll=0.25)
+        shop.send("late", task="sweep", expires="2001-01-01T00:00:00+00:00")
+        for task_id in expected:
+            send(shop, task_id.partition("-")[2], task_id)
+
+        def is_settled():
+            shop.state.sql("UPDATE core.inbox SET available_at = clock_timestamp() WHERE available_at > now()")
+            return all(map(shop.state.settled, ["late", *expected]))
+
+        until(is_settled, 120)
+        reasons = {letter.job_id: letter.reason for letter in shop.state.letters()}
+        until(lambda: shop.state.effects("fine-report"))  # its hook writes after the outcome
+        assert {task_id: (shop.state.effects(task_id), reasons.pop(task_id, None)) for task_id in expected} == expected
+        assert reasons == {}
