@@ -83,9 +83,7 @@ def main() -> None:
         rounds = pool.map(measure, [False, True] * ROUNDS, chunksize=1)
     for workload, seconds in zip(WORKLOADS, zip(*rounds, strict=True), strict=True):
         plain, observed = min(seconds[::2]), min(seconds[1::2])
-        print(
-            f"{workload.__name__:<18} {plain * 1000:6.2f} ms, observed {observed * 1000:6.2f} ms: {observed / plain:.2f}x"
-        )
+        print(f"{workload.__name__:<18} {plain * 1000:6.2f} ms without observation, {observed / plain:.2f}x with it")
 
 
 if __name__ == "__main__":
