@@ -22,6 +22,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.store.activity import Activity
 from harness.store.audit import Action
 from harness.store.fence import Expired
+from harness.store.once import Retention
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
@@ -74,9 +75,9 @@ def prune(
         database, store, service, timedelta(seconds=processed_ttl), timedelta(seconds=dead_letters_ttl), progress, actor
     )
     run.keep(remember or {})
-    run.once_fences(batch)
     run.statuses()
     run.fences(batch)
+    run.once_fences(batch, remember or {})
     run.dead_letters()
     run.leftovers()
     if run.counts["fences"]:
@@ -137,16 +138,17 @@ class _Run:
             if not self._fences(old, limit):
                 self._each_consumer(old, limit)
 
-    def once_fences(self, limit: int) -> None:
+    def once_fences(self, limit: int, remember: Mapping[str, float]) -> None:
         """Prune the fences that `once()` wrote for tasks that ended long ago. They count as fences."""
-        once, ttl = self.store.once, self.processed_ttl
+        once, ttl = self.store.once, self.processed_ttl.total_seconds()
+        retention = Retention(ttl, {consumer: seconds for consumer, seconds in remember.items() if 0 < seconds < ttl})
         after: str | None = ""
         while after is not None:
             with self.database.begin("prune_plan") as session:
                 if not once.is_available(session):
                     return
-                expired, after = once.find_expired(session, self.service, ttl, after, BATCH)
-            delete = partial(once.delete, service=self.service, job_ids=expired, ttl=ttl, limit=limit)
+                expired, after = once.find_expired(session, self.service, retention, after, BATCH)
+            delete = partial(once.delete, service=self.service, job_ids=expired, limit=limit)
             deleted: int | None = limit if expired else 0
             while deleted == limit:
                 deleted = self._batch("fences", "the fences of once()", delete)

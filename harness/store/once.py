@@ -3,7 +3,7 @@
 A fence's scope is the service, the consumer and the task ID. When a replay changes either, the fences are copied.
 """
 
-from datetime import timedelta
+import json
 from typing import NamedTuple
 
 from sqlalchemy import BigInteger, bindparam, exists, select, text
@@ -22,6 +22,13 @@ class Scope(NamedTuple):
     service: str
     consumer: str
     job_id: str
+
+
+class Retention(NamedTuple):
+    """Seconds to keep fences: `ttl`, or `shorter` by consumer. An ID that can be used again must have none left."""
+
+    ttl: float
+    shorter: dict[str, float]
 
 
 def get_scope(service: str, key: Key, task_id: object) -> Scope:
@@ -78,9 +85,9 @@ class OnceFences:
         session.execute(statement, old._asdict() | {"new_id": new.job_id, "new_consumer": new.consumer})
 
     def find_expired(
-        self, session: Session, service: str, ttl: timedelta, after: str, limit: int
+        self, session: Session, service: str, retention: Retention, after: str, limit: int
     ) -> tuple[list[str], str | None]:
-        """Among the `limit` task IDs after `after`, return those whose tasks ended more than `ttl` ago.
+        """Among the `limit` task IDs after `after`, return those whose tasks ended longer ago than their retention.
 
         Also return the ID to continue from, or None at the end.
         """
@@ -89,6 +96,8 @@ class OnceFences:
         statement = text(f"""
             WITH part AS MATERIALIZED (
                 SELECT job_id, max(created_at) AS newest, array_agg(DISTINCT consumer) AS consumers,
+                    now() - make_interval(secs => max(coalesce((CAST(:shorter AS jsonb) ->> consumer)::float8, :ttl)))
+                        AS cutoff,
                     job_id IN (SELECT job_id FROM {tables.tracked_runs.fullname} WHERE service = :service) AS is_running
                 FROM {name} WHERE service = :service AND job_id > :after GROUP BY job_id ORDER BY job_id LIMIT :limit
             ), touched AS (
@@ -98,33 +107,34 @@ class OnceFences:
                     FROM part WHERE is_running
                 ))
             )
-            SELECT job_id, NOT is_running AND newest < now() - :ttl AND (
+            SELECT job_id, NOT is_running AND newest < cutoff AND (
                 SELECT 1 FROM {tables.processed_jobs.fullname} f
                 WHERE f.job_id = part.job_id AND starts_with(f.consumer, :service || '/')
-                  AND (f.state IN ('waiting', 'claimed') OR f.processed_at > now() - :ttl) LIMIT 1
+                  AND (f.state IN ('waiting', 'claimed') OR f.processed_at > cutoff) LIMIT 1
             ) IS NULL AND (
                 SELECT 1 FROM unnest(consumers) AS own, {tables.inbox.fullname} i WHERE i.job_id = part.job_id
                   AND i.consumer IN (own, :tracked || substr(own, length(:service) + 2)) LIMIT 1
             ) IS NULL AND (
                 SELECT 1 FROM {tables.dead_letters.fullname} d
-                WHERE d.service = :service AND coalesce(d.resolved_at > now() - :ttl, true) AND (
+                WHERE d.service = :service AND coalesce(d.resolved_at > cutoff, true) AND (
                     d.job_id = part.job_id
                     OR (d.job_id ~>=~ (left(part.job_id, 200) || '~')
                         AND d.job_id ~<~ (left(part.job_id, 200) || chr(127)))
                 ) LIMIT 1
             ) IS NULL AS has_expired
             FROM part ORDER BY job_id""")
-        values = {"service": service, "ttl": ttl, "after": after, "limit": limit}
+        values = {"service": service, "after": after, "limit": limit}
+        values |= {"ttl": retention.ttl, "shorter": json.dumps(retention.shorter)}
         rows = session.execute(statement, values | {"tracked": tracked_consumer(service, "")}).all()
         return [row.job_id for row in rows if row.has_expired], rows[-1].job_id if len(rows) == limit else None
 
-    def delete(self, session: Session, service: str, job_ids: list[str], ttl: timedelta, limit: int) -> int:
-        """Delete up to `limit` fences of these tasks that are older than `ttl`, and return their number."""
+    def delete(self, session: Session, service: str, job_ids: list[str], limit: int) -> int:
+        """Delete up to `limit` fences of these tasks, except any written today, and return their number."""
         name = self.table.fullname
         statement = text(f"""
             WITH gone AS (DELETE FROM {name} WHERE ctid = ANY(ARRAY(
                 SELECT ctid FROM {name} WHERE service = :service AND job_id = ANY(:job_ids)
-                  AND created_at < now() - :ttl LIMIT :limit FOR UPDATE SKIP LOCKED
+                  AND created_at < now() - interval '1 day' LIMIT :limit FOR UPDATE SKIP LOCKED
             )) RETURNING 1) SELECT count(*) FROM gone""")
-        values = {"service": service, "job_ids": job_ids, "ttl": ttl, "limit": limit}
+        values = {"service": service, "job_ids": job_ids, "limit": limit}
         return int(session.execute(statement, values).scalar_one())

@@ -11,9 +11,12 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from harness import Batch, Harness, HarnessError, Job, UsageError
+from harness.admin.prune import DAY, prune
+from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed
 from harness.store.migrations import downgrade
 from harness.testing import Jobs
+from tests.rigs.dead_letters import arrival
 from tests.rigs.workers import until
 
 
@@ -190,3 +193,32 @@ def test_missing_migration_is_named(harness, sessions, database):
     downgrade(database, revision="0028")
     with sessions() as session, pytest.raises(HarnessError, match="harness migrate"):
         harness.once(session, "step", job_id="a")
+
+
+def test_fences_are_pruned_once_nothing_can_run_the_task_again(place, state):
+    state.sql("""
+        INSERT INTO core.once_fences SELECT 'tests', id, 'tests/' || task, 'step', 1, now() - days * interval '1 day'
+        FROM (VALUES ('recent', 'a', 6), ('ended', 'a', 8), ('just done', 'a', 30), ('waiting', 'a', 30),
+            ('running', 'a', 30), ('dead', 'a', 30), ('suffixed', 'a', 30), ('forgotten', 'brief', 2)
+        ) v (id, task, days)
+        UNION ALL SELECT 'tests', 'many ' || n, 'tests/a', 'step', 1, '2020-01-01' FROM generate_series(1, 2500) n
+        UNION ALL SELECT 'other', 'other service', 'other/a', 'step', 1, '2020-01-01';
+        INSERT INTO core.processed_jobs (job_id, consumer, state, processed_at)
+        VALUES ('just done', 'tests/a', 'done', now()), ('waiting', 'tests/a', 'claimed', '2020-01-01');
+        INSERT INTO core.tracked_runs (id, service, worker, task, job_id, queue, attempt, body, headers, properties,
+            leased_until) VALUES ('1', 'tests', 'w', 'a', 'running', 'q', 1, '', '', '', now())
+    """)
+    with place.database.begin() as session:
+        for job_id in ("dead", "suffixed~1"):
+            failures = [Failure(Kind.permanent, "E", "m").to_dict()]
+            details = {
+                "reason": Reason.permanent,
+                "attempts": 1,
+                "deliveries": 1,
+                "failures": failures,
+                "payload": None,
+            }
+            place.store.dead_letters.write(session, arrival(job_id, service="tests"), **details)
+    prune(place.database, place.store, "tests", 7 * DAY, 7 * DAY, place.events, remember={"tests/brief": DAY})
+    kept = {row[0] for row in state.sql("SELECT job_id FROM core.once_fences")}
+    assert kept == {"recent", "just done", "waiting", "running", "dead", "suffixed", "other service"}

@@ -2,6 +2,7 @@
 
 import os
 import signal
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -41,6 +42,36 @@ def test_job_and_lock_of_a_killed_worker_are_freed_without_an_operator(broker_ur
         assert site.notes(site.wait(holder)) == ["start", "go", "start", "end"]
         assert site.notes(site.wait(external)) == ["start"]
         assert site.state.letter(external).reason == "outcome_unknown"
+
+
+@pytest.mark.rabbitmq
+def test_run_outlasts_the_consumer_timeout(servers, database, tmp_path):
+    broker = servers.own_rabbitmq("{consumer_timeout, 2000}, {channel_tick_interval, 500}")
+    try:
+        with open_site(broker.url, database, tmp_path / "log", harness_run_lease=10) as site:
+            job_id = site.wait_for_note(site.send("gated"), "start")
+            until(lambda: site.has_logged(f"stale job_id={job_id}"), 120)
+            first = site.get_expiry(job_id)
+            until(lambda: site.get_expiry(job_id) > first, 60)
+            site.add_note(job_id)
+            assert site.notes(site.wait(job_id)) == ["start", "go", "end"]
+    finally:
+        servers.discard(broker)
+
+
+def test_run_outlasts_a_database_outage_longer_than_its_lease(redis_url, own_postgres, own_database, tmp_path):
+    with open_site(redis_url, own_database, tmp_path / "log", harness_run_lease=8) as site:
+        job_id = site.wait_for_note(site.send("gated"), "start")
+        site.wait_until_parked(waiter := site.send("locked_atomic", key=""))
+        own_postgres.stop()
+        stopped = datetime.now(UTC)
+        until(lambda: datetime.now(UTC) > stopped + timedelta(seconds=8))
+        own_postgres.start()
+        until(lambda: site.get_expiry(job_id) > datetime.now(UTC), 60)
+        assert site.notes(waiter) == []
+        site.add_note(job_id)
+        assert site.notes(site.wait(job_id)) == ["start", "go", "end"]
+        site.wait(waiter)
 
 
 def test_frozen_worker_cannot_complete_a_job_that_was_taken_over(redis_url, database, tmp_path):

@@ -1,5 +1,7 @@
 """`once()` on real workers: each step commits once across crashes, retries and every kind of replay."""
 
+import os
+import random
 from contextlib import closing
 from uuid import uuid4
 
@@ -12,6 +14,8 @@ from harness.admin.prune import DAY, prune
 from harness.admin.replay import replay
 from harness.store.dead_letters import Destination
 from tests.rigs.workers import until
+
+IMPORT_ROWS = int(os.environ.get("IMPORT_ROWS", "200"))
 
 
 def get_steps(site, job_id):
@@ -35,9 +39,11 @@ def count_fences(site, job_id):
 
 
 def test_import_that_is_sent_twice_and_killed_often_writes_each_row_once(site):
-    job_id = site.send("imports", rows=200, die_every=27)
-    site.wait(site.send("imports", job_id, rows=200, die_every=27))
-    assert (site.state.fence(job_id), site.notes(job_id)) == ("done", [str(row) for row in range(200)])
+    arguments = {"rows": IMPORT_ROWS, "die_every": random.Random(1).randint(IMPORT_ROWS // 9, IMPORT_ROWS // 7)}
+    job_id = site.send("imports", **arguments)
+    site.send("imports", job_id, **arguments)
+    until(lambda: site.state.settled(job_id), 120 + IMPORT_ROWS / 20)
+    assert (site.state.fence(job_id), site.notes(job_id)) == ("done", [str(row) for row in range(IMPORT_ROWS)])
 
 
 def test_tracked_task_is_replayed_twice_and_after_the_ttl(site):
