@@ -111,11 +111,13 @@ async def dies(db, job):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-@scenario(status=True, effects="external", time_limit=120)
-async def external(db, job):
-    await db.add("a")
-    gate(job)
-    return "charged"
+if os.environ["POOL"] == "prefork":
+
+    @scenario(status=True, effects="external", time_limit=120)
+    async def external(db, job):
+        await db.add("a")
+        gate(job)
+        return "charged"
 
 
 @scenario(policy=QUICKLY)

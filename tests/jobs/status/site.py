@@ -18,7 +18,9 @@ class Site(ForkedWorker):
     app = "tests.jobs.status.app"
 
     def __init__(self, broker: str, database: str, log: Path, adapter: str, pool: str) -> None:
-        super().__init__(broker, database, log, environment={"ADAPTER": adapter}, options=["--pool", pool])
+        super().__init__(
+            broker, database, log, environment={"ADAPTER": adapter, "POOL": pool}, options=["--pool", pool]
+        )
         self.state = State(database)
         self.harness = Harness(Celery("tests", broker=broker, set_as_current=False), database_url=database)
         self.harness.app.conf.task_default_queue = "jobs"
