@@ -39,6 +39,8 @@ UNROUTABLE_DELAY = 15.0
 REFUSED_DELAY = 2.0
 #: Seconds between scans for stuck ordering keys, and the keys per scan.
 REPAIR_EVERY, REPAIR_KEYS = 1.0, 500
+#: The fewest seconds that a relay waits for the next row to become due, so that close rows share a batch.
+SHORTEST_PAUSE = 0.02
 #: Seconds between queries for pauses.
 PAUSES_EVERY = 1.0
 #: Seconds between attempts to open the LISTEN connection.
@@ -126,7 +128,8 @@ class Relay:
 
     def _pause(self, stop: threading.Event) -> None:
         # Recheck rows that wait for an open transaction soon, since most end within milliseconds.
-        seconds = self.poll if self.cursor.held is None else min(self.poll, self.cursor.held)
+        sooner = (self.cursor.held, self.cursor.progress.next_due)
+        seconds = min([self.poll, *(max(wait, SHORTEST_PAUSE) for wait in sooner if wait is not None)])
         if self.wake is None:
             stop.wait(seconds)
         elif not stop.is_set():

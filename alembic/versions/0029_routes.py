@@ -20,12 +20,13 @@ EXPRESSIONS = (
     "hashtext(queue)",
     "coalesce(tenant, '')",
     "coalesce(leased_until, available_at)",
+    "(id + 0)",
 )
 
 
 def upgrade() -> None:
     schema = op.get_context().version_table_schema
-    columns = ["service", *map(sa.text, EXPRESSIONS), "id"]
+    columns = ["service", *map(sa.text, EXPRESSIONS)]
     op.create_index("inbox_routes_idx", "inbox", columns, schema=schema, if_not_exists=True)
 
 

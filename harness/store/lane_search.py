@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from harness.store import capabilities
 from harness.store.lanes import DueLanes, Lane, Share
-from harness.store.tables import DUE, LANE, PRIORITY_CLASS
+from harness.store.tables import DUE, LANE, PRIORITY_CLASS, TIEBREAK
 
 PRIORITY_CLASSES = range(10)
 #: The rows that a search of a window reads, and the lanes per class that a walk returns.
@@ -25,8 +25,8 @@ PAGE = 1000
 #: How far before the previous poll a search begins, widest first. None is a full search. The windows overlap because a
 #: row becomes visible when its transaction commits, which may be long after its due time.
 WINDOWS = (None, timedelta(seconds=60), timedelta(seconds=1))
-#: Seconds before a window is searched again, per index entry that it read: about 20 times as long as reading takes.
-REST_PER_ENTRY = 5e-6
+#: Seconds before a window is searched again, per index entry beyond a page: about 50 times as long as reading takes.
+REST_PER_ENTRY = 2e-5
 #: The longest such rest, in seconds.
 LONGEST_REST = 10.0
 
@@ -41,6 +41,8 @@ class Progress:
     lanes: DueLanes = field(default_factory=DueLanes)
     #: The database's time at the previous search.
     searched_at: datetime | None = None
+    #: Seconds from then until the next row is due, if that is within a second.
+    next_due: float | None = None
     #: For each window, the monotonic time before which it is not searched again.
     rests: dict[timedelta | None, float] = field(default_factory=dict)
     #: For each priority class, the lane after which the walk continues.
@@ -63,7 +65,7 @@ class LaneIndex:
 
     def __init__(self, inbox: Table, name: str, key: dict[str, str], *, has_id: bool) -> None:
         self.name, self._inbox, self._key = f"{inbox.schema}.{name}", inbox.fullname, key
-        self._place = {"start": DUE, "start_id": "id"} if has_id else {"start": DUE}
+        self._place = {"start": DUE, "start_id": TIEBREAK} if has_id else {"start": DUE}
         self._indexes = [f"to_regclass('{index}')" for index in (f"{inbox.schema}.inbox_due_idx", self.name)]
         # A walk may read every page of its index, so it is the cheaper way only once more rows than that are due.
         rows = f"greatest({PAGE}, pg_relation_size({self._indexes[1]}) / current_setting('block_size')::int)"
@@ -81,7 +83,7 @@ class LaneIndex:
             progress.crowded = cost > PAGE
         else:
             cost = self._search_since(session, service, progress, progress.searched_at - window)
-        progress.rests[window] = time.monotonic() + min(cost * REST_PER_ENTRY, LONGEST_REST)
+        progress.rests[window] = time.monotonic() + min((cost - PAGE) * REST_PER_ENTRY, LONGEST_REST)
 
     def lock_shares(self, columns: str, condition: str = "true") -> str:
         """Return a query that locks the rows of `:shares` (see `dump_shares`), each with its `share` and `due`."""
@@ -101,7 +103,7 @@ class LaneIndex:
 
     def _search_all(self, session: Session, service: str, progress: Progress) -> int:
         found = session.execute(self._oldest, {"service": service}).one()
-        progress.searched_at, lanes = found.now, _read_lanes(found)
+        progress.searched_at, progress.next_due, lanes = found.now, found.next_due, _read_lanes(found)
         for lane, due in lanes.items():
             progress.lanes.add(lane, (due, 0))
         if found.truncated:
@@ -112,7 +114,7 @@ class LaneIndex:
 
     def _search_since(self, session: Session, service: str, progress: Progress, start: datetime) -> int:
         found = session.execute(self._newest, {"service": service, "start": start}).one()
-        progress.searched_at = found.now
+        progress.searched_at, progress.next_due = found.now, found.next_due
         for lane, due in _read_lanes(found).items():
             progress.lanes.add(lane, (start if found.truncated else due, 0))
         return int(found.cost)
@@ -176,7 +178,10 @@ class LaneIndex:
             LOCK TABLE {self._inbox} IN ROW EXCLUSIVE MODE;
             SELECT set_config('harness.reads', ({reads})::text, true);
             SELECT {lanes}, array_agg(due) AS due, bool_or(truncated) AS truncated, now() AS now,
-                {reads} - current_setting('harness.reads')::bigint AS cost
+                {reads} - current_setting('harness.reads')::bigint AS cost, (
+                    SELECT extract(epoch FROM {DUE} - now())::float8 FROM {self._inbox}
+                    WHERE service = :service AND {DUE} > now() AND {DUE} < now() + interval '1 s' ORDER BY {DUE} LIMIT 1
+                ) AS next_due
             FROM ({query}) found"""
 
 

@@ -109,16 +109,20 @@ class Dispatch:
             values: dict[str, Any] = {"service": service, "shares": dump_shares(shares), "expired": in_flight.expired}
             values |= {"limit": limit, "look": look, "lease": lease, "longest": longest, "crowded": progress.crowded}
             rows = session.execute(self._lease(index, self.pauses.exists(session)), values).all()
-        read = [Read(row.share, (row.due, row.read_id), row.id is not None) for row in rows if row.share is not None]
+        sent = [row for row in rows if row.id is not None]
+        read = [
+            Read(row.share, (row.due, row.read_id), taken=row.id is not None or row.turn != "go")
+            for row in rows
+            if row.share is not None
+        ]
         lanes.advance(shares, read, cut_short=len(rows) >= look)
-        changed = [row for row in rows if row.id is not None]
-        sent = [row for row in changed if row.turn == "go"]
         taken = Counter(row.consumer for row in sent)
         full = {consumer for consumer, room in in_flight.rooms.items() if room <= taken[consumer]}
-        cursor.looked, cursor.more = len(changed), bool(lanes.consumers() - full)
-        progress.fruitless = cursor.more and not changed
-        cursor.deep = len(changed) >= look and len(sent) < limit / 2
-        cursor.held = min((float(row.again) for row in changed if row.turn == "held"), default=None)
+        cursor.looked = len(sent) + sum(row.turn != "go" for row in rows)
+        cursor.more = bool(lanes.consumers() - full)
+        cursor.deep = cursor.looked >= look and len(sent) < limit / 2
+        cursor.held = rows[0].held if rows else None
+        progress.fruitless = cursor.more and not cursor.looked
         sign = -1 if highest_first else 1
         return sorted(sent, key=lambda row: (sign * min(max(row.priority, 0), 9), row.available_at, row.id))
 
@@ -146,16 +150,17 @@ class Dispatch:
             ) published WHERE current_setting('harness.counting')::boolean"""
 
     def _lease_statement(self, index: LaneIndex, pauses: bool) -> TextClause:
-        """Build the statement that yields every row it reads, with a NULL `id` if the batch had no room for it."""
+        """Build the statement that yields every row it reads, with its columns if it was leased."""
         return text(f"""
             {self.locks.snapshot(":service", always=":crowded")}
             WITH seen_locks AS MATERIALIZED (SELECT unnest(current_setting('harness.seen_locks')::bigint[]) AS number),
                 pauses AS MATERIALIZED ({self.pauses.of_service(exists=pauses)}),
                 due AS MATERIALIZED ({self._lock_due(index)}),
                 judged AS MATERIALIZED (SELECT d.*, {self._turn("d")} AS turn FROM due d),
-                batch AS ({_BATCH}),
-                changed AS ({self._update()})
-            SELECT j.id AS read_id, j.share, j.due, j.turn, changed.* FROM judged j LEFT JOIN changed USING (id)""")
+                leased AS ({self._lease_rows()}),
+                set_aside AS ({self._set_aside()})
+            SELECT j.id AS read_id, j.share, j.due, j.turn, leased.*, (SELECT min(held) FROM set_aside) AS held
+            FROM judged j LEFT JOIN leased USING (id)""")
 
     def _lock_due(self, index: LaneIndex) -> str:
         """Return a query that locks the rows in `:expired`, then those of each share, until it has `:look`."""
@@ -179,34 +184,44 @@ class Dispatch:
             WHEN {self.locks.is_held(row)} THEN 'held'
             ELSE 'go' END"""
 
-    def _update(self) -> str:
-        """Return the statement that leases the rows of `batch` that may go, and sets the others aside."""
-        returned = ", ".join(f"i.{column.name}" for column in self.inbox.c if column.name != "expires_at")
+    def _lease_rows(self) -> str:
+        """Return the statement that leases the first `:limit` rows that may go."""
         return f"""
-            UPDATE {self.inbox.fullname} AS i SET
-                leased_until = CASE b.turn
-                    WHEN 'go' THEN clock_timestamp()
-                        + least(:lease * power(2, least(i.dispatches, 30)), :longest) * interval '1 second'
-                    WHEN 'held' THEN now() + least({LONGEST_HOLD}, greatest(0.02,
-                        extract(epoch FROM now() - greatest(b.created_at, b.available_at)) / 4)) * interval '1 second'
-                    ELSE {SET_ASIDE} END,
-                relay_error = CASE b.turn WHEN 'back' THEN '{WAITS_ITS_TURN}' WHEN 'held' THEN '{HELD_BY_TRANSACTION}'
-                    WHEN 'paused' THEN '{PAUSED}' END,
-                dispatches = i.dispatches + CASE WHEN b.turn = 'go' THEN 1 ELSE 0 END,
+            UPDATE {self.inbox.fullname} SET
+                leased_until = clock_timestamp()
+                    + least(:lease * power(2, least(dispatches, 30)), :longest) * interval '1 second',
+                relay_error = NULL,
+                dispatches = dispatches + 1,
                 -- Only the first dispatch of a generation counts as a delivery: an expired lease proves no start.
-                deliveries = i.deliveries + CASE WHEN b.turn = 'go' AND i.dispatches = 0 THEN 1 ELSE 0 END
-            FROM batch b WHERE i.id = b.id
-            RETURNING {returned}, extract(epoch FROM i.leased_until - now()) AS again"""
+                deliveries = deliveries + CASE dispatches WHEN 0 THEN 1 ELSE 0 END
+            WHERE {_is_judged("= 'go' LIMIT :limit")}
+            RETURNING {", ".join(column.name for column in self.inbox.c if column.name != "expires_at")}"""
+
+    def _set_aside(self) -> str:
+        """Return the statement that postpones the rows that may not go, and yields the seconds of each hold."""
+        held, paused = _is_judged("= 'held'"), _is_judged("= 'paused'")
+        waited = "extract(epoch FROM now() - greatest(created_at, available_at))"
+        return f"""
+            UPDATE {self.inbox.fullname} SET
+                leased_until = CASE
+                    WHEN {held} THEN now() + least({LONGEST_HOLD}, greatest(0.02, {waited} / 4)) * interval '1 second'
+                    ELSE {SET_ASIDE} END,
+                relay_error = CASE
+                    WHEN {held} THEN '{HELD_BY_TRANSACTION}' WHEN {paused} THEN '{PAUSED}' ELSE '{WAITS_ITS_TURN}' END
+            WHERE {_is_judged("<> 'go'")}
+            RETURNING CASE WHEN {held} THEN extract(epoch FROM leased_until - now())::float8 END AS held"""
+
+
+def _is_judged(turn: str) -> str:
+    """Return the condition that a row's turn matches `turn`, an SQL operator and what follows it."""
+    # Not a join: if the statistics show an almost empty inbox, that would scan the entries of all deleted rows.
+    return f"id = ANY(ARRAY(SELECT id FROM judged WHERE turn {turn}))"
 
 
 #: The columns that decide a row's turn.
 _JUDGED_BY = (
     "id, service, consumer, job_id, ordering_key, sequence, created_at, available_at, task, queue, tenant, relay_error"
 )
-#: Selects the first `:limit` rows that may go, and all rows to set aside.
-_BATCH = """
-    SELECT * FROM (SELECT *, count(*) FILTER (WHERE turn = 'go') OVER (ROWS UNBOUNDED PRECEDING) AS nth FROM judged) j
-    WHERE turn <> 'go' OR nth <= :limit"""
 
 
 def _keep_planner_memory(session: Session) -> None:

@@ -275,11 +275,10 @@ class Wake:
                 WHERE service = %(service)s AND ordering_key = %(key)s AND sequence IS NOT NULL
                 ORDER BY sequence LIMIT 1
             ), free AS (
-                SELECT i.id FROM {inbox} i JOIN head USING (id)
-                WHERE i.relay_error IN ({passed_over}) FOR UPDATE OF i SKIP LOCKED
+                SELECT id FROM {inbox} WHERE id = (SELECT id FROM head) AND relay_error IN ({passed_over})
+                FOR UPDATE SKIP LOCKED
             ), due AS (
-                UPDATE {inbox} i SET {_DUE_NOW} FROM free
-                WHERE i.id = free.id AND i.relay_error IN ({passed_over}) RETURNING i.id
+                UPDATE {inbox} SET {_DUE_NOW} WHERE id = (SELECT id FROM free) RETURNING id
             )
             SELECT pg_notify('{self.channel}', %(service)s) FROM head
             WHERE EXISTS (SELECT 1 FROM due) OR (head.relay_error IS NULL AND head.leased_until IS NULL)
@@ -347,12 +346,12 @@ class Wake:
                     ORDER BY i.sequence LIMIT 1
                 ) h
             ), stuck AS (
-                SELECT i.id FROM {inbox} i JOIN heads h ON h.id = i.id
-                WHERE h.relay_error = '{WAITS_ITS_TURN}' AND {order.is_free("h")} AND {order.is_first("h")}
-                FOR UPDATE OF i SKIP LOCKED
+                SELECT id FROM {inbox} WHERE relay_error = '{WAITS_ITS_TURN}' AND id = ANY(ARRAY(
+                    SELECT h.id FROM heads h
+                    WHERE h.relay_error = '{WAITS_ITS_TURN}' AND {order.is_free("h")} AND {order.is_first("h")}
+                )) FOR UPDATE SKIP LOCKED
             ), woken AS (
-                UPDATE {inbox} i SET {_DUE_NOW} FROM stuck
-                WHERE i.id = stuck.id RETURNING i.id
+                UPDATE {inbox} SET {_DUE_NOW} WHERE id = ANY(ARRAY(SELECT id FROM stuck)) RETURNING id
             )
             SELECT (SELECT max(ordering_key) FROM keys) AS last, (SELECT count(*) FROM keys) AS scanned,
                 (SELECT count(*) FROM woken) AS woken

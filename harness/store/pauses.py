@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any
 
-from sqlalchemy import Table, and_, delete, func, literal, or_, select, text, update
+from sqlalchemy import Table, and_, any_, delete, func, literal, or_, select, text, update
 from sqlalchemy.dialects.postgresql import INTERVAL, insert
 from sqlalchemy.orm import Session
 
@@ -173,7 +173,7 @@ class Pauses:
         released = 0
         for owner in (service, outbox_service(service)):
             first = rows.where(i.c.service == owner).limit(limit - released).with_for_update(skip_locked=True)
-            due = update(i).where(i.c.id.in_(first.scalar_subquery()))
+            due = update(i).where(i.c.id == any_(func.array(first.scalar_subquery())))
             released += len(session.execute(due.values(_RELEASE).returning(i.c.id)).all())
         return released
 

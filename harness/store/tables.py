@@ -62,6 +62,8 @@ LANE = {
     "queue": "hashtext(queue)",
     "tenant": "coalesce(tenant, '')",
 }
+#: Orders the rows of one due time. Given a plain `id`, the planner may scan the whole index to look up one row.
+TIEBREAK = "(id + 0)"
 #: Matches published rows. A row with a `relay_error` was not published, only postponed until `leased_until`.
 IN_FLIGHT = "leased_until IS NOT NULL AND relay_error IS NULL"
 #: Precedes the name in the `relay_error` of a row that waits for a lock or another name that jobs hold.
@@ -240,8 +242,8 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
         text(DUE),
         _table=table,
     )
-    lane = map(text, (PRIORITY_CLASS, *LANE.values(), DUE))
-    Index("inbox_routes_idx", table.c.service, *lane, table.c.id, _table=table)
+    lane = map(text, (PRIORITY_CLASS, *LANE.values(), DUE, TIEBREAK))
+    Index("inbox_routes_idx", table.c.service, *lane, _table=table)
     Index("inbox_paused_idx", table.c.service, table.c.available_at, postgresql_where=text("relay_error = 'paused'"))
     waiters = (table.c.service, table.c.relay_error, table.c.created_at)
     Index("inbox_waiters_idx", *waiters, postgresql_where=text(IS_WAITER))

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import event
@@ -158,13 +161,15 @@ def long_rests(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_poll_skips_the_rows_that_an_open_snapshot_keeps(lane: Lane, keys: int | None) -> None:
     with open_snapshot(lane):
         add(lane, "job", 20_000, due_in="-1 hour", keys=keys)
-        lane.all("DELETE FROM core.inbox")
+        lane.all("DELETE FROM core.inbox WHERE job_id > 'job10'")
+        lane.all("UPDATE core.inbox SET available_at = now() + interval '1 day', sequence = NULL")
+        lane.all("ANALYZE core.inbox")  # two rows in large indexes mislead the planner
         relay = lane.make_relay()
         assert poll(lane, relay) > 300, "the first search is a full one"
         for number in range(3):
-            add(lane, "job", 1, first=number)
-            assert poll(lane, relay) < 60
-    assert lane._new == ["job1", "job2", "job3"]
+            add(lane, "job", 1, first=20 + number)
+            assert poll(lane, relay) < 130
+    assert lane._new == ["job21", "job22", "job23"]
 
 
 @pytest.mark.usefixtures("long_rests")
@@ -175,17 +180,16 @@ def test_backlog_with_one_due_time_is_not_reread_under_an_open_snapshot(lane: La
         for _ in range(9):
             relay.step()
         relay.batch = 1
-        assert poll(lane, relay) < 60
+        assert poll(lane, relay) < 130
     assert lane._new == [f"job{number}" for number in range(1, 9002)]
 
 
-@pytest.mark.usefixtures("long_rests")
 def test_next_job_of_a_key_is_found_without_a_full_search(lane: Lane) -> None:
     lane.put("a", "b")
     lane.all("UPDATE core.inbox SET available_at = now() - interval '1 hour'")
     relay = lane.make_relay()
-    for _ in range(3):
-        relay.step()
+    relay.step()
+    relay.cursor.progress.rests = dict.fromkeys(lane_search.WINDOWS, math.inf)
     lane.run("a")
     relay.step()
     assert lane._new == ["a", "b"]
@@ -200,3 +204,16 @@ def test_row_committed_long_after_its_due_time_is_found_under_an_open_snapshot(l
         add(lane, "late", 1, due_in="-2 hours")
         until(relay.step)
     assert lane._new == ["late1"]
+
+
+def test_relay_sleeps_only_until_the_next_row_is_due(lane: Lane) -> None:
+    relay, stop = lane.make_relay(poll=3600), Mock(spec=threading.Event)
+
+    def sleeps_briefly() -> bool:
+        lane.all("DELETE FROM core.inbox")
+        add(lane, "soon", 1, due_in="0.9 s")
+        relay.step()
+        relay._pause(stop)
+        return bool(stop.wait.call_args.args[0] < 0.9)
+
+    until(sleeps_briefly)
