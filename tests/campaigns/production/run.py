@@ -1,0 +1,158 @@
+"""Run one production soak: keep the workers busy, disturb them, and sample their state."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from benchmarks.processes import family, memory
+from harness.admin.prune import DAY, prune
+from tests.campaigns.production.load import Load, Shape
+from tests.campaigns.production.tasks import SERVICE, TABLES, Tasks, build_tasks
+from tests.campaigns.production.trends import SNAPSHOT, Sample
+from tests.rigs.servers import Databases, Servers
+from tests.rigs.workers import ForkedWorker, State
+
+WORKERS = 2
+#: Seconds without a finished job after which the rest count as stuck.
+QUIET = 180.0
+#: Seconds after which a fence is made to look expired, so that pruning has work. Every redelivery comes sooner.
+FENCE_LIFE = 180
+TABLE_SIZE = "SELECT pg_total_relation_size('core.inbox') + pg_total_relation_size('core.processed_jobs')"
+
+
+class ProductionWorker(ForkedWorker):
+    app = "tests.campaigns.production.app"
+
+
+@dataclass
+class Result:
+    """`findings` lists the jobs that break each promise. `kills` are in seconds since the start."""
+
+    findings: dict[str, list[Any]] = field(default_factory=dict)
+    samples: list[Sample] = field(default_factory=list)
+    kills: list[float] = field(default_factory=list)
+    pruned: int = 0
+
+
+def soak(
+    servers: Servers,
+    kind: str,
+    folder: Path,
+    shape: Shape,
+    seed: int,
+    report: Callable[[Sample], None] = lambda _: None,
+) -> Result:
+    """Run a soak on the broker `kind`. It starts servers, so call it on the main thread."""
+    database_url = Databases(servers.own_postgres().url).make()
+    broker_url = (servers.own_rabbitmq() if kind == "rabbitmq" else servers.own_redis()).url
+    with contextlib.ExitStack() as stack:
+        state = stack.enter_context(contextlib.closing(State(database_url)))
+        tasks = stack.enter_context(contextlib.closing(build_tasks(broker_url, database_url)))
+        state.sql(TABLES)
+        load = Load(tasks, state, shape, seed)
+        load.schedule_reminders()
+        workers = [
+            ProductionWorker(broker_url, database_url, folder / f"worker{number}.log", lease=shape.lease)
+            for number in range(WORKERS)
+        ]
+        for worker in workers:
+            worker.options = ["--loglevel=WARNING"]
+            stack.callback(worker.end)
+            worker.launch()
+        return _Run(load, workers, random.Random(f"kills {seed}"), report).run()
+
+
+class _Run:
+    def __init__(
+        self, load: Load, workers: list[ProductionWorker], rng: random.Random, report: Callable[[Sample], None]
+    ) -> None:
+        self.load, self.state, self.workers, self.rng, self.report = load, load.state, workers, rng, report
+        self.result, self.began = Result(), time.monotonic()
+        self.snapshot: Any = None
+
+    def run(self) -> Result:
+        load, jobs = self.load, self.load.shape.jobs
+        # Events follow the jobs' progress, so that a run has the same shape at any size and on any machine.
+        kills = min(20, max(2, jobs // 25_000))
+        kill_at = [(number + 0.5) / kills for number in range(kills)]
+        pruning: Future[int] | None = None
+        progressed, finished, sampled = self.began, 0, (self.began, 0)
+        with ThreadPoolExecutor(1) as background:
+            while load.finished < jobs and time.monotonic() - progressed < QUIET:
+                time.sleep(0.1)
+                load.top_up()
+                now, done = time.monotonic(), load.finished / jobs
+                if load.finished > finished:
+                    progressed, finished = now, load.finished
+                self._hold_snapshot(SNAPSHOT[0] <= done < SNAPSHOT[1])
+                if kill_at and done >= kill_at[0]:
+                    del kill_at[0]
+                    self._kill()
+                if now - sampled[0] >= 10 or finished - sampled[1] >= jobs / 50:
+                    self._sample(done, (finished - sampled[1]) / (now - sampled[0]))
+                    sampled = (now, finished)
+                    if pruning is None or pruning.done():
+                        self.result.pruned += pruning.result() if pruning else 0
+                        pruning = background.submit(_prune, load.tasks, self.state)
+            self.result.pruned += pruning.result() if pruning else 0
+        self._hold_snapshot(False)
+        self._await_rest()
+        self.result.findings = load.check()
+        return self.result
+
+    def _hold_snapshot(self, wanted: bool) -> None:
+        if wanted and self.snapshot is None:
+            self.snapshot = self.state.engine.connect().execution_options(isolation_level="REPEATABLE READ")
+            self.snapshot.exec_driver_sql("SELECT 1")
+        elif not wanted and self.snapshot is not None:
+            self.snapshot.close()
+            self.snapshot = None
+
+    def _kill(self) -> None:
+        """Kill one of a worker's children or, every other time, the whole worker, which a supervisor then restarts."""
+        worker = self.rng.choice(self.workers)
+        self.result.kills.append(time.monotonic() - self.began)
+        if len(self.result.kills) % 2 and (children := sorted(worker.children())):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                psutil.Process(self.rng.choice(children)).kill()
+        else:
+            worker.kill()
+            worker.launch()
+
+    def _sample(self, done: float, throughput: float) -> None:
+        used = memory(family(worker.process.pid for worker in self.workers if worker.process))
+        tables = self.state.sql(TABLE_SIZE)[0][0] / 2**20
+        seconds, held = time.monotonic() - self.began, self.snapshot is not None
+        self.result.samples.append(Sample(seconds, done, throughput, self.load.oldest_due(), used, tables, held))
+        self.report(self.result.samples[-1])
+
+    def _await_rest(self) -> None:
+        """Wait for the fan-out's tasks and for the inbox to empty, as long as either makes progress."""
+        shape, fewest, progressed = self.load.shape, float("inf"), time.monotonic()
+        query = "SELECT (SELECT count(*) FROM core.inbox) - (SELECT count(*) FROM fanned)"
+        while (left := self.state.sql(query)[0][0] - shape.reminders + shape.leaves) > 0:
+            if left < fewest:
+                fewest, progressed = left, time.monotonic()
+            if time.monotonic() - progressed > QUIET:
+                return
+            time.sleep(0.2)
+
+
+def _prune(tasks: Tasks, state: State) -> int:
+    """Age the older fences past their retention, add one that is certain to have expired, and prune."""
+    state.sql(f"""
+        UPDATE core.processed_jobs SET processed_at = processed_at - interval '8 days'
+        WHERE state = 'done' AND processed_at BETWEEN now() - interval '1 day' AND now() - interval '{FENCE_LIFE} s';
+        INSERT INTO core.processed_jobs (job_id, consumer, state, processed_at)
+        VALUES (gen_random_uuid(), '{SERVICE}/work', 'done', now() - interval '8 days')""")
+    harness = tasks.harness
+    return prune(harness.database, harness.store, SERVICE, 7 * DAY, 7 * DAY, harness.events)["fences"]
