@@ -19,7 +19,7 @@ READY_FOR_PEERS := $(PEERS)/.ready
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-peers bench-relay bench-scale celery-suite docs docs-serve screenshots
+.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-headline bench-stalls bench-peers bench-relay bench-scale celery-suite docs docs-serve screenshots
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -75,8 +75,16 @@ screenshots: $(READY) ## Regenerate docs/images
 
 bench: $(READY) $(READY_FOR_PEERS) ## Compare jobs with plain Celery in each profile; about half an hour. ARGS="--profile bare"
 	$(BIN)/python -m benchmarks $(ARGS)
+	$(BIN)/python docs/make/pictures.py
 
-bench-peers: $(READY) $(READY_FOR_PEERS) ## Compare with other job queues and a hand-written fence; about six minutes
+bench-headline: $(READY) ## Measure only the headline profiles, on both brokers (5 min)
+	$(BIN)/python -m benchmarks --headline $(ARGS)
+	$(BIN)/python docs/make/pictures.py
+
+bench-stalls: $(READY) ## Measure jobs behind many tenants, a backlog, a fan-out, a lock and a long snapshot (5 min)
+	$(BIN)/python -m benchmarks.stalls $(ARGS)
+
+bench-peers: $(READY) $(READY_FOR_PEERS) ## Compare with other job queues and a hand-written fence (6 min per broker)
 	$(BIN)/python -m benchmarks.peers $(ARGS)
 	$(BIN)/python docs/make/peers.py
 
@@ -101,8 +109,14 @@ failover: $(READY) ## Test PostgreSQL and broker failovers: RABBITMQ4_PREFIX=DIR
 	$(BIN)/python -m tests.campaigns.failover --jobs $(COUNT) $(K)
 
 MINUTES ?= 5
-soak: $(READY) ## Kill workers and servers under load, then account for every job [MINUTES=5]
+soak: $(READY) ## Kill workers and servers under load, then account for every job [MINUTES=5] [SHAPE=production [SIZE=1000000]]
+ifeq ($(SHAPE),production)
+	$(BIN)/python -m tests.campaigns.production $(if $(SIZE),--jobs $(SIZE)) $(if $(SEED),--seed $(SEED))
+else ifdef SHAPE
+	$(error SHAPE must be production, or unset)
+else
 	$(BIN)/python -m tests.campaigns.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+endif
 
 BROKER ?= rabbitmq
 order: $(READY) ## Verify the order of 20,000 jobs under failures [BROKER=redis]

@@ -10,7 +10,7 @@ import click
 
 from benchmarks import report
 from benchmarks.processes import IN_PEERS, PEERS
-from benchmarks.profiles import PROFILES
+from benchmarks.profiles import HEADLINE, PROFILES
 from benchmarks.run import Plan, run
 from harness.dev.process import ServiceError
 
@@ -20,6 +20,7 @@ QUICK = Plan(rounds=1, jobs=60, singles=10, prefetches=(4,))
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--broker", type=click.Choice([*report.BROKERS]), help="Use only this broker.")
 @click.option("--profile", multiple=True, type=click.Choice([*PROFILES]), help="Run only this profile. Repeatable.")
+@click.option("--headline", is_flag=True, help="Run only the headline profiles; about five minutes.")
 @click.option("--rounds", type=click.IntRange(1, 100), help=f"Paired rounds per profile [default: {Plan.rounds}].")
 @click.option("--jobs", type=click.IntRange(40, 100_000), help=f"Jobs per round [default: {Plan.jobs}].")
 @click.option("--concurrency", type=click.IntRange(1, 64), default=2, show_default=True, help="Processes per worker.")
@@ -28,11 +29,12 @@ QUICK = Plan(rounds=1, jobs=60, singles=10, prefetches=(4,))
 @click.option(
     "--results",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Output file [default: benchmarks/RESULTS.md for a complete run, otherwise none].",
+    help="The page to update [default: benchmarks/RESULTS.md, but none with --quick, --broker or --profile].",
 )
 def main(
     broker: str | None,
     profile: tuple[str, ...],
+    headline: bool,
     rounds: int | None,
     jobs: int | None,
     concurrency: int,
@@ -45,8 +47,8 @@ def main(
     Starts its own PostgreSQL, brokers and workers. Exit status: 1 for a missed target with --check, 2 for invalid
     options, 3 if a server or worker fails.
     """
-    names = tuple(name for name in PROFILES if name in (profile or PROFILES))
-    if not PEERS.exists():
+    names = tuple(name for name in PROFILES if name in ((*profile, *HEADLINE) if headline else profile or PROFILES))
+    if not PEERS.exists() and any(PROFILES[name].baseline in IN_PEERS for name in names):
         names = tuple(name for name in names if PROFILES[name].baseline not in IN_PEERS)
         click.echo("The batch profile needs celery-batches, which `make bench` installs.", err=True)
     if not names:
@@ -64,10 +66,9 @@ def main(
     except (ServiceError, RuntimeError) as error:
         click.echo(f"bench: {error}", err=True)
         sys.exit(3)
-    page = report.markdown(runs, load)
-    click.echo(page)
+    click.echo(report.markdown(report.update({}, runs, load)))
     if target := results or (None if quick or broker or profile else report.RESULTS):
-        target.write_text(page)
+        report.publish(runs, load, target)
         click.echo(f"written to {os.path.relpath(target)}")
     missed = [line for one in runs for line in report.missed(one)]
     for line in missed:

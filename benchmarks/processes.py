@@ -13,14 +13,16 @@ ROOT = Path(__file__).parents[1]
 #: The Python environment of the other projects, and the kinds of worker that run in it.
 PEERS = ROOT / ".venv-peers" / "bin" / "python"
 IN_PEERS = ("batches",)
+#: Celery's default prefetch multiplier.
+DEFAULT_PREFETCH = 4
 
 
 class Spec(NamedTuple):
-    """A worker's configuration. `kind` is one of `benchmarks.apps.KINDS`; 4 is Celery's default prefetch."""
+    """A worker's configuration. `kind` is one of `benchmarks.apps.KINDS`."""
 
     kind: str
     setup: str = "bare"
-    prefetch: int = 4
+    prefetch: int = DEFAULT_PREFETCH
 
     @property
     def name(self) -> str:
@@ -45,6 +47,8 @@ class Worker:
             "BENCH_KIND": spec.kind,
             "BENCH_SETUP": spec.setup,
         }
+        if spec.setup == "remote":
+            env["HARNESS_DATABASE_URL"] = env["BENCH_REMOTE_URL"]
         self.process = ProcessTree(command, folder=ROOT, log=self.log, env=env)
 
     def await_ready(self, seconds: float = 60.0) -> None:

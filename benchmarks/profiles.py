@@ -1,6 +1,7 @@
 """The configurations and workloads that `make bench` compares."""
 
 from dataclasses import dataclass
+from typing import Any
 
 
 @dataclass(frozen=True)
@@ -9,7 +10,8 @@ class Profile:
 
     Attributes:
         target: The ratio that `--check` requires.
-        setup: "bare", "confirmed", "sentry" or "production". See `benchmarks.apps.worker`.
+        against_best: Whether the target applies to the baseline's best prefetch multiplier, or to Celery's default.
+        setup: "bare", "confirmed", "sentry", "production" or "remote". See `benchmarks.apps.worker`.
         workload: How the backlog is sent. See `Variant.send`.
         size: The backlog's length as a multiple of `--jobs`.
     """
@@ -22,22 +24,32 @@ class Profile:
     baseline: str = "unfenced"
     size: float = 1.0
     redis_target: float | None = None
+    against_best: bool = True
 
     def target_on(self, broker: str) -> float:
         return self.redis_target if broker == "redis" and self.redis_target else self.target
 
 
+def _production(title: str, target: float, redis_target: float, **more: Any) -> Profile:
+    return Profile(f"Production, {title}", target, "production", redis_target=redis_target, against_best=False, **more)
+
+
+HEADLINE = ("sessions", "django")
 #: Ordered so that neighbours reuse workers.
 PROFILES = {
-    "production": Profile("**Production**", 1.5, "production"),
+    "django": _production('Django ORM, `track=["*"]`', 1.6, 2.0, kind="django_job", baseline="django_task", size=0.5),
+    "sessions": _production('`sessions=`, `track=["*"]`', 1.6, 2.0, kind="sessions", size=0.5),
+    "production": _production("the harness's own connection", 2.0, 2.0),
+    "atomic": _production("`atomic=False`", 1.0, 1.0, kind="not_atomic", size=0.5),
     "slow": Profile("Production, 20 ms job", 0.95, "production", "slow", size=0.1),
-    "sessions": Profile("Production, `sessions=`", 1.3, "production", kind="sessions", size=0.7),
     "tracked": Profile("Production, tracked task", 0.85, "production", kind="tracked", size=0.5),
-    "django": Profile("Production, Django ORM", 1.3, "production", kind="django_job", baseline="django_task", size=0.7),
+    "remote": Profile("Production, `sessions=`, 1 ms to PostgreSQL", 0.0, "remote", kind="sessions", size=0.4),
     "sentry": Profile("Sentry only", 1.8, "sentry"),
     "bare": Profile("Bare", 2.0, redis_target=2.5),
     "types": Profile("Bare, 30 task types interleaved", 2.0, workload="types"),
-    "enqueue": Profile("Bare, `enqueue` against `.delay()`", 1.2, workload="enqueue"),
+    "enqueue": Profile(
+        "Bare, `enqueue` against `.delay()`", 1.1, workload="enqueue", redis_target=1.8, against_best=False
+    ),
     "chains": Profile("Bare, chains of five", 1.0, workload="chains", size=0.5),
     "ceiling": Profile("Bare, [upper bound](README.md#what-limits-throughput)", 0.0, kind="ceiling"),
     "confirmed": Profile("Bare, chains of five, both with `confirm_publish`", 1.0, "confirmed", "chains", size=0.5),

@@ -6,7 +6,7 @@ from itertools import groupby
 from benchmarks import sending, traffic
 from benchmarks.ceiling import Ceiling
 from benchmarks.pgbench import Pgbench
-from benchmarks.processes import Spec, family, memory
+from benchmarks.processes import DEFAULT_PREFETCH, Spec, family, memory
 from benchmarks.profiles import PROFILES, Profile
 from benchmarks.rounds import Progress, Rounds, Turn, fastest, in_turn, ratio
 from benchmarks.servers import Stage, prepared
@@ -15,7 +15,8 @@ from benchmarks.stats import Median
 from benchmarks.traffic import Traffic
 from benchmarks.variants import PREFETCHES, Contender, Latency, Variant, candidates, latencies, waiting
 
-SUBJECT, BASELINE = "harness", "baseline"
+#: The roles in a round. TUNED takes part only if another prefetch multiplier beats the baseline's default.
+SUBJECT, BASELINE, TUNED = "harness", "baseline", "tuned"
 
 
 @dataclass(frozen=True)
@@ -33,14 +34,28 @@ class Plan:
 
 @dataclass(frozen=True)
 class Comparison:
-    """The rounds of one profile, and the baseline's best prefetch multiplier."""
+    """The rounds of one profile, and the prefetch multiplier of each baseline's role."""
 
     rounds: Rounds
-    prefetch: int | None
+    prefetches: dict[str, int]
 
     @property
     def ratio(self) -> Median:
         return ratio(self.rounds, SUBJECT, BASELINE)
+
+    @property
+    def best(self) -> str:
+        """The role of the faster baseline. The trial round is short, so its winner may lose the full rounds."""
+        return TUNED if TUNED in self.rounds[0] and ratio(self.rounds, TUNED, BASELINE).value > 1 else BASELINE
+
+    @property
+    def best_ratio(self) -> Median:
+        return ratio(self.rounds, SUBJECT, self.best)
+
+    @property
+    def prefetch(self) -> int | None:
+        """The best prefetch multiplier, or None if the baseline is not a worker."""
+        return self.prefetches.get(self.best)
 
 
 @dataclass(frozen=True)
@@ -98,15 +113,20 @@ def _compare(
         worker.workload = profile.workload
     for variant in baselines:
         variant.workload = "delay" if profile.workload == "enqueue" else profile.workload
-    best = fastest(baselines, jobs) if baselines else None
-    baseline: Contender = best or Pgbench(stage)
+    plain: dict[str, Variant] = {}
+    if baselines:
+        best = fastest(baselines, jobs)
+        plain[BASELINE] = next((one for one in baselines if one.spec.prefetch == DEFAULT_PREFETCH), best)
+        if best is not plain[BASELINE]:
+            plain[TUNED] = best
+    contenders: dict[str, Contender] = {SUBJECT: subject, **(plain or {BASELINE: Pgbench(stage)})}
     try:
-        rounds = in_turn([Turn(SUBJECT, subject, jobs), Turn(BASELINE, baseline, jobs)], plan.rounds)
+        rounds = in_turn([Turn(role, contender, jobs) for role, contender in contenders.items()], plan.rounds)
     finally:
-        for contender in (subject, baseline):
+        for contender in contenders.values():
             if isinstance(contender, Standalone):
                 contender.stop()
-    return Comparison(rounds, best.spec.prefetch if best else None)
+    return Comparison(rounds, {role: variant.spec.prefetch for role, variant in plain.items()})
 
 
 def _footprints(plan: Plan, stage: Stage, variants: dict[str, Variant]) -> dict[str, Footprint]:

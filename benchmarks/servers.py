@@ -10,6 +10,7 @@ from typing import Any
 
 import psycopg2
 
+from benchmarks.latency import delayed
 from harness.dev.postgres import Postgres
 from harness.dev.server import Service
 from harness.dev.valkey import Valkey
@@ -19,6 +20,8 @@ from harness.store.migrations import upgrade
 SETTINGS = {"track_commit_timestamp": "on", "log_line_prefix": "%a|%p|", "synchronous_commit": "on"}
 # All contenders keep their pools open between rounds, and together they exceed the default of 100.
 SETTINGS["max_connections"] = "300"
+#: Seconds added to each database round trip in the "remote" setup.
+REMOTE_LATENCY = 0.001
 
 TABLES = """
     CREATE SCHEMA bench;
@@ -54,11 +57,13 @@ def prepared(broker: str) -> Iterator[Stage]:
         tempfile.TemporaryDirectory(prefix="harness-bench-") as name,
         started(Path(name), broker) as (postgres, queue),
         Valkey(Path(name) / "results", fsync=False) as results,
+        delayed(postgres.url, REMOTE_LATENCY) as remote_url,
     ):
         os.environ |= {
             "HARNESS_DATABASE_URL": postgres.url,
             "CELERY_BROKER_URL": queue.url,
             "BENCH_RESULTS_URL": results.url,
+            "BENCH_REMOTE_URL": remote_url,
         }
         upgrade(postgres.url)
         with closing(Sql(postgres.url)) as sql:

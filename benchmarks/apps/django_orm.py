@@ -28,4 +28,4 @@ def task(app: Celery) -> None:
 def job(app: Celery) -> None:
     from harness import Harness
 
-    Harness(app, database="django").job(name="bench.credit")(credit)
+    Harness(app, database="django", track=["*"]).job(name="bench.credit")(credit)

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from benchmarks.apps.accidents import credit_with
 from benchmarks.apps.common import register
 from benchmarks.apps.ledger import LEDGER_ROWS, columns, new_engine, write
-from benchmarks.apps.plain import unfenced
+from benchmarks.apps.plain import committing, unfenced
 from harness import Batch, Harness
 
 
@@ -27,7 +27,13 @@ def single(app: Celery) -> None:
 
 def sessions(app: Celery) -> None:
     """One transaction per job, on the application's own engine."""
-    register(Harness(app, sessions=sessionmaker(new_engine())).job, write, credit_with)
+    register(Harness(app, sessions=sessionmaker(new_engine()), track=["*"]).job, write, credit_with)
+
+
+def not_atomic(app: Celery) -> None:
+    """The plain task's body, which commits by itself."""
+    engine = new_engine()
+    register(Harness(app, sessions=sessionmaker(engine)).job, *committing(engine), atomic=False)
 
 
 def together(app: Celery) -> None:

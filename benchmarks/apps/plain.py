@@ -1,9 +1,10 @@
 """The job without the harness."""
 
+from collections.abc import Callable
 from typing import Any
 
 from celery import Celery, Task
-from sqlalchemy import text
+from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from benchmarks.apps.accidents import credit_with
@@ -15,7 +16,11 @@ FENCE = text("INSERT INTO bench.seen (job_id) VALUES (:job_id) ON CONFLICT DO NO
 
 def unfenced(app: Celery) -> None:
     """A plain task. A message delivered twice takes effect twice."""
-    engine = new_engine()
+    register(app.task, *committing(new_engine()), **RETRIES)
+
+
+def committing(engine: Engine) -> tuple[Callable[..., None], Callable[..., None]]:
+    """Return the two functions of a variant that commits by itself."""
 
     def credit(account_id: int, points: int, sent: float, pause: float = 0.0) -> None:
         with Session(engine) as session, session.begin():
@@ -25,7 +30,7 @@ def unfenced(app: Celery) -> None:
         with Session(engine) as session, session.begin():
             credit_with(session, kind, number)
 
-    register(app.task, credit, accident, **RETRIES)
+    return credit, accident
 
 
 def handwritten(app: Celery) -> None:

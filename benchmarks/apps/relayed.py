@@ -1,6 +1,7 @@
-"""The relay benchmark's job, which records its start time."""
+"""The tasks of the relay and stall benchmarks, which record their start times."""
 
 import os
+import time
 
 from sqlalchemy import text
 from sqlalchemy.orm import Session
@@ -17,3 +18,15 @@ harness = Harness(app, notify=os.environ.get("BENCH_NOTIFY") != "off", relay=os.
 @harness.job(name="bench.mark", shared=False)
 def mark(session: Session, number: int) -> None:
     session.execute(STARTED, {"number": number})
+
+
+@harness.job(name="bench.locked", shared=False, lock="hot")
+def locked(session: Session, number: int, seconds: float) -> None:
+    session.execute(STARTED, {"number": number})
+    time.sleep(seconds)
+
+
+@app.task(name="bench.plain", shared=False)  # type: ignore[untyped-decorator]
+def plain(number: int) -> None:
+    with harness.database.begin() as session:
+        session.execute(STARTED, {"number": number})

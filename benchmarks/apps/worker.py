@@ -39,9 +39,9 @@ app = create_app(os.environ["BENCH_NAME"])
 app.conf.CELERY_DB_REUSE_MAX = 10_000
 if SETUP == "confirmed":
     app.conf.broker_transport_options = {**app.conf.broker_transport_options, "confirm_publish": True}
-if SETUP in ("sentry", "production"):
+if SETUP in ("sentry", "production", "remote"):
     init_sentry()
-if SETUP == "production":
+if SETUP in ("production", "remote"):
     app.conf.update(
         worker_send_task_events=True,
         result_backend=os.environ["BENCH_RESULTS_URL"],

@@ -16,7 +16,7 @@ from benchmarks.peers.accidents import effects
 from benchmarks.peers.workers import COMMANDS, Peer, version
 from benchmarks.pgbench import Pgbench
 from benchmarks.processes import Spec
-from benchmarks.report import machine
+from benchmarks.report import BROKERS, machine
 from benchmarks.rounds import Rounds, Turn, fastest, in_turn, ratio
 from benchmarks.servers import prepared
 from benchmarks.stats import Median, median
@@ -30,8 +30,9 @@ PROCESSES = 2
 CELERY = (BASE, "handwritten", "harness", "together", "lists", "batches")
 #: These get their best prefetch multiplier. The harness keeps Celery's default.
 TUNED = (BASE, "handwritten", "batches")
-#: Backlog multipliers for contenders that would otherwise finish too quickly to measure.
-LONGER = {"harness": 2, "together": 4, "lists": 4, "batches": 4, "pgqueuer": 4, "pgbench": 4}
+#: Backlog multipliers for contenders that would otherwise finish too quickly to measure. Plain Celery and the harness
+#: get the same backlog as in `make bench`.
+LONGER = {BASE: 2.5, "harness": 2.5, "together": 4, "lists": 4, "batches": 4, "pgqueuer": 4, "pgbench": 4}
 
 #: The contenders whose version is reported, and their package names where those differ.
 OTHERS = {"batches", *COMMANDS}
@@ -41,32 +42,35 @@ CONNECTIONS = "SELECT application_name, count(*) FROM pg_stat_activity WHERE bac
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--broker", type=click.Choice(["redis", "rabbitmq"]), default="rabbitmq", show_default=True)
+@click.option("--broker", type=click.Choice([*BROKERS]), help="Use only this broker, and keep the other's results.")
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True)
 @click.option("--jobs", type=click.IntRange(100, 100_000), default=1000, show_default=True, help="Jobs per round.")
 @click.option("--only", multiple=True, type=click.Choice([*CELERY, *COMMANDS]), help="Queue to include. Repeatable.")
 @click.option("--accidents/--no-accidents", default=True, help="Inject failures and count the effects.")
 @click.option("--results", type=click.Path(dir_okay=False, path_type=Path), default=RESULTS, help="Output file.")
-def main(broker: str, rounds: int, jobs: int, only: tuple[str, ...], accidents: bool, results: Path) -> None:
+def main(broker: str | None, rounds: int, jobs: int, only: tuple[str, ...], accidents: bool, results: Path) -> None:
     """Compare the harness with plain Celery, a hand-written fence and other job queues.
 
-    Each has two worker processes and writes one row per job to the same PostgreSQL. The last line of output has the
-    median throughput of each relative to plain Celery.
+    Each has two worker processes and writes one row per job to the same PostgreSQL. A line of output per broker has
+    the median throughput of each relative to plain Celery.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    try:
-        found = measure(broker, rounds, jobs, {BASE, *(only or (*CELERY, *COMMANDS))}, accidents)
-    except (ServiceError, RuntimeError) as error:
-        click.echo(f"bench-peers: {error}", err=True)
-        sys.exit(3)
-    results.write_text(json.dumps(found, indent=2) + "\n")
-    ratios = (f"{name}={one['ratio'][0]:.2f}" for name, one in found["contenders"].items())
-    click.echo(f"bench-peers: {' '.join(ratios)}")
+    record = json.loads(results.read_text()) if results.exists() else {}
+    load = os.getloadavg()[0]
+    for name in [broker] if broker else BROKERS:
+        try:
+            found = measure(name, rounds, jobs, {BASE, *(only or (*CELERY, *COMMANDS))}, accidents)
+        except (ServiceError, RuntimeError) as error:
+            click.echo(f"bench-peers: {error}", err=True)
+            sys.exit(3)
+        record[name] = found | {"machine": f"{machine()}; load {load:.1f} before the run"}
+        results.write_text(json.dumps(record, indent=2) + "\n")
+        ratios = (f"{kind}={one['ratio'][0]:.2f}" for kind, one in found["contenders"].items())
+        click.echo(f"bench-peers: {' '.join(ratios)}")
 
 
 def measure(broker: str, rounds: int, jobs: int, names: set[str], accidents: bool) -> dict[str, Any]:
-    """Return the content of results.json. All servers and workers are stopped before this returns or raises."""
-    load = os.getloadavg()[0]
+    """Return one broker's results. All servers and workers are stopped before this returns or raises."""
     celery = [name for name in CELERY if name in names]
     specs = [spec for kind in celery for spec in (candidates(kind) if kind in TUNED else [Spec(kind)])]
     with prepared(broker) as stage, waiting(specs, stage, PROCESSES) as workers, ExitStack() as stack:
@@ -81,7 +85,7 @@ def measure(broker: str, rounds: int, jobs: int, names: set[str], accidents: boo
         alone = Pgbench(stage)
         stack.callback(alone.stop)
         contenders = {**variants, **{one.name: one for one in (*peers, alone)}}
-        turns = [Turn(name, one, jobs * LONGER.get(name, 1)) for name, one in contenders.items()]
+        turns = [Turn(name, one, round(jobs * LONGER.get(name, 1))) for name, one in contenders.items()]
         click.echo("Measuring throughput.", err=True)
         measured, ends = in_turn(turns, rounds), {}
         click.echo(f"Open connections: {dict(stage.sql.rows(CONNECTIONS))}", err=True)
@@ -92,7 +96,6 @@ def measure(broker: str, rounds: int, jobs: int, names: set[str], accidents: boo
     versions = {BASE: metadata.version("celery")} | {name: version(PACKAGES.get(name, name)) for name in OTHERS & names}
     return {
         "at": f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC",
-        "machine": f"{machine()}; load {load:.1f} before the run",
         "servers": f"PostgreSQL {server}, {broker}",
         "rounds": rounds,
         "contenders": {

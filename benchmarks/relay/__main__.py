@@ -1,10 +1,8 @@
 """The command behind `make bench-relay`."""
 
-import importlib
 import os
 import signal
 import sys
-import tempfile
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,15 +11,12 @@ import click
 from rich.console import Console
 from rich.markdown import Markdown
 
-from benchmarks import servers
 from benchmarks.relay.figures import Figures, Sizes, figures
-from benchmarks.relay.stage import TABLE, Stage
+from benchmarks.relay.stage import staged
 from harness.dev.process import ServiceError
-from harness.store.migrations import upgrade
 from tests.rigs.rabbitmq import INSTALL_HINT, find_server
 
 RESULTS = Path(__file__).parents[1] / "RELAY.md"
-APP = "benchmarks.apps.relayed"
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -69,22 +64,8 @@ def main(brokers: tuple[str, ...], rows: int, waiting: int, singles: int, result
 
 
 def _figures(broker: str, sizes: Sizes, progress: Callable[[str], None]) -> Figures:
-    with tempfile.TemporaryDirectory(prefix="harness-bench-") as name:
-        folder = Path(name)
-        with servers.started(folder, broker) as (postgres, served):
-            os.environ |= {"HARNESS_DATABASE_URL": postgres.url, "CELERY_BROKER_URL": served.url}
-            upgrade(postgres.url)
-            sql = servers.Sql(postgres.url)
-            sql.rows(servers.TABLES)
-            sql.rows(TABLE)
-            # It reads the URLs of its servers when it is imported.
-            sys.modules.pop(APP, None)
-            module = importlib.import_module(APP)
-            try:
-                return figures(Stage(sql, module.harness, module.mark, folder), broker, sizes, progress)
-            finally:
-                sql.close()
-                module.harness.close()
+    with staged(broker) as stage:
+        return figures(stage, broker, sizes, progress)
 
 
 def _page(found: list[Figures]) -> str:

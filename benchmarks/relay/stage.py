@@ -1,7 +1,9 @@
 """The database, inbox and processes of a benchmark run."""
 
+import importlib
 import os
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -11,20 +13,26 @@ from typing import Any
 from kombu import Queue
 from sqlalchemy.orm import Session
 
+from benchmarks import servers
 from benchmarks.servers import Sql
 from harness.app import Harness
+from harness.dev.postgres import Postgres
 from harness.dev.process import ProcessTree
+from harness.store.migrations import upgrade
 
 ROOT = Path(__file__).parents[2]
+APP = "benchmarks.apps.relayed"
 TABLE = "CREATE TABLE bench.started (number int NOT NULL, at double precision NOT NULL)"
 
 
 class Stage:
     """The database, app and working directory of one run."""
 
-    def __init__(self, sql: Sql, harness: Harness, job: Any, folder: Path) -> None:
-        self.sql, self.harness, self.job, self.folder = sql, harness, job, folder
-        self.queue = harness.app.conf.task_default_queue
+    def __init__(self, postgres: Postgres, sql: Sql, tasks: Any, folder: Path) -> None:
+        self.postgres, self.sql, self.tasks, self.folder = postgres, sql, tasks, folder
+        self.harness: Harness = tasks.harness
+        self.job = tasks.mark
+        self.queue = self.harness.app.conf.task_default_queue
 
     def enqueue(self, numbers: list[int], key: Callable[[int], str] | None = None) -> float:
         """Enqueue jobs in one transaction, and return the Unix time of its commit."""
@@ -41,15 +49,18 @@ class Stage:
         """Fill the inbox with copies of one row, each with its own job ID."""
         self.clear()
         self.enqueue([0])
-        names = [name for (name,) in self.sql.rows(
+        self.copy_last(rows - 1)
+
+    def copy_last(self, rows: int, **changes: str) -> None:
+        """Add copies of the newest inbox row. `changes` are SQL expressions by column, and `n` numbers the copies."""
+        names = self.sql.rows(
             "SELECT column_name FROM information_schema.columns WHERE table_schema = 'core' AND table_name = 'inbox'"
-            " AND column_name NOT IN ('id', 'job_id') AND is_identity = 'NO'"
-        )]  # fmt: skip
-        columns = ", ".join(names)
+            " AND is_identity = 'NO'"
+        )
+        values = {name: name for (name,) in names} | {"job_id": "job_id || '-' || n"} | changes
         self.sql.rows(
-            f"INSERT INTO core.inbox (job_id, {columns})"
-            f" SELECT 'copy-' || n, {columns} FROM core.inbox, generate_series(2, %s) n",
-            rows,
+            f"INSERT INTO core.inbox ({', '.join(values)}) SELECT {', '.join(values.values())}"
+            f" FROM (SELECT * FROM core.inbox ORDER BY id DESC LIMIT 1) last, generate_series(1, {rows}) n"
         )
         self.sql.rows("VACUUM ANALYZE core.inbox")
 
@@ -65,7 +76,7 @@ class Stage:
     def running(self, *words: str, ready: str, **environment: str) -> Iterator[ProcessTree]:
         """Run `celery -A benchmarks.apps.relayed WORDS` during the block."""
         log = self.folder / f"{words[0]}-{time.monotonic_ns()}.log"
-        command = [sys.executable, "-m", "celery", "-A", "benchmarks.apps.relayed", *words]
+        command = [sys.executable, "-m", "celery", "-A", APP, *words]
         process = ProcessTree(command, folder=ROOT, log=log, env=os.environ | environment)
         try:
             process.wait_until(lambda: ready.encode() in log.read_bytes(), 60, f"{' '.join(words)} is ready")
@@ -74,9 +85,9 @@ class Stage:
             process.end(20)
 
     @contextmanager
-    def worker(self, notify: bool) -> Iterator[None]:
-        """Run a two-process worker with its relay."""
-        words = ("worker", "--loglevel=INFO", "--concurrency=2", "--without-gossip", "--without-mingle")
+    def worker(self, notify: bool, processes: int = 2) -> Iterator[None]:
+        """Run a worker with its relay."""
+        words = ("worker", "--loglevel=INFO", f"--concurrency={processes}", "--without-gossip", "--without-mingle")
         with self.running(*words, ready=" ready.", BENCH_RELAY="worker", BENCH_NOTIFY="on" if notify else "off"):
             yield
 
@@ -88,3 +99,23 @@ class Stage:
                 raise RuntimeError(f"{done} of {jobs} jobs after {seconds:g} s")
             time.sleep(0.05)
         return dict(self.sql.rows("SELECT number, at FROM bench.started"))
+
+
+@contextmanager
+def staged(broker: str) -> Iterator[Stage]:
+    """Start servers in a temporary directory, and import the app for them."""
+    with tempfile.TemporaryDirectory(prefix="harness-bench-") as name, servers.started(Path(name), broker) as started:
+        postgres, served = started
+        os.environ |= {"HARNESS_DATABASE_URL": postgres.url, "CELERY_BROKER_URL": served.url}
+        upgrade(postgres.url)
+        sql = Sql(postgres.url)
+        sql.rows(servers.TABLES)
+        sql.rows(TABLE)
+        # It reads the URLs of its servers when it is imported.
+        sys.modules.pop(APP, None)
+        tasks = importlib.import_module(APP)
+        try:
+            yield Stage(postgres, sql, tasks, Path(name))
+        finally:
+            sql.close()
+            tasks.harness.close()

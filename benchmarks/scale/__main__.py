@@ -174,9 +174,9 @@ and relay and commands are measured for that one. One fence in fifty is kept for
 
 {chr(10).join(table)}
 
-- **A job** is BEGIN with the fence, one insert, and a durable COMMIT. Limit: {MAX_RATIO} times the cost with a
-  million fences, measured in turn. In brackets: the interval that holds the median at 95 %.
-- **Prune** runs for one service, as it does each hour. Limit: no statement longer than {MAX_SECONDS:g} s.
+- **A job** is BEGIN with the fence, one insert, and a durable COMMIT. It is measured in turn with the same job on a
+  million fences. The brackets contain the true median with a probability of 95%.
+- **Prune** runs for one service, as it does each hour.
 - **Commands** are measured without the start of their process.
 """
 

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import peers
+import throughput
 from svg import Drawing
 
 FOLDER = Path(__file__).resolve().parents[1] / "pictures"
@@ -177,7 +178,7 @@ def publisher() -> Drawing:
     return d
 
 
-DRAWINGS = (life, race, crash, states, publisher, peers.chart)
+DRAWINGS = (life, race, crash, states, publisher, peers.chart, throughput.chart)
 
 
 def files() -> dict[str, str]:

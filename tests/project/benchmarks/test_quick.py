@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[3]
 def test_quick_benchmark_runs(tmp_path: Path) -> None:
     results = tmp_path / "RESULTS.md"
     words = ["--quick", "--broker", "redis", "--results", str(results)]
-    profiles = ["production", "bare", "enqueue", "chains", "together"]
+    profiles = ["remote", "bare", "enqueue", "chains", "together"]
     words += [f"--profile={name}" for name in profiles]
     run = celery(["benchmarks/__main__.py", *words], os.environ, ROOT, timeout=300, programs=5)
     assert run.returncode == 0, run.stderr[-3000:]
@@ -58,7 +58,7 @@ def test_peer_benchmark_runs(tmp_path: Path) -> None:
     run = celery(["benchmarks/peers/__main__.py", *words], os.environ, ROOT, timeout=300, programs=4)
     assert run.returncode == 0, run.stderr[-3000:]
     assert re.fullmatch(r"bench-peers: unfenced=1\.00 lists=\d+\.\d\d pgbench=\d+\.\d\d", run.stdout.splitlines()[-1])
-    assert json.loads(results.read_text())["contenders"]["lists"]["rate"][0] > 0
+    assert json.loads(results.read_text())["redis"]["contenders"]["lists"]["rate"][0] > 0
 
 
 def test_counting_overhead_is_measured() -> None:

@@ -1,0 +1,1 @@
+"""Measure how long a due job waits behind other work."""
