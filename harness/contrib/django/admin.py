@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache, wraps
 from typing import Any
 
@@ -13,18 +14,22 @@ from django.template.response import TemplateResponse
 from django.urls import get_script_prefix, path, re_path, set_script_prefix
 from django.views.decorators.http import require_POST
 
+from harness.admin.bulk import MAX_BULK
 from harness.admin.errors import Forbidden, NotFound, QueryTimeout
 from harness.admin.identity import HIGHEST, Identity, Permission
 from harness.admin.service import Admin
-from harness.contrib.django.forms import ActionForm, FilterForm
+from harness.contrib.django.forms import ActionForm, BulkForm, FilterForm
 from harness.contrib.django.models import DeadLetter
 from harness.contrib.django.project import get_harness
-from harness.core.errors import ConfigError, HarnessError
-from harness.core.reasons import REPLAY_WARNING, is_tracked
+from harness.core.errors import ConfigError, HarnessError, Refused
+from harness.core.reasons import EXCLUDED_FROM_BULK, REPLAY_WARNING, is_tracked
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
+from harness.store.bulk import BulkRequest
 
-_PERMISSIONS = (Permission.view, Permission.view_payload, Permission.replay, Permission.discard)
+_PERMISSIONS = (Permission.view, Permission.view_payload, Permission.replay, Permission.discard, Permission.bulk)
+#: The pace of a replay of every match, as in the console: dead letters per second, and the failures that stop it.
+BULK_RATE, BULK_STOP_AFTER = 10.0, 5
 
 
 @cache
@@ -71,6 +76,7 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         return [
             path("", self._wrap(self._list), name="harness_deadletter_changelist"),
             path("action/", require_POST(self._wrap(self._action)), name="harness_deadletter_action"),
+            path("bulk/", require_POST(self._wrap(self._bulk)), name="harness_deadletter_bulk"),
             re_path(r"^([0-9]{1,18})/change/$", self._wrap(self._detail), name="harness_deadletter_change"),
         ]
 
@@ -101,7 +107,12 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         if form.is_valid():
             page = service.letters.find(form.to_filter(), limit=self.list_per_page, before=form.cleaned_data["before"])
         query.pop("before", None)
-        return self._render(request, "list", "Dead letters", form=form, page=page, query=query.urlencode())
+        pending = [f"{row.id}:{row.replays}" for row in (page.rows if page else ()) if row.status == "pending_review"]
+        context = {"form": form, "page": page, "query": query.urlencode(), "pending": " ".join(pending)}
+        has_more = page is not None and bool(pending) and (page.truncated or page.total > len(page.rows))
+        return self._render(
+            request, "list", "Dead letters", can_bulk=has_more and service.identity.may(Permission.bulk), **context
+        )
 
     def _detail(self, request: Any, service: Admin, letter_id: str) -> Any:
         details = service.letters.get(int(letter_id))
@@ -132,6 +143,37 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
                 messages.error(request, f"Dead letter {letter_id}: {error}")
             else:
                 messages.success(request, f"Dead letter {letter_id}: {str(result).replace('_', ' ')}.")
+        return back
+
+    def _bulk(self, request: Any, service: Admin) -> Any:
+        """Ask for confirmation, then start a bulk operation on every pending dead letter that matches the filter."""
+        filters, form = FilterForm(request.GET), BulkForm(request.POST)
+        back = redirect(f"{self.admin_site.name}:harness_deadletter_changelist")
+        if not (filters.is_valid() and form.is_valid()) or request.GET.keys() - filters.fields.keys():
+            messages.error(request, "The filter or the form is invalid. Nothing was done.")
+            return back
+        action, seen, newest, reason = (form.cleaned_data[name] for name in ("action", "seen", "newest", "reason"))
+        which = replace(filters.to_filter(), newest=newest, without=EXCLUDED_FROM_BULK if action == "replay" else ())
+        letters = service.narrowed(Permission(action), Permission.bulk).letters
+        if "confirm" not in request.POST or seen is None:
+            ids = [letter_id for letter_id, _ in letters.select_pending(which, MAX_BULK)]
+            context = {
+                "action": action,
+                "seen": len(ids),
+                "newest": max(ids, default=0),
+                "errors": letters.distinct_errors(ids),
+            }
+            context["warning"] = action == "replay" and letters.has_tracked(ids) and REPLAY_WARNING
+            return self._render(request, "bulk", f"{action.title()} all that match?", **context)
+        wanted = BulkRequest(action, reason or None)
+        if action == "replay":
+            wanted = replace(wanted, rate=BULK_RATE, stop_after=BULK_STOP_AFTER)
+        try:
+            service.bulk.start(wanted, which, expect=seen, limit=MAX_BULK)
+        except Refused as error:
+            messages.error(request, str(error))
+        else:
+            messages.success(request, f"The watch process will {action} {seen:,} dead letters.")
         return back
 
     def _render(self, request: Any, template: str, title: str, status: int = 200, **context: Any) -> Any:

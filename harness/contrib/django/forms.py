@@ -4,6 +4,7 @@ from typing import Any
 
 from django import forms
 
+from harness.admin.bulk import MAX_BULK
 from harness.core.failure import Reason
 from harness.store.dead_letters import Filter
 from harness.store.tables import DEAD_LETTER_STATUSES
@@ -30,13 +31,17 @@ class FilterForm(forms.Form):  # type: ignore[misc]
 
 
 class SelectionField(forms.Field):  # type: ignore[misc]
-    """Dead letters as `id:replays`. The replay count lets an action detect that the page was out of date."""
+    """Dead letters as `id:replays`. The replay count lets an action detect that the page was out of date.
+
+    One value may hold several, separated by spaces, so that "select all" works without JavaScript.
+    """
 
     widget = forms.MultipleHiddenInput
 
     def to_python(self, value: Any) -> dict[int, int]:
         number = forms.IntegerField(min_value=0, max_value=MAX_ID).clean
-        return {number(key): number(seen) for key, _, seen in (item.partition(":") for item in value or ())}
+        items = (item.partition(":") for several in value or () for item in several.split())
+        return {number(key): number(seen) for key, _, seen in items}
 
 
 class ActionForm(forms.Form):  # type: ignore[misc]
@@ -44,4 +49,13 @@ class ActionForm(forms.Form):  # type: ignore[misc]
 
     action = forms.ChoiceField(choices=[("replay", "Replay"), ("discard", "Discard")], widget=forms.HiddenInput)
     selected = SelectionField(error_messages={"required": "Select at least one dead letter."})
+    reason = forms.CharField(required=False)
+
+
+class BulkForm(forms.Form):  # type: ignore[misc]
+    """A replay or discard of every match. The confirmation adds the number `seen`, and the `newest` ID among them."""
+
+    action = forms.ChoiceField(choices=[("replay", "Replay"), ("discard", "Discard")])
+    seen = forms.IntegerField(required=False, min_value=1, max_value=MAX_BULK)
+    newest = forms.IntegerField(required=False, min_value=1, max_value=MAX_ID)
     reason = forms.CharField(required=False)

@@ -24,4 +24,5 @@ class DeadLetter(models.Model):  # type: ignore[misc]
             ("view_payload_deadletter", "Can view the arguments and errors of a dead letter"),
             ("replay_deadletter", "Can replay dead letter"),
             ("discard_deadletter", "Can discard dead letter"),
+            ("bulk_deadletter", "Can replay or discard every dead letter that matches a filter"),
         )

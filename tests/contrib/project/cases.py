@@ -188,6 +188,24 @@ def test_admin_paginates_and_rejects_bad_input(letter, harness_jobs, admin_clien
     assert b"whole number" in act(admin_client, "replay", letter, selected="x").content
 
 
+def test_admin_lists_job_ids_and_selects_all(letter, harness_jobs, admin_client, monkeypatch):
+    for name in "ab":
+        harness_jobs.run(login, name, "dummy-password")
+    page = admin_client.get(LIST)
+    assert (letter.job_id.encode() in page.content, b"3 dead letters" in page.content) == (True, True)
+    assert len(act(admin_client, "replay", letter, selected=page.context["pending"]).context["letters"]) == 3
+
+    monkeypatch.setattr(DeadLetterAdmin, "list_per_page", 1)
+    assert b"Discard all that match" in admin_client.get(LIST).content
+    assert b"all that match" not in staff("view", "discard").get(LIST).content
+    assert staff("view", "replay").post(f"{LIST}bulk/", {"action": "replay"}).status_code == 403
+    asked = admin_client.post(f"{LIST}bulk/?tenant=acme", {"action": "discard"}).context
+    confirmed = {"action": "discard", "confirm": "1", "reason": "x", "seen": asked["seen"], "newest": asked["newest"]}
+    for query in ("tenat=acme", "tenant=acme"):
+        admin_client.post(f"{LIST}bulk/?{query}", confirmed)
+    assert sql("SELECT letter_id FROM core.bulk_dead_letters") == [(letter.id,)]
+
+
 def test_admin_confirmation_shows_each_error(letter, admin_client):
     sql("UPDATE core.dead_letters SET error_message = 'ledger is locked' RETURNING id")
     assert b"ValueError: ledger is locked" in act(admin_client, "discard", letter).content
