@@ -10,7 +10,7 @@ import hashlib
 import logging
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import UTC, date, datetime, timedelta
 from typing import Any
 from urllib.parse import quote
@@ -113,6 +113,34 @@ class Attachments:
                 removed += 1
         log.info("deleted %d expired attachments", removed)
         return removed
+
+    def remove(
+        self,
+        database: Database,
+        store: Store,
+        service: str,
+        urls: Collection[str],
+        unpacked: Callable[[Message], bytes],
+    ) -> dict[str, str]:
+        """Delete these attachments now. Return those that remain, each with the reason."""
+        if not urls:
+            return {}
+        with database.begin("attachments") as session:
+            referenced = _find_referenced(session, store, service, unpacked)
+        own, kept = re.escape(self.own) + r"/\d{4}-\d\d-\d\d/[0-9a-f]{32}\.attached", {}
+        for url in urls:
+            if not re.fullmatch(own, url):
+                kept[url] = "it was uploaded with keep=True, or by another service"
+            elif url.rpartition("/")[2].encode() in referenced:
+                kept[url] = "another job refers to it"
+            else:
+                filesystem, path = _get_filesystem(url)
+                try:
+                    if filesystem.exists(path):
+                        filesystem.rm_file(path)
+                except OSError as error:  # fsspec drivers raise subclasses
+                    kept[url] = f"it could not be deleted ({type(error).__name__})"
+        return kept
 
 
 def _find_referenced(session: Session, store: Store, service: str, unpacked: Callable[[Message], bytes]) -> set[bytes]:

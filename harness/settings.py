@@ -259,6 +259,12 @@ class Settings(BaseModel):
     dead_letters_ttl: float = Field(
         90 * DAY, ge=DAY, allow_inf_nan=False, description="Seconds to retain a closed dead letter. At least a day."
     )
+    audit_messages_ttl: float | None = Field(
+        None,
+        ge=DAY,
+        allow_inf_nan=False,
+        description="Seconds for which the audit log retains a dead letter's message. None is forever. At least a day.",
+    )
     window_margin: PositiveFloat = Field(
         DAY / 2, description="Seconds by which fence retention must exceed the retry window."
     )
@@ -314,6 +320,12 @@ class Settings(BaseModel):
         None, description="Quiet hours for non-urgent alerts, as `{start, end, zone}`."
     )
     alert_age: PositiveFloat = Field(DAY, description="Seconds in the inbox after which a job raises an alert.")
+    alert_retrying: PositiveInt | None = Field(
+        None, description="Number of one task's jobs waiting for a retry that raises an alert. None disables it."
+    )
+    alert_latency: PositiveFloat | None = Field(
+        None, description="Seconds in a broker queue after which a message raises an alert. None disables it."
+    )
     console_url: str | None = Field(None, description="The console's public URL, for links in alerts.")
     sentry: bool = Field(True, description="Report dead letters to Sentry, if its SDK is initialised.")
 

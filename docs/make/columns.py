@@ -30,6 +30,7 @@ TABLES = {
     "job_progress": "The latest run of each job with [`status=True`](../howto/status.md). Pruned "
     "`harness_processed_ttl` after the job has ended.",
     "job_outcomes": "Results, and cancellations of running jobs. Pruned like `job_progress`.",
+    "task_counts": "Outcomes and durations per task and five minutes, for the console. Kept for a day.",
     "tracked_runs": "Running tracked tasks whose messages are acknowledged. A row is deleted when its task ends.",
     "task_profiles": "The observed behaviour of each tracked task, for `harness adopt`.",
     "maintenance": "Elects one watch process to run a maintenance task that beat has not run.",
@@ -157,6 +158,16 @@ _OF_TABLE = {
         "slot": "The start of the interval.",
         "completed": "Jobs that completed.",
         "retried": "Deliveries that ended in a retry.",
+    },
+    "task_counts": {
+        "service": _JOB["service"],
+        "slot": "The start of the interval.",
+        "task": "The task's name.",
+        "completed": "Runs that succeeded.",
+        "retried": "Runs that failed and were retried.",
+        "failed": "Runs that became a dead letter.",
+        "timed": "Runs whose duration is known.",
+        "seconds": "Their total duration.",
     },
     "tracked_runs": {
         "id": "Identifies this execution of the task.",

@@ -113,7 +113,7 @@ def http_api() -> str:
     return f"""# HTTP API
 
 The [console](../howto/console.md) serves this API under `{router.prefix}`. Authenticate with a
-[bearer token](../howto/console.md#access). The OpenAPI 3.1 document is
+[bearer token](../howto/console-access.md). The OpenAPI 3.1 document is
 `{router.prefix}/openapi.json`.
 
 ```sh

@@ -44,6 +44,12 @@ class BulkOperations(Collaborator):
 
         bulk.cancel_act(self.scope.database, self.store, self.service, act_id, then=record)
 
+    def advance(self, act_id: int) -> BulkAct:
+        """Do the work that is due without waiting for the watch process, and return the operation's new state."""
+        self.scope.require_everything(Permission.bulk)
+        bulk.drive(self.scope.database, self.store, self.service, self.harness.events)
+        return self.find(act_id)[0]
+
     def find(self, act_id: int | None = None, *, limit: int = 50) -> list[BulkAct]:
         """Return bulk operations, newest first: the caller's own, or all for a caller who sees every row."""
         self.scope.require(Permission.view)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
+from functools import cache
 from typing import Any
 
 from sqlalchemy.orm import Session
@@ -17,10 +18,12 @@ from harness.core.reasons import is_tracked
 from harness.store.dead_letters import CONFIRMED, DeadLetter, Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
-from harness.store.ordering import WAITS_ITS_TURN
-from harness.store.pauses import PAUSED
+from harness.store.ordering import HELD_BY_TRANSACTION
+from harness.store.outbox import is_outbox
+from harness.store.pauses import RELEASED
 from harness.store.store import Store
-from harness.store.tables import ALL_TENANTS, Tenants
+from harness.store.tables import ALL_TENANTS, WAITS_FOR, PageCursor, Tenants
+from harness.store.waiting import JobFilter, Wait
 
 #: Maximum number of dead letters read per job, newest first.
 MOST_DEAD_LETTERS = 20
@@ -37,7 +40,9 @@ class JobState(StrEnum):
     sent = "sent"
     """Published by the relay: queued in the broker, or running."""
     claimed = "claimed"
-    """Running an external call."""
+    """Running outside a transaction: an `atomic=False` job, or an external call."""
+    running = "running"
+    """Running its first attempt, of which only a worker's report or a lease tells."""
     dead = "dead"
     """It has an open dead letter."""
     discarded = "discarded"
@@ -84,13 +89,13 @@ def histories(
     Fences have no tenant, so a tenant-scoped caller finds a job only while it has an inbox row or a dead letter.
     """
     fences = {fence.consumer: fence for fence in store.fence.of_job(session, service, job_id)}
-    rows = {row.consumer: row for row in store.inbox.find_by_job_id(session, service, job_id, tenants)}
+    listed = store.waiting.find(session, service, JobFilter(job_ids=(job_id,), tenants=tenants), limit=None)
+    rows = {row.consumer: row for seen in listed if (row := store.inbox.get(session, seen["cursor"][1]))}
     dead: dict[str, list[DeadLetter]] = {}
     which = Filter(job_id=job_id, tenants=tenants)
     for letter in store.dead_letters.find(session, service, which, limit=MOST_DEAD_LETTERS):
         dead.setdefault(letter.consumer, []).append(letter)
-    sent = store.inbox.overview(session, service, job_id=job_id, tenants=tenants)
-    leased = {seen["consumer"] for seen in sent if seen["leased"]}
+    leased = {seen["consumer"] for seen in listed if seen["leased"]}
     found = []
     for consumer in dict.fromkeys([*(fences if tenants == ALL_TENANTS else ()), *rows, *dead]):
         row, letters = rows.get(consumer), dead.get(consumer, [])
@@ -110,36 +115,47 @@ def histories(
     return found
 
 
-def waiting(
-    session: Session, store: Store, service: str, *, tenants: Tenants = ALL_TENANTS, **which: Any
+def explain_waits(
+    session: Session, store: Store, service: str, tenants: Tenants, rows: list[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Return `Inbox.overview` rows. `waits_for` names the earlier job or the pause that holds back a due job."""
-    rows = store.inbox.overview(session, service, tenants=tenants, **which)
-    seen: dict[str, tuple[str, int | None]] = {}
-    is_paused = any(row["relay_error"] == PAUSED for row in rows)
-    pauses = store.pauses.in_force(session, service) if is_paused else []
+    """Add their last error to rows of `WaitingJobs`, and `waits_for`: the job, lease or pause that holds them back."""
+    pauses = store.pauses.in_force(session, service) if any(row["kind"] == Wait.pause for row in rows) else []
+    first_in_key = cache(lambda key: store.order.waits_for(session, service, key, tenants))
     for row in rows:
         last = row.pop("last_failure") or {}
         row |= {"error_type": last.get("error_type"), "error_message": last.get("message")}
-        row |= {
-            "traceback": last.get("traceback"),
-            "dead_letter_id": row.pop("letter_id"),
-            "waits_for": None,
-            "paused": None,
-        }
-        if row["relay_error"] == PAUSED:
+        row |= {"traceback": last.get("traceback"), "dead_letter_id": row.pop("letter_id")}
+        row |= {"waits_for": None, "paused": None, "lease": None}
+        if row["kind"] == Wait.pause:
             holds = next((str(pause) for pause in pauses if pause.holds(row)), "resuming after a pause")
             row |= {"paused": holds, "waits_for": holds}
-        key = row["ordering_key"]
-        if row["relay_error"] != WAITS_ITS_TURN or key is None:
-            continue
-        if key not in seen:
-            seen[key] = store.order.waits_for(session, service, key, tenants)
-        oldest, dead_letter = seen[key]
-        row["waits_for"] = f"behind {oldest}" if oldest != row["job_id"] else "its turn is next"
-        if dead_letter is not None and dead_letter != row["dead_letter_id"]:
-            row["waits_for"] = f"blocked by dead letter {dead_letter}"
+        elif row["kind"] == Wait.lease:
+            name = row["relay_error"].removeprefix(WAITS_FOR)
+            row |= {"lease": name, "waits_for": f"waiting for {name}"}
+        elif row["relay_error"] == HELD_BY_TRANSACTION:
+            row["waits_for"] = HELD_BY_TRANSACTION
+        elif row["relay_error"] == RELEASED:
+            row["relay_error"] = None
+        elif row["kind"] == Wait.turn and row["ordering_key"] is not None:
+            oldest, dead_letter = first_in_key(row["ordering_key"])
+            row["waits_for"] = f"behind {oldest}" if oldest != row["job_id"] else "its turn is next"
+            if dead_letter is not None and dead_letter != row["dead_letter_id"]:
+                row["waits_for"] = f"blocked by dead letter {dead_letter}"
     return rows
+
+
+def waiting(
+    session: Session,
+    store: Store,
+    service: str,
+    which: JobFilter,
+    *,
+    limit: int | None = None,
+    after: PageCursor | None = None,
+) -> list[dict[str, Any]]:
+    """Return the matching inbox and outbox rows, explained."""
+    rows = store.waiting.find(session, service, which, limit=limit, after=after)
+    return explain_waits(session, store, service, which.tenants, rows)
 
 
 def _state(
@@ -176,7 +192,7 @@ def _steps(session: Session, store: Store, row: InboxRow | None, letters: list[D
             steps.append(Step(letter.created_at, f"dead letter {letter.id} written: {letter.reason}", tone="bad"))
         steps += dead_letter_steps(f"dead letter {letter.id}", trail, letter.lineage)
     if row is not None:
-        steps.append(Step(row.created_at, "put into the inbox"))
+        steps.append(Step(row.created_at, "put into the outbox" if is_outbox(row.service) else "put into the inbox"))
     return steps
 
 

@@ -4,24 +4,37 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from sqlalchemy.orm import Session
 
 from harness.admin.errors import NotFound
-from harness.admin.history import JobHistory, histories, waiting
+from harness.admin.history import JobHistory, JobState, Step, explain_waits, histories, waiting
 from harness.admin.identity import Permission
 from harness.admin.letters import DeadLetterReader
 from harness.admin.masking import Masker, get_signature, mask_dead_letter, mask_inbox_row
 from harness.admin.records import JobLife, Row
+from harness.admin.running import RunningJob, RunningJobs
 from harness.admin.scope import Collaborator
 from harness.core.message import jsonable
-from harness.store import counts
+from harness.core.reasons import tracked_consumer
 from harness.store.dead_letters import Filter, Summary
+from harness.store.key_locks import HeldKey
 from harness.store.tables import PageCursor
+from harness.store.waiting import JobFilter, Wait, WaitCount
 
-_PRIVATE_FIELDS = ("job_id", "correlation_id", "ordering_key", "error_message", "traceback", "arguments", "relay_error")
+_PRIVATE_FIELDS = (
+    "job_id",
+    "correlation_id",
+    "ordering_key",
+    "error_message",
+    "traceback",
+    "arguments",
+    "relay_error",
+    "lease",
+)
+_PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit"}
 
 
 class JobReader(Collaborator):
@@ -29,25 +42,28 @@ class JobReader(Collaborator):
 
     def get(self, job_id: str, *, payload: bool = True) -> list[JobLife]:
         """Return the state and history of each consumer's job with this ID."""
+        runs = RunningJobs(self.scope)
+        running = {run.task: runs.with_status(job_id, run) for run in runs.find(job_id=job_id)}
         with self.scope.begin() as session:
             found, waits, newest = self._load_job(session, job_id, payload=payload)
-            if not found:
+            if not (found or running):
                 raise NotFound("No such job.")
-        return [
-            JobLife(
-                life.job_id,
-                life.task,
-                life.consumer,
-                life.state,
-                life.since,
-                life.steps,
-                self._waiting(waits[life.consumer], payload=payload) if life.consumer in waits else None,
-                DeadLetterReader(self.scope).to_row(newest[life.consumer], payload=payload)
-                if life.consumer in newest
-                else None,
-            )
-            for life in map(self._mask_history, found)
-        ]
+        jobs, letters = [], DeadLetterReader(self.scope)
+        for life in map(self._mask_history, found):
+            row = self._waiting(waits[life.consumer], payload=payload) if life.consumer in waits else None
+            letter = letters.to_row(newest[life.consumer], payload=payload) if life.consumer in newest else None
+            run = running.pop(life.task, None)
+            # A worker's report may be older than the job's outcome. A plain task's ID can run again at any time.
+            if run and not (run.is_leased or not run.is_job or life.state in (JobState.sent, JobState.claimed)):
+                run = None
+            jobs.append(JobLife(job_id, life.task, life.consumer, life.state, life.since, life.steps, row, letter, run))
+        return jobs + [self._first_run(job_id, run) for run in running.values()]
+
+    def _first_run(self, job_id: str, run: RunningJob) -> JobLife:
+        spec, since = self.harness.jobs().get(run.task), run.started_at or datetime.now(UTC)
+        consumer = spec.consumer if spec else tracked_consumer(self.service, run.task)
+        steps = [Step(run.started_at, f"started on {run.worker}")] if run.started_at else []
+        return JobLife(job_id, run.task, consumer, JobState.running, since, steps, None, None, run)
 
     def records(self, job_id: str, *, payload: bool = True, reveal: bool = False) -> list[JobHistory]:
         """Like `get`, with the stored rows. Returns an empty list for an unknown ID."""
@@ -69,7 +85,7 @@ class JobReader(Collaborator):
         """Return a job's visible histories, and its inbox row and newest dead letter by consumer."""
         self.scope.require(Permission.view)
         found = histories(session, self.store, self.service, job_id, self.scope.tenants)
-        rows = waiting(session, self.store, self.service, job_id=job_id, tenants=self.scope.tenants, messages=True)
+        rows = waiting(session, self.store, self.service, JobFilter(job_ids=(job_id,), tenants=self.scope.tenants))
         waits, dead = {row["consumer"]: row for row in rows}, self.scope.summaries(session, Filter(job_id=job_id))
         if not self.scope.sees_all_levels:
             # Every row of the job must be visible. A fence alone has no level.
@@ -107,27 +123,61 @@ class JobReader(Collaborator):
             filters.append(Filter(any_argument=(tuple(sorted(names)), words)))
         pages = [DeadLetterReader(self.scope).find(which, limit=limit) for which in filters]
         rows = {row.id: row for page in pages for row in page.rows}
-        return [*rows.values()], self.inbox(limit=limit, id_prefix=words, payload=False)
+        return [*rows.values()], self.find(JobFilter(id_prefix=words), limit=limit, payload=False)
 
-    def inbox(
-        self, *, limit: int = 50, after: PageCursor | None = None, payload: bool = True, **which: Any
+    def find(
+        self, which: JobFilter, *, limit: int = 50, after: PageCursor | None = None, payload: bool = True
     ) -> list[dict[str, Any]]:
-        """Return waiting jobs, next due first. `after` is the `cursor` of the previous page's last row.
-
-        `which` filters by `job_id`, `id_prefix`, `ordering_key`, `correlation_id` or the `kind` of wait.
-        """
-        by_content = any(value is not None for name, value in which.items() if name != "kind")
-        scope = self.scope.narrowed(Permission.view, *[Permission.view_payload] * by_content)
+        """Return waiting jobs and outbox messages, next due first. `after` is the previous page's last `cursor`."""
+        scope = self.scope.for_jobs(which)
+        which = replace(which, tenants=scope.tenants)
         with self.scope.begin() as session:
 
             def fetch(last: dict[str, Any] | None, size: int) -> list[dict[str, Any]]:
-                options = which | {"limit": size, "after": last["cursor"] if last else after, "messages": True}
-                return waiting(session, self.store, self.service, tenants=scope.tenants, **options)
+                cursor = last["cursor"] if last else after
+                return waiting(session, self.store, self.service, which, limit=size, after=cursor)
 
             rows = scope.scan(session, fetch, scope.visible_jobs, limit)
             if payload:
                 self.scope.audit_list(session, "job_ids", ((row["tenant"], row["job_id"]) for row in rows))
         return [self._waiting(row, payload=payload) | {"cursor": row["cursor"]} for row in rows]
+
+    def inbox(
+        self,
+        *,
+        limit: int = 50,
+        after: PageCursor | None = None,
+        payload: bool = True,
+        job_id: str | None = None,
+        kind: str | None = None,
+        **which: Any,
+    ) -> list[dict[str, Any]]:
+        """Like `find`, with the filter's fields as arguments."""
+        if kind is not None and kind not in list(Wait):
+            return []
+        chosen = JobFilter((Wait(kind),) if kind else (), job_ids=None if job_id is None else (job_id,), **which)
+        return self.find(chosen, limit=limit, after=after, payload=payload)
+
+    def in_order(self, ordering_key: str, *, limit: int = 50) -> list[dict[str, Any]]:
+        """Return the first waiting jobs of an ordering key in the order in which they will run, without arguments."""
+        scope = self.scope.narrowed(Permission.view, Permission.view_payload)
+        which = JobFilter(ordering_key=ordering_key, tenants=scope.tenants)
+        with self.scope.begin() as session:
+            rows = self.store.waiting.find_in_order(session, self.service, which, limit)
+            rows = explain_waits(session, self.store, self.service, scope.tenants, scope.visible_jobs(session, rows))
+        return [self._waiting(row, payload=False) for row in rows]
+
+    def total(self, which: JobFilter) -> int:
+        """Count every waiting job that matches."""
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            return self.store.waiting.total(session, self.service, which)
+
+    def held_keys(self, limit: int) -> list[HeldKey]:
+        """Return the ordering keys that wait for an open transaction."""
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            return list(self.store.key_locks.held(session, self.service, limit))
 
     def blocked_keys(
         self, *, limit: int = 50, after: PageCursor | None = None, with_jobs: bool = False
@@ -146,19 +196,25 @@ class JobReader(Collaborator):
         hidden = {"ordering_key": None, "job_id": None}
         return [row if self.scope.may(Permission.view_payload, row["tenant"]) else row | hidden for row in rows]
 
-    def count_waiting(self) -> dict[str, Any]:
-        """Count waiting jobs by state. Empty with limited clearance, as counts would disclose hidden jobs."""
+    def count_waiting(self) -> dict[str, WaitCount]:
+        """Count waiting jobs by `Wait`. Empty with limited clearance, as counts would disclose hidden jobs."""
         self.scope.require(Permission.view)
-        if not self.scope.sees_all_levels:
-            return {}
 
-        def find() -> dict[str, Any]:
+        def count() -> dict[str, WaitCount]:
             with self.scope.begin() as session:
-                return {
-                    row.kind: row for row in counts.waits(session, self.store.schema, self.service, self.scope.tenants)
-                }
+                return self.store.waiting.count(session, self.service, self.scope.tenants)
 
-        return self.scope.cached(find, "waits")
+        return self.scope.cached(count, "waits") if self.scope.sees_all_levels else {}
+
+    def count_by_task(self, kind: Wait) -> Sequence[Any]:
+        """Count the jobs with one kind of wait by task, most first. Empty with limited clearance."""
+        self.scope.require(Permission.view)
+
+        def count() -> Sequence[Any]:
+            with self.scope.begin() as session:
+                return self.store.waiting.count_by_task(session, self.service, kind, self.scope.tenants)
+
+        return self.scope.cached(count, "tasks", kind) if self.scope.sees_all_levels else []
 
     def received(self, source: str | None, since: timedelta, limit: int) -> Sequence[Any]:
         """Return the records of messages that sources have ingested."""
@@ -170,5 +226,5 @@ class JobReader(Collaborator):
         if self.scope.may(Permission.view_payload, row["tenant"]):
             masker = Masker.for_message(self.harness, row["task"], row["message"])
             return masker.failure(shown) | {"arguments": masker.arguments if payload else None}
-        waits_for = row["waits_for"] and ("a pause" if row["paused"] else "other jobs of its key")
+        waits_for = row["waits_for"] and _PUBLIC_WAITS.get(row["kind"], "other jobs of its key")
         return shown | dict.fromkeys(_PRIVATE_FIELDS) | {"waits_for": waits_for}

@@ -124,7 +124,7 @@ class DeadLetterReader(Collaborator):
             None if fence is None else str(fence.state),
             in_inbox,
             blocks,
-            [present_audit_entry(each, readable) for each in trail],
+            [present_audit_entry(each, self.scope.may(Permission.view_payload, letter.tenant)) for each in trail],
             readable and letter != plain,
         )
 

@@ -15,6 +15,7 @@ from harness.admin.scope import Collaborator, Scope, Then, noop
 from harness.core.errors import Refused
 from harness.store.pauses import RATE, SEPARATOR, Pause, What, scoped_name
 from harness.store.tables import ALL_TENANTS
+from harness.store.waiting import JobFilter
 
 
 class Pausing(Collaborator):
@@ -80,7 +81,7 @@ class Pausing(Collaborator):
     def _get_key_tenants(self, key: str) -> list[str | None]:
         """Return the tenants of a key's waiting jobs. Raises NotFound unless all of those jobs are in this scope."""
         with self.scope.begin() as session:
-            rows = waiting(session, self.store, self.service, ordering_key=key, limit=MAX_COUNT, messages=True)
+            rows = waiting(session, self.store, self.service, JobFilter(ordering_key=key), limit=MAX_COUNT)
             own = [
                 row for row in self.scope.visible_jobs(session, rows) if self.scope.may(Permission.steer, row["tenant"])
             ]

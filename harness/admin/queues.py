@@ -9,11 +9,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+import amqp
 from kombu.exceptions import ChannelError
 
 from harness.brokers.connection import get_queue_length
 from harness.brokers.messages import GENERATION, SENT_AT, parse_timestamp
 from harness.runtime import Runtime
+from harness.store.pauses import Pause, What
 
 #: Seconds that a caller waits for the broker.
 BROKER_TIMEOUT = 2.0
@@ -30,6 +32,42 @@ class QueueStats:
     name: str
     depth: int | None = None
     oldest: float | None = None
+    #: RabbitMQ's count, which includes other services. Other brokers have none.
+    consumers: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class QueueState:
+    """A queue's `depth`, its `latency` in seconds and the number of `workers` that consume it. None means unknown."""
+
+    name: str
+    depth: int | None
+    latency: float | None
+    workers: int
+    is_paused: bool = False
+
+    @property
+    def is_unattended(self) -> bool:
+        """Whether it has messages, but neither a worker nor a pause."""
+        return bool(self.depth) and not self.workers and not self.is_paused
+
+    def is_slower_than(self, seconds: float) -> bool:
+        """Return whether its messages wait longer than this. With no worker, an unknown wait counts as longer."""
+        is_late = self.is_unattended if self.latency is None else self.latency > seconds
+        return bool(self.depth) and not self.is_paused and is_late
+
+
+def assess_queues(queues: Iterable[QueueStats], workers: list[dict[str, Any]], pauses: list[Pause]) -> list[QueueState]:
+    """Combine the broker's figures with the workers' reports."""
+    paused, states = {pause.name for pause in pauses if pause.what is What.queue}, []
+    for queue in queues:
+        waits = [worker["queues"][queue.name] for worker in workers if queue.name in worker["queues"]]
+        latency = queue.oldest
+        if latency is None:  # RabbitMQ cannot show its oldest message, so use the wait of the latest job started
+            latency = max((wait for wait in waits if wait is not None), default=None)
+        consumers = max(len(waits), queue.consumers or 0)
+        states.append(QueueState(queue.name, queue.depth, latency, consumers, queue.name in paused))
+    return states
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +123,10 @@ def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
         for name in stats:
             with suppress(ChannelError):
                 depth = get_queue_length(channel, name)
-                stats[name] = QueueStats(name, depth, _peek_oldest(channel, name) if depth else 0.0)
+                oldest, consumers = _peek_oldest(channel, name) if depth else 0.0, None
+                if depth and isinstance(channel, amqp.Channel):
+                    consumers = channel.queue_declare(name, passive=True).consumer_count
+                stats[name] = QueueStats(name, depth, oldest, consumers)
 
     _probe(harness, measure)
     return [*stats.values()]

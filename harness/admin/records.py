@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from harness.admin.history import JobState, Step
+from harness.admin.running import RunningJob
 from harness.core.message import Message
 from harness.core.reasons import Advice
 
@@ -88,7 +89,10 @@ class Details:
 
 @dataclass(frozen=True, slots=True)
 class JobLife:
-    """The state and timeline of one consumer's job. `waits` is its inbox row and `dead_letter` its newest."""
+    """The state and timeline of one consumer's job. `waits` is its inbox row and `dead_letter` its newest.
+
+    `running` is set while a lease or a worker's report shows that it runs.
+    """
 
     job_id: str
     task: str
@@ -98,6 +102,7 @@ class JobLife:
     steps: list[Step]
     waits: dict[str, Any] | None
     dead_letter: Row | None
+    running: RunningJob | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
+
+from sqlalchemy.exc import DBAPIError
 
 from harness.admin.edit import edit, validate_edit
 from harness.admin.errors import requiring_audit
 from harness.admin.identity import Permission
 from harness.admin.replay import Progress, Result, discard, discard_many, replay, replay_many
 from harness.admin.scope import Collaborator, Then, noop
+from harness.db.errors import DatabaseUnavailable
+from harness.store.bulk import BulkRequest
 from harness.store.dead_letters import Destination
 
 
@@ -80,11 +85,23 @@ class DeadLetterReview(Collaborator):
         progress: Progress | None = None,
         to: Destination | None = None,
     ) -> dict[str, int]:
-        """Replay dead letters now, one transaction each, and count the results."""
+        """Replay dead letters now, one transaction each, and count the results. Several are listed as a bulk replay."""
         self._authorize(ids, *_replay_permissions(to))
-        return replay_many(
-            self.scope.database, self.store, self.service, ids, self.actor, self.harness.events, progress, reason, to=to
-        )
+        results: dict[int, str] = {}
+
+        def note(letter_id: int, result: Result | Exception) -> None:
+            results[letter_id] = "refused" if isinstance(result, Exception) else str(result)
+            if progress is not None:
+                progress(letter_id, result)
+
+        database, events = self.scope.database, self.harness.events
+        try:
+            return replay_many(database, self.store, self.service, ids, self.actor, events, note, reason, to=to)
+        finally:
+            if len(results) > 1 and Result.replayed in results.values():
+                # The replays are committed and audited. Losing this summary of them is no reason to fail.
+                with suppress(DatabaseUnavailable, DBAPIError), database.begin("record_bulk") as session:
+                    self.store.bulk.record(session, self.service, self.actor, BulkRequest("replay", reason), results)
 
     @requiring_audit()
     def discard_many(self, ids: Sequence[int], reason: str, *, progress: Progress | None = None) -> dict[str, int]:

@@ -26,6 +26,7 @@ from harness.runtime import Runtime
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Filter, Summary
 from harness.store.tables import ALL_TENANTS
+from harness.store.waiting import JobFilter
 
 #: Default time limit in seconds for a statement, and for a scan past hidden rows.
 TIMEOUT = 10
@@ -156,6 +157,10 @@ class Scope:
         self.require(Permission.view)
         by_content = which.error or which.arguments or which.id_prefix or which.any_argument
         return self.narrowed(Permission.view_payload) if by_content else self
+
+    def for_jobs(self, which: JobFilter) -> Self:
+        """Return the scope of a search for waiting jobs."""
+        return self.narrowed(Permission.view, *[Permission.view_payload] * which.is_by_content)
 
     def summaries(self, session: Session, which: Filter, **options: Any) -> list[Summary]:
         """Return matches in this scope's tenants, whatever their level."""

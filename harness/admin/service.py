@@ -5,10 +5,12 @@ from __future__ import annotations
 from harness.admin.alerting import Alerting
 from harness.admin.audit_log import AuditReader
 from harness.admin.bulk_operations import BulkOperations
+from harness.admin.erasure import Eraser
 from harness.admin.jobs import JobReader
 from harness.admin.letters import DeadLetterReader
 from harness.admin.pausing import Pausing
 from harness.admin.review import DeadLetterReview
+from harness.admin.running import RunningJobs
 from harness.admin.scope import Scope
 from harness.admin.steering import JobSteering
 from harness.admin.system import System
@@ -57,6 +59,11 @@ class Admin(Scope):
         return JobReader(self)
 
     @property
+    def running(self) -> RunningJobs:
+        """Find running jobs."""
+        return RunningJobs(self)
+
+    @property
     def steering(self) -> JobSteering:
         """Reschedule and cancel jobs."""
         return JobSteering(self)
@@ -85,3 +92,8 @@ class Admin(Scope):
     def audit_log(self) -> AuditReader:
         """Read the audit log."""
         return AuditReader(self)
+
+    @property
+    def erasure(self) -> Eraser:
+        """Erase the data of a job or a tenant."""
+        return Eraser(self)

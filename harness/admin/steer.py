@@ -10,14 +10,16 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Any
 
 from celery.schedules import crontab, maybe_schedule
+from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
 from harness.admin.cancel import cancel as cancel_row
+from harness.admin.cancel_message import cancel_message
 from harness.admin.queues import get_queue_names
+from harness.admin.replay import WAIT_MS
 from harness.brokers.messages import decode_payload
 from harness.core.errors import NotWaiting, ReasonMissing, Refused, TablesUnusable
 from harness.core.outcome import Dead
@@ -30,13 +32,17 @@ from harness.store.audit import Action
 from harness.store.heartbeats import BEAT
 from harness.store.inbox import InboxRow
 from harness.store.notify import hint_after_commit
+from harness.store.outbox import is_outbox
 from harness.store.pauses import RATE, Pause, What, scoped_name
 from harness.store.tables import ALL_TENANTS, Tenants
+from harness.store.waiting import JobFilter
 
 #: Maximum number of active pauses. Every worker keeps them in memory.
 MAX_PAUSES = 200
 #: Maximum length of the name of a paused task, queue, tenant or key.
 MAX_NAME_LENGTH = 500
+#: Maximum number of waiting jobs with one ID that are cancelled together.
+MAX_SHARED = 1000
 #: Called inside an action's transaction with its result.
 Then = Callable[[Session, Any], None]
 
@@ -211,7 +217,8 @@ def run_now(
     Raises:
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
-    return _reschedule(harness, Action.run_now, actor, 0.0, job_ids, task, tenants, reason, then)
+    which = JobFilter(job_ids=None if job_ids is None else tuple(job_ids), task=task, tenants=tenants)
+    return reschedule(harness, which, None, actor, reason, then)
 
 
 def resend(harness: Runtime, actor: str, *, queue: str | None = None) -> list[str]:
@@ -261,35 +268,24 @@ def postpone(
     Raises:
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
-    return _reschedule(harness, Action.postponed, actor, until, job_ids, task, tenants, reason, then)
+    return reschedule(
+        harness, JobFilter(job_ids=tuple(job_ids), task=task, tenants=tenants), until, actor, reason, then
+    )
 
 
-def _reschedule(
-    harness: Runtime,
-    action: Action,
-    actor: str,
-    until: datetime | float,
-    job_ids: Sequence[str] | None,
-    task: str | None,
-    tenants: Tenants,
-    reason: str | None,
-    then: Then,
+def reschedule(
+    harness: Runtime, which: JobFilter, until: datetime | float | None, actor: str, reason: str | None, then: Then
 ) -> list[str]:
+    """Postpone the matching jobs, or make them due now if `until` is None. Return the IDs of those changed."""
     service, store = harness.settings.service, harness.store
+    action = Action.run_now if until is None else Action.postponed
     with harness.database.begin(action) as session:
-        rows = store.inbox.reschedule(session, service, until, job_ids=job_ids, task=task, tenants=tenants)
-        for row in rows:
-            store.audit.write(
-                session,
-                service=service,
-                actor=actor,
-                action=action,
-                consumer=row.consumer,
-                job_id=row.job_id,
-                tenant=row.tenant,
-                reason=reason,
-                details={} if action is Action.run_now else {"until": row.available_at.isoformat()},
-            )
+        rows = store.waiting.reschedule(session, service, which, 0.0 if until is None else until)
+        if rows and store.audit.has_messages(session):
+            details = {} if until is None else {"until": rows[0].available_at.isoformat()}
+            common = {"service": service, "actor": actor, "action": str(action), "reason": reason, "details": details}
+            entries = [common | {"consumer": row.consumer, "job_id": row.job_id, "tenant": row.tenant} for row in rows]
+            session.execute(insert(store.audit.table), entries)
         done = [row.job_id for row in rows]
         then(session, done)
         if rows:
@@ -324,24 +320,42 @@ def cancel(
     if not reason.strip():
         raise ReasonMissing("A reason is required to cancel a job.")
     with harness.database.begin("cancel") as session:
-        find = partial(harness.store.inbox.find_by_job_id, session, harness.settings.service, job_id)
-        rows = [row for row in find(tenants) if task in (None, row.task)]
-        is_shared = len(find()) > len(rows)
+        store, service = harness.store, harness.settings.service
+        ids = store.waiting.find_ids(session, service, JobFilter(job_ids=(job_id,)), MAX_SHARED)
+        own = store.waiting.find_ids(
+            session, service, JobFilter(row_ids=tuple(ids), task=task, tenants=tenants), MAX_SHARED
+        )
+        rows = [row for row_id in sorted(own) if (row := store.inbox.get(session, row_id))]
+        is_shared = len(ids) > len(rows)
     name = quote_positional(job_id)
     if not rows:
         raise NotInInbox(f"Job {escape(job_id)} is not waiting in the inbox. See: celery -A yourapp harness job {name}")
-    if any(has_callbacks(harness, row) for row in rows):
+    if any(has_callbacks(harness, row) for row in rows if not is_outbox(row.service)):
         raise Refused(
             f"Job {escape(job_id)} has callbacks or is part of a chord, which only a worker can notify. Run "
             f"`celery -A yourapp control revoke {name}`, then celery -A yourapp harness inbox now {name}"
         )
-    where, why = (harness.database, harness.store), reason.strip()
-    dead = [cancel_row(*where, row, actor, harness.events, why) for row in rows[:-1]]
-    dead.append(cancel_row(*where, rows[-1], actor, harness.events, why, then=then))
+    dead = [cancel_one(harness, row, actor, reason.strip()) for row in rows[:-1]]
+    dead.append(cancel_one(harness, rows[-1], actor, reason.strip(), then))
     if not is_shared:  # the result backend has one entry per ID
         with suppress(Exception):
             harness.app.backend.mark_as_revoked(job_id, f"cancelled by {actor}")
     return dead
+
+
+def cancel_one(
+    harness: Runtime,
+    row: InboxRow,
+    actor: str,
+    reason: str,
+    then: Callable[[Session], None] = lambda session: None,
+    *,
+    wait_ms: int = WAIT_MS,
+) -> Dead:
+    """Cancel an inbox or outbox row, and return its dead letter."""
+    if is_outbox(row.service):
+        return cancel_message(harness, row, actor, reason, then)
+    return cancel_row(harness.database, harness.store, row, actor, harness.events, reason, then=then, wait_ms=wait_ms)
 
 
 def has_callbacks(harness: Runtime, row: InboxRow) -> bool:

@@ -2,18 +2,37 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from harness.admin import steer
 from harness.admin.errors import requiring_audit
 from harness.admin.identity import Permission
-from harness.admin.queues import QueueSearch, QueueStats, get_queue_names, measure_queues, search_queues
+from harness.admin.queues import (
+    QueueSearch,
+    QueueState,
+    QueueStats,
+    assess_queues,
+    get_queue_names,
+    measure_queues,
+    search_queues,
+)
 from harness.admin.scope import Collaborator, Then, noop
 from harness.admin.steer import Scheduled, schedule
 from harness.jobs.enqueue import Enqueues
-from harness.store.activity import Activity
+from harness.store.activity import Activity, TaskStats
+from harness.store.causes import SLOT
 from harness.store.heartbeats import Heartbeat
+from harness.store.sequences import advance, read_sequences
+
+
+class Reordered(NamedTuple):
+    """The numbers of positions that were `ahead` and have `changed`, and the ID sequences as they were found."""
+
+    ahead: int
+    changed: int
+    sequences: list[Any]
 
 
 class System(Collaborator):
@@ -50,6 +69,22 @@ class System(Collaborator):
             lambda: measure_queues(self.harness, {*get_queue_names(self.harness), *extra}), "queues"
         )
 
+    def queue_states(self, workers: list[dict[str, Any]]) -> list[QueueState]:
+        """Return the state of each queue that the app or one of `workers` knows."""
+        stats = self.queues({name for worker in workers for name in worker["queues"]})
+        return assess_queues(stats, workers, steer.pauses(self.harness))
+
+    def task_stats(self, seconds: float = 3600.0) -> list[TaskStats]:
+        """Return each task's throughput, failure rate and duration in about the last `seconds`, busiest first."""
+        self.scope.require_everything()
+        slots = math.ceil(seconds / SLOT) + 1  # the current interval has only begun
+
+        def query() -> list[TaskStats]:
+            with self.scope.begin() as session:
+                return Activity(self.store.schema).task_stats(session, self.service, slots)
+
+        return self.scope.cached(query, "task stats", slots, grace=30.0)
+
     def search_queues(self, job_id: str) -> QueueSearch:
         """Look for a job in every queue that the app or one of its live workers knows."""
         self.scope.require_everything(Permission.view_payload)
@@ -66,6 +101,18 @@ class System(Collaborator):
                 return activity.throughput(session, self.service, slots) if activity.exists(session) else {}
 
         return self.scope.cached(query, "throughput", slots, grace=30.0)
+
+    def reorder(self, *, apply: bool) -> Reordered:
+        """Find the sequences and ordering positions that logical replication left behind. `apply` repairs them."""
+        self.scope.require_everything(Permission.steer)
+        with self.scope.begin() as session:
+            ahead = self.store.order.ahead(session, self.service)
+            changed = self.store.order.renumber(session, self.service) if apply and ahead else 0
+            sequences = [*read_sequences(session, self.store.schema)]
+            for sequence in sequences:
+                if apply and sequence.behind:
+                    advance(session, sequence)
+        return Reordered(ahead, changed, sequences)
 
     def schedule(self) -> list[Scheduled]:
         """Return the beat schedule, sorted by name."""

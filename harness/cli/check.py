@@ -73,8 +73,8 @@ def check(ctx: click.Context, accept: tuple[str, ...], strict: bool, management:
 def health(ctx: click.Context, as_json: bool) -> None:
     """Check that the service can run jobs now.
 
-    Covers the database, tables, relay, receivers, alert loop and broker, and takes a few seconds if a server is down.
-    For container probes, use /live and /ready on harness_metrics_port.
+    Covers the database, tables, relay, receivers, alert loop, broker and messages that it does not accept. It takes a
+    few seconds if a server is down. For container probes, use /live and /ready on harness_metrics_port.
     """
     parts = check_health(current_harness())
     well = all(part.well for part in parts)

@@ -1,6 +1,7 @@
 """The `dead-letters`, `replay-sweep` and `prune` commands."""
 
 import difflib
+import math
 import sys
 from collections.abc import Callable, Sequence
 from copy import copy
@@ -17,6 +18,7 @@ from harness.admin.records import ErrorGroup
 from harness.admin.replay import Result, no_such_dead_letter
 from harness.admin.review import DeadLetterReview
 from harness.admin.service import Admin
+from harness.cli.paced_replay import replay_paced, show_progress
 from harness.cli.show import audit_json, command, dead_letter_json, spent_attempts, write_dead_letter
 from harness.cli.terminal import (
     EXIT_CODES,
@@ -49,12 +51,15 @@ from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
 from harness.core.quoting import escape, quote, quote_positional
 from harness.core.reasons import EXCLUDED_FROM_BULK, REPLAY_WARNING, SELDOM_REPLAYED
+from harness.store.bulk import BulkRequest
 from harness.store.causes import Cause
 from harness.store.dead_letters import Argument, DeadLetter, Filter
 from harness.store.tables import DEAD_LETTER_STATUSES
 from harness.watch.schedule import run_prune, run_sweep
 
 MAX_ERRORS_SHOWN = 20
+#: Dead letters per second for --stop-after, as in the console.
+DEFAULT_RATE = 10.0
 LIST_EXIT_CODES = "Exit codes: 0 success, even if nothing matches; 1 error; 2 usage error."
 
 
@@ -280,7 +285,13 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 @click.option("--note", help="The reason, for the audit log.")
 @click.option("--to-task", help="Redirect them to this job, if their task was renamed or removed.")
 @click.option("--to-queue", help="Redirect them to this queue.")
-def replay(to_task: str | None, to_queue: str | None, **given: Any) -> None:
+@click.option(
+    "--rate", type=click.FloatRange(0, 10_000, min_open=True), metavar="N", help="Replay at most N per second."
+)
+@click.option(
+    "--stop-after", type=click.IntRange(1, 2**31 - 1), metavar="N", help="Stop when N jobs have failed again."
+)
+def replay(to_task: str | None, to_queue: str | None, rate: float | None, stop_after: int | None, **given: Any) -> None:
     """Run dead jobs again, by ID or filter.
 
     Each job keeps its ID and message and gets a full set of attempts. If it has already succeeded, its dead letter is
@@ -288,7 +299,17 @@ def replay(to_task: str | None, to_queue: str | None, **given: Any) -> None:
 
     Filters skip outcome_unknown and too_old, which may have taken effect, and conflict, which would run in addition to
     the first job. Select these by ID or with --reason. A conflict always needs confirmation.
+
+    With --rate or --stop-after, the command follows the replay until all are sent, and exits with 4 if it stops early.
+    Ctrl-C stops it. If the command is killed, the watch process continues the replay. --stop-after needs time to see
+    failures, so without --rate it replays 10 per second.
     """
+    if rate is not None and math.isnan(rate):
+        raise click.UsageError("--rate must be a number.")
+    if rate or stop_after:
+        if to_task or to_queue:
+            raise click.UsageError("--rate and --stop-after cannot be combined with --to-task or --to-queue.")
+        given["paced"] = BulkRequest("replay", given["note"], rate or DEFAULT_RATE, stop_after)
     to = current_harness().destination(to_task, to_queue)
     _bulk("replay", partial(DeadLetterReview.replay_many, to=to), skipped_reasons=EXCLUDED_FROM_BULK, **given)
 
@@ -323,6 +344,7 @@ def _bulk(
     note: str | None,
     as_json: bool,
     skipped_reasons: tuple[Reason, ...] = (),
+    paced: BulkRequest | None = None,
     **given: Any,
 ) -> None:
     admin, ctx = current_admin(actor), click.get_current_context()
@@ -348,13 +370,16 @@ def _bulk(
         which = pluralize(conflicts, "job")
         click.echo(f"{which} would run in addition to the first job with the same ID.", err=True)
     _confirm(verb, len(found), expect, confirmed=(named and not conflicts) or yes)
+    if paced is not None:
+        ctx.exit(replay_paced(admin, found, paced, as_json))
     done: list[tuple[int, Result | Exception]] = []
-    counts = action(
-        admin.review,
-        found,
-        reason=note,
-        progress=lambda dead_letter_id, what: done.append((dead_letter_id, what)),
-    )
+
+    def progress(dead_letter_id: int, what: Result | Exception) -> None:
+        done.append((dead_letter_id, what))
+        if len(found) > 1:
+            show_progress(len(done), len(found))
+
+    counts = action(admin.review, found, reason=note, progress=progress)
     if as_json:
         results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
         write_json({"matched": len(done), "dry_run": False, **counts, "results": results})

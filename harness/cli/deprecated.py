@@ -19,6 +19,7 @@ from harness.core.failure import Reason
 from harness.core.quoting import quote_positional
 from harness.deprecated.names import CHECKS
 from harness.store.inbox import InboxRow
+from harness.store.waiting import JobFilter
 
 
 class CheckName(click.Choice):  # type: ignore[type-arg,unused-ignore]
@@ -98,7 +99,7 @@ def _translate_discard(line: _Line) -> list[str]:
 @click.pass_context
 def inbox_job(ctx: click.Context, job_id: str, as_json: bool) -> None:
     """Show a job that is in the inbox. Deprecated: use the `job` command."""
-    listed = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
+    listed = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
     found = current_admin().jobs.records(job_id, payload=as_json)
     rows = [each.row for each in found if each.row and each.consumer in listed]
     if not rows:

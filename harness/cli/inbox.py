@@ -6,16 +6,15 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import click
-from sqlalchemy import func, select
 
 from harness.admin.steer import NotInInbox
-from harness.app import Harness
 from harness.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
     OK,
     Duration,
     actor_option,
+    choice,
     current_admin,
     current_harness,
     fail,
@@ -32,7 +31,7 @@ from harness.cli.terminal import (
 from harness.core.quoting import quote_positional
 from harness.store.key_locks import HeldKey
 from harness.store.ordering import MAX_COUNTED
-from harness.store.sequences import advance, read_sequences
+from harness.store.waiting import STATES, JobFilter, Wait, select_kinds
 
 #: Maximum number of IDs printed.
 MAX_IDS_SHOWN = 20
@@ -54,18 +53,30 @@ class _Inbox(click.Group):
 
 @click.group(cls=_Inbox, invoke_without_command=True, epilog=_CODES)
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
+@click.option("--state", type=choice(STATES), help="Filter by state.")
+@click.option(
+    "--waits-for", type=choice(Wait), metavar="WHAT", help=f"Filter by what they wait for: {', '.join(Wait)}."
+)
+@click.option("--task", help="Filter by task.")
+@click.option("--queue", help="Filter by queue.")
+@click.option("--tenant", help="Filter by tenant.")
+@click.option("--key", "ordering_key", help="Filter by ordering key.")
+@click.option("--lease", metavar="NAME", help="Filter by the lock or limit that they wait for.")
 @click.option("--blocked", is_flag=True, help="List blocked ordering keys instead.")
 @json_option
 @click.pass_context
-def inbox(ctx: click.Context, limit: int, blocked: bool, as_json: bool) -> None:
-    """List retries and scheduled jobs, next due first.
+def inbox(ctx: click.Context, /, limit: int, blocked: bool, as_json: bool, **given: Any) -> None:
+    """List waiting jobs and the outbox, next due first.
 
     The "due" column shows:
 
     \b
     now, in 5m               when the relay will publish it
     sent, again in 5m        queued or running; republished then if it has no outcome
-    claimed, until 03:12:44  making an external call; its claim expires then (UTC)
+    claimed, until 03:12:44  running outside a transaction; its claim expires then (UTC)
+    not ready, again in 5m   its handler raised NotReady
+    held                     waiting for a lock, a limit or a unique key
+    stuck, again in 5m       the broker did not accept it
     waiting for its turn     behind an older job or dead letter with its ordering key
 
     "relay error" is why publishing failed. "last error" is from the latest attempt; --json includes the traceback.
@@ -73,13 +84,15 @@ def inbox(ctx: click.Context, limit: int, blocked: bool, as_json: bool) -> None:
     --blocked lists the ordering keys blocked by a dead letter (on_dead="block"), which resume after a successful replay
     or a discard, and those waiting for an open transaction that enqueued an older job.
     """
+    if any(value is not None for value in given.values()) and (blocked or ctx.invoked_subcommand):
+        raise click.UsageError(f"The filters apply only to the list, not to {ctx.invoked_subcommand or '--blocked'}.")
     if ctx.invoked_subcommand is not None:
         return
-    harness = current_harness()
     if blocked:
-        _blocked(harness, limit, as_json)
-    else:
-        _list(harness, limit, as_json)
+        _blocked(limit, as_json)
+        return
+    kind = given.pop("waits_for")
+    _list(JobFilter(select_kinds(given.pop("state"), Wait(kind) if kind else None), **given), limit, as_json)
 
 
 @inbox.command("now", epilog=EXIT_CODES)
@@ -138,8 +151,8 @@ def resend_(ctx: click.Context, queue: str | None, actor: str, as_json: bool) ->
 def cancel_(job_id: str, task: str | None, note: str, actor: str, as_json: bool) -> None:
     """Cancel a waiting job.
 
-    It becomes a `revoked` dead letter, which can be replayed, and its ordering key continues. A running job cannot be
-    cancelled. For a message that is still in the broker, use Celery's `revoke`.
+    It becomes a `revoked` dead letter, which can be replayed, and its ordering key continues. For a running job, use
+    the `cancel` command. For a message that is still in the broker, use Celery's `revoke`.
     """
     if not note.strip():
         raise click.UsageError("--note is empty. Give a reason for the audit log.")
@@ -211,18 +224,19 @@ def received(ctx: click.Context, source: str | None, since: float, limit: int, a
     ctx.exit(OK if found else NO_MATCH)
 
 
-def list_waiting(**which: Any) -> list[dict[str, Any]]:
+def list_waiting(which: JobFilter, limit: int = 50) -> list[dict[str, Any]]:
     """Return inbox rows with masked errors and without arguments."""
     omitted = ("cursor", "arguments", "correlation_id")
-    rows = current_admin().jobs.inbox(payload=False, **which)
+    jobs = current_admin().jobs
+    is_key = which.ordering_key is not None and which == JobFilter(ordering_key=which.ordering_key)
+    rows = jobs.in_order(str(which.ordering_key), limit=limit) if is_key else []
+    rows = rows or jobs.find(which, limit=limit, payload=False)
     return [{name: value for name, value in row.items() if name not in omitted} for row in rows]
 
 
-def _list(harness: Harness, limit: int, as_json: bool) -> None:
-    service = harness.settings.service
-    rows = list_waiting(limit=limit)
-    with harness.database.begin("cli") as session:
-        total = harness.store.inbox.waiting(session, service)
+def _list(which: JobFilter, limit: int, as_json: bool) -> None:
+    rows = list_waiting(which, limit)
+    total = current_admin().jobs.total(which) if len(rows) == limit else len(rows)
     if as_json:
         write_json({"total": total, "jobs": rows})
     elif rows:
@@ -231,20 +245,30 @@ def _list(harness: Harness, limit: int, as_json: bool) -> None:
             write_line(reason)
         write_line(("" if total == len(rows) else f"{len(rows)} of ") + pluralize(total, "job"))
     else:
-        write_line("the inbox is empty")
+        write_line("the inbox is empty" if which == JobFilter() else "no waiting job matches")
+
+
+def format_due(seconds: float) -> str:
+    return "now" if seconds <= 0 else f"in {format_duration(seconds)}"
 
 
 def due(row: dict[str, Any]) -> str:
-    when = "now" if row["due_in"] <= 0 else f"in {format_duration(row['due_in'])}"
+    when = format_due(row["due_in"])
     if row["claimed"]:
         return f"claimed, until {row['available_at'].astimezone(UTC):%H:%M:%S}"
     if row["paused"]:
         return "paused"
+    if row["kind"] == Wait.lease:
+        return "held"
+    if row["kind"] in (Wait.ready, Wait.broker):
+        return f"{'not ready' if row['kind'] == Wait.ready else 'stuck'}, again {when}"
     return f"sent, again {when}" if row["leased"] else "waiting for its turn" if row["waits_for"] else when
 
 
 def _entry(row: dict[str, Any]) -> tuple[Sequence[str], str]:
     more = [row["job_id"], pluralize(row["deliveries"], "delivery")]
+    if row["outbox"]:
+        more[1:] = ["in the outbox"]
     if row["dead_letter_id"]:
         more.append(f"replay of dead letter {row['dead_letter_id']}")
     if row["ordering_key"] is not None:
@@ -259,11 +283,9 @@ def _entry(row: dict[str, Any]) -> tuple[Sequence[str], str]:
     return (due(row), str(row["attempts"]), row["queue"], row["task"]), detail
 
 
-def _blocked(harness: Harness, limit: int, as_json: bool) -> None:
-    with harness.database.begin("cli") as session:
-        found = harness.store.order.blocked(session, harness.settings.service, limit)
-        held = harness.store.key_locks.held(session, harness.settings.service, limit)
-        now = session.execute(select(func.now())).scalar_one()
+def _blocked(limit: int, as_json: bool) -> None:
+    jobs, now = current_admin().jobs, datetime.now(UTC)
+    found, held = jobs.blocked_keys(limit=limit), jobs.held_keys(limit)
     rows = [{"dead_letter_id": row.pop("letter_id"), **row, "transactions": []} for row in found]
     rows += [_held(key) for key in held]
     if as_json:
@@ -302,15 +324,8 @@ def reorder(ctx: click.Context, yes: bool, as_json: bool) -> None:
     waiting ones. Run this as the tables' owner, with workers, relays and producers stopped. It is not needed after
     pg_upgrade, a failover to a physical standby or a restore.
     """
-    harness = current_harness()
-    order, service = harness.store.order, harness.settings.service
-    with harness.database.begin("cli") as session:
-        ahead = order.ahead(session, service)
-        changed = order.renumber(session, service) if yes and ahead else 0
-        sequences = [*read_sequences(session, harness.settings.schema_name)]
-        behind = [sequence for sequence in sequences if sequence.behind]
-        for sequence in behind if yes else ():
-            advance(session, sequence)
+    ahead, changed, sequences = current_admin().system.reorder(apply=yes)
+    behind = [sequence for sequence in sequences if sequence.behind]
     if any(sequence.behind is None for sequence in sequences):
         click.echo("This role cannot read the ID sequences. Run the command as the tables' owner.", err=True)
     tables = [sequence.table for sequence in behind]

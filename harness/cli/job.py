@@ -10,7 +10,7 @@ from kombu.exceptions import OperationalError
 
 from harness.admin.history import REPLAY_SUCCEEDED, JobHistory, JobState
 from harness.admin.queues import QueueSearch
-from harness.cli.inbox import due, list_waiting
+from harness.cli.inbox import due, format_due, list_waiting
 from harness.cli.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
 from harness.cli.terminal import (
     EXIT_CODES,
@@ -39,6 +39,7 @@ from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import is_tracked
 from harness.core.text import masked
 from harness.runtime import Runtime
+from harness.store.waiting import JobFilter, Wait
 
 _CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 unknown job."
 #: Seconds to wait for workers' replies.
@@ -59,10 +60,15 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
     admin = current_admin(actor)
     payload = (full or as_json or reveal) and may_read_payloads(admin, reveal=reveal)
     found = admin.jobs.records(job_id, payload=payload, reveal=reveal)
-    listed = {row["consumer"]: row for row in list_waiting(job_id=job_id)}
+    listed = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
     held = {}
     if not found or any(each.state is JobState.sent for each in found):
-        held = _find_workers(admin.harness.app, job_id)
+        # A busy solo worker does not answer, but it may hold a lease.
+        held = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
+        held |= _find_workers(admin.harness.app, job_id)
+    runs = (
+        [admin.running.with_status(job_id, run) for run in admin.running.find(job_id=job_id)] if held or found else []
+    )
     search = None if found or held else admin.system.search_queues(job_id)
     if as_json:
         known = [_json(each, listed.get(each.consumer), held, payload) for each in found] or _unknown_json(held, search)
@@ -77,6 +83,8 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
             write_line(command(f"show {letter_id}"))
     else:
         _report_unknown(admin.harness, job_id, held, search)
+    for done, total, message in (run.progress for run in runs if run.progress):
+        write_line(f"progress: {done:.15g}{f' of {total:.15g}' if total else ''} {message}".rstrip())
 
 
 def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], full: bool) -> None:
@@ -88,7 +96,7 @@ def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str],
         write_line("  To see its arguments and traceback:")
         for details in [command(f"show {letter.id}"), *build_advice(letter, None, False)]:
             write_line(f"  {details}")
-    elif job.state is JobState.waiting and listed is not None and due(listed).startswith("in "):
+    elif job.state is JobState.waiting and listed is not None and due(listed).startswith(("in ", "not ready")):
         echo(f"  To run it now:\n  {INDENT}celery -A yourapp harness inbox now {quote_positional(job.job_id)}")
     write_line()
     for step in job.steps:
@@ -101,27 +109,20 @@ def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str],
 
 
 def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) -> str:
+    spec = current_harness().jobs().get(job.task)
+    is_non_atomic = spec is not None and not spec.atomic
     match job.state:
         case JobState.done:
             return (
                 "done" if not is_tracked(job.consumer) else REPLAY_SUCCEEDED if job.is_confirmed else "replay published"
             )
         case JobState.claimed:
-            return "running an external call"
+            return "running outside a transaction" if is_non_atomic else "running an external call"
         case JobState.sent:
             where = next(iter(held.items()), None)
             return f"{where[1]} on {where[0]}" if where else "sent; queued in the broker, or just received by a worker"
         case JobState.waiting if listed is not None and job.row is not None:
-            when = due(listed)
-            last = job.row.failures[-1] if job.row.failures else {}
-            if last.get("kind") == Kind.not_ready:
-                return f"not ready yet: {one_line(str(last.get('message')), 200)}; next check {when}"
-            wait = (
-                f"waiting: {listed['waits_for']}"
-                if listed["waits_for"]
-                else f"attempt {job.row.attempts + 1} is due {when}"
-            )
-            return wait + (f"; relay error: {listed['relay_error']}" if _is_stuck(listed) else "")
+            return _describe_wait(listed, job.row.failures[-1] if job.row.failures else {})
         case JobState.dead if job.dead_letter is not None:
             letter = job.dead_letter
             error = one_line(f"{short_type(letter.error_type)}: {letter.error_message}", 200)
@@ -133,8 +134,15 @@ def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[s
     return str(job.state)
 
 
-def _is_stuck(listed: dict[str, Any]) -> bool:
-    return bool(listed["relay_error"]) and not listed["waits_for"]
+def _describe_wait(listed: dict[str, Any], last: dict[str, Any]) -> str:
+    when = format_due(listed["due_in"])
+    if listed["kind"] == Wait.broker:
+        return f"cannot be published, next try {when}; relay error: {listed['relay_error']}"
+    if last.get("kind") == Kind.not_ready and not listed["waits_for"]:
+        return f"not ready yet: {one_line(str(listed['error_message']), 200)}; next check {when}"
+    if listed["waits_for"]:
+        return str(listed["waits_for"]) if listed["lease"] else f"waiting: {listed['waits_for']}"
+    return f"attempt {listed['attempts'] + 1} is due {when}"
 
 
 def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], payload: bool) -> dict[str, Any]:

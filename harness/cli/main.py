@@ -22,7 +22,7 @@ from harness.observe import event_log
 from harness.store.server import explain, first_line
 
 #: Commands that change no jobs.
-_READS = ("list", "show", "inbox", "job", "check", "causes", "metrics", "health", "verify", "export")
+_READS = ("list", "show", "inbox", "job", "status", "check", "causes", "metrics", "health", "verify", "export")
 #: Each command's module, and its name there.
 _WHERE = {
     "check": ("check", "check"),
@@ -36,7 +36,9 @@ _WHERE = {
     "health": ("check", "health"),
     "console": ("console", "console"),
     "dead-letters": ("dead_letters", "dead_letters"),
+    "status": ("status", "status"),
     "job": ("job", "job"),
+    "cancel": ("status", "cancel"),
     "attachment": ("job", "attachment"),
     "inbox": ("inbox", "inbox"),
     "explain": ("explain", "explain"),
@@ -47,6 +49,7 @@ _WHERE = {
     "enqueue": ("enqueue", "enqueue"),
     "replay-sweep": ("dead_letters", "replay_sweep"),
     "prune": ("dead_letters", "prune"),
+    "erase": ("erase", "erase"),
     "audit": ("audit", "audit"),
     "alerts": ("alerts", "alerts"),
 }

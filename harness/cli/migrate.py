@@ -78,7 +78,8 @@ def migrate(
         raise click.UsageError("--from requires --sql.")
     tables = _Tables(current_harness(), LockTimeouts(lock_timeout=lock_timeout, tries=tries), as_json)
     if role is not None:
-        click.echo("\n".join(f"{statement};" for statement in grants(tables.schema, role)))
+        expires = current_harness().settings.audit_messages_ttl is not None
+        click.echo("\n".join(f"{statement};" for statement in grants(tables.schema, role, expire_messages=expires)))
     elif sql:
         tables.write_sql(since)
     elif check:

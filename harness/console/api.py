@@ -30,6 +30,7 @@ from harness.admin.replay import Result
 from harness.admin.service import Admin
 from harness.admin.steer import Scheduled
 from harness.console.access import CurrentAdmin
+from harness.console.format import format_cursor, parse_cursor
 from harness.console.system import run_checks
 from harness.core.durations import parse_time
 from harness.core.errors import HarnessError, Refused
@@ -39,6 +40,7 @@ from harness.store.causes import Cause
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import Heartbeat
 from harness.store.tables import PageCursor
+from harness.store.waiting import JobFilter, Wait, select_kinds
 
 
 def _storable(value: str) -> str:
@@ -280,28 +282,34 @@ def show_job(job_id: Annotated[Text, Path(description="The job ID.")], admin: Cu
 After = Annotated[Text | None, Query(description="Cursor for the next page, from the `Link` header.")]
 
 
-def _cursor(after: str | None) -> PageCursor | None:
-    """Parse a page cursor. Raises BadRequest."""
-    if after is None:
-        return None
-    at, _, number = after.partition("~")
-    try:
-        if not 0 <= int(number) < 2**63:
-            raise ValueError("no id")
-        return _utc(datetime.fromisoformat(at)), int(number)
-    except ValueError:
-        raise BadRequest(f"after must be a cursor from a Link header, got {after!r}.") from None
-
-
 def _page(
     request: Request, response: Response, rows: list[dict[str, Any]], limit: int, cursor: Callable[[Any], PageCursor]
 ) -> list[dict[str, Any]]:
     """Return the first `limit` rows, and set a `Link` header if there are more."""
     if len(rows) > limit:
-        at, number = cursor(rows[limit - 1])
-        following = request.url.include_query_params(after=f"{at.isoformat()}~{number}")
+        following = request.url.include_query_params(after=format_cursor(cursor(rows[limit - 1])))
         response.headers["Link"] = f'<?{following.query}>; rel="next"'
     return rows[:limit]
+
+
+def build_job_filter(
+    state: Annotated[
+        Literal["queued", "retrying", "scheduled", "held", "stuck"] | None,
+        ANY_CASE,
+        Query(description="Filter by state."),
+    ] = None,
+    waits_for: Annotated[Wait | None, ANY_CASE, Query(description="Filter by what the job waits for.")] = None,
+    task: Annotated[Text | None, Query(description="Filter by task name.")] = None,
+    queue: Annotated[Text | None, Query(description="Filter by queue.")] = None,
+    tenant: Annotated[Text | None, Query(description="Filter by tenant.")] = None,
+    lease: Annotated[Text | None, Query(description="The lock or limit waited for. Requires view_payload.")] = None,
+    ordering_key: Annotated[Text | None, Query(description="Filter by ordering key. Requires view_payload.")] = None,
+) -> JobFilter:
+    """Build a filter for waiting jobs from the query parameters."""
+    return JobFilter(select_kinds(state, waits_for), task, queue, tenant, ordering_key=ordering_key, lease=lease)
+
+
+JobQuery = Annotated[JobFilter, Depends(build_job_filter)]
 
 
 @router.get("/inbox", summary="List waiting jobs, next due first")
@@ -309,12 +317,12 @@ def list_inbox(
     request: Request,
     response: Response,
     admin: CurrentAdmin,
+    which: JobQuery,
     limit: Limit = 50,
     after: After = None,
-    ordering_key: Annotated[Text | None, Query(description="Filter by ordering key. Requires view_payload.")] = None,
 ) -> list[dict[str, Any]]:
-    """Includes retries, replays, scheduled jobs and jobs that wait for their ordering key."""
-    rows = admin.jobs.inbox(limit=limit + 1, ordering_key=ordering_key, after=_cursor(after))
+    """Includes retries, replays, scheduled and held jobs, and the outbox. `kind` is what each waits for."""
+    rows = admin.jobs.find(which, limit=limit + 1, after=parse_cursor(after))
     page = _page(request, response, rows, limit, lambda row: row["cursor"])
     return [{name: value for name, value in row.items() if name != "cursor"} for row in page]
 
@@ -324,7 +332,7 @@ def list_keys(
     request: Request, response: Response, admin: CurrentAdmin, limit: Limit = 50, after: After = None
 ) -> list[dict[str, Any]]:
     """Oldest first. A key resumes when its dead letter is replayed successfully or discarded."""
-    rows = admin.jobs.blocked_keys(limit=limit + 1, after=_cursor(after))
+    rows = admin.jobs.blocked_keys(limit=limit + 1, after=parse_cursor(after))
     page = _page(request, response, rows, limit, lambda row: (row["since"], row["letter_id"]))
     return [{"dead_letter_id": row.pop("letter_id"), **row} for row in page]
 

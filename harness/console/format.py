@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any
@@ -11,6 +12,9 @@ from urllib.parse import quote, unquote, urlencode
 from zoneinfo import ZoneInfo
 
 from markupsafe import Markup
+
+from harness.core.errors import UsageError
+from harness.store.tables import PageCursor
 
 #: Charts show three hours in five-minute bars.
 BARS, BAR = 36, timedelta(minutes=5)
@@ -188,3 +192,19 @@ def build_url(path: str, query: Mapping[str, Any] | None = None, /, **changed: A
     together = {**(query or {}), **changed}
     pairs = [(name, value) for name, value in together.items() if value not in (None, "", ())]
     return path + (f"?{urlencode(pairs, doseq=True, quote_via=quote)}" if pairs else "")
+
+
+def format_cursor(cursor: PageCursor) -> str:
+    """Format a page cursor for a URL."""
+    return f"{cursor[0].isoformat()}~{cursor[1]}"
+
+
+def parse_cursor(after: str | None) -> PageCursor | None:
+    """Parse the output of `format_cursor`. Raises UsageError."""
+    if after is None:
+        return None
+    at, _, row_id = after.partition("~")
+    with suppress(ValueError, OverflowError):
+        if 0 <= int(row_id) < 2**63:
+            return datetime.fromisoformat(at).astimezone(UTC), int(row_id)
+    raise UsageError(f"after must be a cursor from a Link header, got {after!r}.")

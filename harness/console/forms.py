@@ -12,6 +12,7 @@ from harness.admin.bulk import MAX_BULK, FewerLeft
 from harness.admin.errors import NotFound, requiring_audit
 from harness.admin.identity import Permission
 from harness.admin.replay import Result, check_reason
+from harness.console import job_list
 from harness.console.editing import build_diff, parse_arguments
 from harness.console.format import format_duration, pluralize
 from harness.console.letters import cause_filter, letter, letters, matching, parse_ids, parse_until
@@ -39,7 +40,7 @@ _NAVIGATION = {"do", "told", "act", "before", "after"}
 #: The query parameters that each page's forms may be posted with.
 _FILTERS = {
     "/dead-letters": {"job", "reason", "tenant", "q", "since", "correlation", "which"},
-    "/jobs": {"id"},
+    "/jobs": {"id", "state", *job_list.FILTERS},
     "/inbox": {"key", "for"},
 }
 
@@ -129,9 +130,9 @@ def _change(view: View, form: Form, ids: Sequence[int]) -> str:
 # -- selected dead letters ---------------------------------------------------------------------------------------------
 
 
-def _check_selection(ids: Sequence[int]) -> None:
+def _check_selection(ids: Sequence[int], what: str = "dead letters") -> None:
     if not 0 < len(ids) <= ROWS:
-        raise Refused(f"Select between 1 and {ROWS} dead letters.")
+        raise Refused(f"Select between 1 and {ROWS} {what}.")
 
 
 def _run_each(action: Callable[..., object]) -> None:
@@ -262,9 +263,44 @@ def _postpone(view: View, form: Form, ids: Sequence[int]) -> str:
     return "postponed"
 
 
-def _cancel(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.steering.cancel(view.query.get("id", ""), form.get("reason", ""), task=form.get("task"))
-    return "cancelled"
+def _stop_job(view: View, form: Form, ids: Sequence[int]) -> str:
+    return str(view.reader.steering.stop(view.query.get("id", ""), form.get("reason", ""), task=form.get("task")))
+
+
+def _terminate(view: View, form: Form, ids: Sequence[int]) -> str:
+    view.reader.steering.terminate(view.query.get("id", ""), form.get("reason", ""), task=form.get("task"))
+    return "terminated"
+
+
+def _ask_jobs(action: str, view: View, form: Form, ids: Sequence[int]) -> Rendering:
+    view.reader.require(Permission.steer)
+    _check_selection(ids, "jobs")
+    return job_list.job_list(view, job_list.Selection(action, len(ids), ids))
+
+
+def _steer_chosen(action: str, view: View, form: Form, ids: Sequence[int]) -> str:
+    view.reader.require(Permission.steer)
+    _check_selection(ids, "jobs")
+    return _steer_rows(action, view, form, ids)
+
+
+def _steer_all(action: str, view: View, form: Form, ids: Sequence[int]) -> str:
+    view.reader.require(Permission.steer, Permission.bulk)
+    which, seen = job_list.pinned(view, _number(form, "newest")), _number(form, "seen") or 0
+    return _steer_rows(
+        action, view, form, view.reader.steering.select_confirmed(which, seen, job_list.MAX_SELECTED[action])
+    )
+
+
+def _steer_rows(action: str, view: View, form: Form, ids: Sequence[int]) -> str:
+    steering, reason = view.reader.steering, form.get("reason", "")
+    if action == "cancel":
+        changed = steering.cancel_rows(ids, reason)
+    elif action == "postpone":
+        changed = steering.reschedule_rows(ids, parse_until(form), check_reason(reason))
+    else:
+        changed = steering.reschedule_rows(ids, None, reason.strip() or None)
+    return job_list.format_result(action, len(changed), len(ids))
 
 
 def _pause(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -325,7 +361,16 @@ HANDLERS: dict[str, dict[str, Handler]] = {
         "mute": _mute,
         "unmute": _unmute,
     },
-    "/jobs": {"now": _now, "postpone": _postpone, "cancel": _cancel},
+    "/jobs": {
+        "now": _now,
+        "postpone": _postpone,
+        "cancel": _stop_job,
+        "stop": _stop_job,
+        "terminate": _terminate,
+        **{f"ask-{action}": partial(_ask_jobs, action) for action in ("postpone", "cancel")},
+        **{f"{action}-chosen": partial(_steer_chosen, action) for action in job_list.MAX_SELECTED},
+        **{f"{action}-all": partial(_steer_all, action) for action in job_list.MAX_SELECTED},
+    },
     "/inbox": {"pause": _pause, "resume": _resume},
     "/system": {"run": _run},
 }

@@ -3,29 +3,35 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Any
 
 from markupsafe import Markup
 
 from harness.admin.errors import NotFound
 from harness.admin.history import JobState
+from harness.admin.identity import Permission
 from harness.admin.records import JobLife
-from harness.console.format import build_url, format_duration, number, pluralize, truncate
+from harness.console.format import build_url, format_duration, pluralize
+from harness.console.job_list import job_list
 from harness.console.letters import UNTIL, build_row, describe_step, first_line
 from harness.console.summaries import describe_job
 from harness.console.view import ROWS, Button, Rendering, View
+from harness.console.waits import LABELS, describe_waiting, format_count
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
 from harness.store.dead_letters import Filter
 from harness.store.pauses import Pause, What
+from harness.store.waiting import Wait, WaitCount
 
 #: Maximum number of related dead letters, and of related waiting jobs.
 MAX_RELATED = 20
 
 
 def job(view: View) -> Rendering:
-    """Show the job with this ID, or search results if there is none."""
-    job_id = _get_job_id(view)
+    """Show the job with this ID, or search results if there is none. Without an ID, list jobs."""
+    if not (job_id := _get_job_id(view)):
+        return job_list(view)
     model: dict[str, Any] = {
         "job_id": job_id,
         "jobs": [],
@@ -37,28 +43,28 @@ def job(view: View) -> Rendering:
         "until": UNTIL,
     }
     model["can_read"] = view.may("view_payload")
-    if not job_id:
-        return Rendering("job.html", model)
     try:
         found = view.reader.jobs.get(job_id, payload=not view.live)
     except NotFound:
         if model["can_read"] and not view.live and any(results := view.reader.jobs.search(job_id, limit=ROWS)):
             rows = [build_row(view, row, by_error=False) for row in results[0]]
-            listed = {"words": job_id, "letters": rows, "waiting": [_waiting(row) for row in results[1]]}
+            listed = {"words": job_id, "letters": rows, "waiting": [describe_waiting(row) for row in results[1]]}
             return Rendering("search.html", listed | {"is_cut": max(len(rows), len(results[1])) >= ROWS, "live": ""})
         model["answer"] = "No matching job"
         model["lead"] = (
-            "The job may be queued in the broker or running its first attempt. Otherwise it was never sent, or "
-            "its record has been pruned."
+            "A job has no record while its first message is queued in the broker, or in its first seconds on a worker. "
+            "Otherwise it was never sent, or its record has been pruned. If you send it again, keep its ID."
         )
         return Rendering("job.html", model, status=404)
     view.query = {**view.query, "id": job_id}
-    found.sort(key=lambda each: each.state is not JobState.waiting)  # the buttons belong to the first
+    found.sort(
+        key=lambda each: not each.running and each.state is not JobState.waiting
+    )  # the buttons belong to the first
     model["jobs"] = [_describe_job(view, each) for each in found]
     model["related"] = _related(view, found)
     model["acts"] = _get_buttons(view, found[0])
     model["do"] = view.asks(model["acts"])
-    return Rendering("job.html", model)
+    return Rendering("job.html", model, "jobs")
 
 
 def _get_job_id(view: View) -> str:
@@ -74,13 +80,16 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     answer, lead = describe_job(job, view.clock)
     steps = [describe_step(step) for step in job.steps]
     waits = job.waits
-    if job.state in (JobState.waiting, JobState.sent, JobState.claimed, JobState.dead):
+    if job.running or job.state in (JobState.waiting, JobState.sent, JobState.claimed, JobState.dead):
         steps.append({"at": None, "what": "Now", "kind": "now", "error": ""})
     if job.state is JobState.waiting and waits and not waits["waits_for"] and waits["due_in"] > 0:
         attempt = f"Attempt {waits['attempts'] + 1}"
         steps.append({"at": waits["available_at"], "what": attempt, "kind": "next", "error": ""})
-    known = waits or (job.dead_letter and _get_fields(job.dead_letter)) or {}
-    facts = []
+    known = waits or (job.dead_letter and _get_fields(job.dead_letter)) or (job.running and asdict(job.running)) or {}
+    facts = [("Worker", job.running.worker, "")] if job.running else []
+    facts += [("Holds", name, build_url("/jobs", lease=name)) for name in (job.running.holds if job.running else ())]
+    if known.get("lease"):
+        facts.append(("Waits for", known["lease"], build_url("/jobs", lease=known["lease"])))
     if known.get("tenant"):
         facts.append(("Tenant", known["tenant"], ""))
     if known.get("ordering_key"):
@@ -94,6 +103,7 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
         "answer": answer,
         "lead": lead,
         "steps": steps,
+        "progress": job.running and job.running.progress,
         "facts": facts,
         "arguments": known.get("arguments"),
     }
@@ -120,8 +130,13 @@ def _get_fields(row: Any) -> dict[str, Any]:
 
 
 def _get_buttons(view: View, job: JobLife) -> list[Button]:
+    if job.running is not None:
+        name, text = ("stop", "Cancel…") if job.running.is_job else ("terminate", "Terminate…")
+        return [Button(name, text, asks=True)] if view.reader.may(Permission.steer, job.running.tenant) else []
     if job.dead_letter is not None and job.state is JobState.dead:
         return [Button("look", "View the dead letter", href=f"/dead-letters/{job.dead_letter.id}")]
+    if job.state is JobState.sent and view.may("steer"):
+        return [Button("stop", "Cancel…", asks=True)]
     if job.state is not JobState.waiting or not view.may("steer"):
         return []
     return [
@@ -135,15 +150,6 @@ def _get_buttons(view: View, job: JobLife) -> list[Button]:
 
 #: Pause targets. Users without `platform` are offered only tenants.
 KINDS = ((str(What.job), "Job"), (str(What.queue), "Queue"), (str(What.tenant), "Tenant"), (str(What.key), "Key"))
-#: Wait reasons: key, label, explanation, and whether to highlight it.
-WAITS = (
-    ("attempt", "Retrying", "an earlier attempt failed", False),
-    ("time", "Scheduled", "with an ETA or countdown", False),
-    ("turn", "Ordered", "behind another job with the same key", False),
-    ("pause", "Paused", "", False),
-    ("worker", "In flight", "queued or running", False),
-    ("relay", "Due", "not yet published by the relay", True),
-)
 
 
 def inbox(view: View) -> Rendering:
@@ -154,17 +160,16 @@ def inbox(view: View) -> Rendering:
         {row.id: row.error_message for row in view.reader.letters.find(before, payload=False).rows} if stuck else {}
     )
     waits = view.reader.jobs.count_waiting()
-    total = sum(each.jobs for each in waits.values())
+    counts = [each.jobs for each in waits.values()]
     key, kind = view.query.get("key"), view.query.get("for")
     jobs = None
     label = ""
-    if key or kind:
-        jobs = view.reader.jobs.inbox(ordering_key=key or None, kind=None if key else kind, limit=ROWS, payload=False)
-        label = (
-            f"Jobs with the ordering key {key}"
-            if key
-            else next((what for name, what, *_ in WAITS if name == kind), "Jobs")
-        )
+    if key:
+        jobs = view.reader.jobs.in_order(key, limit=ROWS) or view.reader.jobs.inbox(ordering_key=key, payload=False)
+        label = f"Jobs with the ordering key {key}"
+    elif kind:
+        jobs = view.reader.jobs.inbox(kind=kind, limit=ROWS, payload=False)
+        label = LABELS[Wait(kind)].name if kind in list(Wait) else "Jobs"
     can_steer, paused = view.may("steer"), view.reader.pausing.find()
     heading = "Retries and scheduled"
     lead = "These jobs run automatically when they are due. No ordering key is blocked."
@@ -180,9 +185,11 @@ def inbox(view: View) -> Rendering:
         "paused": [_paused(view, each) for each in paused],
         "until": UNTIL,
         "kinds": KINDS if view.may("platform") else [kind for kind in KINDS if kind[0] == What.tenant],
-        "total_label": f"{pluralize(total, 'job')} waiting" if total else "No waiting jobs to show",
-        "reasons": [_reason(*each, waits.get(each[0])) for each in WAITS] if total else [],
-        "jobs": None if jobs is None else [_waiting(each) for each in jobs],
+        "total_label": f"{format_count(*counts)} {'job' if counts == [1] else 'jobs'} waiting"
+        if counts
+        else "No waiting jobs to show",
+        "reasons": [_reason(kind, waits.get(kind)) for kind in LABELS] if counts else [],
+        "jobs": None if jobs is None else [describe_waiting(each) for each in jobs],
         "jobs_label": label,
     }
     return Rendering("inbox.html", model, "inbox")
@@ -200,7 +207,8 @@ def _paused(view: View, pause: Pause) -> dict[str, Any]:
 
 def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> dict[str, Any]:
     name = row["ordering_key"]
-    behind = view.reader.jobs.inbox(limit=3, ordering_key=name, payload=False) if name and together <= 10 else []
+    behind = view.reader.jobs.in_order(name, limit=4) if name and together <= 10 else []
+    behind = [each for each in behind if each["dead_letter_id"] != row["letter_id"]][:3]
     return {
         "name": name or "–",
         "title": f"{row['task']}: {first_line(error) or ADVICE[Reason(row['reason'])].said}",
@@ -211,37 +219,16 @@ def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> d
     }
 
 
-def _reason(name: str, what: str, more: str, bad: bool, seen: Any) -> dict[str, Any]:
-    """Describe one wait reason. `seen` is its row from `counts.waits`, or None."""
-    soon = "" if seen is None or name in ("turn", "worker", "relay") else f"in {format_duration(seen.next_in)}"
+def _reason(kind: Wait, seen: WaitCount | None) -> dict[str, Any]:
+    """Describe one kind of wait."""
+    label, is_timed = LABELS[kind], kind in (Wait.attempt, Wait.ready, Wait.time)
     return {
-        "name": name,
-        "what": what,
-        "more": more,
-        "href": build_url("/inbox", **{"for": name}),
-        "bad": bad,
-        "count": 0 if seen is None else seen.jobs,
+        "name": kind,
+        "what": label.name,
+        "more": label.more,
+        "href": build_url("/jobs", **{"for": kind}),
+        "bad": label.is_bad,
+        "count": seen and format_count(seen.jobs),
         "oldest": "–" if seen is None else format_duration(seen.oldest),
-        "next": soon,
-    }
-
-
-def _waiting(row: dict[str, Any]) -> dict[str, Any]:
-    due = row["due_in"]
-    when = (
-        "running"
-        if row["claimed"]
-        else "sent"
-        if row["leased"]
-        else "now"
-        if due <= 0
-        else f"in {format_duration(due)}"
-    )
-    error = f"{row['error_type']}: {row['error_message']}" if row["error_type"] and row["error_message"] else ""
-    return {
-        "task": row["task"],
-        "job_id": row["job_id"] or "–",
-        "next": row["waits_for"] or when,
-        "attempts": number(row["attempts"]),
-        "error": truncate(error, 240),
+        "next": f"in {format_duration(seen.next_in)}" if seen and is_timed else "",
     }

@@ -5,25 +5,33 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import groupby
 from typing import Any
 
 from markupsafe import Markup
 
+from harness.admin.queues import QueueState
 from harness.console.activity import build_activity
-from harness.console.format import format_duration, pluralize, truncate
+from harness.console.format import build_url, format_duration, pluralize, truncate
 from harness.console.letters import first_line, get_title
 from harness.console.summaries import URGENT, Status, get_cause_status, summarize_cause
 from harness.console.view import Rendering, View
+from harness.console.waits import get_error
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, parse_receiver_name
+from harness.store.waiting import JobFilter, Wait
 from harness.watch.alerts import ALERTING
 
 #: Seconds without a heartbeat after which a process is reported missing.
 HEARTBEAT_TIMEOUT = {RELAY: 120.0, RECEIVER: 120.0, BEAT: 240.0}
-#: Seconds after which a due but unpublished job is a problem.
+#: Seconds after which a job that is due but unpublished, or still queued, is a problem.
 OVERDUE = 300.0
+#: Seconds after which a message in a queue without a worker is urgent.
+UNATTENDED = 60.0
+#: The number of a task's jobs that make their retries a problem, and the maximum number of such rows.
+MANY_RETRIES, MAX_WAIT_PROBLEMS = 10, 5
 DAY = 86_400.0
 #: Maximum number of causes with their own row.
 MAX_CAUSES = 20
@@ -52,12 +60,14 @@ def overview(view: View) -> Rendering:
     now = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in [*filter(_is_urgent, causes)][:MAX_CAUSES]]
     now += _blocked(view)
     now += [_describe_missing(view, process) for process in process_list if process.silent]
-    now += [*_overdue(view), *_alert_problems(view)]
+    now += [*_overdue(view), *_wait_problems(view), *_alert_problems(view)]
     activity = build_activity(view)
-    now += _queue_problems(activity)
+    queues = _queue_problems(activity["queues"] or [])
+    now += [item for item in queues if item.urgent]
     kept = [cause for cause in causes if not _is_urgent(cause) and cause.state is not State.blocked]
     doubtful = [cause for cause in kept if cause.state is not State.quiet][:MAX_CAUSES]
-    later = _backlogs(view, activity) + [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in doubtful]
+    later = [item for item in queues if not item.urgent] + _pauses(view)
+    later += [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in doubtful]
     later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars)
     headline, lead = _headline(view, now, later)
     model: dict[str, Any] = {
@@ -75,23 +85,52 @@ def overview(view: View) -> Rendering:
     return Rendering("overview.html", model, "overview")
 
 
-def _queue_problems(activity: dict[str, Any]) -> list[Item]:
-    queues = activity["queues"] or []
-    if queues and all(queue["depth"] is None for queue in queues):
+def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
+    """Report an unresponsive broker, and queues in which jobs wait without ever failing."""
+    if queues and all(queue.depth is None for queue in queues):
         title, do = "The broker is not responding", "Check the broker, and the console’s connection to it."
         return [Item("broker", Status("Unavailable", "red"), title, "/system", do=do)]
-    return []
-
-
-def _backlogs(view: View, activity: dict[str, Any]) -> list[Item]:
-    """Report pauses and unconsumed queues, in which jobs wait without ever failing."""
     items = []
-    for index, queue in enumerate(activity["queues"] or []):
-        if queue["depth"] and not queue["workers"]:
-            title = f"No worker reports that it consumes the queue {queue['name']}"
-            do = "Start a worker for it, unless another service consumes it or harness_watch is off."
-            status = Status("No worker", "amber")
-            items.append(Item(f"queue-{index}", status, title, "/system", do=do, count=queue["depth"], urgent=False))
+    for index, queue in enumerate(queues):
+        waited = "" if queue.latency is None else f"for {format_duration(queue.latency)}"
+        if queue.is_unattended:
+            urgent = queue.is_slower_than(UNATTENDED)
+            status = Status("No worker", "red" if urgent else "amber", waited)
+            title = f"No worker reports that it consumes the queue {queue.name}"
+            do = "Start a worker for it, unless another service consumes it."
+        elif urgent := queue.is_slower_than(OVERDUE):
+            status, title = Status("Slow", "red", waited), f"Jobs are waiting in the queue {queue.name}"
+            do = f"Its {pluralize(queue.workers, 'worker')} cannot keep up. Add workers, or look for long-running jobs."
+        else:
+            continue
+        href = build_url("/jobs", queue=queue.name)
+        items.append(Item(f"queue-{index}", status, title, href, do=do, count=queue.depth, urgent=urgent))
+    return items
+
+
+def _wait_problems(view: View) -> list[Item]:
+    """Report the tasks with many retries, and the messages that the broker does not accept."""
+    waits, items = view.reader.jobs.count_waiting(), []
+    for kind, least in ((Wait.broker, 1), (Wait.attempt, MANY_RETRIES)):
+        groups = view.reader.jobs.count_by_task(kind) if kind in waits and waits[kind].jobs >= least else []
+        for index, group in enumerate([each for each in groups if each.jobs >= least][:MAX_WAIT_PROBLEMS]):
+            which = JobFilter((kind,), task=group.task)
+            find = partial(view.reader.jobs.find, which, limit=1, payload=False)
+            example: dict[str, Any] = next(iter(view.reader.cached(find, "example", which)), {})
+            if kind is Wait.broker:
+                word, title, error = "Not sent", f"{group.task} cannot be published", example.get("relay_error")
+                do = f"Check the broker and its queue {group.queue}. The relay keeps trying."
+            else:
+                word, title, error = "Retrying", f"{group.task} is failing and being retried", get_error(example)
+                do = "Fix the cause, or pause the job before its attempts run out."
+            status = Status(word, "red", _since(view.clock.mark(group.since)))
+            href = build_url("/jobs", task=group.task, **{"for": kind})
+            items.append(Item(f"{kind}-{index}", status, title, href, first_line(error), do, count=group.jobs))
+    return items
+
+
+def _pauses(view: View) -> list[Item]:
+    items = []
     if pauses := view.reader.pausing.find():
         names = truncate(", ".join(f"{each.what} {each.name}" for each in pauses), 200)
         title = pluralize(len(pauses), "active pause")
@@ -191,7 +230,7 @@ def _overdue(view: View) -> list[Item]:
             "overdue",
             Status("Not sent", "red", f"for {format_duration(relay.late)}"),
             f"{pluralize(due, 'job')} {'is' if due == 1 else 'are'} due but not published",
-            "/inbox",
+            "/jobs?for=relay",
             "The relay is not publishing due jobs.",
             "Check the relay’s heartbeat and log.",
             count=due,

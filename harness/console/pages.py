@@ -41,7 +41,7 @@ FILES = {
 YEAR = 365 * 86_400
 KEYS = (
     (("/",), "Find a job"),
-    (("g o", "g d", "g i", "g s", "g a"), "Overview, dead letters, inbox, system, audit"),
+    (("g o", "g b", "g d", "g i", "g s", "g a"), "Overview, jobs, dead letters, inbox, system, audit"),
     (("j", "k"), "Next row, previous row"),
     (("Enter",), "Open the row"),
     (("x",), "Select the row"),
@@ -125,7 +125,10 @@ NOTICES = {
     "unmuted": Notice("Unmuted."),
     "now": Notice("The next attempt is due now."),
     "postponed": Notice("Postponed. This did not use an attempt."),
-    "cancelled": Notice("Cancelled. The job is a dead letter now, and can be replayed."),
+    "cancelled": Notice("Cancelled. The job becomes a dead letter, which can be replayed."),
+    "requested": Notice("The job was asked to stop. It may still finish, and this page will show its outcome."),
+    "too_late": Notice("The job had already finished.", "Too late.", "amber"),
+    "terminated": Notice("Its worker was told to terminate the task. This page shows it until it has stopped."),
     "paused": Notice("Paused. New jobs will wait."),
     "unknown-queue": Notice("The app has no queue of this name. Check the spelling.", "Paused.", "amber"),
     "run": Notice("Sent. The schedule is unchanged."),

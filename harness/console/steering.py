@@ -1,22 +1,28 @@
-"""API routes for waiting jobs, pauses and the beat schedule."""
+"""API routes for waiting and running jobs, pauses and the beat schedule."""
 
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 
-from fastapi import APIRouter, Response
+from fastapi import APIRouter, Query, Response
 from fastapi.encoders import jsonable_encoder
 from pydantic import BaseModel, BeforeValidator, Field
 
 from harness.admin import steer
 from harness.admin.identity import Permission
+from harness.admin.running import RunningJob
+from harness.admin.scope import Then
+from harness.admin.steering import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.console.access import CurrentAdmin
-from harness.console.api import ANY_CASE, ERRORS, BadRequest, Body, Idempotent, Text, When
+from harness.console.api import ANY_CASE, ERRORS, BadRequest, Body, Idempotent, JobQuery, Text, When
 from harness.core.durations import coerce_duration
+from harness.core.status import Cancellation
+from harness.store.activity import TaskStats
 from harness.store.pauses import RATE, Pause, What
 
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
+Seconds = Annotated[float, Field(gt=0, le=366 * 86_400, allow_inf_nan=False), BeforeValidator(coerce_duration)]
 
 
 class Waiting(Body):
@@ -31,9 +37,7 @@ class Postpone(Waiting):
     """Specify either the time `until`, or `seconds` from now."""
 
     until: When | None = None
-    seconds: (
-        Annotated[float, Field(gt=0, le=366 * 86_400, allow_inf_nan=False), BeforeValidator(coerce_duration)] | None
-    ) = None
+    seconds: Seconds | None = None
 
 
 class PauseThis(Body):
@@ -100,6 +104,78 @@ def cancel_job(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Resp
     admin.require(Permission.view, Permission.steer)
     call = partial(admin.steering.cancel, given.job_id, given.note or "", task=given.task)
     return execute(call, lambda _: _job_ids([given.job_id]), 200)
+
+
+class BulkSteering(Body):
+    """An action on the waiting jobs that match the query parameters. At most `expect` may match.
+
+    `postpone` requires `seconds`, and `cancel` a `note`. A request takes the first 10,000 matches, or 1,000 to cancel.
+    """
+
+    action: Annotated[Literal["run-now", "postpone", "cancel"], ANY_CASE]
+    expect: Annotated[int, Field(ge=1, le=MAX_RESCHEDULED)]
+    seconds: Seconds | None = None
+    note: Text | None = None
+
+
+@router.post("/inbox/bulk", summary="Run, postpone or cancel the matching jobs", response_model=Changed)
+def steer_jobs(admin: CurrentAdmin, which: JobQuery, execute: Idempotent, given: BulkSteering) -> Response:
+    """Jobs that have started are skipped. Requires `bulk`."""
+    admin.require(Permission.view, Permission.steer, Permission.bulk)
+    if (given.action == "postpone") != (given.seconds is not None):
+        raise BadRequest("Specify seconds to postpone, and only then.")
+
+    def call(then: Then) -> list[str]:
+        if given.action == "cancel":
+            ids = admin.steering.select_confirmed(which, given.expect, MAX_CANCELLED)
+            return admin.steering.cancel_rows(ids, given.note or "", then=then)
+        ids = admin.steering.select_confirmed(which, given.expect, MAX_RESCHEDULED)
+        return admin.steering.reschedule_rows(ids, given.seconds, given.note, then=then)
+
+    return execute(call, _job_ids, 200)
+
+
+@router.get("/running", summary="List running jobs, longest first")
+def list_running(
+    admin: CurrentAdmin,
+    task: Annotated[Text | None, Query(description="Filter by task name.")] = None,
+    queue: Annotated[Text | None, Query(description="Filter by queue.")] = None,
+    tenant: Annotated[Text | None, Query(description="Filter by tenant.")] = None,
+) -> list[RunningJob]:
+    """Jobs without a lease come from the workers' reports, which are a few seconds old and list up to 50 each."""
+    return admin.running.find(task=task, queue=queue, tenant=tenant)
+
+
+class Stopped(BaseModel):
+    """`requested` means that the job was asked to stop, but may still finish."""
+
+    job_id: str
+    result: Cancellation
+
+
+@router.post("/running/cancel", summary="Cancel a job, even if it is running", response_model=Stopped)
+def stop_running(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
+    """After `cancelled`, nothing past the job's last checkpoint commits. Requires a note."""
+    admin.require(Permission.view, Permission.steer)
+    call = partial(admin.steering.stop, given.job_id, given.note or "", task=given.task)
+    return execute(call, lambda result: {"job_id": given.job_id, "result": result}, 200)
+
+
+@router.post("/running/terminate", summary="Terminate a plain task", response_model=Changed, status_code=202)
+def terminate_running(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
+    """Celery's `revoke(terminate=True)`. Nothing is rolled back, and no dead letter is written. Requires a note."""
+    admin.require(Permission.view, Permission.steer)
+    call = partial(admin.steering.terminate, given.job_id, given.note or "", task=given.task)
+    return execute(call, lambda _: _job_ids([given.job_id]), 202)
+
+
+@router.get("/tasks", summary="Get each task's throughput, failure rate and duration")
+def list_task_stats(
+    admin: CurrentAdmin,
+    seconds: Annotated[int, Query(ge=1, le=86_400, description="The period, rounded up to five minutes.")] = 3600,
+) -> list[TaskStats]:
+    """Busiest first. Covers all tenants, so it requires `platform` and the highest clearance."""
+    return admin.system.task_stats(seconds)
 
 
 @router.get("/pauses", summary="List pauses")

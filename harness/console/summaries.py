@@ -26,6 +26,7 @@ from harness.core.reasons import (
 from harness.core.text import idempotency_key
 from harness.store.bulk import BulkAct
 from harness.store.causes import Cause, State
+from harness.store.waiting import Wait
 
 RED, AMBER, GREEN, INK = "red", "amber", "green", ""
 #: Number of dead letters in a probe replay.
@@ -267,13 +268,18 @@ def get_external_key(letter: Details) -> str | None:
 def describe_job(job: JobLife, clock: Clock) -> tuple[str, str]:
     """Return a heading and a sentence about a job's current state."""
     letter = job.dead_letter
+    if (run := job.running) is not None:
+        since = Markup(", and started {}").format(_when(run.started_at, clock)) if run.started_at else ""
+        doubt = "" if run.is_leased else " That is its worker’s report, which is a few seconds old."
+        heading = "Running, asked to stop" if run.cancel_requested else "Running"
+        return heading, Markup("It is running on {}{}.{}").format(run.worker, since, doubt)
     match job.state:
         case JobState.done if is_tracked(job.consumer):
             return ("Completed", _CONFIRMED) if job.steps[-1].what == REPLAY_SUCCEEDED else ("Replayed", _PUBLISHED)
         case JobState.done:
             return "Completed", Markup("It took effect {}, once.").format(_when(job.since, clock))
-        case JobState.claimed:
-            return "Running", "Its handler is calling an external service."
+        case JobState.claimed | JobState.running:
+            return "Running", "A worker has claimed it, and has not reported an outcome."
         case JobState.sent:
             return "Queued or running", Markup("It was sent {}.").format(_when(job.since, clock))
         case JobState.discarded:
@@ -299,10 +305,14 @@ def _waits(job: JobLife, clock: Clock) -> tuple[str, str]:
         rest += f": {seen['error_message']}" if seen.get("error_message") else "."
     if paused := seen.get("paused"):
         return "Paused", f"{rest} {paused[:1].upper()}{paused[1:]}."
+    if seen.get("kind") == Wait.lease:
+        return "Held", f"{rest} It is waiting for {seen['lease'] or 'a lock or a limit'}."
     if behind := seen.get("waits_for"):
         return "Waiting for its turn", f"{rest} {'Its turn is next.' if 'next' in behind else f'It is {behind}.'}"
-    if seen.get("relay_error"):
-        return "Cannot be published", f"{rest} Relay error: {seen['relay_error']}"
+    if seen.get("relay_error") or seen.get("kind") == Wait.broker:
+        return "Cannot be published", f"{rest} Relay error: {seen['relay_error'] or 'hidden'}"
     at = seen.get("available_at") or clock.now + timedelta(seconds=due)
     when = "due now" if due <= 0 else Markup("in {}").format(clock.until(at))
+    if seen.get("kind") == Wait.ready:
+        return Markup("Not ready, next check {}").format(when), f"{rest} {seen['error_message'] or ''}".strip()
     return Markup("Waiting for its {} attempt, {}").format("next" if attempts else "first", when), rest

@@ -48,6 +48,7 @@ DESCRIPTIONS: dict[str, str] = {
     Action.run_now: "ran {} early",
     Action.cancelled: "cancelled {}",
     Action.erased: "deleted the message of {} from the log",
+    Action.terminated: "terminated {}",
     Action.token_created: "created {}",
     Action.token_revoked: "revoked {}",
 }
@@ -228,6 +229,8 @@ def _entry(rows: list[dict[str, Any]]) -> dict[str, Any]:
         what, about = pluralize(count, "dead letter"), f"{about} and {pluralize(count - 1, 'other')}"
     action = "unmuted" if row["action"] == Action.muted and details.get("seconds") == 0 else row["action"]
     description = DESCRIPTIONS.get(action, action.replace("_", " ") + " {}").replace("{}", what)
+    if action == Action.erased and not letter:
+        description = f"erased the data of {row['job_id'] or 'the tenant ' + str(row['tenant'])}"
     return {
         "at": row["at"],
         "actor": row["actor"],

@@ -221,6 +221,7 @@ def templates() -> Environment:
     )
     made.filters |= {
         "number": formats.number,
+        "duration": lambda seconds: "–" if seconds is None else formats.format_duration(seconds),
         "time": _time,
         "value": formats.value_text,
         "arguments": formats.arguments,

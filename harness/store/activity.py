@@ -2,11 +2,13 @@
 
 import json
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
+from harness.core.totals import FIELDS
 from harness.store import capabilities
 from harness.store.causes import SLOT
 from harness.store.tables import tables_of
@@ -16,8 +18,27 @@ ALIVE = 45
 _CURRENT_SLOT = f"date_bin('{SLOT} s', now(), timestamptz '2000-01-01 00:00+00')"
 
 
+@dataclass(frozen=True, slots=True)
+class TaskStats:
+    """One task's runs in a period.
+
+    Attributes:
+        per_minute: Completed runs per minute.
+        failure_rate: The share of runs that were `retried` or have `failed`, from 0 to 1.
+        duration: The mean seconds of a completed run.
+    """
+
+    task: str
+    completed: int
+    retried: int
+    failed: int
+    per_minute: float
+    failure_rate: float | None
+    duration: float | None
+
+
 class Activity:
-    """Statements on `workers` and `job_counts`."""
+    """Statements on `workers`, `job_counts` and `task_counts`."""
 
     def __init__(self, schema: str) -> None:
         self.tables = tables_of(schema)
@@ -29,8 +50,9 @@ class Activity:
 
     def report(self, session: Session, service: str, status: Mapping[str, Any]) -> None:
         """Store a worker's status and add the growth of its totals to the counters. Repeating a report adds nothing."""
+        has_tasks = capabilities.has(session, self.tables.task_counts, "SELECT, INSERT, UPDATE", per_job=True)
         query = f"""
-            WITH growth AS (
+            WITH {self._add_task_counts() if has_tasks else ""} growth AS (
                 SELECT :completed - coalesce(max((status->>'completed')::bigint), 0) AS completed,
                     :retried - coalesce(max((status->>'retried')::bigint), 0) AS retried
                 FROM {self.workers} WHERE service = :service AND run = :run
@@ -45,10 +67,38 @@ class Activity:
         values = {name: status[name] for name in ("run", "completed", "retried")}
         session.execute(text(query), values | {"service": service, "status": json.dumps(status)})
 
+    def _add_task_counts(self) -> str:
+        """Return the part of `report` that adds the growth of each task's totals."""
+        growth = (f"(totals ->> {at})::numeric - coalesce((earlier ->> {at})::numeric, 0)" for at in range(len(FIELDS)))
+        return f"""tasks AS (
+            INSERT INTO {self.tables.task_counts.fullname} AS c (service, slot, task, {", ".join(FIELDS)})
+            SELECT :service, {_CURRENT_SLOT}, task, {", ".join(growth)}
+            FROM jsonb_each(CAST(:status AS jsonb) -> 'tasks') AS reported (task, totals)
+            LEFT JOIN jsonb_each((SELECT status -> 'tasks' FROM {self.workers} WHERE service = :service AND run = :run))
+                AS known (task, earlier) USING (task)
+            WHERE totals IS DISTINCT FROM earlier ORDER BY task
+            ON CONFLICT (service, slot, task) DO UPDATE
+            SET {", ".join(f"{name} = c.{name} + excluded.{name}" for name in FIELDS)}
+        ),"""
+
+    def task_stats(self, session: Session, service: str, slots: int) -> list[TaskStats]:
+        """Return each task's figures for the last `slots` five-minute intervals, busiest first."""
+        if not capabilities.has(session, self.tables.task_counts, "SELECT"):
+            return []
+        start = f"{_CURRENT_SLOT} - (:slots - 1) * interval '{SLOT} s'"
+        query = f"""
+            SELECT task, sum(completed)::bigint, sum(retried)::bigint, sum(failed)::bigint,
+                sum(completed)::float8 * 60 / greatest(extract(epoch FROM now() - ({start}))::float8, 1),
+                sum(retried + failed)::float8 / nullif(sum(completed + retried + failed), 0)::float8,
+                sum(seconds) / nullif(sum(timed), 0)::float8
+            FROM {self.tables.task_counts.fullname} WHERE service = :service AND slot >= {start}
+            GROUP BY task ORDER BY sum(completed + retried + failed) DESC, task"""
+        return [TaskStats(*row) for row in session.execute(text(query), {"service": service, "slots": slots})]
+
     def live_workers(self, session: Session, service: str) -> list[dict[str, Any]]:
         """Return the latest status of each worker that has reported recently, by name."""
         query = f"""
-            SELECT DISTINCT ON (status->>'name') status, seen_at FROM {self.workers}
+            SELECT DISTINCT ON (status->>'name') status - 'tasks' AS status, seen_at FROM {self.workers}
             WHERE service = :service AND seen_at > now() - interval '{ALIVE} s'
             ORDER BY status->>'name', seen_at DESC"""
         return [row.status | {"seen_at": row.seen_at} for row in session.execute(text(query), {"service": service})]
@@ -73,6 +123,9 @@ class Activity:
     def prune(self, session: Session, service: str) -> None:
         """Delete statuses and counters that are more than a day old."""
         if self.exists(session):
-            for table, column in ((self.workers, "seen_at"), (self.counts, "slot")):
+            tables = {self.workers: "seen_at", self.counts: "slot"}
+            if capabilities.has(session, self.tables.task_counts, "DELETE"):
+                tables[self.tables.task_counts.fullname] = "slot"
+            for table, column in tables.items():
                 old = f"DELETE FROM {table} WHERE service = :service AND {column} < now() - interval '1 day'"
                 session.execute(text(old), {"service": service})

@@ -55,12 +55,14 @@ class Action(StrEnum):
     """A waiting job was made due immediately."""
     cancelled = "cancelled"
     """A waiting job was cancelled, and becomes a dead letter."""
+    terminated = "terminated"
+    """A worker was told to terminate a plain task."""
     token_created = "token_created"
     """A console token was created."""
     token_revoked = "token_revoked"
     """A console token was revoked."""
     erased = "erased"
-    """The message of another row was deleted from the log."""
+    """The message of another row was deleted from the log, or all data of a job or a tenant."""
 
 
 class ArchivedMessage(NamedTuple):

@@ -3,7 +3,7 @@
 One process at a time leases an operation. Each result commits with its replay or discard, so a crash cannot repeat it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from enum import StrEnum
@@ -151,6 +151,15 @@ class Bulk:
             {"act": act_id, "ids": [each for each, _ in letters], "replays": [count for _, count in letters]},
         )
         return int(act_id)
+
+    def record(
+        self, session: Session, service: str, actor: str, wanted: BulkRequest, results: Mapping[int, str]
+    ) -> None:
+        """Store an operation that the caller has already carried out, so that its outcomes are followed."""
+        act_id = self.create(session, service, actor, wanted, [(letter_id, 0) for letter_id in results])
+        for result in set(results.values()):
+            self.note_all(session, act_id, [each for each in results if results[each] == result], result)
+        self.close(session, act_id)
 
     def find(
         self,

@@ -8,23 +8,11 @@ from sqlalchemy.orm import Session
 
 from harness.store.ordering import HELD_BY_TRANSACTION, MAX_COUNTED, WAITS_ITS_TURN
 from harness.store.outbox import WITH_OUTBOX
-from harness.store.pauses import PAUSED
-from harness.store.tables import IS_WAITER, Tenants, tables_of
+from harness.store.tables import IS_WAITER, tables_of
 
 #: The states of an inbox row, and the seconds after which a due row is overdue.
 INBOX_STATES = ("waiting", "due", "overdue", "leased")
 OVERDUE = 60
-#: Maximum inbox rows to count for a console page.
-MAX_WAITING = 100_000
-_DUE = "CASE WHEN relay_error IS NULL THEN coalesce(leased_until, available_at) ELSE available_at END"
-#: Classifies an inbox row. See `waits`.
-WAIT_KIND = f"""CASE
-    WHEN relay_error IN ('{WAITS_ITS_TURN}', '{HELD_BY_TRANSACTION}') THEN 'turn'
-    WHEN relay_error = '{PAUSED}' THEN 'pause'
-    WHEN relay_error IS NULL AND leased_until > now() THEN 'worker'
-    WHEN {_DUE} <= now() THEN 'relay'
-    WHEN attempts > 0 THEN 'attempt'
-    ELSE 'time' END"""
 
 
 def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
@@ -56,27 +44,6 @@ def inbox(session: Session, schema: str, service: str) -> Sequence[Row[Any]]:
             ) i
         ) job GROUP BY consumer, state"""
     return session.execute(text(query), {"service": service}).all()
-
-
-def waits(session: Session, schema: str, service: str, tenants: Tenants) -> Sequence[Row[Any]]:
-    """Count up to `MAX_WAITING` inbox rows by the `kind` of wait.
-
-    The kinds are `attempt` (a retry), `time` (an ETA), `turn` (an ordering key), `pause`, `worker` (published or
-    running) and `relay` (due but unpublished). `oldest`, `next_in` and `late` are in seconds.
-    """
-    query = f"""
-        SELECT kind, count(*) AS jobs, max(age)::float8 AS oldest, min(due_in)::float8 AS next_in,
-            -min(due_in)::float8 AS late
-        FROM (
-            SELECT extract(epoch FROM now() - created_at) AS age, extract(epoch FROM due - now()) AS due_in,
-                {WAIT_KIND} AS kind
-            FROM (
-                SELECT *, {_DUE} AS due
-                FROM {tables_of(schema).inbox.fullname} WHERE {WITH_OUTBOX} {tenants.sql("tenant")}
-                LIMIT {MAX_WAITING}
-            ) i
-        ) job GROUP BY kind"""
-    return session.execute(text(query), {"service": service, **tenants.parameters}).all()
 
 
 def blocked_keys(session: Session, schema: str, service: str) -> int:

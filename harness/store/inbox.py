@@ -17,7 +17,6 @@ from sqlalchemy import (
     BigInteger,
     Row,
     Table,
-    and_,
     any_,
     case,
     cast,
@@ -25,9 +24,7 @@ from sqlalchemy import (
     func,
     literal,
     literal_column,
-    or_,
     select,
-    tuple_,
     update,
 )
 from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
@@ -35,13 +32,12 @@ from sqlalchemy.orm import Session
 
 from harness.core.message import Message, MessageChanges
 from harness.deprecated.names import with_old_attributes
-from harness.store.counts import WAIT_KIND
 from harness.store.fence import Key
 from harness.store.key_locks import KeyLocks
 from harness.store.leases import Caps, Cursor, Dispatch
 from harness.store.ordering import Order, Position
 from harness.store.pauses import Pauses
-from harness.store.tables import ALL_TENANTS, DUE, PageCursor, Tenants
+from harness.store.tables import ALL_TENANTS, DUE, Tenants
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +225,11 @@ class Inbox:
         row = session.execute(select(*self._columns).where(*self._is(key))).first()
         return None if row is None else self._row(row)
 
+    def get(self, session: Session, row_id: int) -> InboxRow | None:
+        """Return the row with this ID, or None."""
+        row = session.execute(select(*self._columns).where(self.table.c.id == row_id)).first()
+        return None if row is None else self._row(row)
+
     def lock(self, session: Session, key: Key, generation: int) -> InboxRow | None:
         """Lock and return a job's row. Return None if it is gone or has another generation."""
         t = self.table
@@ -404,106 +405,6 @@ class Inbox:
         mine = (t.c.service == service, t.c.job_id == job_id, *tenants.terms(t.c.tenant))
         query = select(*self._columns).where(*mine).order_by(t.c.id)
         return [self._row(row) for row in session.execute(query)]
-
-    def overview(
-        self,
-        session: Session,
-        service: str,
-        *,
-        limit: int | None = 50,
-        job_id: str | None = None,
-        ordering_key: str | None = None,
-        tenants: Tenants = ALL_TENANTS,
-        correlation_id: str | None = None,
-        id_prefix: str | None = None,
-        kind: str | None = None,
-        after: PageCursor | None = None,
-        messages: bool = False,
-    ) -> list[dict[str, Any]]:
-        """List waiting jobs for operators, soonest first.
-
-        `messages` adds each job's message, correlation ID and a `cursor` for `after`. `age` and `due_in` are in
-        seconds, and `due_in` is negative once due. A `claimed` job's claim expires at `available_at`.
-        """
-        t = self.table
-        names = [
-            "job_id",
-            "task",
-            "consumer",
-            "queue",
-            "tenant",
-            "ordering_key",
-            "attempts",
-            "deliveries",
-            "dispatches",
-        ]
-        rows = session.execute(
-            select(
-                *(t.c[name] for name in names),
-                t.c.letter_id,
-                t.c.relay_error,
-                t.c.created_at,
-                func.extract("epoch", func.clock_timestamp() - t.c.created_at).label("age"),
-                t.c.failures[-1].label("last_failure"),
-                func.extract("epoch", self._due - func.clock_timestamp()).label("due_in"),
-                and_(t.c.leased_until > func.clock_timestamp(), t.c.relay_error.is_(None)).is_(True).label("leased"),
-                self._is_claimed.label("claimed"),
-                t.c.available_at,
-                *(
-                    [t.c.id, self._due.label("due"), t.c.correlation_id, *(t.c[name] for name in _OF_MESSAGE)]
-                    if messages
-                    else []
-                ),
-            )
-            .where(
-                t.c.service == service,
-                *([] if job_id is None else [t.c.job_id == job_id]),
-                *([] if kind is None else [literal_column(WAIT_KIND) == kind]),
-                *([] if id_prefix is None else [t.c.job_id.startswith(id_prefix, autoescape=True)]),
-                *([] if ordering_key is None else [t.c.ordering_key == ordering_key]),
-                *([] if correlation_id is None else [t.c.correlation_id == correlation_id]),
-                *([] if after is None else [tuple_(self._due, t.c.id) > tuple_(*after)]),
-                *tenants.terms(t.c.tenant),
-            )
-            .order_by(self._due, t.c.id)
-            .limit(limit)
-        )
-        found = []
-        for row in rows:
-            seen = dict(row._mapping) | {"due_in": float(row.due_in), "age": float(row.age)}
-            if messages:
-                seen = {name: value for name, value in seen.items() if name not in (*_OF_MESSAGE, "id", "due")}
-                seen |= {"message": load_message(row), "cursor": (row.due, row.id)}
-            found.append(seen)
-        return found
-
-    def reschedule(
-        self,
-        session: Session,
-        service: str,
-        until: datetime | float = 0.0,
-        *,
-        job_ids: Sequence[str] | None = None,
-        task: str | None = None,
-        tenants: Tenants = ALL_TENANTS,
-    ) -> list[Any]:
-        """Set the due time of waiting jobs. Return each one's `job_id`, `consumer`, `tenant` and `available_at`.
-
-        Published and running jobs are skipped. An ordered job still waits for its turn.
-        """
-        t = self.table
-        waits = select(t.c.id).where(
-            t.c.service == service,
-            *([] if job_ids is None else [t.c.job_id.in_(job_ids)]),
-            *([] if task is None else [t.c.task == task]),
-            *tenants.terms(t.c.tenant),
-            or_(t.c.leased_until.is_(None), t.c.leased_until <= func.clock_timestamp(), t.c.relay_error.is_not(None)),
-            ~self._is_claimed,
-        )
-        at = until if isinstance(until, datetime) else func.now() + seconds(until)
-        change = update(t).where(t.c.id.in_(waits.with_for_update(skip_locked=True).scalar_subquery()))
-        change = change.values(available_at=at, leased_until=None, relay_error=None)
-        return list(session.execute(change.returning(t.c.job_id, t.c.consumer, t.c.tenant, t.c.available_at)))
 
     def expire_leases(self, session: Session, service: str, queue: str | None = None) -> list[Any]:
         """Make published rows due again without counting a delivery. Return `job_id`, `consumer` and `tenant` of each.

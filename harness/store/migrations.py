@@ -133,16 +133,19 @@ _APPEND_ONLY = {
 }
 
 
-def grants(schema: str, role: str) -> list[str]:
+def grants(schema: str, role: str, *, expire_messages: bool = False) -> list[str]:
     """Return the GRANT statements that let `role` run workers, relays, beat and commands.
 
-    They have no trailing semicolons, and must be run by the tables' owner.
+    They have no trailing semicolons, and must be run by the tables' owner. `expire_messages` lets the role erase the
+    audit log's messages, which a trigger allows only once the log records it.
     """
     to = postgresql.dialect().identifier_preparer.quote_identifier(role)  # type: ignore[no-untyped-call]
     tables = tables_of(check_schema_name(schema))
     statements = [f"GRANT USAGE ON SCHEMA {schema} TO {to}"]
     for table in tables.metadata.sorted_tables:
         statements.append(f"GRANT {_APPEND_ONLY.get(table.name, _ALL)} ON {table.fullname} TO {to}")
+    if expire_messages:
+        statements.append(f"GRANT DELETE ON {tables.audit_messages.fullname} TO {to}")
     statements.append(f"GRANT USAGE ON SEQUENCE {schema}.{tables.inbox.info['generation'].name} TO {to}")
     statements.append(f"GRANT SELECT ON ALL SEQUENCES IN SCHEMA {schema} TO {to}")
     statements.append(f"GRANT SELECT ON {schema}.{VERSION_TABLE} TO {to}")

@@ -18,7 +18,7 @@ from harness.store.leases import SET_ASIDE
 from harness.store.pauses import PAUSED, Pauses
 from harness.store.tables import outbox_service, tables_of
 
-__all__ = ["WITH_OUTBOX", "Outbox", "outbox_service"]
+__all__ = ["WITH_OUTBOX", "Outbox", "is_outbox", "outbox_service"]
 
 #: SQL condition for both the jobs and the outbox messages of `:service`.
 WITH_OUTBOX = f"service IN (:service, :service || '{outbox_service('')}')"
@@ -26,6 +26,11 @@ _COLUMNS = (
     "id, task, job_id, dispatches, body, content_type, content_encoding, headers, properties, queue, tenant, "
     "ordering_key, relay_error"
 )
+
+
+def is_outbox(service: str) -> bool:
+    """Return whether a row's service name is that of an outbox."""
+    return service.endswith(outbox_service(""))
 
 
 class Outbox:

@@ -29,6 +29,7 @@ from harness.store.status import Statuses
 from harness.store.tables import tables_of
 from harness.store.tracked import TrackedTasks
 from harness.store.waiters import Waiters
+from harness.store.waiting import WaitingJobs
 
 
 @with_old_attributes(letters="dead_letters")
@@ -50,6 +51,7 @@ class Store:
         self.waiters = Waiters(tables.inbox, tables.holders, self.wake.channel)
         self.runs = Runs(tables.processed_jobs, tables.inbox, self.holders)
         self.once = OnceFences(tables)
+        self.waiting = WaitingJobs(tables)
         self.claim_function = ClaimFunction(schema)
         self.audit = AuditLog(tables.audit_log, tables.audit_messages)
         self.dead_letters = DeadLetters(tables.dead_letters, self.audit)

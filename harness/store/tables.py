@@ -69,6 +69,17 @@ IN_FLIGHT = "leased_until IS NOT NULL AND relay_error IS NULL"
 #: Precedes the name in the `relay_error` of a row that waits for a lock or another name that jobs hold.
 WAITS_FOR = "waits for: "
 IS_WAITER = f"starts_with(relay_error, '{WAITS_FOR}')"
+#: Matches the rows that were set aside or scheduled. A job that is due when it is enqueued is never one of them.
+IS_PARKED = "(relay_error IS NOT NULL OR (leased_until IS NULL AND available_at - created_at > interval '1 s'))"
+#: What such a row waits for: a value of `harness.store.waiting.Wait`. It is indexed, so a change needs a migration.
+PARKED_KIND = """(CASE
+    WHEN relay_error IN ('waits for its turn', 'held by a transaction that is still open') THEN 'turn'
+    WHEN relay_error = 'paused' THEN 'pause'
+    WHEN starts_with(relay_error, 'waits for: ') THEN 'lease'
+    WHEN relay_error <> 'goes on after a pause' THEN 'broker'
+    WHEN failures -> -1 ->> 'kind' = 'not_ready' THEN 'ready'
+    WHEN attempts > 0 OR failures <> '[]' THEN 'attempt'
+    ELSE 'time' END)"""
 #: The service of a prunable fence. It is NULL while the job has an open dead letter, so that pruning skips it.
 PRUNED_BY = "CASE WHEN state <> 'dead' OR closed THEN split_part(consumer, '/', 1) END"
 
@@ -134,6 +145,7 @@ class Tables:
     job_counts: Table
     job_progress: Table
     job_outcomes: Table
+    task_counts: Table
     tracked_runs: Table
     task_profiles: Table
     maintenance: Table
@@ -174,6 +186,7 @@ def tables_of(schema: str) -> Tables:
         job_counts(metadata),
         job_progress(metadata),
         job_outcomes(metadata),
+        task_counts(metadata),
         tracked_runs(metadata),
         task_profiles(metadata),
         maintenance(metadata),
@@ -244,6 +257,9 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
     )
     lane = map(text, (PRIORITY_CLASS, *LANE.values(), DUE, TIEBREAK))
     Index("inbox_routes_idx", table.c.service, *lane, _table=table)
+    hashes = (text(f"hashtext({name})") for name in ("task", "queue", "tenant", "correlation_id"))
+    parked: tuple[Any, ...] = (table.c.service, text(PARKED_KIND), table.c.available_at, table.c.id, *hashes)
+    Index("inbox_parked_idx", *parked, postgresql_where=text(IS_PARKED), _table=table)
     Index("inbox_paused_idx", table.c.service, table.c.available_at, postgresql_where=text("relay_error = 'paused'"))
     waiters = (table.c.service, table.c.relay_error, table.c.created_at)
     Index("inbox_waiters_idx", *waiters, postgresql_where=text(IS_WAITER))
@@ -516,6 +532,20 @@ def _status_table(name: str, metadata: MetaData, time: str, *columns: Column[Any
     )
     Index(f"{name}_prune_idx", table.c.service, table.c[time])
     return table
+
+
+def task_counts(metadata: MetaData) -> Table:
+    """Outcomes and durations per task and five minutes."""
+    return Table(
+        "task_counts",
+        metadata,
+        Column("service", Text),
+        Column("slot", DateTime(timezone=True)),
+        Column("task", Text),
+        *(Column(name, BigInteger, nullable=False) for name in ("completed", "retried", "failed", "timed")),
+        Column("seconds", Double, nullable=False),
+        PrimaryKeyConstraint("service", "slot", "task"),
+    )
 
 
 def tracked_runs(metadata: MetaData) -> Table:

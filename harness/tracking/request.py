@@ -23,6 +23,7 @@ from celery.worker.request import Request
 
 from harness.brokers.messages import REPLAY, broker_message, get_job_id, get_recorded_queue
 from harness.core.failure import Failure, Kind, classify, is_application_file
+from harness.core.totals import TASK_TOTALS
 from harness.store.tracked import Run
 from harness.tracking.journal import Journal
 from harness.tracking.writer import Change, Entry
@@ -59,6 +60,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
                     self._abort_run(value)
                 else:
                     self._finish_run(None)
+                    TASK_TOTALS.add(self.task.name, "completed", result[2])
                     if REPLAY in self.request_dict:
                         self.journal.add(Entry(Change.replay_succeeded, self._run))
 
@@ -74,6 +76,10 @@ class TrackedRequest(Request):  # type: ignore[misc]
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         return self._handle_failure(_build_failure(exc_info), partial(super().on_failure, exc_info, *args, **kwargs))
+
+    def on_retry(self, *args: Any, **kwargs: Any) -> Any:
+        TASK_TOTALS.add(self.task.name, "retried")
+        return super().on_retry(*args, **kwargs)
 
     def on_timeout(self, soft: bool, timeout: float) -> Any:
         if soft:
@@ -166,6 +172,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
             self.journal.start()
             self.journal.add(Entry(Change.finished, self._run, failure))
             self._run_failed = True
+            TASK_TOTALS.add(self.task.name, "failed")
         self._run_finished = True
         if self._run_registered:
             self.journal.add(Entry(Change.finished, self._run))

@@ -17,8 +17,9 @@ from collections.abc import Collection
 from typing import Any
 
 from harness.admin.queues import get_wait
-from harness.brokers.messages import TENANT
+from harness.brokers.messages import TENANT, get_recorded_queue
 from harness.core.text import bounded
+from harness.core.totals import TASK_TOTALS
 from harness.runtime import Runtime
 from harness.store.activity import Activity
 from harness.store.heartbeats import EVERY
@@ -43,6 +44,7 @@ class WorkerActivity:
         """Start a new run with zero totals."""
         self._shared, self._run = mmap.mmap(-1, 1 << 17), uuid.uuid4().hex
         self._totals.clear()
+        TASK_TOTALS.clear()
 
     def count(self, outcome: str, message: Any, wait: float | None) -> None:
         """Count a finished delivery. `wait` is the number of seconds that `message` spent in its queue."""
@@ -62,6 +64,7 @@ class WorkerActivity:
         for request in sorted(active, key=lambda each: getattr(each, "time_start", None) or now)[:MAX_LISTED]:
             headers, started = request.message.headers or {}, getattr(request, "time_start", None) or now
             texts = {"job_id": request.id, "task": request.name, "tenant": headers.get(TENANT)}
+            texts["queue"] = get_recorded_queue(request.message) or request.delivery_info.get("routing_key")
             running.append(
                 {name: value and bounded(str(value), 255) for name, value in texts.items()} | {"started": started}
             )
@@ -79,6 +82,7 @@ class WorkerActivity:
             "queues": {name: seen and seen[0] for name, seen in waits.items()},
             "completed": self._totals["completed"],
             "retried": self._totals["deferred"],
+            "tasks": TASK_TOTALS.snapshot(),
         }
         data = zlib.compress(json.dumps(status).encode(), 1)  # its checksum detects a torn read
         self._shared[: len(data)] = data

@@ -4,8 +4,8 @@
 delivers notifications at least once, with a stable key.
 
 Subjects are `cause:ID` (open dead letters), `surfaced:ID` (no longer replayed automatically), `blocked` (ordering
-keys), `inbox` (an old job), `silent:ROLE` (a missing process), `audit` (a broken chain) and `alerting` (this loop
-fails).
+keys), `inbox` (an old job), `stuck` (unpublishable messages), `retrying:TASK`, `queue:NAME` (a slow queue),
+`silent:ROLE` (a missing process), `audit` (a broken chain) and `alerting` (this loop fails).
 """
 
 import logging
@@ -17,17 +17,21 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from random import uniform
 from typing import Any
+from urllib.parse import urlencode
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import func, select, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.admin.identity import Identity
+from harness.admin.service import Admin
 from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
 from harness.core.quoting import escape, quote
 from harness.core.reasons import TRANSIENT, advice_for
 from harness.core.text import bounded, with_app
+from harness.db.database import seconds_until
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.settings import AlertChannel, Settings
@@ -35,7 +39,8 @@ from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Delivery
 from harness.store.causes import Cause, State
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, parse_receiver_name
 from harness.store.outbox import WITH_OUTBOX
-from harness.store.tables import tables_of
+from harness.store.tables import ALL_TENANTS, tables_of
+from harness.store.waiting import Wait
 from harness.watch.audit_seals import verify
 from harness.watch.channels import NotSent, get_events, send
 
@@ -53,6 +58,8 @@ ALERTING = "alerting"
 MAX_CAUSES = 100
 #: Seconds after which a relay or receiver is missing. They leave a heartbeat every 15 s.
 SILENT_AFTER = 120.0
+#: Seconds after which a message that the broker does not accept raises an alert.
+STUCK_AFTER = 120.0
 #: Number of seals verified periodically. `harness audit verify` checks all.
 NEWEST_SEALS = 10_000
 #: Seconds that `deliver` waits. Slower channels finish in the background.
@@ -130,6 +137,7 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
     Without `thorough`, only the alerts about dead letters are evaluated.
     """
     settings, store = harness.settings, harness.store
+    slow = _queue_alerts(harness) if thorough else None
     with harness.database.begin("alerts") as session:
         if not store.causes.take_turn(session, settings.service):
             return False
@@ -138,7 +146,8 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
         kinds = {"cause", "causes", "surfaced", "blocked"}
         if thorough:
             found += [*_inbox_alerts(session, harness), *_heartbeat_alerts(session, harness)]
-            kinds |= {"inbox", "silent"}
+            found += [*_stuck_alerts(session, harness), *_retry_alerts(session, harness), *(slow or ())]
+            kinds |= {"inbox", "silent", "stuck", "retrying"} | (set() if slow is None else {"queue"})
         reconcile(session, harness, found, kinds)
     return True
 
@@ -250,6 +259,9 @@ _RESOLVED = {
     "surfaced": "None of its dead letters awaits review after automatic replays.",
     "blocked": "No ordering key is blocked.",
     "inbox": "No job exceeds the age limit.",
+    "stuck": "The messages have been published or cancelled.",
+    "retrying": "Few of its jobs are waiting for a retry. The others have succeeded, or are dead letters.",
+    "queue": "The queue has caught up, or is paused.",
     "silent": "The process is running again.",
     "audit": "The seals match again.",
 }
@@ -342,6 +354,67 @@ def _inbox_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             1,
             _url(settings, "/inbox"),
         )
+
+
+def _stuck_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
+    settings = harness.settings
+    groups = harness.store.waiting.count_by_task(session, settings.service, Wait.broker, ALL_TENANTS)
+    if groups and -seconds_until(session, min(group.since for group in groups)) > STUCK_AFTER:
+        count = sum(group.jobs for group in groups)
+        yield Alert(
+            "stuck",
+            "urgent",
+            f"{settings.service}: {_pluralize(count, 'message')} cannot be published",
+            "The broker is unavailable, lacks their queue or rejects them. They are kept, and the relay keeps trying.\n"
+            f"See {_format_pointer(settings, '/jobs?state=stuck', 'celery -A yourapp harness inbox --state stuck')}",
+            count,
+            _url(settings, "/jobs?state=stuck"),
+        )
+
+
+def _retry_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
+    settings = harness.settings
+    if settings.alert_retrying is None:
+        return
+    open_ = harness.store.alerts.open(session, settings.service)
+    for group in harness.store.waiting.count_by_task(session, settings.service, Wait.attempt, ALL_TENANTS)[:MAX_CAUSES]:
+        subject, path = f"retrying:{group.task}", f"/jobs?{urlencode({'state': 'retrying', 'task': group.task})}"
+        # The count dips whenever retries are running, so an open alert stays until it has halved.
+        if group.jobs * (2 if subject in open_ else 1) >= settings.alert_retrying:
+            command = f"celery -A yourapp harness inbox --state retrying --task {quote(group.task)}"
+            yield Alert(
+                subject,
+                settings.alert_severity.get(group.task, "urgent"),
+                f"{group.task}: {_pluralize(group.jobs, 'job')} failing and being retried",
+                "What to do: fix the cause, or pause the job before its attempts run out.\n"
+                f"See {_format_pointer(settings, path, command)}",
+                group.jobs,
+                _url(settings, path),
+            )
+
+
+def _queue_alerts(harness: Runtime) -> list[Alert] | None:
+    """Return an alert for each slow queue, or None if the broker does not say."""
+    settings = harness.settings
+    if settings.alert_latency is None:
+        return []
+    system = Admin(harness, Identity.superuser("alerts")).system
+    queues = system.queue_states(system.workers())
+    if any(queue.depth is None for queue in queues):
+        return None
+    return [
+        Alert(
+            f"queue:{queue.name}",
+            "urgent",
+            f"{settings.service}: the queue {queue.name} {'has no worker' if queue.is_unattended else 'is slow'}",
+            "What to do: start more workers for it, or look for long-running jobs.\n"
+            f"See {_format_pointer(settings, '/', 'celery -A yourapp harness status')}",
+            queue.depth or 0,
+            _url(settings, "/"),
+        )
+        for queue in queues
+        if queue.is_slower_than(settings.alert_latency)
+    ]
 
 
 def _heartbeat_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:

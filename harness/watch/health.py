@@ -7,11 +7,13 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.text import masked
+from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store import capabilities
 from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, parse_receiver_name
 from harness.store.revisions import VERSION_TABLE, SchemaStatus, get_schema_status
+from harness.store.waiting import JobFilter, Wait
 from harness.watch.alerts import ALERTING
 
 #: Connection and statement timeout in seconds.
@@ -38,6 +40,8 @@ def check_health(harness: Runtime) -> list[Part]:
             parts = [Part("database", True, "reachable"), *_tables(harness, session)]
     except (DatabaseUnavailable, DBAPIError) as error:
         parts = [Part("database", False, _first_line(error))]
+    else:
+        parts += _publishing(harness, database)
     finally:
         database.dispose()
     return [*parts, _broker(harness)]
@@ -92,3 +96,18 @@ def _broker(harness: Runtime) -> Part:
 
 def _first_line(error: BaseException) -> str:
     return masked((str(error).strip().splitlines() or [type(error).__name__])[0][:300])
+
+
+def _publishing(harness: Runtime, database: Database) -> list[Part]:
+    """Report the messages that the broker does not accept, if there are any."""
+    try:
+        with database.begin("health") as session:
+            session.execute(text(f"SET LOCAL statement_timeout = '{TIMEOUT}s'"))
+            rows = harness.store.waiting.find(session, harness.settings.service, JobFilter((Wait.broker,)), limit=1)
+    except (DatabaseUnavailable, DBAPIError):  # the other parts say why
+        return []
+    advice = "To list them all: celery -A yourapp harness inbox --state stuck"
+    return [
+        Part("publishing", False, masked(f"{row['task']} cannot be published: {row['relay_error'][:300]}. {advice}"))
+        for row in rows
+    ]

@@ -176,7 +176,7 @@ METRICS = (
 )  # fmt: skip
 PARTS = tuple(dict.fromkeys(spec.part for spec in METRICS if spec.part))
 #: The prefixes of alert subjects.
-KINDS = ("cause", "causes", "surfaced", "blocked", "inbox", "silent", "audit", "alerting")
+KINDS = ("cause", "causes", "surfaced", "blocked", "inbox", "stuck", "retrying", "queue", "silent", "audit", "alerting")
 Sample = tuple[MetricSpec, tuple[str, ...], float]
 
 

@@ -11,12 +11,14 @@ from typing import Any
 import tenacity
 from celery import Task
 
+from harness.admin.erasure import expire_messages
 from harness.admin.prune import prune, prune_received
 from harness.admin.replay import discard_many, replay_many, sweep
 from harness.brokers.messages import decode_arguments, unpacked_body
 from harness.core.durations import coerce_duration
-from harness.core.errors import ConfigError
+from harness.core.errors import ConfigError, TablesUnusable
 from harness.core.failure import Reason
+from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable
 from harness.deprecated.names import PRUNE_COUNTS, with_old_keys
 from harness.observe import report_forgotten
@@ -112,6 +114,11 @@ def run_prune(
         harness.attachments.sweep(harness.database, harness.store, settings.service, settings.attach_ttl, unpacked_body)
     except OSError as error:  # fsspec drivers raise subclasses
         log.error("prune: cannot remove expired attachments: %s", error)
+        counts["failed"] += 1
+    try:
+        expire_messages(harness, actor)
+    except TablesUnusable as error:
+        log.error("prune: %s", with_app(str(error)))
         counts["failed"] += 1
     return with_old_keys(counts, PRUNE_COUNTS)
 

@@ -29,6 +29,7 @@ from harness.brokers.messages import CLAIM, BrokerMessage, broker_message
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind
 from harness.core.text import safe_repr, safe_str
+from harness.core.totals import TASK_TOTALS
 from harness.delivery.types import Claim
 from harness.runtime import Runtime
 from harness.watch.activity import ACTIVITY
@@ -166,6 +167,12 @@ class JobRequest(Request):  # type: ignore[misc]
 
     def _count(self, reply: Reply) -> None:
         ACTIVITY.count(reply.outcome, self.message, reply.delay)
+        if reply.outcome == "completed":
+            TASK_TOTALS.add(self.type, "completed", reply.times[1] if reply.times else None)
+        elif reply.outcome == "dead" and reply.cause != Kind.revoked:
+            TASK_TOTALS.add(self.type, "failed")
+        elif reply.outcome == "deferred" and reply.cause in (Kind.transient, Kind.crashed, Kind.timed_out):
+            TASK_TOTALS.add(self.type, "retried")
         if (counts := Runtime.of(self._app).counts) is not None:
             counts.job(
                 self.task.spec.consumer,

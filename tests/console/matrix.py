@@ -58,6 +58,11 @@ OTHERS: dict[tuple[str, str], tuple[set[Permission], str, Any]] = {
     ("POST", "/inbox/run-now"): ({VIEW, STEER}, "/inbox/run-now", {"job_id": "nobody"}),
     ("POST", "/inbox/postpone"): ({VIEW, STEER}, "/inbox/postpone", {"job_id": "nobody", "seconds": 5}),
     ("POST", "/inbox/cancel"): ({VIEW, STEER}, "/inbox/cancel", {"job_id": "nobody", "note": "x"}),
+    ("POST", "/inbox/bulk"): ({VIEW, STEER, BULK}, "/inbox/bulk?task=nobody", {"action": "run-now", "expect": 1}),
+    ("GET", "/running"): ({VIEW}, "/running", None),
+    ("POST", "/running/cancel"): ({VIEW, STEER}, "/running/cancel", {"job_id": "nobody", "note": "x"}),
+    ("POST", "/running/terminate"): ({VIEW, STEER}, "/running/terminate", {"job_id": "nobody", "note": "x"}),
+    ("GET", "/tasks"): ({VIEW, PLATFORM}, "/tasks", None),
     ("POST", "/schedule/run"): ({VIEW, STEER, PLATFORM}, "/schedule/run", {"name": "nobody"}),
     ("GET", "/checks"): ({VIEW, PLATFORM}, "/checks", None),
     ("GET", "/metrics"): ({VIEW, PLATFORM}, "/metrics", None),
@@ -129,7 +134,11 @@ class Matrix:
             expected = self._expected(who, needed)
             if expected == 200 and path.startswith(("/jobs/", "/bulk/")):
                 expected = 404  # there is none
-            if expected == 200 and method == "POST" and who is not None:
+            if expected == 200 and path == "/tasks" and who is not None and who.clearance < 3:
+                expected = 403  # the figures include jobs of every level
+            if expected == 200 and path.startswith("/running/"):
+                expected = 404
+            if expected == 200 and method == "POST" and who is not None and not path.startswith("/inbox/bulk"):
                 expected = 409  # the object does not exist, or the selection has shrunk
                 if path.startswith("/inbox/") and not (PLATFORM in who.permissions and who.clearance == 3):
                     expected = 404  # scoped callers cannot distinguish hidden from missing

@@ -15,7 +15,9 @@ from harness.admin.causes import count_causes
 from harness.admin.identity import Identity, Permission
 from harness.console.forms import HANDLERS
 from harness.console.pages import PAGES
+from harness.store.activity import Activity
 from harness.store.tables import Tenants
+from harness.store.waiting import STATES
 from tests.rigs.dead_letters import SERVICE, arrival, message
 
 #: Occurs in all of globex's content, and in no request.
@@ -32,6 +34,8 @@ GLOBEX = """
     UNION ALL SELECT to_jsonb(i) FROM core.inbox i WHERE tenant = 'globex'
     UNION ALL SELECT to_jsonb(f) FROM core.processed_jobs f WHERE consumer = 'billing/ship' OR job_id LIKE 'g-%'
     UNION ALL SELECT to_jsonb(p) FROM core.pauses p WHERE name NOT LIKE '%acme'
+    UNION ALL SELECT to_jsonb(o) FROM core.job_outcomes o WHERE task = 'ship'
+    UNION ALL SELECT to_jsonb(action) FROM core.audit_log WHERE action = 'terminated'
     UNION ALL SELECT to_jsonb(state) FROM core.bulk_acts WHERE id = 1
     UNION ALL SELECT to_jsonb(muted_until) FROM core.causes WHERE muted_until IS NOT NULL
     ORDER BY 1"""
@@ -62,6 +66,11 @@ def build(start, place):
     place.dead("a-0", tenant="acme", correlation_id="c")
     wait(place, "order-7", "ship", "globex", note=CANARY)
     wait(place, "order-7", "pay", "acme", account=1)
+    running = [{"job_id": f"r-{CANARY}", "task": "ship", "tenant": "globex", "started": 0}]
+    running += [{"job_id": "order-7", "task": "celery.backend_cleanup", "tenant": "globex", "started": 0}]
+    status = {"run": "r", "name": "w", "completed": 0, "retried": 0, "busy": 2, "concurrency": 2, "queues": {}}
+    with place.database.begin() as session:
+        Activity("core").report(session, SERVICE, status | {"running": running})
     count_causes(place.database, place.store, SERVICE)
     globex = member(console, "globex")
     assert globex.post("/causes/1", data={"act": "note", "reason": CANARY}).status_code == 303
@@ -91,6 +100,8 @@ def generate_requests(console, chance):
             values = {"note": "x", "job_id": "order-7", "seconds": 5, "what": what, "name": name, "rate": 100}
             values |= {"arguments": {"account": 2}, "action": pick(["replay", "discard"]), "expect": pick([1, 2, 3])}
             values |= {"task": pick([None, "ship"]), "ids": pick([None, [1], [1, 2]]), "limit": pick([None, 1])}
+            if path.endswith("/inbox/bulk"):
+                values |= pick([{"action": "run-now", "seconds": None}, {"action": "postpone"}])
             model = re.search(r"schemas/(\w+)", str(operation.get("requestBody")))
             fields = spec["components"]["schemas"][model[1]]["properties"] if model else {}
             query = dict([pick([("tenant", "globex"), ("reveal", "true"), ("argument", "account:7"), ("error", "a")])])
@@ -100,13 +111,16 @@ def generate_requests(console, chance):
     for path in PAGES:
         query = {"id": pick(["order-7", "g-", "7", "a-0"]), "do": pick(["discard", "change"]), "key": "shared"}
         yield "get", fill(path), {"params": query | {"act": 1, "what": pick(["", "viewed"])}}
+    for state in ("running", "tasks", *STATES):
+        yield "get", "/jobs", {"params": {"state": state, "do": "cancel-all"} | pick([{}, {"tenant": "globex"}])}
     for path, handlers in HANDLERS.items():
         for action in handlers:
             (kind, name), count = target(), pick("1123")
             form = {"act": action, "reason": "x", "kind": kind, "name": name, "id": pick([[1], [1, 3]])}
             form |= {"number": count, "at": datetime.now(UTC).isoformat()}
             form |= {} if path == "/dead-letters/{id}" else {"seen": count}
-            yield "post", fill(path), {"data": form, "params": {"id": "order-7"} if path == "/jobs" else {}}
+            query = {"state": "scheduled"} if "-" in action else {"id": "order-7"}
+            yield "post", fill(path), {"data": form, "params": query if path == "/jobs" else {}}
 
 
 def check_isolation(start, place, groups, rounds):
@@ -127,6 +141,8 @@ def check_isolation(start, place, groups, rounds):
                 drive(place.database, place.store, SERVICE, place.events)
                 if not place.run("SELECT 1 FROM core.dead_letters WHERE tenant = 'acme' AND status = 'pending_review'"):
                     place.dead(f"a-{next(numbers)}", tenant="acme")
+                if not place.run("SELECT 1 FROM core.inbox WHERE tenant = 'acme'"):
+                    wait(place, f"w-{next(numbers)}", "pay", "acme", account=1)
             assert place.run(GLOBEX) == before, (path, options)
     assert accepted >= 2 * rounds, "acme can act on its own jobs"
     assert "ops: “x”" not in member(console, "globex").get("/causes/1").text

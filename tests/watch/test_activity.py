@@ -7,8 +7,8 @@ from celery import Celery
 
 from harness import Harness
 from harness.admin.identity import Identity, Permission
+from harness.admin.queues import assess_queues
 from harness.admin.service import Admin
-from harness.console.activity import describe_queue
 from harness.store.activity import Activity
 from tests.rigs.workers import ForkedWorker, State, until
 
@@ -46,8 +46,12 @@ def test_worker_reports_throughput_and_running_jobs(admin, database, broker_url,
         send("credit", kwargs={"pause": 120}, task_id=str(job_id), queue="jobs", headers=headers)
     until(lambda: any(job["job_id"] == "slow" for each in admin.workers() for job in each["running"]), 90, "the job")
     backlog = measure()
-    until(lambda: describe_queue(backlog, admin.workers())["latency"].startswith(tuple("56789")), 60, "the latency")
-    assert "min" in describe_queue(backlog, admin.workers())["latency"]
+    until(lambda: assess_queues([backlog], admin.workers(), [])[0].is_slower_than(300), 60, "the latency")
+    stats = {each.task: each for each in admin.system.task_stats()}
+    assert [(stats[task].completed, stats[task].failure_rate) for task in ("credit", "permanent")] == [(40, 0), (0, 1)]
+    assert 0 < stats["credit"].duration < 60
+    [slow] = admin.running.find(job_id="slow")
+    assert (slow.task, slow.queue, slow.tenant, slow.is_job) == ("credit", "jobs", "acme", True)
     for tenant, visible in (("acme", {"credit"}), ("globex", set())):
         [status] = Admin(admin.harness, Identity("ops", frozenset({Permission.view}), frozenset({tenant}))).workers()
         assert {job["task"] for job in status["running"] if job["job_id"] is None} == visible
@@ -57,6 +61,9 @@ def test_repeated_report_counts_once(admin):
     for run, completed in (("a", 5), ("a", 5), ("a", 7), ("restarted", 1)):
         with admin.begin() as session:
             status = {"run": run, "name": "w", "completed": completed, "retried": 0, "running": []}
+            status["tasks"] = {"pay": [completed, 1, 0, completed, completed / 2]}
             Activity("core").report(session, "tests", status)
     assert sum(admin.throughput(36)["completed"]) == 8
+    [pay] = admin.system.task_stats()
+    assert (pay.completed, pay.retried, pay.failure_rate, pay.duration) == (8, 2, 0.2, 0.5)
     assert [worker["run"] for worker in admin.workers()] == ["restarted"]

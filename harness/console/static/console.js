@@ -167,7 +167,7 @@ document.addEventListener("htmx:afterSettle", () => {
 function updateSelection() {
   const chosen = $$('td input[type="checkbox"]:checked').length;
   for (const button of $$("[data-many]")) {
-    button.textContent = `${button.dataset.many} ${chosen || ""}`.trim() + ("asks" in button.dataset ? "…" : "");
+    button.textContent = `${button.dataset.many} ${chosen || ""}`.trim() + ("asks" in button.dataset ? "…" : button.dataset.suffix ?? "");
     button.disabled = !chosen;
   }
   const notice = $("[data-chosen]");
@@ -200,7 +200,7 @@ addEventListener("pageshow", () => $$("[data-filters] :disabled").forEach((field
 
 // -- keys -------------------------------------------------------------------------------------------------------------
 
-const PAGES = { o: "/", d: "/causes", i: "/inbox", s: "/system", a: "/audit" };
+const PAGES = { o: "/", b: "/jobs", d: "/causes", i: "/inbox", s: "/system", a: "/audit" };
 let prefixPressedAt = 0;
 
 function step(by) {

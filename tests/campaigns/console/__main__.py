@@ -1,4 +1,4 @@
-"""`make console-e2e`: test every permission, fuzz the API, load a million dead letters and run the browser tests.
+"""`make console-e2e`: test every permission, fuzz the API, load a million dead letters and jobs, and test the pages.
 
 Each part has a time limit. Exits with 0 if nothing failed and every page's p95 is below 300 ms.
 """
@@ -45,7 +45,10 @@ RESULT_NAMES = {
 STATEMENT = 300
 JOURNEYS = (
     "tests/console/pages",
-    "tests/cli/test_input.py",
+    *(f"tests/cli/test_{name}.py" for name in ("input", "job", "status", "erase")),
+    "tests/console/test_jobs_page.py",
+    "tests/console/test_running.py",
+    "tests/tracking/test_bulk_replay.py",
     *(f"tests/console/test_{name}.py" for name in ("access", "edit", "safety", "search", "secrets", "steering")),
     "tests/contrib/test_django.py::test_pytest_django[bound]",  # the Django admin
     # Checks that a webhook's token headers are not retained.
@@ -60,6 +63,7 @@ class PartTimeout(Exception):
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.console", description=__doc__)
     parser.add_argument("--letters", type=int, default=1_000_000, help="dead letters under load (default: 1000000)")
+    parser.add_argument("--waiting", type=int, default=1_000_000, help="waiting jobs under load (default: 1000000)")
     parser.add_argument("--seconds", type=float, default=60, help="duration of the load (default: 60)")
     parser.add_argument("--replays", type=int, default=100_000, help="size of the bulk replay (default: 100000)")
     parser.add_argument("--examples", type=int, default=100, help="generated requests per route (default: 100)")
@@ -158,7 +162,7 @@ def _fuzz(start: Callable[..., Console], place: Place, examples: int) -> tuple[d
 
 
 def _load(servers: Servers, place: Place, options: argparse.Namespace) -> tuple[dict[str, str], bool]:
-    fill(place, options.letters)
+    fill(place, options.letters, options.waiting)
     with tempfile.TemporaryDirectory() as folder:
         load = Load(place, Path(folder), servers.redis_url())
         longest, is_replayed = slowest(load.pages(options.seconds)), True

@@ -1,4 +1,7 @@
-"""Load test on a million dead letters: twenty users open a page per second each, then 100,000 are replayed."""
+"""Load test on a million dead letters and a million waiting jobs.
+
+Twenty users open a page per second each, then 100,000 dead letters are replayed.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +43,9 @@ PAGES = (
     "/api/v1/dead-letters?argument=account:{id}", "/api/v1/causes", "/jobs?id=job-", "/jobs?id={id}",
     "/dead-letters?q=nowhere", "/dead-letters?q=Timeout:+no+answer+from+{group}+in+10+s",
     "/dead-letters?job=none", "/dead-letters?reason=permanent",
+    "/jobs", "/jobs?state=scheduled", "/jobs?state=retrying", "/jobs?state=held", "/jobs?state=queued",
+    "/jobs?state=stuck", "/jobs?state=tasks", "/jobs?state=scheduled&tenant=t7&task=pay7", "/jobs?id=wait-{id}",
+    "/jobs?state=scheduled&queue=none", "/jobs?lease=lock:7", "/api/v1/inbox", "/api/v1/inbox?state=retrying&tenant=t7",
 )  # fmt: skip
 FILL = """
 INSERT INTO core.dead_letters (
@@ -61,6 +67,27 @@ SET LOCAL session_replication_role = replica;
 INSERT INTO core.audit_log (service, actor, action, letter_id, consumer, job_id, tenant)
 SELECT service, 'w1', 'dead_lettered', id, consumer, job_id, tenant FROM core.dead_letters ORDER BY id
 """
+#: Of a thousand jobs, 50 are retrying, 49 are held, one is in flight and the others are scheduled. A few are stuck.
+WAITING = """
+INSERT INTO core.inbox (
+    service, consumer, task, job_id, body, content_type, content_encoding, headers, properties, queue, tenant,
+    correlation_id, available_at, attempts, failures, relay_error, leased_until
+)
+SELECT 'billing', 'billing/pay' || n % 100, 'pay' || n % 100, 'wait-' || n, '[[], {}, {}]', 'application/json', 'utf-8',
+    convert_to('{"id": "wait-' || n || '", "task": "pay' || n % 100 || '"}', 'UTF8'), '{}', 'payments', 't' || n % 50,
+    'c' || n, now() + interval '1 day' + n * interval '10 ms', (m < 50)::int,
+    CASE WHEN m < 50 THEN '[{"kind": "transient", "error_type": "Timeout", "message": "no answer"}]'
+        ELSE '[]' END::jsonb,
+    CASE WHEN m BETWEEN 50 AND 98 THEN 'waits for: lock:' || m - 50 WHEN n % 20000 = 999 THEN 'no such queue' END,
+    CASE WHEN m BETWEEN 50 AND 99 OR n % 20000 = 999 THEN now() + interval '1 day' END
+FROM (SELECT n, n / 7 % 1000 AS m FROM generate_series(:first, :last) n) each
+"""
+#: A day of counters for each task.
+COUNTS = """
+INSERT INTO core.task_counts
+SELECT 'billing', date_bin('5 min', now(), '2000-01-01') - ago * interval '5 min', 'pay' || n, 900, 9, 1, 900, 45
+FROM generate_series(0, 287) ago, generate_series(0, 99) n
+"""
 FENCES = """
 INSERT INTO core.processed_jobs (job_id, consumer, state)
 SELECT job_id, consumer, 'dead' FROM core.dead_letters ORDER BY id LIMIT :count
@@ -71,14 +98,18 @@ def report(what: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {what}", flush=True)
 
 
-def fill(place: Place, letters: int) -> None:
-    """Write a week of dead letters with their audit entries, and count their causes."""
+def fill(place: Place, letters: int, waiting: int = 0) -> None:
+    """Write a week of dead letters with their audit entries and causes, and the waiting jobs."""
     step = 50_000
     for first in range(1, letters + 1, step):
         last = min(first + step - 1, letters)
         place.run(FILL, first=first, last=last, all=letters, groups=GROUPS)
         count_causes(place.database, place.store, SERVICE)
         report(f"{last:,} dead letters written")
+    for first in range(1, waiting + 1, step):
+        place.run(WAITING, first=first, last=(last := min(first + step - 1, waiting)))
+        report(f"{last:,} waiting jobs written")
+    place.run(COUNTS)
     place.run(LOG)
     place.run("ANALYZE")
 

@@ -49,7 +49,7 @@ def main() -> int:
     opened, closed = sum(run.opened for run in both), sum(run.closed for run in both)
     lost, duplicated = sum(run.lost for run in both), sum(run.duplicated for run in both)
     gauge = max(run.gauge_after_drain or 0 for run in both)
-    files = [f"tests/watch/test_{name}.py" for name in ("reporting", "activity")]
+    files = [f"tests/watch/test_{name}.py" for name in ("reporting", "activity", "backlog_alerts")]
     misreported = subprocess.run([sys.executable, "-m", "pytest", "-q", *files], check=False, timeout=600).returncode
     good = not (lost or duplicated or gauge or missed or misreported)
     if good:

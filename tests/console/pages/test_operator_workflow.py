@@ -27,7 +27,7 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     heading, lead, notice = page.locator("h1"), page.locator(".lead").first, page.locator("#told")
 
     # Triage from the overview.
-    expect(heading).to_have_text("3 problems need attention")
+    expect(heading).to_have_text("4 problems need attention")
     expect(page.locator("#fresh")).to_contain_text("Live")
     browser.shot(page, "console-overview")
     page.get_by_role("link", name="billing.credit_points: no answer from ledger-api in 10 s").click()
@@ -99,6 +99,19 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     expect(lead).to_contain_text("Succeeded")
     page.get_by_role("link", name="Inbox").click()
     expect(heading).to_have_text("Retries and scheduled")
+
+    # Select two retries.
+    page.get_by_role("link", name="Jobs", exact=True).click()
+    page.get_by_role("link", name="Retrying").click()
+    expect(heading).to_have_text("Retrying jobs")
+    for row in range(2):
+        page.locator("td input").nth(row).check()
+    expect(page.get_by_role("button", name="Run 2 now")).to_be_enabled()
+    page.set_viewport_size({"width": 1280, "height": 720})
+    browser.shot(page, "console-jobs")
+    page.get_by_role("button", name="Postpone 2…").click()
+    expect(page.get_by_role("heading", name="Postpone 2 jobs?")).to_be_visible()
+    page.get_by_role("link", name="Inbox").click()
 
     # Search by job ID.
     page.keyboard.press("/")

@@ -49,6 +49,7 @@ def pages(night: Night) -> dict[str, str]:
         "inbox": "/inbox",
         "waiting": "/inbox?for=attempt",
         "system": "/system",
+        **{state: f"/jobs?state={state}" for state in ("running", "queued", "retrying", "scheduled", "held", "stuck")},
     }
 
 

@@ -1,0 +1,52 @@
+"""Index waiting jobs by what they wait for, and count outcomes per task.
+
+Locks: inbox SHARE, which blocks its writers while the index is built.
+
+Earlier releases work with it unchanged.
+"""
+
+import sqlalchemy as sa
+
+from alembic import op
+
+revision = "0032"
+down_revision = "0031"
+branch_labels = None
+depends_on = None
+
+# Jobs that are due when they are enqueued never enter this index.
+INDEX = """
+CREATE INDEX IF NOT EXISTS inbox_parked_idx ON "{schema}".inbox (
+    service,
+    (CASE
+        WHEN relay_error IN ('waits for its turn', 'held by a transaction that is still open') THEN 'turn'
+        WHEN relay_error = 'paused' THEN 'pause'
+        WHEN starts_with(relay_error, 'waits for: ') THEN 'lease'
+        WHEN relay_error <> 'goes on after a pause' THEN 'broker'
+        WHEN failures -> -1 ->> 'kind' = 'not_ready' THEN 'ready'
+        WHEN attempts > 0 OR failures <> '[]' THEN 'attempt'
+        ELSE 'time' END),
+    available_at, id, hashtext(task), hashtext(queue), hashtext(tenant), hashtext(correlation_id)
+) WHERE relay_error IS NOT NULL OR (leased_until IS NULL AND available_at - created_at > interval '1 s')
+"""
+
+
+def upgrade() -> None:
+    schema = op.get_context().version_table_schema
+    op.create_table(
+        "task_counts",
+        sa.Column("service", sa.Text),
+        sa.Column("slot", sa.DateTime(timezone=True)),
+        sa.Column("task", sa.Text),
+        *(sa.Column(name, sa.BigInteger, nullable=False) for name in ("completed", "retried", "failed", "timed")),
+        sa.Column("seconds", sa.Double, nullable=False),
+        sa.PrimaryKeyConstraint("service", "slot", "task", name="task_counts_pkey"),
+        schema=schema,
+    )
+    op.execute(INDEX.format(schema=schema))
+
+
+def downgrade() -> None:
+    schema = op.get_context().version_table_schema
+    op.drop_index("inbox_parked_idx", schema=schema)
+    op.drop_table("task_counts", schema=schema)

@@ -1,0 +1,316 @@
+"""List, count and reschedule a service's inbox and outbox rows for operators.
+
+Each kind of wait is read through its own index range, so a few retries are found among a million scheduled jobs.
+"""
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+from sqlalchemy import Row, text
+from sqlalchemy.orm import Session
+
+from harness.core.errors import UsageError
+from harness.store import capabilities
+from harness.store.inbox import load_message
+from harness.store.outbox import outbox_service
+from harness.store.pauses import RELEASED
+from harness.store.tables import (
+    ALL_TENANTS,
+    DUE,
+    IN_FLIGHT,
+    IS_PARKED,
+    PARKED_KIND,
+    WAITS_FOR,
+    PageCursor,
+    Tables,
+    Tenants,
+)
+
+#: Maximum number of rows that are counted of each kind.
+MAX_COUNTED = 10_000
+#: Maximum number of outbox rows that are searched for a task ID.
+MAX_SEARCHED = 10_000
+#: Maximum number of each task's rows that are searched for an ID prefix.
+MAX_PREFIXED = 200
+
+
+class Wait(StrEnum):
+    """What a job in the inbox waits for."""
+
+    attempt = "attempt"
+    """Its next attempt, after a failure."""
+    ready = "ready"
+    """Its next check, after `NotReady`."""
+    time = "time"
+    """Its ETA."""
+    turn = "turn"
+    """An earlier job with its ordering key."""
+    lease = "lease"
+    """A lock, a limit or a unique key."""
+    pause = "pause"
+    """The end of a pause."""
+    broker = "broker"
+    """The broker, which did not accept its message."""
+    relay = "relay"
+    """The relay: it is due."""
+    worker = "worker"
+    """A worker: it has been published, and may be running."""
+
+
+#: The states by which operators group those.
+STATES = {
+    "queued": (Wait.relay, Wait.worker),
+    "retrying": (Wait.attempt, Wait.ready),
+    "scheduled": (Wait.time,),
+    "held": (Wait.turn, Wait.lease, Wait.pause),
+    "stuck": (Wait.broker,),
+}
+
+
+def select_kinds(state: str | None, kind: Wait | None) -> tuple[Wait, ...]:
+    """Return the kinds of a state, or just `kind`. Raises UsageError if they contradict each other."""
+    if kind is None:
+        return STATES[state] if state else ()
+    if state and kind not in STATES[state]:
+        raise UsageError(f"A {state} job waits for {' or '.join(STATES[state])}, never for {kind}.")
+    return (kind,)
+
+
+@dataclass(frozen=True, slots=True)
+class JobFilter:
+    """A selection of waiting jobs. Every given field must match.
+
+    `lease` is the name that a job waits for, `newest` the highest row ID to include, and `tenants` the caller's scope.
+    """
+
+    kinds: tuple[Wait, ...] = ()
+    task: str | None = None
+    queue: str | None = None
+    tenant: str | None = None
+    job_ids: tuple[str, ...] | None = None
+    row_ids: tuple[int, ...] | None = None
+    id_prefix: str | None = None
+    ordering_key: str | None = None
+    correlation_id: str | None = None
+    lease: str | None = None
+    newest: int | None = None
+    tenants: Tenants = ALL_TENANTS
+
+    @property
+    def is_by_content(self) -> bool:
+        """Whether a match would disclose an ID or a key."""
+        values = (self.job_ids, self.id_prefix, self.ordering_key, self.correlation_id, self.lease)
+        return any(value is not None for value in values)
+
+
+class WaitCount(NamedTuple):
+    """The jobs of one kind, counted up to `MAX_COUNTED`. The other fields are in seconds, and cover those counted."""
+
+    kind: str
+    jobs: int
+    oldest: float
+    next_in: float
+    late: float
+
+
+_KIND = f"""CASE
+    WHEN {IN_FLIGHT} AND leased_until > now() THEN '{Wait.worker}'
+    WHEN relay_error <> '{RELEASED}' OR ({IS_PARKED} AND available_at > now()) THEN {PARKED_KIND}
+    ELSE '{Wait.relay}' END"""
+_COLUMNS = f"""job_id, task, consumer, queue, tenant, ordering_key, attempts, deliveries, dispatches, letter_id,
+    relay_error, created_at, extract(epoch FROM clock_timestamp() - created_at)::float8 AS age,
+    failures -> -1 AS last_failure, extract(epoch FROM {DUE} - clock_timestamp())::float8 AS due_in,
+    ({IN_FLIGHT} AND leased_until > clock_timestamp()) AS leased, available_at, correlation_id, {_KIND} AS kind,
+    service <> :service AS outbox"""
+_MESSAGE = ("body", "content_type", "content_encoding", "headers", "properties")
+#: The columns whose hashes follow the sort key in `inbox_parked_idx`.
+_HASHED = ("task", "queue", "tenant", "correlation_id")
+_SERVICES = (":service", ":outbox")
+
+
+class WaitingJobs:
+    """The operators' queries on `inbox`."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._inbox, self._fences = tables.inbox.fullname, tables.processed_jobs.fullname
+        self._index = f"{tables.inbox.schema}.inbox_parked_idx"
+        # A correlated subquery, because a join could make the planner scan all fences.
+        self._is_claimed = f"""(
+            SELECT state FROM {self._fences} f WHERE f.job_id = i.job_id AND f.consumer = i.consumer
+        ) IS NOT DISTINCT FROM 'claimed'"""
+        # Job IDs are indexed by consumer. This finds each consumer with one probe.
+        self._consumers = f"""ARRAY(
+            WITH RECURSIVE found (name) AS (
+                SELECT min(consumer) FROM {self._inbox}
+                UNION ALL
+                SELECT (SELECT min(consumer) FROM {self._inbox} WHERE consumer > name) FROM found WHERE name IS NOT NULL
+            ) SELECT name FROM found WHERE name IS NOT NULL
+        )"""
+
+    def find(
+        self, session: Session, service: str, which: JobFilter, *, limit: int | None, after: PageCursor | None = None
+    ) -> list[dict[str, Any]]:
+        """Return matching rows, soonest first, each with its `message` and a `cursor` for `after`.
+
+        `age` and `due_in` are in seconds, and `due_in` is negative once due. A `claimed` job is running.
+        """
+        page = self._page(session, which, after is not None)
+        at, row_id = after or (None, None)
+        return self._load(session, page, _values(service, which) | {"limit": limit, "at": at, "after": row_id})
+
+    def find_in_order(self, session: Session, service: str, which: JobFilter, limit: int) -> list[dict[str, Any]]:
+        """Like `find`, for the first jobs of `which.ordering_key` in the order in which they will run."""
+        page = f"""SELECT id, sequence AS at FROM {self._inbox}
+            WHERE service = :service AND sequence IS NOT NULL {self._terms(which, ":service")}
+            ORDER BY sequence LIMIT :limit"""
+        return self._load(session, page, _values(service, which) | {"limit": limit})
+
+    def find_ids(self, session: Session, service: str, which: JobFilter, limit: int) -> list[int]:
+        """Return the row IDs of the first matches."""
+        page = self._page(session, which, False)
+        return list(session.scalars(text(page), _values(service, which) | {"limit": limit}))
+
+    def count(self, session: Session, service: str, tenants: Tenants) -> dict[str, WaitCount]:
+        """Count the rows of each kind that has any."""
+        which = JobFilter(tuple(Wait), tenants=tenants)
+        query = f"""
+            SELECT kind, least(count(*), :limit), extract(epoch FROM now() - min(created_at))::float8,
+                extract(epoch FROM min(at) - now())::float8, extract(epoch FROM now() - min(at))::float8
+            FROM ({self._arms(session, which, False, ", created_at", ordered=False)}) job GROUP BY kind"""
+        rows = session.execute(text(query), _values(service, which) | {"limit": MAX_COUNTED})
+        return {row.kind: WaitCount(*row) for row in rows}
+
+    def count_by_task(self, session: Session, service: str, kind: Wait, tenants: Tenants) -> Sequence[Row[Any]]:
+        """Count the first rows of one kind by task, most first, as `task`, `queue`, `jobs` and `since`."""
+        which = JobFilter((kind,), tenants=tenants)
+        since = "at" if kind is Wait.broker else "created_at"
+        query = f"""
+            SELECT task, min(queue) AS queue, count(*) AS jobs, min({since}) AS since
+            FROM ({self._arms(session, which, False, ", created_at, task, queue")}) job
+            GROUP BY task ORDER BY jobs DESC, task"""
+        return session.execute(text(query), _values(service, which) | {"limit": MAX_COUNTED}).all()
+
+    def total(self, session: Session, service: str, which: JobFilter) -> int:
+        """Count every match."""
+        parts = (f"(SELECT count(*) FROM {self._inbox} WHERE {self._where(which, each)})" for each in _SERVICES)
+        return int(session.scalar(text(f"SELECT {' + '.join(parts)}"), _values(service, which)) or 0)
+
+    def reschedule(self, session: Session, service: str, which: JobFilter, until: datetime | float) -> list[Row[Any]]:
+        """Set the due time of matching jobs. Return each one's `job_id`, `consumer`, `tenant` and `available_at`.
+
+        Published and running jobs are skipped. A job that is held is checked again at that time.
+        """
+        at = ":until" if isinstance(until, datetime) else "now() + make_interval(secs => :until)"
+        changed: list[Row[Any]] = []
+        for each in _SERVICES:
+            statement = f"""
+                UPDATE {self._inbox} SET available_at = {at}, leased_until = NULL, relay_error = NULL
+                WHERE id = ANY(ARRAY(
+                    SELECT id FROM {self._inbox} i WHERE {self._where(which, each)}
+                    AND NOT ({IN_FLIGHT} AND leased_until > clock_timestamp()) AND NOT {self._is_claimed}
+                    FOR UPDATE SKIP LOCKED
+                )) RETURNING id, {_TASK_ID if each == ":outbox" else "job_id"} AS job_id, consumer, tenant,
+                    available_at"""
+            changed += session.execute(text(statement), _values(service, which) | {"until": until})
+        return sorted(changed, key=lambda row: row.id)
+
+    def _load(self, session: Session, page: str, values: dict[str, Any]) -> list[dict[str, Any]]:
+        query = f"""
+            SELECT page.at, i.* FROM ({page}) page CROSS JOIN LATERAL (
+                SELECT id, {_COLUMNS}, {self._is_claimed} AS claimed, {", ".join(_MESSAGE)},
+                    CASE WHEN service <> :service THEN {_TASK_ID} END AS task_id
+                FROM {self._inbox} i WHERE i.id = page.id OFFSET 0
+            ) i ORDER BY page.at, page.id"""
+        found = []
+        for row in session.execute(text(query), values):
+            seen = {name: value for name, value in row._asdict().items() if name not in (*_MESSAGE, "id", "at")}
+            seen["job_id"] = seen.pop("task_id") or row.job_id
+            found.append(seen | {"message": load_message(row), "cursor": (row.at, row.id)})
+        return found
+
+    def _page(self, session: Session, which: JobFilter, has_cursor: bool) -> str:
+        return f"SELECT id, at FROM ({self._arms(session, which, has_cursor)}) job ORDER BY at, id LIMIT :limit"
+
+    def _arms(
+        self, session: Session, which: JobFilter, has_cursor: bool, columns: str = "", *, ordered: bool = True
+    ) -> str:
+        """Return a union of index scans, each with up to `:limit` rows of `id`, `at`, `kind` and `columns`.
+
+        Published rows are the only ones that need sorting, which a count can do without: `ordered=False`.
+        """
+
+        def arm(at: str, where: str, source: str = self._inbox) -> str:
+            after = f"AND ({at}, id) > (:at, :after)" if has_cursor else ""
+            order = f"ORDER BY {at}, id" if ordered or source == self._inbox else ""
+            rows = f"SELECT id, {at} AS at, {_KIND} AS kind {columns} FROM {source} WHERE {where} {after}"
+            return f"({rows} {order} LIMIT :limit)"
+
+        is_narrow = any(each is not None for each in (which.job_ids, which.row_ids, which.id_prefix))
+        if is_narrow or not (which.kinds or which.correlation_id or which.task or which.queue or which.tenant):
+            return " UNION ALL ".join(arm(DUE, self._where(which, each)) for each in _SERVICES)
+        if capabilities.has(session, self._index):
+            session.execute(text("SET LOCAL enable_seqscan = off"))
+        arms = []
+        for service in _SERVICES:
+            mine = f"service = {service} {self._terms(which, service)}"
+            for kind in which.kinds or Wait:
+                if kind is Wait.relay:
+                    arms.append(arm(DUE, f"{mine} AND {DUE} <= now() + interval '1 s' AND {_KIND} = '{kind}'"))
+                elif kind is Wait.worker:  # OFFSET keeps the planner from looking for them among the scheduled rows
+                    sent = f"SELECT * FROM {self._inbox} WHERE {mine} AND {IN_FLIGHT} OFFSET 0"
+                    arms.append(arm("leased_until", "leased_until > now()", f"({sent}) sent"))
+                else:
+                    timed = "AND available_at > now()" if kind in (Wait.attempt, Wait.ready, Wait.time) else ""
+                    parked = f"{IS_PARKED} AND {PARKED_KIND} = '{kind}' {timed} {_hash_terms(which)}"
+                    arms.append(arm("available_at", f"{mine} AND {parked}"))
+        return " UNION ALL ".join(arms)
+
+    def _where(self, which: JobFilter, service: str) -> str:
+        kinds = f"AND {_KIND} = ANY(:kinds)" if which.kinds else ""
+        return f"service = {service} {self._terms(which, service)} {kinds}"
+
+    def _terms(self, which: JobFilter, service: str) -> str:
+        """Return the conditions for every field but `kinds`."""
+        terms = [f"{name} = :{name}" for name in (*_HASHED, "ordering_key") if getattr(which, name) is not None]
+        if which.row_ids is not None:
+            terms.append("id = ANY(CAST(:row_ids AS bigint[]))")
+        if which.job_ids is not None and service == ":outbox":
+            first = f"SELECT * FROM {self._inbox} WHERE service = :outbox ORDER BY {DUE} LIMIT {MAX_SEARCHED}"
+            terms.append(
+                f"id = ANY(ARRAY(SELECT id FROM ({first}) i WHERE {_TASK_ID} = ANY(CAST(:job_ids AS text[]))))"
+            )
+        elif which.job_ids is not None:
+            terms.append(f"consumer = ANY({self._consumers}) AND job_id = ANY(CAST(:job_ids AS text[]))")
+        if which.id_prefix is not None:
+            terms.append(f"""id = ANY(ARRAY(
+                SELECT id FROM unnest({self._consumers}) AS name CROSS JOIN LATERAL (
+                    SELECT id, job_id FROM {self._inbox} WHERE consumer = name AND job_id >= :id_prefix
+                    ORDER BY job_id LIMIT {MAX_PREFIXED}
+                ) near WHERE starts_with(job_id, :id_prefix)
+            ))""")
+        if which.lease is not None:
+            terms.append(f"starts_with(relay_error, '{WAITS_FOR}') AND relay_error = '{WAITS_FOR}' || :lease")
+        if which.newest is not None:
+            terms.append("id <= :newest")
+        return " ".join([*(f"AND {term}" for term in terms), which.tenants.sql("tenant")])
+
+
+#: An outbox row has its own `job_id`. Operators know it by its task ID, which Celery puts in this header.
+_TASK_ID = r"""coalesce(substring(encode(headers, 'escape') FROM '[{,]"id"\:"([^"\\]{1,255})"'), job_id)"""
+
+
+def _hash_terms(which: JobFilter) -> str:
+    """Return conditions that `inbox_parked_idx` checks without reading the rows."""
+    terms = [f"AND hashtext({name}) = hashtext(:{name})" for name in _HASHED if getattr(which, name) is not None]
+    if len(which.tenants.names or ()) == 1 and not which.tenants.unowned:
+        terms.append("AND hashtext(tenant) = hashtext((CAST(:tenants AS text[]))[1])")
+    return " ".join(terms)
+
+
+def _values(service: str, which: JobFilter) -> dict[str, Any]:
+    values = {name: [*value] if isinstance(value, tuple) else value for name, value in asdict(which).items()}
+    values["kinds"] = [str(kind) for kind in which.kinds]
+    return values | which.tenants.parameters | {"service": service, "outbox": outbox_service(service)}

@@ -1,0 +1,127 @@
+"""`erase` removes every copy of a job's or a tenant's data, and the audit log still verifies."""
+
+import hashlib
+import json
+from contextlib import closing
+
+import pytest
+from sqlalchemy import make_url
+
+from harness.admin.causes import count_causes
+from harness.core.failure import Failure, Kind, Reason
+from harness.store.migrations import grants
+from harness.store.tables import tables_of
+from tests.cli.conftest import Shell
+from tests.rigs.dead_letters import SERVICE, arrival, message
+
+
+def fail(place, job_id, tenant, value, **more):
+    """Write a dead letter whose arguments, error and checkpoint contain `value`."""
+    failure = Failure(Kind.transient, "Declined", f"no account {value}", f"line with {value}", job_id)
+    history = {"attempts": 1, "deliveries": 1, "failures": [failure.to_dict() | {"at": "2026-01-01T10:00:00+00:00"}]}
+    sent = arrival(job_id, tenant=tenant, message=message(job_id, account=value, **more))
+    place.run(
+        "INSERT INTO core.processed_jobs (job_id, consumer, state, result) VALUES (:id, 'billing/pay', 'dead', :r)",
+        id=job_id,
+        r=value.encode(),
+    )
+    with place.database.begin() as session:
+        letter = place.store.dead_letters.write(session, sent, reason=Reason.exhausted, payload=None, **history)
+        about = {"letter_id": letter, "consumer": sent.consumer, "job_id": job_id}
+        place.store.audit.write(session, service=SERVICE, actor="w", action="dead_lettered", **about)
+    count_causes(place.database, place.store, SERVICE)
+    return letter
+
+
+def tables_with(place, value):
+    """Return the tables that contain `value` in any column, as text or as bytes."""
+    found = "SELECT count(*) FROM {} t WHERE strpos(t::text, :text) > 0 OR strpos(t::text, :hex) > 0"
+    tables = tables_of("core").metadata.sorted_tables
+    return {
+        each.name for each in tables if place.one(found.format(each.fullname), text=value, hex=value.encode().hex())
+    }
+
+
+def store_everywhere(place, job_id, tenant, value):
+    fail(place, job_id, tenant, value)
+    fail(place, f"{job_id}#{'0' * 16}", tenant, value)
+    with place.database.begin() as session:
+        edited = arrival(f"{job_id}~1", tenant=tenant, message=message(job_id, account=value))
+        place.store.inbox.add(session, edited, delay=60)
+    row = {"id": job_id, "tenant": tenant, "text": value, "bytes": value.encode()}
+    key, own = "job_id, consumer, service", ":id, 'billing/pay', 'billing'"
+    for statement in (
+        f"received ({key}, task, source, body) VALUES ({own}, 'pay', 'hook', :bytes)",
+        f"once_fences ({key}, name, run) VALUES ({own}, :text, 1)",
+        f"job_outcomes ({key}, task, tenant, result) VALUES ({own}, 'pay', :tenant, :bytes)",
+        f"job_progress ({key}, task, tenant, run, worker, binding, attempt, message) "
+        f"VALUES ({own}, 'pay', :tenant, 1, 'w', true, 1, :text)",
+    ):
+        place.run(f"INSERT INTO core.{statement}", **row)
+
+
+@pytest.mark.parametrize("subject", [("--job-id", "a.1"), ("--tenant", "acme")])
+def test_no_copy_remains_and_the_log_verifies(place, shell, subject):
+    store_everywhere(place, "a.1", "acme", "erase-me")
+    for job_id in ("b", "a.10", "ax1"):
+        store_everywhere(place, job_id, "globex", "keep-me")
+    shell("audit", "seal")
+    everywhere, command = tables_with(place, "erase-me"), ("erase", *subject, "--reason", "request 17")
+    assert len(everywhere) >= 8
+    assert shell.json(*command) | {"dead_letters": 2, "audit_messages": 2, "waiting": 1} == shell.json(*command)
+    assert "--unfinished" in shell(*command, "--yes", code=1).stderr
+    assert tables_with(place, "erase-me") == everywhere
+
+    code = 4 if "--tenant" in subject else 0  # the other received messages might be this tenant's too
+    assert shell.json(*command, "--yes", "--unfinished", code=code)["dead_letters"] == 3
+    assert (tables_with(place, "erase-me"), tables_with(place, "keep-me")) == (set(), everywhere | {"cause_tenants"})
+    assert place.one("SELECT count(*) FROM core.dead_letters") == 6
+    assert place.state("a.1") == "dead"
+    shell("audit", "seal")
+    assert "no differences" in shell("audit", "verify").stdout
+    assert shell.json("audit", "list", "--action", "erased")["audit"][-1]["note"] == "request 17"
+    assert shell.json(*command, "--yes", code=code)["dead_letters"] == 0
+
+
+def test_attachments_are_deleted_unless_another_job_needs_them(place, tmp_path):
+    with closing(Shell(place.url, attach_store=f"file://{tmp_path}")) as shell:
+        own, shared = (
+            {
+                "harness_attached": hashlib.sha256(b"x").hexdigest(),
+                "size": 1,
+                "url": shell.harness.attachments.put(b"x"),
+            }
+            for _ in range(2)
+        )
+        fail(place, "a", "acme", "x", report=own, logo=shared)
+        fail(place, "b", "globex", "x", logo=shared)
+        erased = shell.json("erase", "--job-id", "a", "--reason", "x", "--unfinished", "--yes", code=4)
+    assert (erased["attachments"], shared["url"] in json.dumps(erased["remains"])) == (1, True)
+    assert [f"file://{path}" for path in tmp_path.rglob("*.attached")] == [shared["url"]]
+
+
+def test_retention_needs_its_grant_and_erases_only_old_messages(place, worker_role):
+    for job_id in ("old", "new"):
+        fail(place, job_id, None, f"{job_id}-value")
+    place.run(
+        "SET LOCAL session_replication_role = replica; "
+        "UPDATE core.audit_log SET at = at - interval '31 days' WHERE job_id = 'old'"
+    )
+    role, url = worker_role
+    with closing(Shell(url, audit_messages_ttl="30d")) as shell:
+        shell("audit", "seal")
+        assert "owns the tables" in shell("erase", "--tenant", "x", "--reason", "x", "--yes", code=1).stderr
+        shell("prune", code=4)
+        place.run(shell("migrate", "--grants", role).stdout)
+        shell("prune")
+        assert ["audit_messages" in tables_with(place, f"{age}-value") for age in ("old", "new")] == [False, True]
+        assert "no differences" in shell("audit", "verify").stdout
+
+
+@pytest.fixture
+def worker_role(place):
+    """Provide the name and URL of a role with the usual grants."""
+    role = f"worker_{place.one('SELECT current_database()')}"
+    place.run(f"CREATE ROLE {role} LOGIN PASSWORD 'dummy'; {'; '.join(grants('core', role))}")
+    yield role, make_url(place.url).set(username=role, password="dummy").render_as_string(hide_password=False)
+    place.run(f"DROP OWNED BY {role}; DROP ROLE {role}")
