@@ -77,7 +77,9 @@ nav:
       - Monitoring: howto/metrics.md
       - Alerts: howto/alerts.md
       - Console: howto/console.md
+      - Console access: howto/console-access.md
       - Audit log: howto/audit.md
+      - Erasing data: howto/erasure.md
   - Concepts:
       - Guarantees: explanation/guarantees.md
       - Limits and alternatives: explanation/limits.md
