@@ -16,7 +16,8 @@ FENCE = text("INSERT INTO bench.seen (job_id) VALUES (:job_id) ON CONFLICT DO NO
 
 def unfenced(app: Celery) -> None:
     """A plain task. A message delivered twice takes effect twice."""
-    register(app.task, *committing(new_engine()), **RETRIES)
+    credit, accident = committing(new_engine())
+    register(app.task, credit, accident, **RETRIES)
 
 
 def committing(engine: Engine) -> tuple[Callable[..., None], Callable[..., None]]:
