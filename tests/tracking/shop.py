@@ -35,8 +35,9 @@ class Shop:
         if pickle:
             settings["accept_content"] = ["json", "pickle"]
             self.environment["C_FORCE_ROOT"] = "1"  # CI runs as root; the broker is the test's own
-        # That variable and gevent's patches take effect on import, and the baseline must not import the harness.
-        kind = Worker if pickle or pool == "gevent" or not self.environment["TRACK"] else ForkedWorker
+        # These variables and gevent's patches take effect on import, and the baseline must not import the harness.
+        is_special = pickle or pool == "gevent" or "PYTHONPATH" in self.environment
+        kind = Worker if is_special or not self.environment["TRACK"] else ForkedWorker
         log = self.folder / f"worker{len(self.workers)}.log"
         settings |= {"options": ["-P", pool], "environment": self.environment, "task_default_queue": self.queue}
         worker = kind(self.broker, self.database, log, **settings)
