@@ -19,7 +19,7 @@ READY_FOR_PEERS := $(PEERS)/.ready
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-headline bench-stalls bench-peers bench-relay bench-scale celery-suite docs docs-serve screenshots
+.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-headline bench-stalls bench-peers bench-relay bench-footprint bench-scale celery-suite docs docs-serve screenshots
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -92,6 +92,9 @@ bench-relay: $(READY) ## Measure the relay's latency and throughput (5 min per b
 	$(BIN)/python -m benchmarks.relay --results benchmarks/RELAY.md
 
 ROWS ?= 10
+bench-footprint: $(READY) ## Count the connections, processes and idle queries of six workers (1 min)
+	$(BIN)/python -m benchmarks.footprint $(ARGS)
+
 bench-scale: $(READY) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
 	$(BIN)/python -m benchmarks.scale --rows $(ROWS)
 

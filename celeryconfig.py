@@ -41,7 +41,7 @@ accept_content = ["json"]
 worker_send_task_events = True
 task_send_sent_event = True
 
-# Each worker starts a relay. Use "off" if you run `celery -A yourapp harness relay` as a separate service.
+# Elected workers start a relay. Use "off" if you run `celery -A yourapp harness relay` as a separate service.
 harness_relay = os.environ.get("HARNESS_RELAY", "worker")
 
 # The port for each worker's metrics and health probes. Needs the `metrics` extra. None disables it.

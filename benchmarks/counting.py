@@ -32,8 +32,6 @@ def microseconds(jobs: int = 100_000) -> float:
         counts.job(consumer, job_id, reply.outcome, reply.cause, reply.times, reply.delay)
         if number % BATCH == 0:
             counts.publish(1, 4)
-            for _ in counts.outward.read():
-                pass
     return (time.process_time() - began - baseline) / jobs * 1e6
 
 

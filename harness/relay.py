@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import tenacity
+from sqlalchemy.orm import Session
 
 from harness.core.errors import HarnessError
 from harness.core.failpoints import failpoint
@@ -28,7 +29,6 @@ from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps, Cursor
 from harness.store.notify import NOTIFY_INTERVAL
 from harness.store.ordering import notify_channel
-from harness.store.pauses import Pause
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
@@ -70,6 +70,7 @@ class Relay:
         caps: Callable[[], Caps] = Caps,
         wake: WakeUp | None = None,
         outside: Callable[[InboxRow], bool] = is_outside,
+        refresh: Callable[[Session], None] = lambda session: None,
         connect: Callable[[], None] | None = None,
         forward: Callable[[], int] = lambda: 0,
         dead_letter: Callable[[InboxRow, Rejected], bool] = lambda row, error: False,
@@ -93,8 +94,8 @@ class Relay:
         self.cursor = Cursor()
         self.reaper = Reaper(database, store, service, run_lease, poll)
         self._last_repaired_key, self._repair_next = "", 0.0
-        #: Called each second with the active pauses.
-        self.on_pauses: Callable[[Sequence[Pause]], None] | None = None
+        #: Called each second, to update what `caps` and `outside` know.
+        self.refresh = refresh
         self._pauses_next = 0.0
         #: After a failed batch, the next one is published row by row.
         self._row_by_row = False
@@ -254,16 +255,14 @@ class Relay:
                 self.store.fence.forget(session, row.key)
 
     def follow_pauses(self) -> None:
-        """Once a second, release resumed rows at their rate and report the active pauses to the worker."""
+        """Once a second, release resumed rows at their rate, and call `refresh`."""
         now = time.monotonic()
         if now < self._pauses_next:
             return
         self._pauses_next = now + PAUSES_EVERY
         with self.database.begin("pauses") as session:
             self.store.pauses.release(session, self.service)
-            pauses = self.store.pauses.in_force(session, self.service)
-        if self.on_pauses is not None:
-            self.on_pauses(pauses)
+            self.refresh(session)
 
     def repair_order(self) -> int:
         """Wake rows that missed their turn in the next range of ordering keys, and return their number."""

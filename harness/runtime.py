@@ -22,6 +22,7 @@ from harness.core.outcome import Events, JobEvent
 from harness.core.validation import Signature
 from harness.db.adapters import Adapters
 from harness.db.database import Database
+from harness.db.turns import SharedConnection
 from harness.delivery.context import Context
 from harness.delivery.renewal import Renewer
 from harness.delivery.types import Delivery, JobSpec
@@ -90,6 +91,11 @@ class Runtime:
         return database
 
     @cached_property
+    def shared(self) -> SharedConnection:
+        """The connection that the threads of a worker's main process share."""
+        return SharedConnection(self.database)
+
+    @cached_property
     def adapters(self) -> Adapters:
         settings = self.settings
         return Adapters(settings.database_url, settings.django_alias, settings.sessions)
@@ -113,7 +119,7 @@ class Runtime:
     @cached_property
     def renewer(self) -> Renewer:
         """Renews the leases of the jobs that this worker is running."""
-        return Renewer(self.database, self.store.holders, self.settings.run_lease)
+        return Renewer(self.shared, self.store.holders, self.settings.run_lease)
 
     @cached_property
     def attachments(self) -> Attachments:
@@ -188,6 +194,7 @@ class Runtime:
 
     def close(self) -> None:
         """Close this process's connections."""
+        self.__dict__.pop("shared", None)
         if "adapters" in self.__dict__:
             self.__dict__.pop("adapters").dispose()
         with contextlib.suppress(KeyError):

@@ -186,7 +186,10 @@ class Settings(BaseModel):
         False,
         description="Retry a `NameError` or a call with wrong arguments, instead of failing immediately.",
     )
-    relay: Literal["worker", "off"] = Field("worker", description="Whether each worker starts a relay.")
+    relay: Literal["worker", "off"] = Field("worker", description="Whether an elected worker starts a relay.")
+    elected: PositiveInt | None = Field(
+        2, description="The number of workers that run the relay, receiver and watch. None means every worker."
+    )
     relay_poll: PositiveFloat = Field(0.5, description="Seconds between polls of an idle relay.")
     notify: bool = Field(True, description="Wake the relays with NOTIFY after an enqueue commits.")
     relay_batch: PositiveInt = Field(100, description="Maximum rows that a relay leases per poll.")
@@ -218,9 +221,9 @@ class Settings(BaseModel):
         6 * 3600.0, description="Upper limit of `harness_lease` as it doubles, in seconds."
     )
     receive: Literal["worker", "off"] = Field(
-        "worker", description="Whether each worker starts a receiver for the app's sources."
+        "worker", description="Whether an elected worker starts a receiver for the app's sources."
     )
-    watch: Literal["worker", "off"] = Field("worker", description="Whether each worker starts a watch process.")
+    watch: Literal["worker", "off"] = Field("worker", description="Whether an elected worker starts a watch process.")
     metrics_port: int | None = Field(
         None,
         ge=0,

@@ -25,7 +25,8 @@ TABLES = {
     "alert_deliveries": "The outbox of alert notifications, per channel.",
     "alert_mutes": "Muted alert subjects. Causes are muted in `causes`.",
     "console_tokens": "Console tokens and sessions. Secrets are stored as hashes.",
-    "workers": "The latest status of each worker, for the console. Kept for a day.",
+    "workers": "The latest status of each worker, for the console. Kept for a day. The service name followed by "
+    "`/elected` holds the elected workers, and by `/tasks` the tasks that workers import.",
     "job_counts": "Completed and retried jobs per five minutes, for the console. Kept for a day.",
     "job_progress": "The latest run of each job with [`status=True`](../howto/status.md). Pruned "
     "`harness_processed_ttl` after the job has ended.",

@@ -178,7 +178,43 @@ def publisher() -> Drawing:
     return d
 
 
-DRAWINGS = (life, race, crash, states, publisher, peers.chart, throughput.chart)
+def processes() -> Drawing:
+    d = Drawing(
+        "processes",
+        760,
+        350,
+        "The processes of a worker",
+        "A worker's main process takes messages from the broker and hands them to its pool processes, each of which "
+        "has one connection to PostgreSQL. Threads of the main process share one more. Only an elected worker also "
+        "runs a relay, with two connections, a watch process and, if the app has sources, a receiver.",
+    )
+    d.box(10, 56, 90, 44, "broker")
+    d.box(140, 12, 460, 190, kind="frame")
+    d.label(152, 31, "every worker", at="start", soft=True)
+    d.box(155, 46, 170, 64, "main process", "receives, acknowledges")
+    d.box(405, 46, 180, 64, "pool processes", "run jobs and tasks")
+    d.box(155, 130, 430, 56, "threads of the main process", "pauses, election, leases, tracking, metrics and probes")
+    d.arrow((100, 78), (155, 78))
+    d.arrow((325, 68), (405, 68))
+    d.label(365, 61, "job", soft=True)
+    d.arrow((405, 88), (325, 88))
+    d.label(365, 104, "outcome", soft=True)
+    d.arrow((240, 110), (240, 130), head=False)
+    d.box(140, 226, 460, 110, kind="frame")
+    d.label(152, 245, "two elected workers of each service", at="start", soft=True)
+    d.box(155, 262, 130, 56, "relay", "publishes due jobs", kind="good")
+    d.box(300, 262, 140, 56, "watch", "alerts, maintenance", kind="good")
+    d.box(455, 262, 130, 56, "receiver", "if there are sources", kind="good")
+    d.arrow((155, 290), (55, 290), (55, 100))
+    d.box(660, 46, 95, 272, "PostgreSQL")
+    for x, y, connections in ((585, 78, "1 each"), (585, 158, "1"), (600, 290, "3 or 4")):
+        d.arrow((x, y), (660, y))
+        d.label(628, y - 7, connections, soft=True)
+    d.label(755, 31, "connections", at="end", soft=True)
+    return d
+
+
+DRAWINGS = (life, processes, race, crash, states, publisher, peers.chart, throughput.chart)
 
 
 def files() -> dict[str, str]:

@@ -25,6 +25,8 @@ SENT_AT = "harness_sent_at"
 TENANT = "harness_tenant"
 #: The source that ingested the message.
 SOURCE = "harness_source"
+#: On a plain task that has waited its turn under a pause: the run to which that applies. A retry copies the headers.
+RELEASED = "harness_released"
 
 # Headers that the relay adds to one dispatch. They are not stored.
 CONSUMER = "harness_consumer"
@@ -182,6 +184,20 @@ def get_priority(message: Message) -> int:
     """Return a message's priority, or 0 if it has none that can be stored."""
     priority = message.properties.get("priority")
     return priority if type(priority) is int and -32_768 <= priority <= 32_767 else 0
+
+
+def mark_released(headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a plain task's headers, marked so that a throttle lets this run through."""
+    return {**headers, RELEASED: _name_run(headers)}
+
+
+def is_released(headers: Mapping[str, Any]) -> bool:
+    """Return whether `mark_released` was applied to this run of a task."""
+    return bool(headers.get(RELEASED) == _name_run(headers))
+
+
+def _name_run(headers: Mapping[str, Any]) -> str:
+    return f"{headers.get('id')} {headers.get('retries') or 0}"
 
 
 def get_job_id(received: BrokerMessage) -> str:

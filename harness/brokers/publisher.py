@@ -42,6 +42,8 @@ REPLY_TIMEOUT, CONNECT_TIMEOUT = 30.0, 5.0
 MAX_BYTES, MAX_MESSAGES = 4 << 20, 1000
 #: Errors for a message that the broker's protocol cannot encode, such as an integer header above 64 bits.
 ENCODING_ERRORS = (TypeError, ValueError, OverflowError, struct.error, FrameSyntaxError)
+#: The properties that a message keeps when it is resent. With SQS's MessageDeduplicationId, FIFO queues would drop it.
+KEPT_PROPERTIES = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id", "MessageGroupId")
 #: The stored error type for `raise Reject(requeue=True)`.
 _REJECTED = type_name(Reject())
 
@@ -145,9 +147,7 @@ def publish_row(producer: Producer, row: InboxRow) -> None:
     """
     failpoint("relay_leased", row.job_id)
     message = row.message
-    # Not SQS's MessageDeduplicationId: a FIFO queue would drop the retry as a duplicate.
-    kept = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id", "MessageGroupId")
-    properties = {name: value for name, value in message.properties.items() if name in kept and value is not None}
+    properties = {name: value for name in KEPT_PROPERTIES if (value := message.properties.get(name)) is not None}
     producer.publish(
         message.body,
         exchange="",

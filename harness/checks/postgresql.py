@@ -1,6 +1,6 @@
 """Checks of PostgreSQL's schema, privileges, clock and durability."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from harness.checks.facts import Facts
 from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
@@ -233,7 +233,7 @@ def session_timeouts(facts: Facts) -> Iterator[Observation]:
 
 
 @check(
-    "`max_connections`, limits of role and database; `worker_concurrency`, `harness_pool_size`",
+    "`max_connections`, limits of role and database; running workers, `worker_concurrency`, `harness_pool_size`",
     Diagnosis(
         Severity.warning,
         means="Processes that cannot connect hold their jobs and then requeue them. Work stalls, but nothing is lost.",
@@ -253,13 +253,29 @@ def connections(facts: Facts) -> Iterator[Observation]:
     reserved = sum(int(server.setting(n) or 0) for n in ("superuser_reserved_connections", "reserved_connections"))
     limits = [limit for limit in (server.role_limit, server.database_limit) if limit >= 0]
     available = min([int(server.setting("max_connections") or 0) - reserved, *limits])
-    processes = facts.concurrency if facts.pool == "prefork" else 1
-    # The relay needs two connections. The watch process and the receiver need one each.
-    receivers = bool(facts.harness.sources) and facts.settings.receive == "worker"
-    sidecars = 2 * (facts.settings.relay == "worker") + receivers + (facts.settings.watch == "worker")
-    needed = processes * facts.settings.pool_size + sidecars
+    workers = server.workers if len(server.workers) > 1 else (facts.concurrency,)
+    needed = _count_connections(facts, workers)
+    who = "One worker" if len(workers) == 1 else f"The {len(workers)} running workers"
+    what = f"{who} may open {needed} connections, and PostgreSQL limits this role to {available}."
     if needed > available:
-        yield f"One worker may open {needed} connections, and PostgreSQL limits this role to {available}."
+        yield what
+    elif len(workers) > 1:
+        yield NOTE, what
+
+
+def _count_connections(facts: Facts, workers: Sequence[int]) -> int:
+    """Return the connections of workers with these concurrencies while all are busy. See docs/howto/deploy.md."""
+    settings = facts.settings
+    # A process opens a second connection for a moment: to record a retry, or beside the job's transaction.
+    has_steps = any(job.steps for job in facts.harness.jobs().values())
+    per_job = 2 if settings.database is not None or settings.sessions is not None or has_steps else 1
+    if facts.pool == "prefork":
+        for_jobs = sum(workers) * (per_job - 1 + settings.pool_size)
+    else:
+        for_jobs = per_job * (sum(workers) if facts.pool == "threads" else len(workers))
+    receivers = bool(facts.harness.sources) and settings.receive == "worker"
+    sidecars = (1 + settings.notify) * (settings.relay == "worker") + (settings.watch == "worker") + receivers
+    return for_jobs + len(workers) + sidecars * min(len(workers), settings.elected or len(workers))
 
 
 @check(

@@ -173,9 +173,9 @@ def relay_seen(facts: Facts) -> Iterator[Observation]:
     if facts.settings.relay == "off":
         yield f'{seen}, and harness_relay = "off"{waiting}.'
     elif server.overdue and server.overdue_by > 60:
-        yield f"{seen}{waiting}. Each worker starts one, so no worker of this service is running."
+        yield f"{seen}{waiting}. Workers elect one of them to run it, so no worker of this service is running."
     else:
-        yield NOTE, f"{seen}. Each worker starts one."
+        yield NOTE, f"{seen}. Workers elect one of them to run it."
 
 
 @check(

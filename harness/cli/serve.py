@@ -25,7 +25,7 @@ LEVELS = click.Choice(["debug", "info", "warning", "error"], case_sensitive=Fals
 def relay(loglevel: str) -> None:
     """Publish due inbox rows to the broker.
 
-    Each worker starts a relay unless harness_relay = "off". Any number can run concurrently. Runs until SIGTERM or
+    Elected workers start a relay unless harness_relay = "off". Any number can run concurrently. Runs until SIGTERM or
     Ctrl-C.
     """
     harness = current_harness()
@@ -48,8 +48,8 @@ def relay(loglevel: str) -> None:
 def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel: str) -> None:
     """Ingest messages from the app's sources.
 
-    Each message is stored, then acknowledged. Each worker starts a receiver unless harness_receive = "off", and any
-    number can run concurrently. On SIGTERM or Ctrl-C it stores the messages it holds and exits. It logs "receive:
+    Each message is stored, then acknowledged. Elected workers start a receiver unless harness_receive = "off", and
+    any number can run concurrently. On SIGTERM or Ctrl-C it stores the messages it holds and exits. It logs "receive:
     ready" once it is consuming.
 
     Webhooks need a separate process with --http.
@@ -83,8 +83,8 @@ def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel
 def watch(loglevel: str) -> None:
     """Run alerting, bulk operations and audit sealing.
 
-    Each worker starts this process unless harness_watch = "off". Any number can run concurrently. Runs until SIGTERM or
-    Ctrl-C.
+    Elected workers start this process unless harness_watch = "off". Any number can run concurrently. Runs until SIGTERM
+    or Ctrl-C.
     """
     harness = current_harness()
     harness.app.log.setup(loglevel=loglevel.upper(), redirect_stdouts=False)

@@ -3,7 +3,7 @@
 import inspect
 import os
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -47,6 +47,15 @@ class AppSessions:
 
     def __init__(self, value: Any) -> None:
         self._value, self._evaluated, self._pid = value, None, os.getpid()
+        #: The process and engine for which `drop_inherited` has run.
+        self._own_engine: tuple[int, Engine] | None = None
+
+    def drop_inherited(self) -> None:
+        """Give a new pool process its own pool. Doing so at its first job would strand what plain tasks had opened."""
+        with suppress(ConfigError):  # it is bound later
+            if (source := _inspect(self._value)) is not None:
+                source.bind.engine.dispose(close=False)
+                self._own_engine = os.getpid(), source.bind.engine
 
     def resolve(self) -> SessionSource:
         """Return the current session source. Raises ConfigError if the setting does not lead to a usable engine."""
@@ -68,9 +77,9 @@ class AppSessions:
         if dialect.name != "postgresql" or dialect.driver not in _SUPPORTED_DRIVERS:
             drivers = ", ".join(_SUPPORTED_DRIVERS)
             raise ConfigError(f"sessions must use PostgreSQL with {drivers}, got {dialect.name}+{dialect.driver}.")
-        if forked:
+        if forked and self._own_engine != (os.getpid(), source.bind.engine):
             source.bind.engine.dispose(close=False)  # a fence must not be written on a socket shared with the parent
-            self._pid = os.getpid()
+        self._pid = os.getpid()
         return source
 
     def create_database(self, pool_size: int) -> Database:

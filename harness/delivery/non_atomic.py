@@ -17,6 +17,7 @@ from harness.core.errors import UsageError
 from harness.core.failure import Failure, Kind, Reason, classify, matches
 from harness.core.outcome import Deferred, Outcome, Stale
 from harness.db.direct import DirectSql
+from harness.db.turns import SharedConnection
 from harness.delivery import leases
 from harness.delivery.attempt import FencedAttempt, Interrupted
 from harness.delivery.claims import ClaimedAttempt, as_unknown
@@ -166,7 +167,7 @@ class EagerNonAtomicAttempt(FencedAttempt):
         lock, self.lock = self.lock, None
         if refused := self.open().run(self.admit):
             return refused
-        renewer = Renewer(context.database, context.store.holders, context.limits.run_lease)
+        renewer = Renewer(SharedConnection(context.database), context.store.holders, context.limits.run_lease)
         token = CURRENT_ATTEMPT.set(self)
         try:
             if lock is not None:

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from threading import Lock
 from typing import Any
 
-from harness.db.database import Database
 from harness.db.direct import DirectSql
+from harness.db.turns import SharedConnection
 from harness.store.holders import Holders
 
 log = logging.getLogger("harness")
@@ -25,11 +25,11 @@ RETRY_AFTER = 1.0
 class Renewer:
     """Renews the leases of the runs that this process has started or given to its pool.
 
-    The thread exists only while there are any, and connects only once a run has lasted a sixth of its lease.
+    The thread exists only while there are any, and renews only those that have lasted a sixth of their lease.
     """
 
-    def __init__(self, database: Database, holders: Holders, lease: float) -> None:
-        self.database, self.holders, self.lease = database, holders, lease
+    def __init__(self, shared: SharedConnection, holders: Holders, lease: float) -> None:
+        self.shared, self.holders, self.lease = shared, holders, lease
         self._reset()
 
     def _reset(self) -> None:
@@ -38,7 +38,7 @@ class Renewer:
 
     def add(self, claim: int, owner: object) -> None:
         """Renew the leases of a claim until it is removed, or `owner` is garbage collected."""
-        if self.database.test_connection is not None:  # nothing expires in a test's transaction
+        if self.shared.database.test_connection is not None:  # nothing expires in a test's transaction
             return
         if self._pid != os.getpid():
             self._reset()
@@ -54,14 +54,11 @@ class Renewer:
 
     def _run(self) -> None:
         sleep, interval = _get_native("time", "sleep", time.sleep), self.lease / RENEWALS
-        database, failed = self.database.clone(), False
+        failed = False
         while earlier := self._list_runs():
             sleep(min(interval, RETRY_AFTER) if failed else interval)
             if due := earlier & self._runs.keys():
-                failed = not self._renew(database, due, quiet=failed)
-            else:
-                database.dispose()
-        database.dispose()
+                failed = not self._renew(due, quiet=failed)
 
     def _list_runs(self) -> set[int]:
         """Return the claims to renew. If there are none, the thread must end."""
@@ -73,9 +70,9 @@ class Renewer:
             self._is_running = bool(claims)
         return claims
 
-    def _renew(self, database: Database, claims: set[int], *, quiet: bool) -> bool:
+    def _renew(self, claims: set[int], *, quiet: bool) -> bool:
         try:
-            with database.begin("renew_leases") as session:
+            with self.shared.turn(urgent=True) as database, database.begin("renew_leases") as session:
                 if self.holders.is_available(sql := DirectSql.of(session)):
                     self.holders.renew(sql, claims, self.lease)
         except Exception as error:

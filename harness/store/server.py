@@ -12,11 +12,12 @@ from sqlalchemy.orm import Session
 from harness.db.database import Database
 from harness.db.errors import sqlstate
 from harness.store import capabilities
+from harness.store.activity import Activity
 from harness.store.heartbeats import Heartbeat
 from harness.store.key_locks import HeldKey
 from harness.store.outbox import WITH_OUTBOX
 from harness.store.pauses import Pause
-from harness.store.revisions import VERSION_TABLE
+from harness.store.revisions import OLDEST, VERSION_TABLE
 from harness.store.sequences import IdentitySequence, read_sequences
 from harness.store.store import Store
 from harness.store.tables import tables_of
@@ -39,6 +40,7 @@ class Server:
         has_remember: Whether fences can store their retention.
         overdue: The number of overdue inbox rows. The oldest is `overdue_by` seconds late.
         held_keys: Ordering keys that wait for an open transaction.
+        workers: The concurrency of each running worker.
         positions_ahead: The number of ordered jobs whose position is ahead of this server's sequence.
     """
 
@@ -65,6 +67,7 @@ class Server:
     has_standby: bool = False
     has_remember: bool = True
     has_maintenance: bool = False
+    workers: tuple[int, ...] = ()
     pauses: tuple[Pause, ...] = ()
     undelivered_alerts: tuple[tuple[str, int, str], ...] = ()
     denied_alert_tables: tuple[str, ...] = ()
@@ -85,7 +88,7 @@ def read_server(
     try:
         with database.engine.connect() as connection:
             server = _read(connection, schema, service, clock, thorough)
-            if thorough and server.revision is not None and not server.missing_privileges:
+            if thorough and (server.revision or "") >= OLDEST and not server.missing_privileges:
                 session, store = Session(connection), Store.of(schema)
                 held = tuple(store.key_locks.held(session, service))
                 return replace(
@@ -227,6 +230,8 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
         overdue = text(_OVERDUE.format(inbox=tables.inbox.fullname))
         count, seconds = connection.execute(overdue, {"service": service}).one()
         found |= {"overdue": count, "overdue_by": float(seconds)}
+    if (activity := Activity(schema)).exists(session):
+        found["workers"] = tuple(worker["concurrency"] for worker in activity.live_workers(session, service))
     if "pauses" in names:
         found["pauses"] = tuple(store.pauses.in_force(session, service))
     if capabilities.has(session, tables.presence, "SELECT"):

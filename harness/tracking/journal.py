@@ -2,14 +2,13 @@
 
 import itertools
 import logging
-import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
 from uuid import uuid4
 
 from harness.core.text import masked
+from harness.db.turns import call_blocking
 from harness.runtime import Runtime
 from harness.tracking.profile import Collector
 from harness.tracking.writer import Entry, Writer, log_unrecorded
@@ -84,7 +83,7 @@ class Journal:
             for item in items:
                 if isinstance(item, Entry):
                     self._writer.add(item)
-            _call_blocking(self._flush)
+            call_blocking(self._flush)
             for item in items:
                 if not isinstance(item, Entry):
                     item.release()
@@ -95,8 +94,8 @@ class Journal:
                 self._wake.wait(IDLE_INTERVAL if self._idle else BUSY_INTERVAL)
 
     def _flush(self) -> None:
-        # The writer uses two connections, and an attempt may only discover that the server has closed one of them.
-        for is_last_attempt in (False, False, True):
+        # An attempt may only discover that the server has closed the connection.
+        for is_last_attempt in (False, True):
             try:
                 self._writer.flush()
                 break
@@ -117,12 +116,3 @@ class Journal:
                 "Tracking cannot write to PostgreSQL (%s). Tasks keep running, and their failures are kept in memory.",
                 masked(reason)[:300],
             )
-
-
-def _call_blocking(function: Callable[[], None]) -> None:
-    """Call `function` in a native thread under gevent, where the database driver would block every greenlet."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and monkey.is_module_patched("threading"):
-        sys.modules["gevent"].get_hub().threadpool.apply(function)
-    else:
-        function()

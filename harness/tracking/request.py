@@ -21,7 +21,7 @@ from celery.exceptions import Ignore, Retry, Terminated, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.worker.request import Request
 
-from harness.brokers.messages import REPLAY, broker_message, get_job_id, get_recorded_queue
+from harness.brokers.messages import REPLAY, BrokerMessage, broker_message, get_job_id, get_recorded_queue
 from harness.core.failure import Failure, Kind, classify, is_application_file
 from harness.core.totals import TASK_TOTALS
 from harness.store.tracked import Run
@@ -179,11 +179,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
 
     @cached_property
     def _run(self) -> Run:
-        queue = get_recorded_queue(self.message) or self._guess_queue()
-        received = broker_message(self.message, queue, self.hostname, head={"id": self.id})
-        message = received.message
-        if not hasattr(self.message, "raw_body"):  # a custom consumer, whose messages kombu has decompressed
-            message = replace(message, headers={k: v for k, v in message.headers.items() if k != "compression"})
+        received = read_message(self)
         return Run(
             id=self._run_id,
             service=self.journal.harness.settings.service,
@@ -192,15 +188,27 @@ class TrackedRequest(Request):  # type: ignore[misc]
             job_id=get_job_id(received),
             attempt=_parse_count(self.request_dict.get("retries"), 2**31 - 1) + 1,
             letter_id=_parse_count(received.marks.get(REPLAY), 2**63) or None,
-            message=message,
+            message=received.message,
         )
 
-    def _guess_queue(self) -> str:
-        exchange, key = self.delivery_info["exchange"], self.delivery_info["routing_key"]
-        for queue in self.app.amqp.queues.consume_from.values():
-            if exchange and queue.exchange and (queue.exchange.name, queue.routing_key) == (exchange, key):
-                return str(queue.name)
-        return str(key or self.app.conf.task_default_queue)
+
+def read_message(request: Any) -> BrokerMessage:
+    """Return the message of any Celery request, as it was received."""
+    queue = get_recorded_queue(request.message) or _guess_queue(request)
+    received = broker_message(request.message, queue, request.hostname, head={"id": request.id})
+    if hasattr(request.message, "raw_body"):
+        return received
+    # With a custom consumer, kombu has decompressed the body.
+    headers = {name: value for name, value in received.message.headers.items() if name != "compression"}
+    return replace(received, message=replace(received.message, headers=headers))
+
+
+def _guess_queue(request: Any) -> str:
+    exchange, key = request.delivery_info["exchange"], request.delivery_info["routing_key"]
+    for queue in request.app.amqp.queues.consume_from.values():
+        if exchange and queue.exchange and (queue.exchange.name, queue.routing_key) == (exchange, key):
+            return str(queue.name)
+    return str(key or request.app.conf.task_default_queue)
 
 
 class _ReportingTracer:

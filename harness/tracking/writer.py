@@ -3,14 +3,15 @@
 import logging
 import time
 from collections import deque
-from contextlib import suppress
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from sqlalchemy.event import listen
 from sqlalchemy.exc import DataError, SQLAlchemyError
 
 from harness.core.failure import Failure
 from harness.db.errors import DatabaseUnavailable
+from harness.db.turns import autocommit_cursor
 from harness.runtime import Runtime
 from harness.store.tracked import Run
 from harness.tracking.dead_letters import confirm_replay, record_failure, withdraw
@@ -55,8 +56,12 @@ class Writer:
         self._to_delete: dict[str, Run] = {}
         #: Runs that were open during an outage, and may have been presumed lost.
         self._interrupted: set[str] = set()
-        self._connection: Any = None
         self._renew_at = 0.0
+        #: Renewing also deletes rows that a server crash has brought back, so it outlasts the last run.
+        self._renew_until = 0.0
+        # The connection is shared, so another thread may be the one that notices an outage.
+        self._has_lost_connection = False
+        listen(harness.database.engine, "invalidate", self._note_lost_connection)
 
     def add(self, entry: Entry) -> None:
         """Queue a change for the next `flush`."""
@@ -75,19 +80,23 @@ class Writer:
 
     def flush(self) -> None:
         """Write all queued changes and renew the leases if that is due. Safe to call again after an error."""
+        if self._has_lost_connection:
+            self._has_lost_connection = False
+            self._reset()
         try:
-            if time.monotonic() >= self._renew_at:
-                self._renew()
+            self._renew_if_due()
             while self.has_tables and (self._to_insert or self._to_delete):
                 self._sync()
             while self.backlog:
                 self._write(self.backlog[0])
                 self._backlog_bytes -= len(self.backlog.popleft().run.message.body)
-                if time.monotonic() >= self._renew_at:
-                    self._renew()
+                self._renew_if_due()
         except Exception:
             self._reset()
             raise
+
+    def _note_lost_connection(self, *_: object) -> None:
+        self._has_lost_connection = True
 
     def _defer(self, entry: Entry) -> None:
         if len(self.backlog) < MAX_BACKLOG and self._backlog_bytes < MAX_BACKLOG_BYTES:
@@ -96,9 +105,14 @@ class Writer:
         else:
             log_unrecorded(entry, "too many failures are waiting for PostgreSQL")
 
-    def _renew(self) -> None:
+    def _renew_if_due(self) -> None:
+        now = time.monotonic()
+        if self._running or self._to_delete or self.backlog or not self._renew_at:
+            self._renew_until = now + self.timeout / 2
+        if not self._renew_at <= now <= self._renew_until:
+            return
         tracked = self.harness.store.tracked
-        with self.harness.database.begin("renew_runs") as session:
+        with self.harness.shared.turn(urgent=True) as database, database.begin("renew_runs") as session:
             self.has_tables = tracked.is_available(session)
             if self.has_tables:
                 run_ids = {*self._running, *self._to_delete, *(entry.run.id for entry in self.backlog)}
@@ -106,10 +120,8 @@ class Writer:
         self._renew_at = time.monotonic() + self.timeout / 4
 
     def _sync(self) -> None:
-        if self._connection is None:
-            self._connection = self.harness.database.open_unpooled()
         started = list(self._to_insert.values())[:BATCH_SIZE]
-        with self._connection.cursor() as cursor:
+        with self.harness.shared.turn(urgent=True) as database, autocommit_cursor(database) as cursor:
             deleted = self.harness.store.tracked.sync(cursor, started, list(self._to_delete), self.timeout)
         for run in started:
             del self._to_insert[run.id]
@@ -121,7 +133,7 @@ class Writer:
         store, run, event = self.harness.store, entry.run, None
         redelivered = entry.change is Change.redelivered
         try:
-            with self.harness.database.begin("record_run", run.job_id) as session:
+            with self.harness.shared.turn(urgent=True) as database, database.begin("record_run", run.job_id) as session:
                 if self.has_tables:
                     remove = store.tracked.remove_earlier_deliveries if redelivered else store.tracked.remove
                     remove(session, run)
@@ -137,14 +149,11 @@ class Writer:
             # This entry can never be written, and must not block those behind it.
             log_unrecorded(entry, f"it cannot be stored ({type(error).__name__})")
         if event is not None:
-            self.harness.report(event)
+            with self.harness.shared.turn(urgent=True):
+                self.harness.report(event)
 
     def _reset(self) -> None:
-        """Drop the connection, and assume nothing about the rows: a server crash loses the latest writes."""
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            with suppress(Exception):
-                connection.close()
+        """Assume nothing about the rows: a server crash loses the latest writes."""
         self._interrupted |= self._running.keys() - self._to_insert.keys()
         self._to_insert = dict(self._running)
         self._renew_at = 0.0

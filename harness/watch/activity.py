@@ -1,17 +1,16 @@
 """Report a worker's running jobs and totals to the console.
 
-The worker's main process counts in memory and copies a snapshot into shared memory every two seconds. Its watch process
-writes the snapshot to PostgreSQL, so a job never waits for a report and a success still writes only its fence.
+The worker's main process counts in memory and takes a snapshot every two seconds. A thread writes the snapshot to
+PostgreSQL, so a job never waits for a report and a success still writes only its fence.
 """
 
 from __future__ import annotations
 
 import json
-import mmap
+import logging
 import threading
 import time
 import uuid
-import zlib
 from collections import Counter
 from collections.abc import Collection
 from typing import Any
@@ -20,10 +19,15 @@ from harness.admin.queues import get_wait
 from harness.brokers.messages import TENANT, get_recorded_queue
 from harness.core.text import bounded
 from harness.core.totals import TASK_TOTALS
+from harness.db.turns import call_blocking
 from harness.runtime import Runtime
 from harness.store.activity import Activity
 from harness.store.heartbeats import EVERY
 
+log = logging.getLogger("harness")
+
+#: Seconds between reports of a busy worker.
+REPORT_EVERY = 5.0
 #: Maximum number of running jobs, and of queues, in one snapshot.
 MAX_LISTED = 50
 #: Seconds for which an observed queue wait is reported.
@@ -31,18 +35,18 @@ WAIT_TTL = 60.0
 
 
 class WorkerActivity:
-    """The activity of this process's worker. Create it before forking the watch process."""
+    """The activity of this process's worker."""
 
     def __init__(self) -> None:
-        self._shared: mmap.mmap | None = None
+        self._snapshot = ""
         self._totals: Counter[str] = Counter()
         self._waits: dict[str, tuple[float, float]] = {}
         self._lock = threading.Lock()
-        self._run, self._reported, self._reported_at = "", b"", 0.0
+        self._run, self._reported, self._reported_at = "", "", 0.0
 
     def open(self) -> None:
         """Start a new run with zero totals."""
-        self._shared, self._run = mmap.mmap(-1, 1 << 17), uuid.uuid4().hex
+        self._snapshot, self._run = "", uuid.uuid4().hex
         self._totals.clear()
         TASK_TOTALS.clear()
 
@@ -57,8 +61,8 @@ class WorkerActivity:
             self._waits[(message.delivery_info or {}).get("routing_key") or ""] = (wait, time.time())
 
     def publish(self, worker: Any, active: Collection[Any]) -> None:
-        """Copy a snapshot to shared memory. `active` holds Celery's active requests."""
-        if self._shared is None:
+        """Take a snapshot. `active` holds Celery's active requests."""
+        if not self._run:
             return
         now, running = time.time(), []
         for request in sorted(active, key=lambda each: getattr(each, "time_start", None) or now)[:MAX_LISTED]:
@@ -84,22 +88,27 @@ class WorkerActivity:
             "retried": self._totals["deferred"],
             "tasks": TASK_TOTALS.snapshot(),
         }
-        data = zlib.compress(json.dumps(status).encode(), 1)  # its checksum detects a torn read
-        self._shared[: len(data)] = data
+        self._snapshot = json.dumps(status)
 
     def report(self, harness: Runtime) -> None:
         """Write the latest snapshot if it has changed or a heartbeat is due. Does nothing outside a worker."""
-        try:
-            data = zlib.decompress(self._shared[:] if self._shared else b"")
-        except zlib.error:
-            return
-        if data == self._reported and time.monotonic() - self._reported_at < EVERY:
+        data = self._snapshot
+        if not data or (data == self._reported and time.monotonic() - self._reported_at < EVERY):
             return
         activity = Activity(harness.settings.schema_name)
-        with harness.database.begin("activity") as session:
+        with harness.shared.turn() as database, database.begin("activity") as session:
             if activity.exists(session):
                 activity.report(session, harness.settings.service, json.loads(data))
         self._reported, self._reported_at = data, time.monotonic()
 
 
 ACTIVITY = WorkerActivity()
+
+
+def keep_reporting(harness: Runtime, stop: threading.Event) -> None:
+    """Report the worker's activity until `stop` is set."""
+    while not stop.wait(REPORT_EVERY):
+        try:
+            call_blocking(lambda: ACTIVITY.report(harness))
+        except Exception as error:
+            log.debug("Could not report the worker's activity: %r", error)

@@ -1,7 +1,7 @@
-"""Worker metrics for `harness_metrics_port`, aggregated in the main process and served by the watch process.
+"""Worker metrics for `harness_metrics_port`, aggregated and served in the main process.
 
-Job outcomes come from pool replies (`WorkerCounts.job`), other events from `EventCounter`. They travel through
-non-blocking pipes; anything that does not fit is sent later.
+Job outcomes come from pool replies (`WorkerCounts.job`), other events from `EventCounter`. Those travel through a
+non-blocking pipe; anything that does not fit is sent later.
 """
 
 import json
@@ -69,53 +69,38 @@ class Histogram:
 
 
 class Counts:
-    """Metric values and histograms by key. `unsent` holds the keys that changed since they were last sent."""
+    """Metric values and histograms by key."""
 
     def __init__(self) -> None:
         self.numbers: dict[Key, float] = {}
         self.histograms: dict[Key, Histogram] = {}
-        self.unsent: set[Key] = set()
 
     def add(self, key: Key, amount: float = 1) -> None:
         self.numbers[key] = self.numbers.get(key, 0) + amount
-        self.unsent.add(key)
-
-    def set(self, key: Key, value: float) -> None:
-        self.numbers[key] = value
-        self.unsent.add(key)
 
     def observe(self, key: Key, seconds: float, job_id: str = "", at: float = 0.0) -> None:
         found = self.histograms.get(key)
         if found is None:
             found = self.histograms[key] = Histogram()
         found.add(max(0.0, seconds), job_id, at)
-        self.unsent.add(key)
 
-    def send(self, pipe: "Pipe", *, forget: bool = False) -> None:
-        """Write changed values until the pipe is full. With `forget`, send deltas."""
-        for key in list(self.unsent):
+    def send(self, pipe: "Pipe") -> None:
+        """Write and forget the values, until the pipe is full."""
+        for key in [*self.numbers, *self.histograms]:
             if not pipe.write(self._line(key)):
                 return
-            self.unsent.discard(key)
-            if forget:
-                self.numbers.pop(key, None)
-                self.histograms.pop(key, None)
+            self.numbers.pop(key, None)
+            self.histograms.pop(key, None)
 
-    def read(self, pipe: "Pipe", *, add: bool = False) -> None:
-        """Read totals from the pipe, or deltas with `add`."""
+    def read(self, pipe: "Pipe") -> None:
+        """Add the values that other processes have sent."""
         for key, value in pipe.read():
             if isinstance(value, list):
                 counts, total, exemplars = value
                 new = Histogram(counts, total, {int(bucket): tuple(one) for bucket, one in exemplars.items()})
-                if add and (old := self.histograms.get(tuple(key))) is not None:
-                    old.merge(new)
-                else:
-                    self.histograms[tuple(key)] = new
-                self.unsent.add(tuple(key))
-            elif add:
-                self.add(tuple(key), value)
+                self.histograms.setdefault(tuple(key), Histogram()).merge(new)
             else:
-                self.set(tuple(key), value)
+                self.add(tuple(key), value)
 
     def _line(self, key: Key) -> bytes:
         if (found := self.histograms.get(key)) is None:
@@ -125,12 +110,13 @@ class Counts:
 
 
 class Pipe:
-    """A non-blocking pipe of JSON lines between forked processes."""
+    """A non-blocking pipe of JSON lines between processes. `ends` are the descriptors of an inherited one."""
 
-    def __init__(self) -> None:
-        self.reader, self.writer = os.pipe()
-        os.set_blocking(self.reader, False)
-        os.set_blocking(self.writer, False)
+    def __init__(self, ends: tuple[int, int] | None = None) -> None:
+        self.reader, self.writer = ends or os.pipe()
+        if ends is None:
+            os.set_blocking(self.reader, False)
+            os.set_blocking(self.writer, False)
 
     def write(self, line: bytes) -> bool:
         """Write a line atomically, or return False if the pipe is full. Oversized lines are dropped."""
@@ -164,10 +150,11 @@ class WorkerCounts(Counts):
     def __init__(self, service: str) -> None:
         super().__init__()
         self.service = service
-        self.inward, self.outward = Pipe(), Pipe()
-        #: Histograms per consumer, in `JOB_HISTOGRAMS` order, and the consumers with unsent changes.
+        self.inward = Pipe()
+        #: The monotonic time of the event loop's last tick, or None while the loop may block.
+        self.last_tick: float | None = None
+        #: Histograms per consumer, in `JOB_HISTOGRAMS` order.
         self._histograms: dict[str, list[Histogram]] = {}
-        self._measured: set[str] = set()
         # The threads pool replies concurrently.
         self._lock = threading.Lock()
 
@@ -203,7 +190,6 @@ class WorkerCounts(Counts):
                     histogram.total += seconds
                     if has_exemplar:
                         histogram.exemplars[bucket] = (job_id, seconds, at)
-            self._measured.add(consumer)
 
     def _make_histograms(self, consumer: str) -> list[Histogram]:
         keys = [(name, self.service, consumer) for name in JOB_HISTOGRAMS]
@@ -211,31 +197,32 @@ class WorkerCounts(Counts):
         return made
 
     def publish(self, busy: int, size: int, *, blocks_event_loop: bool = False) -> None:
-        """Merge the other processes' counts and send the totals to the watch process.
+        """Merge the other processes' counts and record the use of the pool.
 
         The event loop calls this every two seconds, which doubles as its liveness signal. A solo worker
         (`blocks_event_loop`) may block the loop.
         """
         with self._lock:
-            self.read(self.inward, add=True)
-            self.unsent.update((name, self.service, consumer) for consumer in self._measured for name in JOB_HISTOGRAMS)
-            self._measured.clear()
-            self.set((POOL, self.service, "busy"), busy)
-            self.set((POOL, self.service, "idle"), max(0, size - busy))
-            self.outward.write(json.dumps([[LAST_TICK], MAY_BLOCK if blocks_event_loop else time.monotonic()]).encode())
-            self.send(self.outward)
+            self.read(self.inward)
+            self.numbers[POOL, self.service, "busy"] = busy
+            self.numbers[POOL, self.service, "idle"] = max(0, size - busy)
+        self.last_tick = None if blocks_event_loop else time.monotonic()
 
     def connects(self) -> None:
         """Suspend the liveness check while the worker connects to the broker."""
-        self.outward.write(json.dumps([[LAST_TICK], MAY_BLOCK]).encode())
+        self.last_tick = None
 
-    def send_all_again(self) -> None:
-        """Resend every total to a restarted watch process."""
-        self.unsent = {*self.numbers, *self.histograms}
-
-
-#: Not a metric: the monotonic time of the event loop's last tick, or MAY_BLOCK.
-LAST_TICK, MAY_BLOCK = "turned", -1.0
+    def snapshot(self) -> Counts:
+        """Return a copy of the totals, so that the event loop does not wait while a scrape formats them."""
+        copy = Counts()
+        with self._lock:
+            self.read(self.inward)
+            copy.numbers = self.numbers.copy()
+            copy.histograms = {
+                key: Histogram(each.counts.copy(), each.total, each.exemplars.copy())
+                for key, each in self.histograms.items()
+            }
+        return copy
 
 
 class EventCounter:
@@ -258,8 +245,8 @@ class EventCounter:
         if isinstance(event, outcome.Relayed):
             for seconds in event.delays:
                 self.counts.observe((RELAY_DELAY, event.service), seconds)
-        if self.counts.unsent:
-            self.counts.send(self.pipe, forget=True)
+        if self.counts.numbers or self.counts.histograms:
+            self.counts.send(self.pipe)
 
 
 def _counted(event: Event) -> Iterable[tuple[Key, float]]:

@@ -35,16 +35,22 @@ def check_health(harness: Runtime) -> list[Part]:
     """Check the database, tables, relay, receivers, alert loop and broker. Unknown counts as unhealthy."""
     database = harness.database.clone(connect_timeout=TIMEOUT)
     try:
-        with database.begin("health") as session:
-            session.execute(text(f"SET LOCAL statement_timeout = '{TIMEOUT}s'"))
-            parts = [Part("database", True, "reachable"), *_tables(harness, session)]
-    except (DatabaseUnavailable, DBAPIError) as error:
-        parts = [Part("database", False, _first_line(error))]
-    else:
-        parts += _publishing(harness, database)
+        parts = check_database(harness, database)
+        # This is not part of /ready: one stuck message must not block a rollout.
+        publishing = _publishing(harness, database) if parts[0].well else []
+        return [*parts, *publishing, check_broker(harness)]
     finally:
         database.dispose()
-    return [*parts, _broker(harness)]
+
+
+def check_database(harness: Runtime, database: Database) -> list[Part]:
+    """Check everything but the broker, on a connection of `database`."""
+    try:
+        with database.begin("health") as session:
+            session.execute(text(f"SET LOCAL statement_timeout = '{TIMEOUT}s'"))
+            return [Part("database", True, "reachable"), *_tables(harness, session)]
+    except (DatabaseUnavailable, DBAPIError) as error:
+        return [Part("database", False, _first_line(error))]
 
 
 def _tables(harness: Runtime, session: Session) -> list[Part]:
@@ -85,7 +91,8 @@ def _heartbeat(name: str, seen: list[Heartbeat]) -> Part:
     return Part(name, age <= MAX_HEARTBEAT_AGE, f"seen {age:.0f} s ago")
 
 
-def _broker(harness: Runtime) -> Part:
+def check_broker(harness: Runtime) -> Part:
+    """Check that the broker accepts a connection."""
     try:
         with harness.app.connection_for_read(connect_timeout=TIMEOUT) as connection:
             connection.ensure_connection(max_retries=1, interval_start=0, timeout=TIMEOUT)

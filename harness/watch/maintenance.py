@@ -1,5 +1,6 @@
 """Run the maintenance tasks from the watch process when beat does not."""
 
+import hashlib
 import logging
 from collections.abc import Callable
 
@@ -26,18 +27,28 @@ def get_intervals(harness: Runtime) -> dict[str, float]:
     return {task: interval for task, interval in intervals.items() if interval is not None}
 
 
+def get_replayable(harness: Runtime) -> list[str]:
+    """Return the consumers for which this app has a `can_replay` to ask."""
+    jobs = [job.consumer for job in harness.jobs().values() if job.can_replay]
+    return sorted(jobs + [source.spec.consumer for source in harness.sources.values() if source.job.spec.can_replay])
+
+
 def run_if_overdue(harness: Runtime, task: str) -> bool:
     """Run a maintenance task unless beat or another watch process has run it in time. Return whether it ran."""
     store, service, interval = harness.store, harness.settings.service, get_intervals(harness)[task]
+    claim = task
+    if task == REPLAY and (replayable := get_replayable(harness)):
+        # A process that imports other jobs cannot sweep for these, so it must not take their turn.
+        claim += ":" + hashlib.sha256(ascii(replayable).encode()).hexdigest()[:12]
     with harness.database.begin("claim_maintenance") as session:
         if not store.maintenance.is_available(session):
             return False
-        store.maintenance.register(session, service, task, interval)
+        store.maintenance.register(session, service, claim, interval)
         beat_is_on_time = any(
             (seen.role, seen.name) == (BEAT, task) and seen.age < OVERDUE_INTERVALS * interval
             for seen in store.heartbeats.seen(session, service)
         )
-        if beat_is_on_time or not store.maintenance.claim(session, service, task, interval):
+        if beat_is_on_time or not store.maintenance.claim(session, service, claim, interval):
             return False
     log.debug("watch: running %s in place of beat", task)
     _, run = _TASKS[task]

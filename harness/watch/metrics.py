@@ -27,6 +27,7 @@ from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store import counts
+from harness.store.activity import Activity
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, parse_receiver_name
 from harness.store.ordering import MAX_COUNTED
 from harness.watch.counters import OTHERS
@@ -109,7 +110,7 @@ WORKERS = MetricSpec(
     "harness_workers",
     "presence",
     ("service",),
-    'Workers whose watch process was seen in the last minute. Excludes those with `harness_watch = "off"`.',
+    'Workers that have reported in the last minute. Excludes those with `harness_watch = "off"`.',
 )
 FENCES = MetricSpec("harness_fences", "processed_jobs", ("schema",), "Estimated number of fences, across all services.")
 UNSEALED = MetricSpec(
@@ -360,17 +361,20 @@ class Tables:
         sweeps = {"harness.prune": settings.prune_every, "harness.replay": settings.replay_every}
         never = {(RELAY, ""), *((BEAT, task) for task, every in sweeps.items() if every is not None)}
         never |= {(RECEIVER, source) for source in self.harness.sources}
-        workers = 0
+        activity, workers = Activity(self._schema), set[str]()
+        if activity.exists(session):
+            workers.update(worker["name"] for worker in activity.live_workers(session, self._service))
         for seen in heartbeats.seen(session, self._service):
             if seen.role == WATCH:
-                workers += "@" in seen.name and seen.age <= MAX_HEARTBEAT_AGE
+                if "@" in seen.name and seen.age <= MAX_HEARTBEAT_AGE:
+                    workers.add(seen.name)
                 continue
             name, host = {RELAY: ("", seen.name), RECEIVER: parse_receiver_name(seen.name)}.get(
                 seen.role, (seen.name, "")
             )
             never.discard((seen.role, name))
             yield HEARTBEAT, (self._service, seen.role, name, host), seen.age
-        yield WORKERS, (self._service,), workers
+        yield WORKERS, (self._service,), len(workers)
         yield from ((HEARTBEAT, (self._service, *who, ""), math.inf) for who in sorted(never))
 
     def _fences(self, session: Session) -> Iterator[Sample]:

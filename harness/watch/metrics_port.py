@@ -1,16 +1,17 @@
-"""A worker's `harness_metrics_port`, served from memory by its watch process.
+"""A worker's `harness_metrics_port`, served from memory by threads of its main process.
 
 /metrics has the worker's counters, /live checks its event loop, and /ready checks the service's health.
 """
 
 import json
 import logging
-import select
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from socketserver import ThreadingMixIn
 from typing import Any
+from weakref import WeakSet
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 from prometheus_client import CollectorRegistry, make_wsgi_app
@@ -18,10 +19,12 @@ from prometheus_client.core import CounterMetricFamily, Exemplar, GaugeMetricFam
 from prometheus_client.registry import Collector
 
 from harness.core.failure import Kind, Reason
+from harness.db.sockets import detach
+from harness.db.turns import call_blocking
 from harness.runtime import Runtime
 from harness.watch import counters
-from harness.watch.counters import BUCKETS, LAST_TICK, MAY_BLOCK, Counts, Histogram, Key, Pipe
-from harness.watch.health import Part, check_health
+from harness.watch.counters import BUCKETS, Histogram, Key, WorkerCounts
+from harness.watch.health import Part, check_broker, check_database
 from harness.watch.metrics import MetricSpec
 
 log = logging.getLogger("harness")
@@ -30,6 +33,8 @@ log = logging.getLogger("harness")
 STUCK = 60.0
 #: Interval and maximum age of the /ready checks, in seconds.
 CHECK_EVERY, MAX_CHECK_AGE = 10.0, 60.0
+#: Seconds between checks of healthy tables and heartbeats. The worker notices an outage sooner by itself.
+RECHECK_HEALTHY = 30.0
 #: Seconds between attempts to bind a port that is in use.
 REBIND_EVERY = 15.0
 
@@ -76,8 +81,8 @@ HISTOGRAMS = (*counters.JOB_HISTOGRAMS, counters.RELAY_DELAY, counters.SOURCE_DE
 class WorkerMetrics(Collector):
     """Collect one worker's counters. Known label sets start at zero."""
 
-    def __init__(self, harness: Runtime, counts: Counts, lock: threading.Lock) -> None:
-        self.counts, self._lock = counts, lock
+    def __init__(self, harness: Runtime, counts: WorkerCounts) -> None:
+        self.counts = counts
         self._known = dict.fromkeys(_known(harness))
 
     def describe(self) -> Iterable[Metric]:
@@ -85,14 +90,14 @@ class WorkerMetrics(Collector):
 
     def collect(self) -> Iterable[Metric]:
         families = {spec.name: _family(spec) for spec in METRICS}
-        with self._lock:
-            for key in self._known | dict.fromkeys((*self.counts.numbers, *self.counts.histograms)):
-                family = families.get(key[0])
-                if isinstance(family, HistogramMetricFamily):
-                    found = self.counts.histograms.get(key) or Histogram()
-                    family.add_metric(key[1:], list(_buckets(found)), found.total)
-                elif family is not None:
-                    family.add_metric(key[1:], self.counts.numbers.get(key, 0))
+        counts = self.counts.snapshot()
+        for key in self._known | dict.fromkeys((*counts.numbers, *counts.histograms)):
+            family = families.get(key[0])
+            if isinstance(family, HistogramMetricFamily):
+                found = counts.histograms.get(key) or Histogram()
+                family.add_metric(key[1:], list(_buckets(found)), found.total)
+            elif family is not None:
+                family.add_metric(key[1:], counts.numbers.get(key, 0))
         return families.values()
 
 
@@ -135,36 +140,41 @@ def _known(harness: Runtime) -> Iterator[Key]:
 
 
 class Port:
-    """Serve one worker's endpoints in threads. `pipe` delivers its counters."""
+    """Serve one worker's endpoints in threads. `describe_outage` returns why PostgreSQL is unavailable, if it is."""
 
-    def __init__(self, harness: Runtime, pipe: Pipe) -> None:
-        self.harness, self.pipe, self.counts = harness, pipe, Counts()
-        self._lock = threading.Lock()
+    def __init__(self, harness: Runtime, counts: WorkerCounts, describe_outage: Callable[[], str | None]) -> None:
+        self.harness, self.counts, self.describe_outage = harness, counts, describe_outage
+        self._stop = threading.Event()
         self._parts: list[Part] = []
         self._checked_at = -MAX_CHECK_AGE
         registry = CollectorRegistry()
-        registry.register(WorkerMetrics(harness, self.counts, self._lock))
+        registry.register(WorkerMetrics(harness, counts))
         self._metrics = make_wsgi_app(registry)
 
     def open(self) -> None:
         """Start serving, retrying until the port is free."""
-        for work in (self._read, self._poll_health, self._serve):
+        for work in (self._poll_health, self._serve):
             threading.Thread(target=work, daemon=True, name=f"harness-port{work.__name__}").start()
 
-    def _read(self) -> None:
-        while True:
-            select.select([self.pipe.reader], [], [])
-            with self._lock:
-                self.counts.read(self.pipe)
-                self.counts.unsent.clear()
+    def close(self) -> None:
+        """Stop serving."""
+        self._stop.set()
 
     def _poll_health(self) -> None:
-        while True:
+        tables, due = list[Part](), 0.0
+        while not self._stop.is_set():
             try:
-                self._parts, self._checked_at = check_health(self.harness), time.monotonic()
+                if time.monotonic() >= due:
+                    tables = call_blocking(self._check_database)
+                    due = time.monotonic() + RECHECK_HEALTHY if all(part.well for part in tables) else 0.0
+                self._parts, self._checked_at = [*tables, check_broker(self.harness)], time.monotonic()
             except Exception:
                 log.exception("health: the check failed")
-            time.sleep(CHECK_EVERY)
+            self._stop.wait(CHECK_EVERY)
+
+    def _check_database(self) -> list[Part]:
+        with self.harness.shared.turn() as database:
+            return check_database(self.harness, database)
 
     def _serve(self) -> None:
         host, port, logged = self.harness.settings.metrics_host, self.harness.settings.metrics_port or 0, False
@@ -176,9 +186,13 @@ class Port:
                 if not logged:
                     log.error("harness_metrics_port: cannot listen on %s, port %d: %s", host, port, error)
                 logged = True
-                time.sleep(REBIND_EVERY)
+                if self._stop.wait(REBIND_EVERY):
+                    return
+        _servers.add(server)
         log.warning("watch: metrics, /live and /ready of this worker at http://%s:%d", host, server.server_port)
-        server.serve_forever()
+        with server:
+            while not self._stop.is_set():
+                server.handle_request()
 
     def answer(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Any:
         """Handle a WSGI request."""
@@ -187,17 +201,22 @@ class Port:
                 well, text = self.is_live()
                 body = {"event loop": text}
             case "/ready":
-                parts = self._parts if time.monotonic() - self._checked_at < MAX_CHECK_AGE else []
+                parts = self._get_readiness()
                 well, body = bool(parts) and all(part.well for part in parts), {part.name: part.text for part in parts}
             case _:
                 return self._metrics(environ, start_response)
         start_response("200 OK" if well else "503 Service Unavailable", [("Content-Type", "application/json")])
         return [json.dumps(body).encode() + b"\n"]
 
+    def _get_readiness(self) -> list[Part]:
+        parts = self._parts if time.monotonic() - self._checked_at < MAX_CHECK_AGE else []
+        if (outage := self.describe_outage()) is None:
+            return parts
+        return [Part("database", False, outage), *parts[-1:]]
+
     def is_live(self) -> tuple[bool, str]:
         """Return whether the event loop has run recently. It may block during startup and reconnection."""
-        last_tick = self.counts.numbers.get((LAST_TICK,), MAY_BLOCK)
-        if last_tick == MAY_BLOCK:
+        if (last_tick := self.counts.last_tick) is None:
             return True, "not checked while the worker connects to the broker or runs a job in this process"
         seconds = time.monotonic() - last_tick
         return seconds < STUCK, f"last ran {seconds:.0f} s ago"
@@ -205,8 +224,15 @@ class Port:
 
 class _Server(ThreadingMixIn, WSGIServer):
     daemon_threads = True
+    #: Seconds until `handle_request` returns without a request.
+    timeout = 1.0
 
 
 class _Silent(WSGIRequestHandler):
     def log_message(self, format: str, *args: Any) -> None:
         """Suppress the access log, which probes would flood."""
+
+
+_servers: "WeakSet[WSGIServer]" = WeakSet()
+# A process that a task leaves behind would otherwise keep the next worker from listening.
+os.register_at_fork(after_in_child=lambda: detach(server.fileno() for server in _servers))

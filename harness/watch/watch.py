@@ -1,6 +1,7 @@
 """The watch process: alerts, bulk operations, audit sealing, lost tracked tasks and overdue maintenance.
 
-Each worker starts one, and `harness watch` runs one in the foreground. Every chore is safe to run concurrently.
+Each elected worker starts one, and `harness watch` runs one in the foreground. Every chore is safe to run
+concurrently.
 """
 
 import logging
@@ -12,7 +13,6 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from importlib.util import find_spec
 
 from harness.admin import bulk
 from harness.db.errors import DatabaseUnavailable
@@ -20,7 +20,6 @@ from harness.runtime import Runtime
 from harness.store.heartbeats import EVERY, WATCH, HeartbeatSender
 from harness.tracking.reaper import Reaper
 from harness.watch import alerts, audit_seals, maintenance
-from harness.watch.activity import ACTIVITY
 
 log = logging.getLogger("harness")
 
@@ -38,24 +37,16 @@ CHORES = (
     Chore("bulk", 1.0, lambda it: bulk.drive(it.database, it.store, it.settings.service, it.events)),
     Chore("tracked", 1.0, Reaper()),
     Chore("alerts", 1.0, alerts.watch_alerts),
-    Chore("activity", 5.0, ACTIVITY.report),
     Chore("seal", 60.0, audit_seals.Sealer()),
     Chore("audit", 900.0, alerts.check_audit),
 )
 
 
 def run_watch(harness: Runtime, worker: str = "") -> None:
-    """Run until SIGTERM or SIGINT. As the child of `worker`, also serve that worker's metrics."""
+    """Run until SIGTERM or SIGINT. `worker` is the node name of its parent, if that is a worker."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
-    if harness.counts is not None:
-        if find_spec("prometheus_client") is None:
-            log.error("harness_metrics_port needs an extra: pip install 'celery-job-harness[metrics]'")
-        else:
-            from harness.watch.metrics_port import Port  # needs the metrics extra
-
-            Port(harness, harness.counts.outward).open()
     start_maintenance(harness, stop)
     watch(harness, stop, name=worker)
 

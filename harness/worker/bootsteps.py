@@ -1,58 +1,48 @@
-"""The worker's bootstep and signal receivers. `install` adds them to an app."""
+"""The worker's bootsteps and signal receivers. `install` adds them to an app."""
 
 import gc
 import logging
 import signal
-from collections.abc import Callable
-from functools import partial
+import threading
+from importlib.util import find_spec
 from typing import Any
 
 from celery import bootsteps, signals
+from celery._state import get_current_app
 from celery.app.defaults import DEFAULTS
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state as worker_state
-from celery.worker.components import Pool
+from celery.worker.components import Beat, Pool
+from kombu.utils.compat import detect_environment
 
 from harness.brokers.messages import is_redis
 from harness.canvas import django_chords
+from harness.db.idle import IdleCloser
 from harness.runtime import Runtime
 from harness.settings import override_setting, project_keys
-from harness.sources.receiver import run_receiver
-from harness.watch.activity import ACTIVITY
+from harness.watch.activity import ACTIVITY, keep_reporting
 from harness.watch.counters import EventCounter, WorkerCounts
-from harness.watch.watch import run_watch
 from harness.worker import monitoring
-from harness.worker.pauses import EVERY, KNOWN, run_pause_poller
+from harness.worker.election import Candidate
+from harness.worker.fresh import Launcher
+from harness.worker.held import hold_paused_tasks
+from harness.worker.pauses import EVERY, KNOWN
+from harness.worker.poller import Poller
 from harness.worker.progress import map_progress_memory
 from harness.worker.recycling import QUOTA
-from harness.worker.sidecars import (
-    end_child,
-    end_with_worker,
-    forget_worker,
-    is_alive,
-    remember_worker,
-    run_relay,
-    start_child,
-)
+from harness.worker.sidecars import end_with_worker, forget_worker, is_worker, remember_worker
+from harness.worker.supervisor import Supervisor
 
 log = logging.getLogger("harness")
 
 CONSUMER = "harness.worker.consumer:Consumer"
-#: The sidecar processes, by name.
-CHILDREN: dict[str, Callable[..., None]] = {
-    "relay": partial(run_relay, on_pauses=KNOWN.send),
-    # Reports pauses when the worker has no relay.
-    "pause poller": run_pause_poller,
-    "receiver": run_receiver,
-    "watch": run_watch,
-}
-#: Seconds between checks for dead sidecars, and between metric updates.
-CHECK_EVERY = 2.0
+#: Seconds between updates of the worker's metrics and activity.
+PUBLISH_EVERY = 2.0
 
 
 def install(harness: Runtime) -> None:
     """Add the harness to its app without reading the configuration."""
-    harness.app.steps["worker"].add(RelayStep)
+    harness.app.steps["worker"].update((RelayStep, ThreadsStep))
     signals.worker_process_init.connect(_pool_process_starts)
     signals.beat_embedded_init.connect(_beat_starts_in_worker)
     harness.app.on_after_configure.connect(_configure, sender=harness.app, weak=False)
@@ -80,16 +70,19 @@ def _configure(sender: Any, source: Any = None, **_: Any) -> None:
 
 
 class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Keep the relay, receiver and watch processes running alongside the worker.
+    """Take part in the election, run the sidecars if elected, and serve the worker's metrics and probes.
 
-    `harness_relay`, `harness_receive` and `harness_watch` disable them. They are forked before the pool starts, while
-    the worker has no threads.
+    It starts before the pool and stops after it, so the sidecars are forked while the worker has no threads.
     """
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
-        self.pids: dict[str, int] = {}
         self.worker: Any = None
         self.timer_entries: list[Any] = []
+        self.poller: Poller | None = None
+        self.port: Any = None
+        self._stop = threading.Event()
+        self._paused_queues: frozenset[str] = frozenset()
+        hold_paused_tasks(worker)
         super().__init__(worker, **kwargs)
 
     def include(self, parent: Any) -> Any:
@@ -108,67 +101,73 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         django_chords.install(worker.app.backend)
         settings = self.harness.settings
         if not getattr(worker.pool_cls, "uses_semaphore", False):  # all tasks run in this process
-            self.harness.database.fit_pool(worker.concurrency)
-        if settings.metrics_port is not None and settings.watch != "off":
+            self.harness.database.fit_pool(worker.concurrency + 1)  # and the shared connection
+            if _uses_app_connections(self.harness) and detect_environment() == "default":
+                IdleCloser(self.harness.database, keep=1)
+        if settings.metrics_port is not None:
             self.harness.counts = WorkerCounts(settings.service)
             self.harness.events.subscribe(EventCounter(self.harness.counts.inward))
         return self
 
     def start(self, worker: Any) -> None:
         self.worker = worker
-        KNOWN.open()
+        harness, name = self.harness, worker.hostname
         map_progress_memory()
         remember_worker()  # other steps may have opened connections that children should inherit
         # A collection in a forked process writes to every object it visits, which copies the shared memory pages.
         gc.freeze()
-        self._start("relay" if self.harness.settings.relay != "off" else "pause poller")
-        if self._receives:
-            self._start("receiver")
-        if self.harness.settings.watch != "off":
+        self.poller = Poller(harness, Candidate(harness, name), Supervisor(harness, name, Launcher(harness, worker)))
+        self.poller.prepare()
+        self._paused_queues = KNOWN.queues
+        if harness.settings.watch != "off":
             ACTIVITY.open()
-            self._start("watch")
         self.timer_entries = [
-            worker.timer.call_repeatedly(CHECK_EVERY, self._supervise),
+            worker.timer.call_repeatedly(PUBLISH_EVERY, self._publish),
             worker.timer.call_repeatedly(EVERY, self._follow_pauses),
         ]
 
-    @property
-    def _receives(self) -> bool:
-        return self.harness.settings.receive != "off" and bool(self.harness.sources)
+    def start_threads(self) -> None:
+        """Start the threads of the main process."""
+        assert self.poller is not None
+        self.poller.start()
+        self._stop = threading.Event()
+        if self.harness.settings.watch != "off":
+            arguments = (self.harness, self._stop)
+            threading.Thread(target=keep_reporting, args=arguments, name="harness-activity", daemon=True).start()
+        if self.harness.counts is None:
+            return
+        if find_spec("prometheus_client") is None:
+            log.error("harness_metrics_port needs an extra: pip install 'celery-job-harness[metrics]'")
+            return
+        from harness.watch.metrics_port import Port  # needs the metrics extra
 
-    def _start(self, name: str) -> None:
-        main = CHILDREN[name]
-        if name == "watch":
-            main = partial(main, worker=self.worker.hostname)
-            if self.harness.counts is not None:
-                self.harness.counts.send_all_again()
-        self.pids[name] = start_child(self.harness, main, name)
+        self.port = Port(self.harness, self.harness.counts, self.poller.describe_outage)
+        self.port.open()
 
-    def _supervise(self) -> None:
+    def _publish(self) -> None:
         if self.harness.counts is not None:
             size = getattr(self.worker.pool, "num_processes", None) or self.worker.concurrency
             blocks_event_loop = isinstance(self.worker.pool, SoloPool)
             self.harness.counts.publish(len(worker_state.active_requests), size, blocks_event_loop=blocks_event_loop)
-        for name, pid in self.pids.items():
-            if not is_alive(pid):
-                log.warning("the %s has ended; starting another one", name)
-                self._start(name)
         ACTIVITY.publish(self.worker, tuple(worker_state.active_requests))
 
     def _follow_pauses(self) -> None:
-        consumer, before = self.worker.consumer, KNOWN.queues
-        KNOWN.receive()
-        if KNOWN.queues != before and consumer is not None:
+        consumer, queues = self.worker.consumer, KNOWN.queues
+        if queues != self._paused_queues and consumer is not None:
+            self._paused_queues = queues
             consumer.call_soon(consumer.follow_pauses)
 
     def stop(self, worker: Any) -> None:
         for entry in self.timer_entries:
             entry.cancel()
         self.timer_entries = []
-        pids, self.pids = self.pids, {}
-        for pid in pids.values():
-            end_child(pid)
-        KNOWN.close()
+        self._stop.set()
+        poller, port, self.poller, self.port = self.poller, self.port, None, None
+        if poller is not None:
+            poller.stop()
+        if port is not None:
+            port.close()
+        KNOWN.update(())
         self.harness.counts = None
         forget_worker()
         gc.unfreeze()
@@ -176,10 +175,37 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
     terminate = stop
 
 
+class ThreadsStep(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Start the threads of `RelayStep` once the worker has forked its pool and embedded beat."""
+
+    requires = (Pool, Beat)
+
+    def start(self, worker: Any) -> None:
+        next(step for step in worker.steps if isinstance(step, RelayStep)).start_threads()
+
+
 def _pool_process_starts(sender: Any = None, **_: Any) -> None:
     """Prepare a new pool process."""
     end_with_worker(signal.SIGKILL)
     QUOTA.install()
+    for harness in Runtime.instances():
+        if harness.app is get_current_app() and not is_worker():
+            _fit_connections(harness)
+
+
+def _fit_connections(harness: Runtime) -> None:
+    """Let a pool process keep a second connection only while it is in use."""
+    if harness.adapters.sessions is not None:
+        harness.adapters.sessions.drop_inherited()
+    if _uses_app_connections(harness):
+        IdleCloser(harness.database, keep=0)
+    elif any(job.steps for job in harness.jobs().values()):  # they run transactions beside the job's
+        harness.database.fit_pool(harness.settings.pool_size + 1)
+        IdleCloser(harness.database, keep=harness.settings.pool_size)
+
+
+def _uses_app_connections(harness: Runtime) -> bool:
+    return harness.settings.database is not None or harness.settings.sessions is not None
 
 
 def _beat_starts_in_worker(sender: Any = None, **_: Any) -> None:

@@ -36,7 +36,7 @@ from harness.worker import backports, monitoring
 from harness.worker.bundles import Bundler
 from harness.worker.child import Reply
 from harness.worker.monitoring import send_received, watches_tasks
-from harness.worker.pauses import FIRST, KNOWN
+from harness.worker.pauses import KNOWN
 from harness.worker.prefetch import UNKNOWN, Prefetch
 from harness.worker.reconnect import adjust_steps
 from harness.worker.request import Recorder, is_requested
@@ -91,8 +91,6 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
 
     def update_strategies(self) -> None:
         """Apply queue pauses and install the strategies. Celery calls this on every connect."""
-        if not KNOWN.received:
-            KNOWN.receive(FIRST)
         for name in KNOWN.queues & self.app.amqp.queues.consume_from.keys():
             self.app.amqp.queues.deselect(name)
             self._paused_queues.add(name)

@@ -10,7 +10,7 @@ from amqp.exceptions import MessageNacked
 from kombu import Producer
 from sqlalchemy import Row
 
-from harness.brokers.messages import BrokerMessage, build_delivery, is_redis
+from harness.brokers.messages import BrokerMessage, build_delivery, is_redis, mark_released
 from harness.brokers.outbox import EVENT, publish_stored
 from harness.brokers.publisher import is_rejection
 from harness.canvas.publishing import AMBIGUOUS_ERRORS, PERMANENT_ERRORS
@@ -23,6 +23,7 @@ from harness.relay import REFUSED_DELAY, UNROUTABLE_DELAY
 from harness.runtime import Runtime
 from harness.store.inbox import load_message, outside_consumer
 from harness.store.outbox import Outbox
+from harness.store.pauses import RELEASED
 
 log = logging.getLogger("harness")
 
@@ -106,8 +107,11 @@ class Forwarder:
             self._connection = self.harness.app.connection_for_write()
             self._connection.ensure_connection(max_retries=len(self._connection.alt) or 1, interval_start=0, timeout=5)
         producer = Producer(self._connection.default_channel, auto_declare=False)
+        message = load_message(row)
+        if row.relay_error == RELEASED:
+            message = replace(message, headers=mark_released(message.headers))
         try:
-            publish_stored(self.harness.app, producer, load_message(row))
+            publish_stored(self.harness.app, producer, message)
         except Exception as error:
             if not (isinstance(error, _REJECTIONS) or is_rejection(error)):
                 raise

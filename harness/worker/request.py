@@ -1,7 +1,8 @@
 """A job's request in the worker's parent, which acknowledges the message once the outcome is committed.
 
 The parent writes no job's outcome. A pool process runs the job and replies with the outcome. If that process dies,
-`Recorder` has another one record the failure.
+`Recorder` has another one record the failure. The parent's own queries, for pauses, leases and tracking, run in threads
+that share one connection.
 """
 
 from __future__ import annotations

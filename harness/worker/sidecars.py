@@ -1,4 +1,4 @@
-"""Start and stop the worker's sidecar processes: relay, receiver and watch. They exit with the worker."""
+"""Run a worker's sidecar processes: relay, receiver and watch. They exit with the worker."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ import os
 import signal
 import sys
 import threading
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import cache, partial
 from importlib import import_module
 
@@ -21,9 +20,12 @@ from harness.core.failure import Kind, Reason
 from harness.db.sockets import detach, open_connections
 from harness.relay import Relay, WakeUp
 from harness.runtime import Runtime
+from harness.sources.receiver import run_receiver
+from harness.store.catalog import Catalog
+from harness.store.heartbeats import RECEIVER, RELAY, WATCH
 from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps
-from harness.store.pauses import Pause
+from harness.watch.watch import run_watch
 from harness.worker.forwarder import Forwarder
 from harness.worker.rejections import record_rejection
 
@@ -31,21 +33,22 @@ log = logging.getLogger("harness")
 
 #: The prctl(2) option that sets the signal a process receives when its parent dies.
 PR_SET_PDEATHSIG = 1
+#: The exit code of a sidecar whose work raised an exception.
+CRASHED = 70
 
 
-def run_relay(harness: Runtime, on_pauses: Callable[[Sequence[Pause]], None] | None = None) -> None:
-    """Run the relay until SIGTERM or SIGINT. `on_pauses` receives the active pauses every second."""
+def run_relay(harness: Runtime) -> None:
+    """Run the relay until SIGTERM or SIGINT."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
-    relay = build_relay(harness)
-    relay.on_pauses = on_pauses
-    relay.run(stop)
+    build_relay(harness).run(stop)
 
 
 def build_relay(harness: Runtime) -> Relay:
     """Build the relay for the harness's service."""
     settings, publisher = harness.settings, Publisher(harness.app)
+    catalog, own_caps = Catalog(settings.schema_name, settings.service), cache(partial(get_caps, harness))
     return Relay(
         harness.database,
         harness.store,
@@ -59,8 +62,9 @@ def build_relay(harness: Runtime) -> Relay:
         run_lease=settings.run_lease,
         # kombu's Redis transport serves priority 0 first, RabbitMQ the highest.
         highest_first=not is_redis(harness.app.conf),
-        caps=cache(lambda: _caps(harness)),
-        outside=lambda row: is_outside(row) or _is_plain_task(harness, row),
+        caps=lambda: _merge_caps(catalog.caps, own_caps(), settings.max_in_flight),
+        outside=lambda row: is_outside(row) or _is_plain_task(harness, catalog, row),
+        refresh=catalog.refresh,
         wake=WakeUp(harness.database, settings.schema_name, settings.service) if settings.notify else None,
         connect=publisher.open,
         forward=Forwarder(harness),
@@ -68,22 +72,24 @@ def build_relay(harness: Runtime) -> Relay:
     )
 
 
-def _caps(harness: Runtime) -> Caps:
-    """Return the `max_in_flight` limits, per job and by default."""
-    jobs = harness.jobs().values()
-    return Caps(
-        {job.consumer: job.max_in_flight for job in jobs if job.max_in_flight is not None},
-        harness.settings.max_in_flight,
-    )
+def get_caps(harness: Runtime) -> dict[str, int | None]:
+    """Return the `max_in_flight` of each of the app's jobs, by consumer."""
+    jobs = sorted(harness.jobs().values(), key=lambda job: job.max_in_flight is not None)  # jobs may share a consumer
+    return {job.consumer: job.max_in_flight for job in jobs}
 
 
-def _is_plain_task(harness: Runtime, row: InboxRow) -> bool:
+def _merge_caps(others: dict[str, int | None], own: dict[str, int | None], default: int | None) -> Caps:
+    return Caps({consumer: cap for consumer, cap in (others | own).items() if cap is not None}, default)
+
+
+def _is_plain_task(harness: Runtime, catalog: Catalog, row: InboxRow) -> bool:
     """Return whether the row is for a plain task that was unknown to the worker that stored it.
 
     Being a plain task here is not enough: during a rollout, newer workers may already run it as a job.
     """
     task = harness.app.tasks.get(row.task)
-    if task is None or getattr(task, "is_job", False) or row.consumer != f"{row.service}/{row.task}":
+    is_plain = row.task in catalog.plain_tasks if task is None else not getattr(task, "is_job", False)
+    if not is_plain or row.consumer != f"{row.service}/{row.task}":
         return False
     if row.failures:
         return all(failure.get("kind") == Kind.unknown_task for failure in row.failures)
@@ -97,26 +103,44 @@ def _is_plain_task(harness: Runtime, row: InboxRow) -> bool:
 # -- children of a worker ----------------------------------------------------------------------------------------------
 
 
-def start_child(harness: Runtime, main: Callable[[Runtime], None], name: str) -> int:
-    """Fork a sidecar that runs `main`, and return its process ID."""
+def run_sidecar(harness: Runtime, role: str, worker: str) -> int:
+    """Run a sidecar of the node `worker` until SIGTERM, and return its exit code."""
+    mains: dict[str, Callable[[Runtime], None]] = {
+        RELAY: run_relay,
+        RECEIVER: run_receiver,
+        WATCH: partial(run_watch, worker=worker),
+    }
+    try:
+        mains[role](harness)
+    except BaseException:
+        log.exception("%s: exited with an error; the worker will restart it", role)
+        return CRASHED
+    return 0
+
+
+def start_child(main: Callable[[], int]) -> int:
+    """Fork a sidecar that exits with the result of `main`, and return its process ID."""
     pid = os.fork()
     if pid:
         return pid
-    code = 1
+    code = CRASHED
     try:
-        for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
-            signal.signal(number, signal.SIG_DFL)
-        # Ctrl-C on a terminal reaches the whole group, but the worker decides when its children end.
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-        end_with_worker()
+        prepare_child()
         _abandon_greenlets()
-        main(harness)
-        code = 0
-    except BaseException:
-        log.exception("%s: exited with an error; the worker will restart it", name)
+        code = main()
     finally:
         sys.stderr.flush()
         os._exit(code)
+
+
+def prepare_child() -> None:
+    """Drop the worker's signal handlers in a new sidecar, and tie its life to the worker's."""
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
+        signal.signal(number, signal.SIG_DFL)
+    # Ctrl-C on a terminal reaches the whole group, but the worker decides when its children end.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    _Worker.forked_by_main = True  # or by the poller's thread, which also outlives its sidecars
+    end_with_worker()
 
 
 def _abandon_greenlets() -> None:
@@ -128,27 +152,6 @@ def _abandon_greenlets() -> None:
         local.set_hub(local.get_hub_class()(default=False))
     elif environment == "eventlet":
         import_module("eventlet.hubs").use_hub()
-
-
-def is_alive(pid: int) -> bool:
-    """Return whether a child is running, reaping it if not."""
-    try:
-        return os.waitpid(pid, os.WNOHANG) == (0, 0)
-    except ChildProcessError:
-        return False
-
-
-def end_child(pid: int) -> None:
-    """Stop a child with SIGTERM, or with SIGKILL after 5 seconds, and wait for it."""
-    if not is_alive(pid):
-        return
-    os.kill(pid, signal.SIGTERM)
-    for _ in range(100):
-        if not is_alive(pid):
-            return
-        time.sleep(0.05)
-    os.kill(pid, signal.SIGKILL)
-    os.waitpid(pid, 0)
 
 
 class _Worker:
@@ -167,9 +170,19 @@ def remember_worker() -> None:
     _Worker.connections = frozenset(open_connections().values())
 
 
+def remember_parent(pid: int) -> None:
+    """Record the worker's process ID in a sidecar that was not forked from it."""
+    _Worker.pid = pid
+
+
 def forget_worker() -> None:
     """Stop treating this process as a worker, so that its later forks are left alone."""
     _Worker.pid = None
+
+
+def is_worker() -> bool:
+    """Return whether this is the worker's main process. The solo pool sends `worker_process_init` there too."""
+    return _Worker.pid == os.getpid()
 
 
 def end_with_worker(number: signal.Signals = signal.SIGTERM) -> None:

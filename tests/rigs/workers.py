@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -188,6 +189,10 @@ class Worker:
         """Kill the worker if it was started. Teardown has no need for a slow warm shutdown."""
         if self.process is not None:
             self.kill()
+
+    def find_sidecar(self, role: str) -> psutil.Process:
+        """Return the relay, receiver or watch process that the worker started last."""
+        return psutil.Process(int(re.findall(rf"elected to run the {role}: pid (\d+)", self.text())[-1]))
 
     def children(self) -> list[int]:
         assert self.process is not None

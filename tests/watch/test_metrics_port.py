@@ -11,60 +11,45 @@ from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
 
-import psutil
 import pytest
 from celery import Celery
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_openmetrics
 
 from harness import Harness
 from harness.core.outcome import MessageReceived, Relayed, Swept, Times
-from harness.watch.counters import (
-    HANDLER,
-    JOBS,
-    LAST_TICK,
-    MAY_BLOCK,
-    RELAY_DELAY,
-    RELAYED,
-    Counts,
-    EventCounter,
-    WorkerCounts,
-)
+from harness.watch.counters import HANDLER, RELAY_DELAY, RELAYED, EventCounter, WorkerCounts
 from harness.watch.metrics_port import STUCK, Port
 from tests.rigs.servers import Service
 from tests.rigs.workers import ROOT, ForkedWorker, State, Worker, until
 
 
-def test_totals_survive_a_full_pipe_and_a_restarted_reader() -> None:
-    """Lines that do not fit in the pipe are sent later, and a new reader gets all totals."""
+def test_counts_that_overflow_the_pipe_are_sent_later() -> None:
     counts = WorkerCounts("tests")
-    for number in range(3000):
-        counts.job(f"job {number}", "id", "completed", times=Times(0.001, 0.2, 0.003))
-    counts.publish(1, 4)
-    assert counts.unsent, "the pipe is full"
-    watch = Counts()
-    for _ in range(100):
-        if not counts.unsent:
-            break
-        watch.read(counts.outward)
-        counts.publish(1, 4)
-    watch.read(counts.outward)
-    assert sum(value for key, value in watch.numbers.items() if key[0] == JOBS) == 3000
-    assert watch.histograms.keys() == counts.histograms.keys()
-    assert watch.histograms[HANDLER, "tests", "job 7"].total == pytest.approx(0.2)
-    counts.send_all_again()
-    assert {*counts.numbers, *counts.histograms} == counts.unsent
+    process = EventCounter(counts.inward)
+    for _ in range(3000):
+        process(Relayed(1, "tests", (0.1,)))
+    assert counts.snapshot().numbers[RELAYED, "tests"] < 3000, "the pipe was full"
+    process(Relayed(1, "tests", (0.1,)))
+    assert counts.snapshot().numbers[RELAYED, "tests"] == 3001
+
+
+def test_snapshot_is_unaffected_by_later_jobs() -> None:
+    counts = WorkerCounts("tests")
+    counts.job("credit", "first", "completed", times=Times(0.001, 0.2, 0.003))
+    snapshot = counts.snapshot()
+    counts.job("credit", "second", "completed", times=Times(0.001, 0.2, 0.003))
+    assert sum(snapshot.histograms[HANDLER, "tests", "credit"].counts) == 1
 
 
 def test_counts_from_other_processes_are_summed() -> None:
-    counts, watch = WorkerCounts("tests"), Counts()
+    counts = WorkerCounts("tests")
     for process in [EventCounter(counts.inward), EventCounter(counts.inward)]:
         process(Relayed(2, "tests", (0.1, 0.2)))
         process(Relayed(1, "tests", (-0.5,)))  # the clocks differ
         process(MessageReceived(service="tests", consumer="c", job_id="j", source="orders", age=7.0))
         process(Swept(1, 5, 0, 0, "tests"))
         assert not process.counts.numbers, "sent, and forgotten"
-    counts.publish(0, 1)
-    watch.read(counts.outward)
+    watch = counts.snapshot()
     assert watch.numbers[RELAYED, "tests"] == 6
     delays = watch.histograms[RELAY_DELAY, "tests"].counts
     assert (sum(delays), delays[0]) == (6, 2)
@@ -130,31 +115,30 @@ def test_worker_serves_its_metrics_and_health(
     until(lambda: port.get("/ready")[0] == 200, 60, "the relay beats")
     assert json.loads(port.get("/ready")[1])["broker"] == "reachable"
 
-    # A restarted watch process reports the same totals.
-    assert worker.process is not None
-    children = psutil.Process(worker.process.pid).children()
-    watch = next(child for child in children if any(one.status == "LISTEN" for one in child.net_connections("inet")))
-    watch.kill()
-    until(lambda: worker.text().count("/ready of this worker at") == 2, 30)
-    port = WorkerPort(worker)
-    until(lambda: port.value("harness_jobs_total", outcome="completed") == 3, 30)
+    # A relay that was restarted in a fresh process adds to the same totals.
+    relayed = port.value("harness_relayed_jobs_total")
+    worker.find_sidecar("relay").kill()
+    sender.send_task("fails_until", kwargs={"good": 2}, task_id="retried")
+    until(lambda: port.value("harness_jobs_total", outcome="completed") == 4, 90)
+    until(lambda: port.value("harness_relayed_jobs_total") > relayed, 30)
     assert state.effects("job 0") == 1
 
 
 def test_stalled_event_loop_is_not_live() -> None:
     counts = WorkerCounts("tests")
     app = Celery("probed", broker="memory://", set_as_current=False)
-    port = Port(Harness(app, service="tests", database_url="postgresql://nobody@127.0.0.1:1/none"), counts.outward)
+    harness = Harness(app, service="tests", database_url="postgresql://nobody@127.0.0.1:1/none")
+    port = Port(harness, counts, lambda: None)
 
-    def live(seconds: float) -> str:
-        port.counts.numbers[LAST_TICK,] = seconds
+    def live(seconds: float | None) -> str:
+        counts.last_tick = seconds
         answers: list[str] = []
         port.answer({"PATH_INFO": "/live"}, lambda status, headers: answers.append(status))
         return answers[0]
 
     assert live(time.monotonic() - STUCK + 5) == "200 OK"
     assert live(time.monotonic() - STUCK - 1) == "503 Service Unavailable"
-    assert live(MAY_BLOCK) == "200 OK", "a broker outage must not restart the worker"
+    assert live(None) == "200 OK", "a broker outage must not restart the worker"
 
 
 @pytest.mark.parametrize("own_broker", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)

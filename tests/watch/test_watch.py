@@ -2,7 +2,6 @@
 
 import logging
 import os
-import signal
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -62,13 +61,12 @@ def test_worker_supervises_and_stops_its_watch_process(start_worker: Callable[..
     parent = psutil.Process(worker.process.pid)
     until(lambda: watched(state) is not None, 30, "its heartbeat")
     until(lambda: state.sql("SELECT 1 FROM core.audit_seals"), 30, "it seals the audit log")
-    _, second, *_ = sorted(parent.children(), key=lambda child: (child.create_time(), child.pid))
     state.sql("DELETE FROM core.presence")
-    os.kill(second.pid, signal.SIGKILL)
+    worker.find_sidecar("watch").kill()
     until(lambda: worker.has_logged("the watch has ended; starting another one"), 30)
-    until(lambda: watched(state) is not None, 30, "the heartbeat of another one")
+    until(lambda: watched(state) is not None, 90, "the heartbeat of another one")
     children = parent.children()
-    assert len(children) == 3, "the pool's, the watch process, and who tells the worker of pauses"
+    assert len(children) == 2, "the pool's and the watch process"
     worker.stop()
     assert not any(child.is_running() for child in children)
 

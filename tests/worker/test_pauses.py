@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from uuid import uuid4
 
-import psutil
 import pytest
 from celery import Celery
 
@@ -71,8 +68,7 @@ def test_paused_jobs_wait_and_run_once(
     left = [uuid4().hex for _ in range(5)]
     for job_id in left:
         sender.send_task("credit", task_id=job_id)
-    children = psutil.Process(worker.process.pid).children()  # type: ignore[union-attr]
-    os.kill(min(children, key=lambda child: (child.create_time(), child.pid)).pid, signal.SIGKILL)
+    worker.find_sidecar("relay").kill()
     until(lambda: worker.has_logged("the relay has ended; starting another one"), 60, "the relay is restarted")
     time.sleep(1.5)  # long enough for a consumer to have taken them
     assert [(state.fence(each), state.inbox(each)) for each in left] == [(None, None)] * 5

@@ -129,11 +129,11 @@ class Cluster:
 
 
 def _relays(worker: Worker) -> list[int]:
-    """Return the worker's oldest child. This is the relay unless it was restarted, in which case any child will do."""
-    if worker.environment["TEST_SETTINGS"].find('"harness_relay": "off"') >= 0 or worker.process is None:
-        return []
-    children = psutil.Process(worker.process.pid).children()
-    return [min(children, key=lambda child: child.create_time()).pid] if children else []
+    """Return the worker's relay, if it is running one."""
+    with contextlib.suppress(IndexError, psutil.NoSuchProcess):
+        if (pid := worker.find_sidecar("relay").pid) in worker.children():
+            return [pid]
+    return []
 
 
 def order(

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -119,11 +117,9 @@ class Rig:
         counts.gauge_after_drain = self.prometheus.value(PENDING)
 
     def _kill_watch(self) -> None:
-        """Kill the watch process, which is the worker's only child that listens on a port."""
-        assert self.worker.process is not None
-        for child in psutil.Process(self.worker.process.pid).children():
-            if any(one.status == "LISTEN" for one in child.net_connections("inet")):
-                os.kill(child.pid, signal.SIGKILL)
+        """Kill the watch process, unless its replacement has yet to start."""
+        with suppress(psutil.NoSuchProcess):
+            self.worker.find_sidecar("watch").kill()
 
 
 def _timeout_for(jobs: int) -> float:

@@ -93,8 +93,8 @@ def test_compose_services_work_together(stack: Stack) -> None:
     until(lambda: entries(stack) == {"one": 1}, SLOW)
     until(lambda: "duplicate" in stack.text("worker"), SLOW, "the second message is a duplicate")
 
-    # The relay runs as its own service. The worker has two pool processes, a watch process and a pause reader.
-    assert len(psutil.Process(stack.running["worker"].pid).children()) == 4
+    # The relay runs as its own service. The worker has two pool processes and a watch process.
+    assert len(psutil.Process(stack.running["worker"].pid).children()) == 3
     check_dead_letter_replay(stack)
 
     flower = urllib.request.Request(f"http://127.0.0.1:{stack.port}/api/tasks")

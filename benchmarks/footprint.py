@@ -1,0 +1,143 @@
+"""Compare what a service's workers use with plain Celery's: `python -m benchmarks.footprint`.
+
+Both fleets work off the same jobs, some of which fail once, and then idle. The harness runs as in the README, with
+`track=["*"]` and a metrics port. Finally its elected workers are killed, to time the takeover.
+"""
+
+import argparse
+import os
+import re
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+import psutil  # type: ignore[import-untyped]
+from celery import Celery
+
+from benchmarks.processes import ROOT, memory
+from benchmarks.servers import Stage, prepared
+from harness.dev.process import ProcessTree
+
+CONCURRENCY, JOBS = 2, 200
+
+
+@dataclass
+class Footprint:
+    """A fleet's totals. `round_trips` are those of its quietest and busiest worker, per idle second."""
+
+    processes: int
+    mebibytes: float
+    busy_connections: int
+    idle_connections: int
+    round_trips: tuple[float, float]
+
+
+class Fleet:
+    """The workers of one `kind`. Each one's name is also the application name of its connections."""
+
+    def __init__(self, stage: Stage, kind: str, workers: dict[str, ProcessTree]) -> None:
+        self.stage, self.kind, self.workers = stage, kind, workers
+
+    def log(self, name: str) -> str:
+        return (self.stage.folder / f"{name}.log").read_text(errors="replace")
+
+    def until(self, condition: Callable[[], object]) -> None:
+        deadline = time.monotonic() + 180
+        while not condition():
+            if time.monotonic() > deadline:
+                raise TimeoutError("\n".join(self.log(name)[-2000:] for name in self.workers))
+            time.sleep(0.05)
+
+    def count_connections(self) -> int:
+        query = "SELECT count(*) FROM pg_stat_activity WHERE application_name = ANY(%s)"
+        return int(self.stage.sql.value(query, list(self.workers)))
+
+    def work_off(self, jobs: int) -> int:
+        """Run jobs, of which every tenth is retried. Return the highest number of connections that was seen."""
+        sql, seen = self.stage.sql, [0]
+        sql.rows("TRUNCATE bench.ledger")
+        with Celery(broker=self.stage.broker.url, set_as_current=False) as app:
+            for number in range(jobs):
+                app.send_task("tracked" if number % 2 else "credit", (number,), queue=self.kind)
+
+        def is_done() -> bool:
+            seen.append(self.count_connections())
+            return bool(sql.value("SELECT count(*) FROM bench.ledger") >= jobs)
+
+        self.until(is_done)
+        return max(seen)
+
+    def count_round_trips(self, seconds: float) -> Counter[str]:
+        sql, log = self.stage.sql, self.stage.postgres.log
+        sql.rows("ALTER SYSTEM SET log_statement = 'all'")
+        sql.rows("SELECT pg_reload_conf()")
+        offset = log.stat().st_size
+        time.sleep(seconds)
+        lines = log.read_bytes()[offset:].decode(errors="replace")
+        sql.rows("ALTER SYSTEM RESET log_statement")
+        sql.rows("SELECT pg_reload_conf()")
+        return Counter(re.findall(r"^(\w+)\|\d+\|LOG:  (?:statement|execute)", lines, re.M))
+
+    def measure(self, seconds: float) -> Footprint:
+        busy = self.work_off(JOBS)
+        time.sleep(3)
+        trips = self.count_round_trips(seconds)
+        rates = [trips[name] / seconds for name in self.workers]
+        parents = [psutil.Process(worker.pid) for worker in self.workers.values()]
+        pids = [process.pid for parent in parents for process in (parent, *parent.children(recursive=True))]
+        return Footprint(len(pids), memory(pids), busy, self.count_connections(), (min(rates), max(rates)))
+
+    def time_takeover(self) -> float:
+        """Kill every elected worker, and return the seconds until a job that needs the relay has finished."""
+        for name in [name for name in self.workers if "elected to run the relay" in self.log(name)]:
+            self.workers.pop(name).kill_all()
+        began = time.monotonic()
+        self.work_off(1)
+        return time.monotonic() - began
+
+
+@contextmanager
+def start_fleet(stage: Stage, kind: str, size: int, setup: str) -> Iterator[Fleet]:
+    with ExitStack() as cleanup:
+        workers = {}
+        for name in (f"{kind}{number}" for number in range(size)):
+            command = [sys.executable, "-m", "celery", "-A", "benchmarks.apps.fleet", "worker", "-l", "INFO"]
+            command += ["-c", str(CONCURRENCY), "-n", f"{name}@bench", "--without-gossip", "--without-mingle"]
+            env = os.environ | {"PGAPPNAME": name, "BENCH_KIND": kind, "BENCH_SETUP": setup}
+            workers[name] = ProcessTree(command, folder=ROOT, log=stage.folder / f"{name}.log", env=env)
+            cleanup.callback(workers[name].kill_all)
+        fleet = Fleet(stage, kind, workers)
+        fleet.until(lambda: all(" ready." in fleet.log(name) for name in workers))
+        yield fleet
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--workers", type=int, default=6, choices=range(3, 51), metavar="3..50")
+    parser.add_argument("--seconds", type=float, default=30, help="the idle time in which round trips are counted")
+    parser.add_argument("--setup", choices=("sessions", "django"), default="sessions")
+    options = parser.parse_args()
+    with prepared("redis") as stage:
+        with start_fleet(stage, "plain", options.workers, options.setup) as fleet:
+            plain = fleet.measure(1)
+        with start_fleet(stage, "harness", options.workers, options.setup) as fleet:
+            harness, takeover = fleet.measure(options.seconds), fleet.time_takeover()
+    rows: dict[str, Callable[[Footprint], float]] = {
+        "Processes": lambda it: it.processes,
+        "Memory (PSS, MiB)": lambda it: round(it.mebibytes),
+        "Connections, idle": lambda it: it.idle_connections,
+        "Connections, peak while every tenth job is retried": lambda it: it.busy_connections,
+        "Idle round trips a second, quietest worker": lambda it: round(it.round_trips[0], 1),
+        "Idle round trips a second, busiest worker": lambda it: round(it.round_trips[1], 1),
+    }
+    print(f"| {options.workers} workers of {CONCURRENCY} processes | Plain Celery | Harness |\n|---|---|---|")
+    for label, read in rows.items():
+        print(f"| {label} | {read(plain)} | {read(harness)} |")
+    print(f"| Seconds until the relay resumes after every elected worker is killed | | {takeover:.1f} |")
+
+
+if __name__ == "__main__":
+    main()

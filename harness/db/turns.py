@@ -1,0 +1,90 @@
+"""Let the threads of a worker's main process share one connection."""
+
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from typing import Any, TypeVar, cast
+
+from sqlalchemy import Connection
+from sqlalchemy.orm import Session
+
+from harness.db.database import Database
+from harness.db.drivers import is_lost
+from harness.db.errors import READ_ONLY, sqlstate
+from harness.db.session import StoreSession
+
+T = TypeVar("T")
+
+#: Seconds that urgent work waits for its turn.
+URGENT_WAIT = 0.5
+
+
+class SharedConnection:
+    """Take turns on a pool, which then needs only one connection."""
+
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        self._lock = threading.RLock()
+
+    @contextmanager
+    def turn(self, *, urgent: bool = False) -> Iterator[Database]:
+        """Wait until no other thread is using the connection.
+
+        `urgent` work does not queue behind a slow or blocked query. After `URGENT_WAIT` it proceeds on an extra
+        connection, and the pool closes the surplus one afterwards.
+        """
+        is_mine = self._lock.acquire(timeout=URGENT_WAIT if urgent else -1)
+        try:
+            yield self.database
+        finally:
+            if is_mine:
+                self._lock.release()
+
+
+@contextmanager
+def autocommit(database: Database) -> Iterator[Session]:
+    """Yield a session that sends neither BEGIN nor COMMIT, so that a statement costs one round trip."""
+    with _connect(database) as connection, StoreSession(connection) as session:
+        yield session
+
+
+@contextmanager
+def autocommit_cursor(database: Database) -> Iterator[Any]:
+    """Like `autocommit`, but yield the driver's cursor, which is faster and raises the driver's errors."""
+    with _connect(database) as connection, closing(connection.connection.cursor()) as cursor:
+        yield cursor
+
+
+@contextmanager
+def _connect(database: Database) -> Iterator[Connection]:
+    with database.engine.connect() as connection:
+        raw: Any = connection.connection.dbapi_connection
+        raw.autocommit = True
+        try:
+            yield connection
+        except Exception as error:
+            if is_lost(raw) or sqlstate(error) == READ_ONLY:  # it leads to a former primary
+                connection.invalidate()
+            raise
+        finally:
+            if not connection.invalidated:
+                raw.autocommit = False
+
+
+def call_blocking(function: Callable[[], T]) -> T:
+    """Call `function`, in a native thread under gevent, where the database driver would block every greenlet."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None or not monkey.is_module_patched("threading"):
+        return function()
+
+    def call() -> tuple[T | None, Exception | None]:  # gevent would print the traceback of an expected error
+        try:
+            return function(), None
+        except Exception as error:
+            return None, error
+
+    result, error = sys.modules["gevent"].get_hub().threadpool.apply(call)
+    if error is not None:
+        raise error
+    return cast(T, result)

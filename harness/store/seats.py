@@ -1,0 +1,106 @@
+"""The seats of elected workers (see `harness.core.election`).
+
+They are rows of `workers`, under the service name `<service>/elected`, which no real service can have. A seat is a
+lease and not a session-level lock, so it also works behind a transaction pooler.
+"""
+
+import json
+from collections.abc import Collection
+from typing import Any, NamedTuple
+
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from harness.core.election import Seat
+from harness.store import capabilities
+from harness.store.store import Store
+from harness.store.tables import tables_of
+
+#: Seconds without a renewal after which a seat is vacant.
+TERM = 7.0
+_EXPIRED = f"seen_at < now() - interval '{TERM} s'"
+#: A candidate that freezes while it holds the lock must not keep the others from taking over.
+_SET_TIMEOUTS = text(
+    "SELECT set_config('lock_timeout', '3s', true), set_config('idle_in_transaction_session_timeout', '5s', true)"
+)
+
+
+class Standing(NamedTuple):
+    """What a worker reads every second.
+
+    Attributes:
+        pauses: The kind, stored name and rate of each active pause.
+        seats: The seats that are taken, or None if the schema cannot store any.
+    """
+
+    pauses: list[tuple[str, str, float | None]]
+    seats: list[Seat] | None
+
+
+class Seats:
+    """The statements for one service's seats."""
+
+    def __init__(self, store: Store, service: str) -> None:
+        self._table, self._pauses = tables_of(store.schema).workers, store.pauses
+        self._names = {"service": service, "elected": f"{service}/elected"}
+        self._rows = f"{self._table.fullname} WHERE service = :elected"
+
+    def read(self, session: Session, holder: str) -> Standing:
+        """Return the pauses and the seats in one statement. The seats of `holder` count even if they have expired."""
+        pauses = seats = "NULL"
+        if capabilities.has(session, self._pauses.table, "UPDATE", per_job=True):
+            pauses = f"(SELECT json_agg(json_build_array(what, name, rate)) FROM ({self._pauses.of_service()}) p)"
+        if capabilities.has(session, self._table, "SELECT, INSERT, UPDATE, DELETE", per_job=True):
+            taken = f"status->>'holder' = :holder OR NOT {_EXPIRED}"
+            seats = f"(SELECT coalesce(json_agg(status), '[]') FROM {self._rows} AND ({taken}))"
+        try:
+            row = session.execute(text(f"SELECT {pauses}, {seats}"), self._names | {"holder": holder}).one()
+        except Exception:
+            if not session.connection().invalidated:
+                capabilities.forget(session)
+            raise
+        return Standing(list(map(tuple, row[0] or ())), None if row[1] is None else list(map(_load, row[1])))
+
+    def lock(self, session: Session, holder: str, *, check_backends: bool) -> list[Seat]:
+        """Exclude other candidates until the transaction ends, delete the expired seats and return the others.
+
+        `check_backends` also vacates a seat whose holder's connection has closed, without waiting for the term to end.
+        """
+        name = f"{self._table.fullname}:{self._names['elected']}"
+        session.execute(_SET_TIMEOUTS)
+        session.execute(text("SELECT pg_advisory_xact_lock(hashtextextended(:name, 0))"), {"name": name})
+        closed = "NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = (status->>'backend')::int)"
+        vacant = f"{_EXPIRED} OR {closed}" if check_backends else _EXPIRED
+        delete = f"DELETE FROM {self._rows} AND status->>'holder' <> :holder AND ({vacant})"
+        session.execute(text(delete), self._names | {"holder": holder})
+        return list(map(_load, session.scalars(text(f"SELECT status FROM {self._rows}"), self._names)))
+
+    def replace(self, session: Session, holder: str, worker: str, seats: Collection[Seat]) -> None:
+        """Make `seats` the only ones of `holder`, whose node name is `worker`. Call `lock` first."""
+        self.resign(session, holder)
+        insert = f"""
+            INSERT INTO {self._table.fullname} (service, run, status)
+            VALUES (:elected, :name, CAST(:status AS jsonb) || jsonb_build_object('backend', pg_backend_pid()))"""
+        for seat in seats:
+            status = {"role": seat.role, "number": seat.number, "abilities": sorted(seat.abilities)}
+            status |= {"holder": holder, "worker": worker}
+            session.execute(text(insert), self._names | {"name": seat.name, "status": json.dumps(status)})
+
+    def renew(self, session: Session, holder: str) -> None:
+        """Start a new term for the seats of `holder`, without waiting for the WAL flush."""
+        update = f"""
+            UPDATE {self._table.fullname}
+            SET seen_at = now(), status = status || jsonb_build_object('backend', pg_backend_pid())
+            WHERE service = :elected AND status->>'holder' = :holder
+            RETURNING set_config('synchronous_commit', 'off', true)"""
+        session.execute(text(update), self._names | {"holder": holder})
+
+    def resign(self, session: Session, holder: str) -> None:
+        """Vacate the seats of `holder`."""
+        session.execute(
+            text(f"DELETE FROM {self._rows} AND status->>'holder' = :holder"), self._names | {"holder": holder}
+        )
+
+
+def _load(status: dict[str, Any]) -> Seat:
+    return Seat(status["role"], status["number"], status["holder"], frozenset(status["abilities"]))

@@ -1,0 +1,113 @@
+"""A worker's part in the election of those that run the service's sidecars (see `harness.core.election`)."""
+
+import time
+from collections.abc import Collection
+from uuid import uuid4
+
+from harness.core.election import Seat, choose_seat
+from harness.db.turns import autocommit
+from harness.runtime import Runtime
+from harness.store.catalog import PUBLISH_EVERY, Catalog
+from harness.store.heartbeats import RECEIVER, RELAY, WATCH
+from harness.store.seats import TERM, Seats, Standing
+from harness.watch.maintenance import get_replayable
+from harness.worker.sidecars import get_caps
+
+#: Seconds between renewals of a worker's seats.
+RENEW_EVERY = 1.5
+#: Seconds after an outage before a worker claims a seat. Every term has ended by then, so the holders go first.
+SETTLE = 3.0
+
+
+def get_roles(harness: Runtime) -> dict[str, frozenset[str]]:
+    """Return the sidecars that this worker may run, each with the abilities that other workers might lack."""
+    settings, roles = harness.settings, {}
+    if settings.relay != "off":
+        roles[RELAY] = frozenset[str]()
+    if settings.receive != "off" and harness.sources:
+        roles[RECEIVER] = frozenset(harness.sources)
+    if settings.watch != "off":
+        roles[WATCH] = frozenset(
+            [f"replay {name}" for name in get_replayable(harness)]
+            + [f"remember {job.consumer}" for job in harness.jobs().values() if job.remember]
+            + [f"alert {channel.label}" for channel in settings.alerts]
+            + [name for name in ("audit_head", "attach_store") if getattr(settings, name)]
+        )
+    return roles
+
+
+class Candidate:
+    """One run of the worker with the node name `worker`. Its methods raise the database's errors."""
+
+    def __init__(self, harness: Runtime, worker: str) -> None:
+        self.harness, self.worker, self.id = harness, worker, uuid4().hex
+        self._seats, self._roles = Seats(harness.store, harness.settings.service), get_roles(harness)
+        self._size = harness.settings.elected
+        self._held: set[Seat] = set()
+        self._is_unopposed = self._size is None
+        self._renew_at = self._claim_after = self._publish_at = 0.0
+        self._read_at = time.monotonic()
+
+    @property
+    def elected_roles(self) -> list[str]:
+        """The sidecars that this worker should be running. An outage does not change them."""
+        return [role for role in self._roles if self._is_unopposed or any(seat.role == role for seat in self._held)]
+
+    def read(self) -> Standing:
+        """Read the pauses and the seats, in one round trip."""
+        with autocommit(self.harness.database) as session:
+            standing = self._seats.read(session, self.id)
+        now = time.monotonic()
+        if now - self._read_at > TERM / 2:
+            self._claim_after = now + SETTLE
+        self._read_at = now
+        return standing
+
+    def follow(self, taken: list[Seat] | None, *, is_starting: bool = False) -> None:
+        """Renew, claim or give up seats according to those that `read` found `taken`.
+
+        A worker that `is_starting` may be the replacement of one that has just died, so it examines the holders too.
+        """
+        self._is_unopposed = taken is None or self._size is None
+        if taken is None:
+            return
+        if self._roles and not self._is_unopposed:
+            self._update_seats(taken, is_starting)
+        if time.monotonic() >= self._publish_at:
+            self._publish_tasks()
+
+    def _update_seats(self, taken: list[Seat], is_starting: bool) -> None:
+        self._held = {seat for seat in taken if seat.holder == self.id}
+        now = time.monotonic()
+        if self._held and now >= self._renew_at:
+            with autocommit(self.harness.database) as session:
+                self._seats.renew(session, self.id)
+            self._renew_at = now + RENEW_EVERY
+        if is_starting or (self._choose(taken) != self._held and now >= self._claim_after):
+            self._claim(is_starting)
+
+    def resign(self) -> None:
+        """Vacate this worker's seats, so that others need not wait for the term to end."""
+        if self._held:
+            self._held = set()
+            with autocommit(self.harness.database) as session:
+                self._seats.resign(session, self.id)
+
+    def _publish_tasks(self) -> None:
+        harness, jobs = self.harness, self.harness.jobs().keys()
+        with autocommit(harness.database) as session:
+            catalog = Catalog(harness.settings.schema_name, harness.settings.service)
+            catalog.publish(session, get_caps(harness), jobs, harness.app.tasks.keys() - jobs)
+        self._publish_at = time.monotonic() + PUBLISH_EVERY
+
+    def _choose(self, taken: Collection[Seat]) -> set[Seat]:
+        seats = (choose_seat(role, self.id, own, taken, self._size or 0) for role, own in self._roles.items())
+        return {seat for seat in seats if seat is not None}
+
+    def _claim(self, check_backends: bool) -> None:
+        with self.harness.database.begin("election") as session:
+            taken = self._seats.lock(session, self.id, check_backends=check_backends)
+            chosen = self._choose(taken)
+            if chosen != {seat for seat in taken if seat.holder == self.id}:
+                self._seats.replace(session, self.id, self.worker, chosen)
+        self._held = chosen

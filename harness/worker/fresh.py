@@ -1,0 +1,148 @@
+"""Start a sidecar in a new interpreter, because forking a worker that has threads can copy a lock that is held.
+
+The new process imports the app and applies the worker's configuration, but sends none of the worker's signals: their
+receivers may assume that a worker has just started. If the result differs from the worker's app, the process exits and
+the worker falls back on forking.
+"""
+
+import logging
+import os
+import pickle
+import sys
+from dataclasses import dataclass
+from typing import Any
+
+import click
+from celery import Celery
+from celery.app.utils import find_app
+
+from harness.observe import get_sentry_client
+from harness.runtime import Runtime
+from harness.watch.counters import EventCounter, Pipe
+from harness.worker.sidecars import prepare_child, remember_parent, run_sidecar
+
+log = logging.getLogger("harness")
+
+#: The exit code of a process that could not reproduce the worker's app.
+DIFFERENT_APP = 78
+#: The descriptor on which a sidecar sends its counts to the worker.
+_COUNTS = 3
+
+
+@dataclass(frozen=True)
+class Launch:
+    """What a fresh process reads from its standard input. It includes passwords, so it is not on the command line."""
+
+    app: str
+    changes: dict[str, Any]
+    description: dict[str, Any]
+    worker: str
+    parent: int
+    loglevel: int
+    logfile: str | None
+    is_counted: bool
+
+
+class Launcher:
+    """Start sidecars for Celery's `worker`. Create it in the thread that runs the `celery` command."""
+
+    def __init__(self, harness: Runtime, worker: Any) -> None:
+        self.harness, self.worker = harness, worker
+        command = click.get_current_context(silent=True)
+        self._app_option = command and command.find_root().params.get("app")
+
+    def spawn(self, role: str) -> int:
+        """Start a sidecar and return its process ID. Raises LookupError if the app is not importable, or OSError."""
+        harness, worker = self.harness, self.worker
+        launch = Launch(
+            app=self._app_option if isinstance(self._app_option, str) else _locate(harness.app),
+            changes={key: value for key, value in harness.app.conf.changes.copy().items() if _is_plain(value)},
+            description=describe(harness),
+            worker=worker.hostname,
+            parent=os.getpid(),
+            loglevel=worker.loglevel,
+            logfile=worker.logfile if isinstance(worker.logfile, str) else None,
+            is_counted=harness.counts is not None,
+        )
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "CELERY_SKIP_CHECKS": "true"}
+        command = [sys.executable, "-P", "-m", __name__, role]
+        reader, writer = os.pipe()
+        with open(writer, "wb") as stream:
+            descriptors = [(os.POSIX_SPAWN_DUP2, reader, 0)]
+            if launch.is_counted:
+                descriptors.append((os.POSIX_SPAWN_DUP2, harness.counts.inward.writer, _COUNTS))
+            try:
+                pid = os.posix_spawn(sys.executable, command, environment, file_actions=descriptors)
+            finally:
+                os.close(reader)
+            pickle.dump(vars(launch), stream)
+        return pid
+
+
+def describe(harness: Runtime) -> dict[str, Any]:
+    """Return the facts about an app that a sidecar depends on, by the name under which a difference is logged."""
+    settings = harness.settings
+    values = {name: getattr(settings, name) for name in type(settings).model_fields}
+    return {
+        "settings": {name: value if _is_plain(value) else type(value).__name__ for name, value in values.items()},
+        "database": harness.database_url,
+        "broker": harness.app.conf.broker_write_url,
+        "tasks": sorted(harness.app.tasks),
+        "sources": sorted(harness.sources),
+        "Sentry client": settings.sentry and get_sentry_client() is not None,
+    }
+
+
+def _locate(app: Celery) -> str:
+    """Return the import path of an app that was not named with `-A`. Modules are listed as their imports finish."""
+    for module_name, module in sys.modules.copy().items():
+        if module_name.partition(".")[0] not in ("__main__", "__mp_main__", "celery"):
+            for name, value in dict(getattr(module, "__dict__", {})).items():
+                if value is app:
+                    return f"{module_name}:{name}"
+    raise LookupError("the Celery app is not an attribute of an importable module")
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether a value can be passed to another process without importing anything."""
+    if type(value) is dict:
+        return all(map(_is_plain, value.items()))
+    if type(value) in (list, tuple):
+        return all(map(_is_plain, value))
+    return value is None or type(value) in (str, int, float, bool)
+
+
+def _load(launch: Launch) -> Runtime:
+    """Import and configure the app. Raises LookupError if it differs from the worker's."""
+    app = find_app(launch.app)
+    app.set_current()
+    app.conf.update(launch.changes)  # `include` now lists every module that defines a task
+    app.loader.import_default_modules()
+    app.finalize()
+    app.log.setup(launch.loglevel, launch.logfile, hostname=launch.worker)
+    harness = Runtime.of(app)
+    if different := [name for name, value in describe(harness).items() if value != launch.description[name]]:
+        raise LookupError(f"importing {launch.app} does not give the worker's {' and '.join(different)}")
+    return harness
+
+
+def main(role: str) -> int:
+    """Run a sidecar for the worker that started this process, and return the exit code."""
+    launch = Launch(**pickle.load(sys.stdin.buffer))
+    remember_parent(launch.parent)
+    prepare_child()
+    try:
+        harness = _load(launch)
+    except (Exception, SystemExit) as error:
+        log.warning("Cannot start the %s in a fresh process, so the worker forks it: %s", role, error)
+        return DIFFERENT_APP
+    if launch.is_counted:
+        os.set_inheritable(_COUNTS, False)
+        harness.events.subscribe(EventCounter(Pipe((-1, _COUNTS))))
+    return run_sidecar(harness, role, launch.worker)
+
+
+if __name__ == "__main__":
+    code = main(sys.argv[1])
+    sys.stderr.flush()
+    os._exit(code)  # as after a fork: the app's threads and exit handlers belong to the worker

@@ -1,0 +1,61 @@
+"""An app in the README's setups, for counting what its workers use. FLEET in the environment lists its variations."""
+
+import json
+import os
+
+from celery import Celery, signals
+from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.orm import Session, sessionmaker
+
+from harness import Harness, Job, Permanent, RetryLater
+from tests.rigs.apps.adapters import configure_adapter, get_adapter
+
+VARIATIONS = os.environ.get("FLEET", "").split()
+INSERT = "INSERT INTO ledger (job_id) VALUES (%s)"
+
+app = Celery("tests", broker=os.environ["BROKER_URL"])
+app.conf.update(task_default_queue="jobs", **json.loads(os.environ["TEST_SETTINGS"]))
+sessions = sessionmaker(
+    create_engine(make_url(os.environ["HARNESS_DATABASE_URL"]).set(drivername="postgresql+psycopg2"))
+)
+harness = Harness(app, track=["*"], **(configure_adapter() or {"sessions": sessions}))
+
+
+def write(session, job_id):
+    if get_adapter() == "django":
+        from django.db import connection
+
+        connection.cursor().execute(INSERT, [job_id])
+    else:
+        session.execute(text(INSERT % ":id"), {"id": job_id})
+
+
+@app.task(name="plain", bind=True)
+def plain(self):
+    with sessions.begin() as session:
+        write(session, self.request.id)
+    raise ValueError("declined")
+
+
+@harness.job(name="retried")
+def retried(session: Session, job: Job) -> None:
+    if job.attempt == 1:
+        raise RetryLater(0.1)
+    write(session, job.id)
+
+
+if "reports" in VARIATIONS:
+
+    @harness.job(name="report", can_replay=lambda session, arguments: True)
+    def report() -> None:
+        raise Permanent("no data")
+
+    @harness.job(name="capped", max_in_flight=1)
+    def capped() -> None: ...
+
+
+if "late_tasks" in VARIATIONS:
+
+    @signals.celeryd_init.connect
+    def register(**_):
+        app.task(name="late", lazy=False)(write)
