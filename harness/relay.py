@@ -138,7 +138,10 @@ class Relay:
             self._woken = self.wake.wait(min(seconds, NOTIFY_INTERVAL) if self._woken else seconds)
 
     def step(self) -> int:
-        """Publish one batch and return the number of rows examined. Raises DatabaseUnavailable or a broker error."""
+        """Publish one batch and return the number of rows examined, which is 0 only if no more are known to be ready.
+
+        Raises DatabaseUnavailable or a broker error.
+        """
         if self._stranded:
             with self.database.begin("release", self._stranded[0].job_id) as session:
                 self.store.inbox.release(session, self._stranded)
@@ -151,7 +154,7 @@ class Relay:
             outage = self._connect()
             rows = self._lease(True)
         self._publish(rows, outage)
-        return max(len(rows), self.cursor.looked, self.forward())
+        return max(len(rows), self.cursor.looked, int(self.cursor.more), self.forward())
 
     def _connect(self) -> Exception | None:
         """Connect to the broker. Return any error, so that it can be recorded on the rows."""

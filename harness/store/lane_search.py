@@ -7,7 +7,7 @@ code that wakes a row should make it due now, and not at some earlier time.
 
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any
@@ -51,12 +51,27 @@ class Progress:
     crowded: bool = False
     #: Whether the last batch took nothing although lanes remain. They are tried before the same ones are found again.
     fruitless: bool = False
+    #: Whether a search since the last full one, or that one, stopped before it had seen every due lane.
+    incomplete: bool = False
+    #: The rows taken since the last full search.
+    taken: int = 0
 
     def copy(self) -> "Progress":
         return replace(self, lanes=self.lanes.copy(), rests=dict(self.rests), walked=dict(self.walked))
 
+    def finish_batch(self, taken: int, full: Set[str] = frozenset()) -> bool:
+        """Note how many rows a batch took, and return whether more may be ready. The `full` consumers have no room."""
+        consumers = self.lanes.consumers()
+        more = bool(consumers - full)
+        self.taken += taken
+        self.fruitless = more and not taken
+        if self.incomplete and self.taken and not consumers:
+            self.rewind()
+            return True
+        return more
+
     def rewind(self) -> None:
-        """Make the next search a full one, because rows that were read are due again."""
+        """Make the next search a full one, because rows are due that only it would find."""
         self.rests, self.fruitless = {}, False
 
 
@@ -106,6 +121,7 @@ class LaneIndex:
         progress.searched_at, progress.next_due, lanes = found.now, found.next_due, _read_lanes(found)
         for lane, due in lanes.items():
             progress.lanes.add(lane, (due, 0))
+        progress.incomplete, progress.taken = False, 0
         if found.truncated:
             return int(found.cost) + self._walk_lanes(session, service, progress)
         for lane in [lane for lane in progress.lanes if lane not in lanes]:
@@ -115,6 +131,7 @@ class LaneIndex:
     def _search_since(self, session: Session, service: str, progress: Progress, start: datetime) -> int:
         found = session.execute(self._newest, {"service": service, "start": start}).one()
         progress.searched_at, progress.next_due = found.now, found.next_due
+        progress.incomplete |= bool(found.truncated)
         for lane, due in _read_lanes(found).items():
             progress.lanes.add(lane, (start if found.truncated else due, 0))
         return int(found.cost)
@@ -127,7 +144,8 @@ class LaneIndex:
         for lane, due in _read_lanes(found).items():
             progress.lanes.add(lane, (due, 0))
             pages.setdefault(lane.priority, []).append(lane)
-        progress.walked = {priority: page[-1] for priority, page in pages.items() if len(page) == PAGE}
+        walked = {priority: page[-1] for priority, page in pages.items() if len(page) == PAGE}
+        progress.walked, progress.incomplete = walked, bool(walked or progress.walked)
         return int(found.cost)
 
     @property

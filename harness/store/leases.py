@@ -119,10 +119,9 @@ class Dispatch:
         taken = Counter(row.consumer for row in sent)
         full = {consumer for consumer, room in in_flight.rooms.items() if room <= taken[consumer]}
         cursor.looked = len(sent) + sum(row.turn != "go" for row in rows)
-        cursor.more = bool(lanes.consumers() - full)
+        cursor.more = progress.finish_batch(cursor.looked, full)
         cursor.deep = cursor.looked >= look and len(sent) < limit / 2
         cursor.held = rows[0].held if rows else None
-        progress.fruitless = cursor.more and not cursor.looked
         sign = -1 if highest_first else 1
         return sorted(sent, key=lambda row: (sign * min(max(row.priority, 0), 9), row.available_at, row.id))
 

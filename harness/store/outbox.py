@@ -43,16 +43,13 @@ class Outbox:
         self._indexes, self._pauses = LaneIndexes(tables.inbox), Pauses(tables.pauses, tables.inbox)
         self._lock = cache(self._lock_statement)
         self.progress = Progress()
+        #: Whether more rows may be due after the last batch.
+        self.has_more = False
         self._delete = text(f"DELETE FROM {table} WHERE id = ANY(:ids)")
         self._postpone = text(
             f"UPDATE {table} SET leased_until = clock_timestamp() + :delay * interval '1 second', "
             "relay_error = :error, dispatches = dispatches + :rejected WHERE id = :id"
         )
-
-    @property
-    def has_more(self) -> bool:
-        """Whether more rows may be due."""
-        return any(self.progress.lanes)
 
     def lock_due(self, session: Session, limit: int) -> Sequence[Row[Any]]:
         """Lock up to `limit` due rows until the transaction ends, and return them in publishing order.
@@ -67,7 +64,7 @@ class Outbox:
             values = {"service": owner, "of_service": self._service, "shares": dump_shares(shares), "limit": limit}
             rows = session.execute(self._lock(index, self._pauses.exists(session)), values).all()
         lanes.advance(shares, [Read(row.share, (row.due, row.id), True) for row in rows], cut_short=len(rows) >= limit)
-        self.progress.fruitless = self.has_more and not rows
+        self.has_more = self.progress.finish_batch(len(rows))
         sign = -1 if self._highest_first else 1
         free = [row for row in rows if not row.paused]
         return sorted(free, key=lambda row: (sign * shares[row.share].lane.priority, row.due, row.id))

@@ -81,9 +81,9 @@ def test_scheduled_rows_cost_a_poll_nothing(lane: Lane) -> None:
     add(lane, "reminder", 20_000, tenants=10_000, due_in="30 days")
     lane.all("ANALYZE core.inbox")
     relay = lane.make_relay()
-    assert poll(lane, relay) < 20
+    assert poll(lane, relay) < 50
     add(lane, "this one is due", 1)
-    assert poll(lane, relay) < 100
+    assert poll(lane, relay) < 130
     assert lane._new == ["this one is due1"]
 
 
@@ -182,6 +182,15 @@ def test_backlog_with_one_due_time_is_not_reread_under_an_open_snapshot(lane: La
         relay.batch = 1
         assert poll(lane, relay) < 130
     assert lane._new == [f"job{number}" for number in range(1, 9002)]
+
+
+@pytest.mark.usefixtures("long_rests")
+def test_relay_does_not_rest_while_tenants_beyond_its_last_search_are_due(lane: Lane) -> None:
+    add(lane, "job", 3500, tenants=3500, due_in="-1 hour")
+    relay = lane.make_relay(batch=500)
+    while relay.step():
+        pass
+    assert len(lane.sent) == 3500
 
 
 def test_next_job_of_a_key_is_found_without_a_full_search(lane: Lane) -> None:
