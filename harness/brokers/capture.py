@@ -3,8 +3,10 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from kombu import Exchange, Queue
+from celery import Celery
+from kombu import Exchange, Producer, Queue
 from kombu.compression import compress
 from kombu.exceptions import SerializerNotInstalled
 from kombu.serialization import dumps
@@ -17,10 +19,18 @@ from harness.core.text import safe_repr
 #: Arguments of `Producer.publish` that are not message properties.
 _PUBLISH_OPTIONS = frozenset(("mandatory", "immediate", "retry", "retry_policy", "timeout", "confirm_timeout"))
 
+#: The answers of `is_other_broker`, because building a connection for each message is slow.
+_known_brokers: "WeakKeyDictionary[Celery, dict[str, bool]]" = WeakKeyDictionary()
+
 
 @dataclass(frozen=True, slots=True)
 class Captured:
-    """A serialised message and its route. `task` is None for a monitoring event."""
+    """A serialised message and its route.
+
+    Attributes:
+        task: None for a monitoring event.
+        other_broker: The connection that the caller has passed, if it leads to a broker which the relay does not serve.
+    """
 
     task: str | None
     message: Message
@@ -28,10 +38,29 @@ class Captured:
     routing_key: str
     declare: Sequence[Queue | Exchange]
     expiration: float | None
+    other_broker: Any = None
 
     @property
     def exchange_name(self) -> str:
         return str(getattr(self.exchange, "name", self.exchange))
+
+    def publish_to_other_broker(self) -> None:
+        """Publish the message on a new connection. The caller may have closed its own by now."""
+        message = self.message
+        with self.other_broker.clone() as connection:
+            Producer(connection, auto_declare=False).publish(
+                message.body,
+                content_type=message.content_type,
+                content_encoding=message.content_encoding,
+                headers=message.headers,
+                exchange=self.exchange,
+                routing_key=self.routing_key,
+                declare=list(self.declare),
+                expiration=self.expiration,
+                retry=True,
+                retry_policy={"max_retries": 3, "interval_start": 0, "interval_step": 0.2},
+                **message.properties,
+            )
 
 
 Sink = Callable[[Captured], None]
@@ -40,8 +69,9 @@ Sink = Callable[[Captured], None]
 class CapturingProducer:
     """A replacement for kombu's producer that passes each message to `sink`."""
 
-    def __init__(self, sink: Sink, connection: Any = None) -> None:
+    def __init__(self, sink: Sink, connection: Any = None, *, is_other_broker: bool = False) -> None:
         self.sink, self.connection = sink, connection
+        self._other_broker = connection if is_other_broker else None
 
     def publish(
         self,
@@ -66,7 +96,28 @@ class CapturingProducer:
         queue = next((entity.name for entity in declare if isinstance(entity, Queue)), routing_key)
         kept = {name: value for name, value in properties.items() if value is not None and name not in _PUBLISH_OPTIONS}
         message = Message(as_bytes(data), content_type, encoding, headers, kept, queue)
-        self.sink(Captured(task_name(body, headers), message, exchange or "", routing_key, declare, expiration))
+        route = exchange or "", routing_key, declare
+        self.sink(Captured(task_name(body, headers), message, *route, expiration, self._other_broker))
+
+
+def is_other_broker(app: Celery, connection: Any) -> bool:
+    """Return whether `connection` leads to a broker other than the one that `app` sends to, or its alternates."""
+    known = _known_brokers.setdefault(app, {})
+    place = connection.transport_cls, connection.hostname, connection.port, connection.virtual_host
+    if (name := repr((app.conf.broker_write_url, place, connection.transport_options))) not in known:
+        with app.connection_for_write() as own:
+            addresses = [_get_address(own)]
+            for url in own.alt:
+                own.switch(url)
+                addresses.append(_get_address(own))
+        known[name] = _get_address(connection) not in addresses
+    return known[name]
+
+
+def _get_address(connection: Any) -> tuple[object, ...]:
+    info, options = connection.info(), connection.transport_options
+    place = info["hostname"], info["port"], str(info["virtual_host"] or "").strip("/") or "0"
+    return connection.transport.driver_type, *place, options.get("global_keyprefix") or "", options.get("master_name")
 
 
 def task_name(body: Any, headers: dict[str, Any] | None) -> str | None:

@@ -27,7 +27,7 @@ from kombu.utils.imports import symbol_by_name
 
 from harness.brokers import sentinel
 from harness.brokers.arguments import build_encode_error, build_original_header, get_handler_signature, serialize_body
-from harness.brokers.capture import CapturingProducer, Sink, task_name
+from harness.brokers.capture import CapturingProducer, Sink, is_other_broker, task_name
 from harness.brokers.messages import TENANT
 from harness.core.errors import NoRoute
 
@@ -289,8 +289,11 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
                 message.headers.setdefault(TENANT, str(options["tenant"]))
             # Stand-ins that capture or hold messages are not wrapped: they call `publish` themselves.
             if isinstance(producer, kombu.Producer):
-                sink = self.app.harness_find_sink()
-                producer = CapturingProducer(sink, producer.connection) if sink else _Producer(self.app, producer)
+                if sink := self.app.harness_find_sink():
+                    is_other = is_other_broker(self.app, producer.connection)
+                    producer = CapturingProducer(sink, producer.connection, is_other_broker=is_other)
+                else:
+                    producer = _Producer(self.app, producer)
             return send(producer, name, message, **options)
 
         return send_task_message

@@ -8,14 +8,20 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.db.closures import Snapshot
 from harness.db.session import WorkSession
 
 
-def defer_after_commit(session: Session, queue: list[Callable[[], object]]) -> Callable[[], None]:
-    """Queue the session's `after_commit` events instead of firing them. Return a function that undoes this."""
+def defer_after_commit(
+    session: Session, queue: list[Callable[[], object]], closures: list[Snapshot]
+) -> Callable[[], None]:
+    """Queue the session's `after_commit` events instead of firing them. Return a function that undoes this.
+
+    `closures` receives the listeners' snapshots, which have to be settled before the queue runs.
+    """
     dispatch: Any = session.dispatch
     listeners = dispatch.after_commit.for_modify(dispatch)
-    dispatch.after_commit = _DeferredEvent(listeners, queue)
+    dispatch.after_commit = _DeferredEvent(listeners, queue, closures)
     return lambda: setattr(dispatch, "after_commit", listeners)
 
 
@@ -26,8 +32,8 @@ class _DeferredEvent:
     have seen: context variables, loaded attributes, and the collections that other listeners stored on the session.
     """
 
-    def __init__(self, listeners: Any, queue: list[Callable[[], object]]) -> None:
-        self._listeners, self._queue = listeners, queue
+    def __init__(self, listeners: Any, queue: list[Callable[[], object]], closures: list[Snapshot]) -> None:
+        self._listeners, self._queue, self._closures = listeners, queue, closures
         self._stored: dict[tuple[int, Any], Any] = {}
         #: For each queued event, the `__dict__` of every loaded object and a copy of it.
         self._snapshots: deque[list[tuple[Any, Any]]] = deque()
@@ -45,11 +51,21 @@ class _DeferredEvent:
         elif not session.info and isinstance(session, WorkSession):
             return  # the harness's own listeners have nothing to do
         context = copy_context()
-        calls: list[Callable[[], object]] = [partial(context.run, listener, session) for listener in self._listeners]
+        calls: list[Callable[[], object]] = [
+            partial(context.run, self._take_snapshot(listener), session) for listener in self._listeners
+        ]
         if loaded:
             self._snapshots.append(loaded)
             calls = [self._load, *calls, self._unload]
         self._queue.extend(calls)
+
+    def _take_snapshot(self, listener: Callable[..., object]) -> Callable[..., object]:
+        if getattr(listener, "__module__", "").startswith("harness."):
+            return listener
+        snapshot = Snapshot(listener)
+        snapshot.take()
+        self._closures.append(snapshot)
+        return snapshot
 
     def _keep_collections(self, session: Session) -> None:
         own = vars(Session())

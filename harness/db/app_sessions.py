@@ -11,6 +11,7 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, sessionmaker
 
 from harness.core.errors import ConfigError
+from harness.core.text import masked, safe_str, type_name
 from harness.db.database import Database
 from harness.db.urls import DRIVERS
 
@@ -62,11 +63,7 @@ class AppSessions:
         forked = self._pid != os.getpid()
         source = _inspect(self._value)
         if source is None and callable(self._value):
-            if forked or self._evaluated is None:
-                self._evaluated = self._value()
-            session: Any = getattr(self._evaluated, "sync_session", self._evaluated)
-            is_session = isinstance(session, Session)
-            source = SessionSource(self._value, session.get_bind()) if is_session else _inspect(self._evaluated)
+            source = self._evaluate(again=forked)
         if source is None:
             raise ConfigError(
                 "sessions must be a bound sessionmaker, scoped_session or async_sessionmaker, an Engine, "
@@ -81,6 +78,21 @@ class AppSessions:
             source.bind.engine.dispose(close=False)  # a fence must not be written on a socket shared with the parent
         self._pid = os.getpid()
         return source
+
+    def _evaluate(self, *, again: bool) -> SessionSource | None:
+        try:
+            if again or self._evaluated is None:
+                self._evaluated = self._value()
+            session: Any = getattr(self._evaluated, "sync_session", self._evaluated)
+            if isinstance(session, Session):
+                return SessionSource(self._value, session.get_bind())
+        except Exception as error:
+            self._evaluated = None
+            raise ConfigError(
+                f"The callable in sessions= raised {type_name(error)}: {masked(safe_str(error))}. If it only works "
+                "once a worker has started, set harness_database_url as well."
+            ) from error
+        return _inspect(self._evaluated)
 
     def create_database(self, pool_size: int) -> Database:
         """Return a pool with the engine's URL, `connect_args`, `creator` and `do_connect` listeners."""

@@ -3,7 +3,6 @@
 import inspect
 import itertools
 from collections.abc import Callable
-from contextlib import closing
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -13,6 +12,7 @@ from psycopg2.extensions import cursor as PgCursor
 from sqlalchemy import Connection, Engine
 from sqlalchemy.pool import NullPool, PoolProxiedConnection
 
+from harness.db import batching
 from harness.db.cursors import CursorOwner, CursorProxy, guard_cursor_class
 from harness.db.drivers import Status, confirmed_commit, get_status, is_lost, unwrap
 from harness.db.guard import Guard
@@ -43,6 +43,10 @@ class BorrowedConnection(CursorOwner):
         self.begun = False
         self.before_send: Callable[[], object] | None = None
 
+    @property
+    def dbapi(self) -> Any:
+        return self.raw
+
     def __getattr__(self, name: str) -> Any:
         value = getattr(self.raw, name)
         return self.cursor().execute if name == "execute" else value  # psycopg 3's shortcut would skip the guard
@@ -69,10 +73,14 @@ class BorrowedConnection(CursorOwner):
         return cursor
 
     def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
+        self._prepare(sql)
+        return self.watch(execute)
+
+    def _prepare(self, sql: str) -> None:
         self.ensure_begun()
+        self.check(sql)
         if self.before_send and get_status(self.raw) == Status.OPEN:
             self.before_send()
-        return super().send(sql, parameters, execute)
 
     def ensure_begun(self) -> None:
         """Begin the transaction unless it is open."""
@@ -80,19 +88,14 @@ class BorrowedConnection(CursorOwner):
             self._begin()
             self.begun = True
 
-    def run(self, sql: str) -> Any:
-        """Run a parameterless statement, bypassing the guard. Return the first value of its result, if any."""
-        with closing(self.raw.cursor()) as cursor:
-            cursor.execute(sql)
-            return cursor.fetchone()[0] if cursor.description else None
-
     def commit(self) -> None:
-        confirmed_commit(self.raw, self.guard, self._commit if self.begun else lambda: None)
+        confirmed_commit(self.raw, self.guard, self._commit if self.begun else lambda _: None)
         self.begun = False
 
     def rollback(self) -> None:
         if self.begun:
-            self.begun, self.guard.ended = False, True
+            self.begun = False
+            self.guard.note_rollback()
             self._rollback()
 
     def close(self) -> None:
@@ -110,8 +113,8 @@ class BorrowedConnection(CursorOwner):
     def _begin(self) -> None:
         """Begin the transaction. Does nothing by default, because the driver sends BEGIN with the first statement."""
 
-    def _commit(self) -> None:
-        self.raw.commit()
+    def _commit(self, before: list[str]) -> None:
+        batching.commit(self.raw, before)
 
     def _rollback(self) -> None:
         self.raw.rollback()
@@ -130,15 +133,12 @@ class SavepointConnection(BorrowedConnection):
     def _begin(self) -> None:
         self.run(f"SAVEPOINT {self._savepoint}")
 
-    def _commit(self) -> None:
-        if self._check_constraints:
-            for sql in ("SAVEPOINT harness_check", "SET CONSTRAINTS ALL IMMEDIATE", "ROLLBACK TO harness_check"):
-                self.run(sql)
-        self.run(f"RELEASE SAVEPOINT {self._savepoint}")
+    def _commit(self, before: list[str]) -> None:
+        check = ("SAVEPOINT harness_check", "SET CONSTRAINTS ALL IMMEDIATE", "ROLLBACK TO harness_check")
+        self.run(*before, *(check if self._check_constraints else ()), f"RELEASE SAVEPOINT {self._savepoint}")
 
     def _rollback(self) -> None:
-        self.run(f"ROLLBACK TO SAVEPOINT {self._savepoint}")
-        self.run(f"RELEASE SAVEPOINT {self._savepoint}")
+        self.run(f"ROLLBACK TO SAVEPOINT {self._savepoint}", f"RELEASE SAVEPOINT {self._savepoint}")
 
 
 def _get_bare_engine(engine: Engine) -> Engine:

@@ -1,12 +1,13 @@
 """The driver connections of the harness's own engine: guarded, and reset after each job."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any
 
-from psycopg2.extensions import connection as PgConnection
 from psycopg2.extensions import cursor as PgCursor
 
+from harness.db import batching
+from harness.db.batching import BatchingConnection
 from harness.db.cursors import CursorOwner, CursorProxy, guard_cursor_class
 from harness.db.drivers import Status, confirmed_commit, get_status
 from harness.db.guard import Guard
@@ -53,73 +54,57 @@ class OwnConnection(CursorOwner):
         self._end("COMMIT")
 
     def commit(self) -> None:
-        confirmed_commit(self, self.guard, lambda: self._end("COMMIT"))
+        confirmed_commit(self, self.guard, lambda closing: self._end("COMMIT", closing))
 
     def rollback(self) -> None:
         # Not rejected: SQLAlchemy rolls back by itself after a failed flush.
-        self.guard.ended = True
+        self.guard.note_rollback()
         self._end("ROLLBACK")
 
-    def _end(self, statement: str) -> None:
-        statements = [] if get_status(self) == Status.IDLE else [statement]
+    def _end(self, statement: str, before: Sequence[str] = ()) -> None:
+        statements = [*before, statement] if before or get_status(self) != Status.IDLE else []
         if self.reset_due:
             statements.append(self.reset_sql)
-        self._send_last("; ".join(statements))
+        if statements:
+            self._send_last("; ".join(statements))
         self.reset_due = False
 
     def _send_last(self, sql: str) -> None:
-        """Send `sql`, which may be empty, leaving the connection outside a transaction."""
+        """Send `sql`, leaving the connection outside a transaction."""
         raise NotImplementedError
 
 
-class GuardedConnection(OwnConnection, PgConnection):
-    """A psycopg2 connection that can send BEGIN together with the first statement.
-
-    psycopg2 does not know about such a transaction: it is in autocommit mode until the transaction ends.
-    """
+class GuardedConnection(OwnConnection, BatchingConnection):
+    """The harness's connection class for psycopg2."""
 
     def cursor(self, name: Any = None, cursor_factory: Any = None, *args: Any, **kwargs: Any) -> Any:
-        if name is not None:
-            self._leave_autocommit()  # required for named cursors; the second BEGIN changes nothing
         factory = guard_cursor_class(cursor_factory or getattr(self, "cursor_factory", None) or PgCursor)
         cursor = super().cursor(name, factory, *args, **kwargs)
         cursor.connection = self
         return cursor
 
-    def lobject(self, *args: Any, **kwargs: Any) -> Any:
-        self._leave_autocommit()
-        return super().lobject(*args, **kwargs)
-
-    def fetch_first(self, sql: str, parameters: Any) -> Any:
-        """Run `sql`, prefixed with BEGIN if no transaction is open, and return its first row."""
-        self.guard.check(sql)
-        if self.get_transaction_status() == Status.IDLE:
-            PgConnection.rollback(self)  # sends nothing, unless psycopg2 missed a COMMIT that a listener sent as SQL
-            if self.isolation_level is None:
-                self.autocommit, sql = True, f"BEGIN; {sql}"
-        cursor = PgCursor(self)
+    def _end(self, statement: str, before: Sequence[str] = ()) -> None:
+        if not self.accepts_commit_in_text:
+            if before:
+                batching.run(self, *before)
+            self.end(statement)
+            before = ()
         try:
-            cursor.execute(sql, parameters)
-        except Exception as error:
-            self.guard.note_error(error)
-            raise
-        return cursor.fetchone()
-
-    def _end(self, statement: str) -> None:
-        (PgConnection.commit if statement == "COMMIT" else PgConnection.rollback)(self)  # if psycopg2 sent the BEGIN
-        super()._end(statement)
+            super()._end(statement, before)
+        finally:
+            if get_status(self) == Status.IDLE:
+                self._hand_back()
 
     def _send_last(self, sql: str) -> None:
+        if self.accepts_commit_in_text:
+            PgCursor(self).execute(sql)
+            return
+        self.autocommit = True
         try:
-            if sql:
-                self.autocommit = True
-                PgCursor(self).execute(sql)
+            PgCursor(self).execute(sql)
         finally:
-            self._leave_autocommit()
-
-    def _leave_autocommit(self) -> None:
-        if self.autocommit and not self.closed:
-            self.autocommit = False
+            if not self.closed:
+                self.autocommit = False
 
 
 @cache
@@ -134,8 +119,7 @@ def get_psycopg_class() -> Any:
             return CursorProxy(super().cursor(*args, **kwargs), self)
 
         def _send_last(self, sql: str) -> None:
-            if sql:
-                # Outside a transaction psycopg sends BEGIN first.
-                psycopg.ClientCursor(self).execute(f"COMMIT; {sql}" if get_status(self) == Status.IDLE else sql)
+            # Outside a transaction psycopg sends BEGIN first.
+            psycopg.ClientCursor(self).execute(f"COMMIT; {sql}" if get_status(self) == Status.IDLE else sql)
 
     return PsycopgConnection

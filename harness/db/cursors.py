@@ -1,11 +1,16 @@
 """Cursors that send each statement through the connection object that owns them."""
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import cache, partial
 from typing import Any, Self
 
-from harness.db.drivers import unwrap
+from harness.db import batching
+from harness.db.drivers import Status, get_status, unwrap
 from harness.db.guard import Guard
+
+#: Stands for a driver's method that sends no SQL text, and may write.
+DRIVER_CALL = "SELECT function()"
 
 
 class CursorOwner:
@@ -15,14 +20,47 @@ class CursorOwner:
     #: The server's message when it ended the connection. The driver's exception may not contain it.
     disconnect_reason = ""
 
+    @property
+    def dbapi(self) -> Any:
+        """The DBAPI connection that sends the statements."""
+        return self
+
     def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
         """Check `sql`, then call `execute` to send it."""
+        self.check(sql)
+        return self.watch(execute)
+
+    def check(self, sql: str) -> None:
+        """Pass `sql` to the guard, after telling it whether the transaction is still open."""
+        if self.guard.tripwire.is_set and get_status(self) == Status.IDLE:
+            self.guard.note_rollback()
         self.guard.check(sql)
+
+    def watch(self, execute: Callable[[], Any]) -> Any:
+        """Call `execute`, and tell the guard if it fails."""
         try:
             return execute()
         except Exception as error:
             self.guard.note_error(error)
             raise
+
+    def run(self, *statements: str) -> list[Any]:
+        """Run statements without parameters, bypassing the guard. Return the rows of the last one."""
+        return batching.run(self.dbapi, *statements)
+
+    def fetch_first(self, sql: str, parameters: Any) -> Any:
+        """Return the first row of `sql`. BEGIN and the tripwire share its round trip. Not for asyncio drivers."""
+        self._prepare(sql)
+        statements = [*self.guard.tripwire.take_declaration(), sql]
+        with closing(self._open_cursor()) as cursor:
+            rows = self.watch(partial(batching.execute, self.dbapi, cursor, statements, parameters))
+        return rows[0] if rows else None
+
+    def _prepare(self, sql: str) -> None:
+        self.check(sql)
+
+    def _open_cursor(self) -> Any:
+        return batching.open_cursor(self.dbapi)
 
 
 def get_text(query: Any, connection: Any) -> str:
@@ -51,8 +89,11 @@ def guard_cursor_class(base: Any) -> Any:
         def copy_from(self, *args: Any, **kwargs: Any) -> Any:
             return self.connection.send("COPY FROM", None, partial(super().copy_from, *args, **kwargs))
 
+        def copy_to(self, *args: Any, **kwargs: Any) -> Any:
+            return self.connection.send("COPY TO STDOUT", None, partial(super().copy_to, *args, **kwargs))
+
         def callproc(self, *args: Any, **kwargs: Any) -> Any:
-            return self.connection.send("SELECT function()", None, partial(super().callproc, *args, **kwargs))
+            return self.connection.send(DRIVER_CALL, None, partial(super().callproc, *args, **kwargs))
 
     return GuardedCursor
 
@@ -93,3 +134,6 @@ class CursorProxy:
 
     def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Any:
         return self._send("copy", statement, *args, **kwargs)
+
+    def stream(self, query: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._send("stream", query, *args, **kwargs)

@@ -191,7 +191,7 @@ def _commit(pooled: Any) -> None:
     if isinstance(raw, CursorOwner):
         pooled.commit()
     else:  # opened by a do_connect listener or by the application's `creator`
-        confirmed_commit(raw, Guard(), raw.commit)
+        confirmed_commit(raw, Guard(), lambda _: raw.commit())
 
 
 def _finish_setup(raw: Any, record: Any, proxy: Any) -> None:
@@ -201,7 +201,7 @@ def _finish_setup(raw: Any, record: Any, proxy: Any) -> None:
 
 
 def _discard_changed(raw: Any, record: Any) -> None:
-    if isinstance(raw, OwnConnection) and (raw.guard.session_changed or raw.reset_due):
+    if isinstance(raw, OwnConnection) and (raw.guard.seen.session_changed or raw.reset_due):
         record.invalidate()
 
 

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.db.connections import GuardedConnection
+from harness.db.cursors import CursorOwner
 from harness.db.drivers import is_lost, unwrap
 from harness.db.errors import READ_ONLY, sqlstate
 
@@ -70,7 +70,7 @@ def _first_row(
     raw: Any, engine: Engine, get_connection: Callable[[], Connection], sql: str, parameters: dict[str, Any]
 ) -> Any:
     try:
-        if isinstance(raw, GuardedConnection):
+        if isinstance(raw, CursorOwner) and not engine.dialect.is_async:
             return raw.fetch_first(sql, parameters)
         if engine.dialect.driver == "asyncpg":
             for statement in re.sub(r"%\((\w+)\)s", r"(:\1)", sql).split("; "):

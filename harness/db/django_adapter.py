@@ -1,106 +1,82 @@
 """A job's transaction on Django's own connection (`database="django"`). Imported only by applications that use it."""
 
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
-from contextvars import copy_context
-from functools import cache, partial, wraps
-from typing import Any
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar, copy_context
+from functools import partial, wraps
+from typing import Any, SupportsIndex
 
 from django.db import Error as DjangoError
 from django.db import connections
 from django.db import transaction as django_transaction
 from psycopg2.extensions import cursor as PgCursor
-from psycopg2.extras import register_default_jsonb
-from sqlalchemy import Engine, create_engine
-from sqlalchemy.pool import NullPool
 
 from harness.core.errors import TransactionRefused
-from harness.db.borrowed import BorrowedConnection
-from harness.db.cursors import CursorProxy, get_text
+from harness.db import batching
+from harness.db.closures import Snapshot
+from harness.db.cursors import get_text
 from harness.db.database import Database
+from harness.db.django_connection import MARKED, DjangoConnection, allow_batching
 from harness.db.drivers import Status, get_status
-from harness.db.guard import rejection
-from harness.db.local_settings import LocalSettings
-from harness.db.statements import Effect, inspect_sql
-from harness.db.transaction import JobTransaction, T, TransactionOptions
+from harness.db.errors import is_lock_timeout
+from harness.db.explain import explain_abort
+from harness.db.guard import Phase, rejection
+from harness.db.local_settings import Scope, Settings, find_changes
+from harness.db.statements import Traits, inspect_sql, mentions
+from harness.db.transaction import JobTransaction, T, TransactionOptions, find_caller
+
+log = logging.getLogger("harness")
+
+_OVERRIDDEN = frozenset(("close", "close_if_unusable_or_obsolete", "commit", "on_commit"))
+#: How long a statement outside the job waits for a table in which the job holds locks. It may be waiting for the job.
+OUTSIDE_LOCK_TIMEOUT = "5s"
+#: The transaction that the running code has asked to stay out of.
+_OUTSIDE: ContextVar[JobTransaction | None] = ContextVar("harness_outside", default=None)
 
 
-@cache
-def _get_engine(driver: str) -> Engine:
-    """Return an engine that only supplies the dialect."""
-    return create_engine(f"postgresql+{driver}://", poolclass=NullPool)
+class _Wrappers(list[Any]):
+    """Django's `execute_wrappers`, whose last entry stays the innermost. It sees the SQL that the others have added."""
+
+    def append(self, wrapper: Any) -> None:
+        self.insert(-1, wrapper)
+
+    def pop(self, index: SupportsIndex = -1) -> Any:
+        return super().pop(-2 if index == -1 else index)
 
 
-class DjangoConnection(BorrowedConnection):
-    """Lets SQLAlchemy use a Django connection. Each transaction is an `atomic()` block, so it may be nested.
+class _Blocks(list[Any]):
+    """Django's `atomic_blocks`. A block without a savepoint gives no other sign that it has ended."""
 
-    `after_commit` receives Django's `on_commit` callbacks in place of Django running them.
-    """
+    on_exit: Callable[[], object]
 
-    def __init__(self, wrapper: Any, after_commit: list[Callable[[], object]] | None = None) -> None:
-        wrapper.ensure_connection()
-        super().__init__(wrapper.connection)
-        self.wrapper, self._after_commit = wrapper, after_commit
-        self.engine = _get_engine(wrapper.Database.__name__)
-        self.atomic = django_transaction.atomic(wrapper.alias)
-
-    def cursor(self, *args: Any, **kwargs: Any) -> Any:
-        """Return a cursor without Django's adapters, which leave jsonb as a string and may drop time zones."""
-        if self.engine.dialect.driver == "psycopg2":
-            cursor = super().cursor(*args, **({"cursor_factory": PgCursor} | kwargs))
-            register_default_jsonb(cursor)
-            return cursor
-        import psycopg
-
-        cursor = self.raw.cursor(*args, **kwargs) if args or kwargs else psycopg.ClientCursor(self.raw)
-        for name in ("jsonb", "timestamptz"):
-            oid = psycopg.adapters.types[name].oid
-            loader: Any = psycopg.adapters.get_loader(oid, psycopg.pq.Format.TEXT)
-            cursor.adapters.register_loader(oid, loader)
-        return CursorProxy(cursor, self)
-
-    def _begin(self) -> None:
-        try:
-            self.atomic.__enter__()
-        except DjangoError as error:
-            raise error.__cause__ or error from None
-
-    def _commit(self) -> None:
-        wrapper = self.wrapper
-        if wrapper.needs_rollback:  # atomic() would roll back and report nothing
-            raise TransactionRefused(_MARKED + self.guard.describe_error())
-        if self._after_commit is not None and wrapper.atomic_blocks[0] is self.atomic:
-            self._after_commit += [entry[1] for entry in wrapper.run_on_commit]
-            wrapper.run_on_commit = []
-        self.begun = False
-        self.atomic.__exit__(None, None, None)
-
-    def _rollback(self) -> None:
-        while self.atomic in self.wrapper.atomic_blocks:  # including blocks that the handler never left
-            with suppress(DjangoError):
-                self.wrapper.atomic_blocks[-1].__exit__(Exception, None, None)
-
-    def close(self) -> None:
-        self.rollback()  # even on a broken connection, Django has to leave the block
-
-
-_OVERRIDDEN = frozenset(("close", "close_if_unusable_or_obsolete", "commit", "create_cursor", "on_commit"))
-_MARKED = (
-    "Django has marked the job's transaction for rollback: the handler caught a database error or called "
-    "set_rollback(True). Wrap that code in `with transaction.atomic():`, or raise an exception to undo the whole job."
-)
+    def pop(self, index: SupportsIndex = -1) -> Any:
+        block = super().pop(index)
+        self.on_exit()
+        return block
 
 
 class DjangoTransaction(JobTransaction):
-    """A job's transaction as the outermost `atomic()` block of a Django connection."""
+    """A job's transaction as the outermost `atomic()` block of a Django connection.
+
+    The handler's own outermost blocks are what would be transactions in a plain task.
+    """
+
+    #: The connection that serves the job's alias in `outside()`.
+    _outside: Any = None
+    #: The number of `on_commit` callbacks that preceded the handler.
+    _settled = 0
 
     def __init__(self, alias: str, database: Database, options: TransactionOptions) -> None:
         super().__init__(database, options)
         self.django_alias = alias
+        #: The callbacks of the handler's current outermost block.
+        self._in_block: list[Snapshot] = []
 
     def _connect(self) -> DjangoConnection:
         cleanup = self._cleanup = ExitStack()
         wrapper = self.wrapper = connections[self.django_alias]
+        allow_batching(wrapper)
         self._nested = wrapper.in_atomic_block and (self.options.eager or self.database.test_connection is not None)
         if not self._nested:
             self._take_over(cleanup)
@@ -108,26 +84,35 @@ class DjangoTransaction(JobTransaction):
             self.enclosing = self.outer
         borrowed = DjangoConnection(wrapper, self.after_commit)
         borrowed.atomic._from_testcase = self.options.defer_commits  # permits atomic(durable=True) inside
-        self._settings = LocalSettings(borrowed.run)
-        self._depth = len(wrapper.savepoint_ids)
-        borrowed.before_send = lambda: self._settings.switch(self._get_inner_block())
+        self._settings, self._scope = Settings(borrowed.run), Scope()
+        self._depth = len(wrapper.atomic_blocks) + 1
+        borrowed.before_send = lambda: self._settings.switch(self._scope)
         self.engine = borrowed.engine
-        previous = {name: vars(wrapper)[name] for name in _OVERRIDDEN & vars(wrapper).keys()}
-        vars(wrapper).update({name: partial(self._call_method, name, getattr(wrapper, name)) for name in _OVERRIDDEN})
-        wrapper.execute_wrappers.append(self._execute)
-        cleanup.callback(self._restore, borrowed, previous)
+        cleanup.callback(self._restore, borrowed, self._intercept())
         return borrowed
 
-    def _restore(self, borrowed: DjangoConnection, methods: dict[str, Any]) -> None:
+    def _intercept(self) -> dict[str, Any]:
+        """Replace attributes of this thread's connection object, and return those that it had."""
+        wrapper, attributes = self.wrapper, vars(self.wrapper)
+        previous = {name: attributes.get(name) for name in (*_OVERRIDDEN, "execute_wrappers", "atomic_blocks")}
+        attributes.update({name: partial(self._call_method, name, getattr(wrapper, name)) for name in _OVERRIDDEN})
+        wrapper.execute_wrappers = _Wrappers([*wrapper.execute_wrappers, self._execute])
+        wrapper.atomic_blocks = _Blocks(wrapper.atomic_blocks)
+        wrapper.atomic_blocks.on_exit = self._end_block
+        return previous
+
+    def _restore(self, borrowed: DjangoConnection, previous: dict[str, Any]) -> None:
         attributes = vars(self.wrapper)
         for name in _OVERRIDDEN:
             attributes.pop(name, None)
-        attributes.update(methods)
+        attributes.update({name: previous[name] for name in _OVERRIDDEN if previous[name]})
         borrowed.before_send = None
         try:
             borrowed.close()
         finally:
             self.wrapper.execute_wrappers.remove(self._execute)
+            for name in ("execute_wrappers", "atomic_blocks"):
+                previous[name][:], attributes[name] = attributes[name], previous[name]
 
     def _release(self) -> None:
         self._cleanup.close()
@@ -155,74 +140,172 @@ class DjangoTransaction(JobTransaction):
 
     def _call_method(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Replace a method of this thread's connection object while the handler runs."""
-        if not self.guard.active or self.guard.committing:
+        if not self.guard.active or self.guard.phase is Phase.COMMITTING:
             return original(*args, **kwargs)
         if name == "on_commit":
             return self._on_commit(original, *args, **kwargs)
-        if name == "create_cursor":
-            return _hold(original(*args, **kwargs))
-        if name == "commit" and not self.options.defer_commits:
-            self.guard.fail(rejection("commit"))
+        if name == "commit":
+            if not self.options.defer_commits:
+                self.guard.fail(rejection("commit"))
+            self.temp_tables.note_commit()
         return None  # the connection stays open until the job ends
 
     def _on_commit(self, register: Callable[..., None], func: Any, robust: bool = False) -> None:
         if not callable(func):
             register(func)  # raises
-        elif self.guard.read_only:  # no commit follows job.commit()
+            return
+        if self.guard.read_only:  # no commit follows job.commit()
             func()
-        else:  # it runs after the task's base class has reset its context, such as the tenant
-            context = copy_context()
-            register(wraps(func)(self.wrap_callback(lambda: context.run(func))), robust)
+            return
+        snapshot, context = Snapshot(func, find_caller()), copy_context()
+        if self._is_in_block:
+            self._in_block.append(snapshot)
+        else:
+            snapshot.take()
+        # It runs after the task's base class has reset its context, such as the tenant.
+        callback = self.bind_callback(partial(context.run, partial(_run_robustly, snapshot) if robust else snapshot))
+        vars(wraps(func)(callback))["harness_snapshot"] = snapshot
+        register(callback, robust)
+
+    @property
+    def _is_in_block(self) -> bool:
+        return len(self.wrapper.atomic_blocks) > self._depth
+
+    def _end_block(self) -> None:
+        if len(self.wrapper.atomic_blocks) == self._depth:
+            self._settings.end(self._scope, commit=True)
+            self.temp_tables.note_commit()
+            while self._in_block:
+                self._in_block.pop().take()
 
     def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
         if not self.guard.active:
             return execute(sql, params, many, context)
-        text, status = get_text(sql, self.raw), get_status(self.raw)
-        self.guard.ended |= status == Status.IDLE and self.guard.used
-        self.guard.check(text)
-        block, traits = self._get_inner_block(), inspect_sql(text)
-        if status == Status.OPEN and not text.startswith(("ROLLBACK TO", "RELEASE")):
-            self._settings.switch(block)
-            if block and traits.sets_local and traits.effect is Effect.none:
-                self._settings.track(text, params)
+        text = get_text(sql, self.raw)
+        traits = inspect_sql(text)
+        self.raw.check(text)
+        if traits.writes and _OUTSIDE.get() is self and not self._nested:
+            self.reject(
+                "wrote through the job's own connection in job.outside_transaction(). Enter that block in the "
+                "synchronous function that writes, before it opens a cursor.",
+                fatal=True,
+            )
+        ends_here = self._apply_settings(text, traits, params)
+        self._hold(context["cursor"].cursor, traits)
         try:
             return execute(sql, params, many, context)
         except DjangoError as error:
             if error.__cause__ is not None:
                 self.guard.note_error(error.__cause__)
             raise
+        finally:
+            if ends_here:
+                self._settings.end(self._scope, commit=True)
 
-    def _get_inner_block(self) -> str | None:
-        """Return the savepoint of the handler's outermost `atomic()` block, which is a transaction outside a job."""
-        return next(filter(None, self.wrapper.savepoint_ids[self._depth :]), None)
+    def _apply_settings(self, sql: str, traits: Traits, parameters: Any) -> bool:
+        """Apply and track settings for a statement. Return whether its local ones end with it.
 
-    def resume(self) -> None:
+        Outside a block they do, as in autocommit mode, unless they are all it consists of: then they are the job's.
+        """
+        if get_status(self.raw) != Status.OPEN or sql.startswith(("ROLLBACK TO", "RELEASE")):
+            return False
+        self._settings.switch(self._scope)
+        ends_here = traits.sets_local and not self._is_in_block and not traits.only_sets
+        is_scoped = ends_here or (self._is_in_block and traits.sets_local)
+        for name, local in find_changes(sql, traits, parameters) if is_scoped or self._settings.in_use else ():
+            if (local and is_scoped) or self._settings.is_tracked(name):
+                self._settings.track(self._scope, name, local=local and is_scoped)
+        return ends_here
+
+    def _hold(self, cursor: Any, traits: Traits) -> None:
+        """Let the cursor of `QuerySet.iterator()` outlive a checkpoint, as it outlives ordinary commits."""
+        if getattr(cursor, "name", None) and not (traits.locks or self._is_in_block):
+            setattr(cursor, "withhold" if isinstance(cursor, PgCursor) else "_withhold", True)
+
+    @contextmanager
+    def outside(self) -> Iterator[None]:
+        if self._nested:  # another connection would see nothing of a test's transaction, and leave its rows behind
+            yield
+            return
+        if self._outside is None:
+            self._outside = connections.create_connection(self.django_alias)
+            self._outside.execute_wrappers.append(self._execute_outside)
+            self._outside.inc_thread_sharing()  # an async handler has a thread of its own
+            self._cleanup.callback(self._outside.close)
+        previous, token = connections[self.django_alias], _OUTSIDE.set(self)
+        connections[self.django_alias] = self._outside
+        try:
+            yield
+        finally:
+            connections[self.django_alias] = previous
+            _OUTSIDE.reset(token)
+
+    def _execute_outside(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
+        """Keep a statement from waiting forever for a row that the job has locked. PostgreSQL sees no deadlock."""
+        text = get_text(sql, self._outside.connection)
+        traits = inspect_sql(text)
+        locks = self.read_locks() if traits.writes or traits.locks else None
+        if locks is None or not any(mentions(text, table) for table in locks.written | locks.row_locked):
+            return execute(sql, params, many, context)
+        try:
+            with django_transaction.atomic(self.django_alias, savepoint=False):
+                batching.run(self._outside.connection, f"SET LOCAL lock_timeout = '{OUTSIDE_LOCK_TIMEOUT}'")
+                return execute(sql, params, many, context)
+        except DjangoError as error:
+            if is_lock_timeout(error) and "nowait" not in traits.code:
+                self.reject(
+                    "waited in job.outside_transaction() for a row in a table that the job has changed or locked. "
+                    "Write each row either inside or outside the job's transaction, or pass atomic=False.",
+                    fatal=True,
+                )
+            raise
+
+    def leave_to_parent(self) -> None:
+        super().leave_to_parent()
+        connections[self.django_alias] = connections.create_connection(self.django_alias)
+
+    def resume(self, *, read_only: bool = False) -> None:
         self.raw.ensure_begun()
-        self._depth = len(self.wrapper.savepoint_ids)
-        super().resume()
+        self._depth, self._settled = len(self.wrapper.atomic_blocks), len(self.wrapper.run_on_commit)
+        super().resume(read_only=read_only)
 
     def pause(self) -> None:
         super().pause()
-        self._settings.switch(None)
-        self._settings = LocalSettings(self.raw.run)
+        self._settings.switch(self._scope)
+        self._settings, self._scope = Settings(self.raw.run), Scope()
 
     def _in_savepoint(self) -> bool:
-        return len(self.wrapper.savepoint_ids) > self._depth or super()._in_savepoint()
+        return self._is_in_block or super()._in_savepoint()
 
     def _verify(self) -> None:
         if self.wrapper.needs_rollback:
-            raise TransactionRefused(_MARKED + self.guard.describe_error())
+            raise self._explain_mark()
         if self.wrapper.atomic_blocks[-1:] != [self.raw.atomic]:
             raise TransactionRefused("The handler returned without leaving an atomic() block that it had entered.")
+        for _, callback, _ in self.wrapper.run_on_commit[self._settled :]:
+            if (snapshot := getattr(callback, "harness_snapshot", None)) and (changed := snapshot.settle()):
+                self.report(
+                    f"registered an on_commit callback that uses {changed}, and changed that afterwards. In a job the "
+                    "callback runs at the end, and would see the new contents. Pass it the value or a copy, as in "
+                    "partial(function, order.id), or pass atomic=False.",
+                    fatal=True,
+                    where=snapshot.where,
+                )
         super()._verify()
 
-    def _follows_swallowed_error(self, error: Exception) -> bool:
-        broken = isinstance(error, django_transaction.TransactionManagementError) and self.wrapper.needs_rollback
-        return bool(broken) or super()._follows_swallowed_error(error)
+    def _explain_mark(self) -> BaseException:
+        marked = TransactionRefused(MARKED + self.guard.describe_error())
+        explained = self.guard.error and super().explain(self.guard.error)
+        return explained if isinstance(explained, TransactionRefused) else marked
+
+    def explain(self, error: BaseException) -> BaseException:
+        if isinstance(error, django_transaction.TransactionManagementError) and self.wrapper.needs_rollback:
+            return explain_abort(self.guard, is_writable=self._is_writable)
+        return super().explain(error)
 
     @property
     def is_used(self) -> bool:
-        return super().is_used or bool(self.wrapper.run_on_commit)
+        return super().is_used or len(self.wrapper.run_on_commit) > self._settled
 
     def resolve(self, awaitable: Awaitable[T]) -> T:
         from asgiref.sync import async_to_sync  # runs the async ORM's queries in this thread, on this connection
@@ -233,8 +316,9 @@ class DjangoTransaction(JobTransaction):
         return async_to_sync(wait)()
 
 
-def _hold(cursor: Any) -> Any:
-    """Let the server-side cursor of `QuerySet.iterator()` outlive a checkpoint, as it outlives ordinary commits."""
-    if getattr(cursor, "name", None):
-        setattr(cursor, "withhold" if isinstance(cursor, PgCursor) else "_withhold", True)
-    return cursor
+def _run_robustly(callback: Callable[[], object]) -> None:
+    """Run a callback that was registered with `robust=True`, whose failure Django only logs."""
+    try:
+        callback()
+    except Exception:
+        log.exception("A robust on_commit callback failed.")

@@ -57,16 +57,17 @@ def is_lost(connection: Any) -> bool:
     return True
 
 
-def confirmed_commit(connection: Any, guard: Guard, send: Callable[[], object]) -> None:
-    """Call `send` to commit, and return only if the commit is durable.
+def confirmed_commit(connection: Any, guard: Guard, send: Callable[[list[str]], object]) -> None:
+    """Call `send` with the statements that must precede the COMMIT, and return only if the commit is durable.
 
     PostgreSQL reports no error for the COMMIT of a failed transaction, nor for one whose wait for a synchronous standby
     was cancelled. The first raises CommitRolledBack. The second closes the connection and raises DatabaseUnavailable,
     because a failover could still undo it.
     """
     guard.check_commit()
-    if is_asyncpg(connection):
-        connection.cursor().execute("SELECT 1")
+    closing = guard.tripwire.get_closing()
+    if is_asyncpg(connection) and not closing:
+        connection.cursor().execute("SELECT 1")  # fails if the transaction has
     status = get_status(connection)
     if status == Status.FAILED or (guard.active and guard.ended):
         raise CommitRolledBack(
@@ -74,7 +75,7 @@ def confirmed_commit(connection: Any, guard: Guard, send: Callable[[], object]) 
             f"before_commit listener that catches a database error.{guard.describe_error()}"
         )
     try:
-        notices = _collect_notices(unwrap(connection), send)
+        notices = _collect_notices(unwrap(connection), lambda: send(closing))
     except Exception as error:
         guard.note_error(error)
         raise

@@ -28,8 +28,8 @@ class EngineTransaction(JobTransaction):
         self._session = self.session_class(self._connection, expire_on_commit=False)
         return raw
 
-    def resume(self) -> None:
-        super().resume()
+    def resume(self, *, read_only: bool = False) -> None:
+        super().resume(read_only=read_only)
         self._needs_reset = True
 
     def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
@@ -50,7 +50,7 @@ class EngineTransaction(JobTransaction):
             return
         if self.raw is not None:
             self.raw.guard = Guard()
-        if self.discard or self.guard.session_changed:
+        if self.discard or self.guard.seen.session_changed:
             with suppress(Exception):
                 self._pooled.invalidate()
         self._pooled.close()

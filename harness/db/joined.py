@@ -1,42 +1,37 @@
 """Run the transactions of several application connections inside the one transaction of a job.
 
-With `defer_commits`, each gets a savepoint at its first write. Savepoints form a stack, so one of them cannot be rolled
-back once another connection has written on top of it. That fails the job rather than losing either write.
+Each gets a savepoint before anything that its `rollback()` could undo. A rollback that would also undo the writes of
+another connection fails the job rather than losing either write.
 """
 
 import re
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from types import SimpleNamespace
 from typing import Any
 
 from harness.core.errors import UsageError
 from harness.db.borrowed import BorrowedConnection, new_savepoint_name
+from harness.db.cursors import DRIVER_CALL
 from harness.db.drivers import Status, get_status
 from harness.db.guard import rejection
-from harness.db.local_settings import LocalSettings, SessionSettings
-from harness.db.statements import Effect, inspect_sql
+from harness.db.local_settings import Scope, Settings, find_changes
+from harness.db.lock_holders import LockHolders
+from harness.db.savepoints import Savepoint, Savepoints, Trial
+from harness.db.statements import Traits, inspect_sql
 from harness.db.transaction import JobTransaction
 
 _SAVEPOINT = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK\s+TO)\s+(?:SAVEPOINT\s+)?([\w\"]+)", re.IGNORECASE)
-#: The rows that this backend has changed in the tables on which its transaction holds a write lock.
-_COUNT_CHANGES = (
-    "SELECT coalesce(sum(pg_stat_get_xact_tuples_inserted(relation) + pg_stat_get_xact_tuples_updated(relation) "
-    "+ pg_stat_get_xact_tuples_deleted(relation)), 0) FROM pg_locks "
-    "WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'"
-)
 DISCARDED = (
-    "closed or rolled back a session with uncommitted changes. Pass defer_commits=True and keep the session's commit() "
-    "and rollback() calls, or leave the session open: the job commits it."
+    "closed or rolled back a session with uncommitted changes. Leave the session open, and the job commits it. To keep "
+    "the session's commit() and rollback() calls, pass atomic=False or defer_commits=True."
 )
-
-
-@dataclass(eq=False)
-class _Savepoint:
-    owner: "JoinedConnection"
-    name: str
-    #: The connections that have written since this savepoint and before the next one.
-    writers: set[object] = field(default_factory=set)
+_INTERLEAVED = (
+    "rolled back or closed a session after another session had written. They share the job's transaction, so both "
+    "would be undone. Commit or roll back the first session before the second one writes, or pass atomic=False."
+)
 
 
 class JoinState:
@@ -44,88 +39,182 @@ class JoinState:
 
     def __init__(self, transaction: JobTransaction, root: BorrowedConnection) -> None:
         self.transaction, self.root = transaction, root
-        self.savepoints: list[_Savepoint] = []
+        self.savepoints = Savepoints(root)
+        self.settings = Settings(self.savepoints.run)
+        #: The settings that a pool would hand on to its next user.
+        self.pooled_settings = Scope()
+        self.holders = LockHolders(transaction)
+        self.open: set[JoinedConnection] = set()
         #: The connections with writes that they have not committed.
         self.dirty: set[JoinedConnection] = set()
-        self.settings = LocalSettings(root.run)
-        self.session_settings = SessionSettings(root.run)
-        root.before_send = lambda: self.settings.switch(None)  # a local role may not reach the harness's tables
+        root.before_send = self.switch  # a local role may not reach the harness's tables
         #: The harness is the caller: commits are allowed, and `SET LOCAL` applies to the whole job.
         self.privileged = False
         self.closed = False
-        #: Serializes the statements of concurrent coroutines.
-        self.exclusive: Callable[[], AbstractContextManager[None]] = nullcontext
+        lock = threading.RLock()
+        #: Serializes the statements of concurrent threads or coroutines.
+        self.exclusive: Callable[[], AbstractContextManager[Any]] = lambda: lock
+
+    def switch(self, owner: "JoinedConnection | None" = None) -> None:
+        """Prepare the job's connection for a statement of `owner`, or by default of the harness."""
+        if (trial := self.savepoints.trial) and trial.savepoint.owner is not owner:
+            self.savepoints.decide_trial()
+        self.settings.switch(owner and owner.scope)
+        if owner is None:
+            self.savepoints.run()
+
+    @contextmanager
+    def as_harness(self) -> Iterator[None]:
+        """Let the block commit, and leave its statements alone."""
+        before, self.privileged = self.privileged, True
+        try:
+            yield
+        finally:
+            self.privileged = before
+
+    def restart(self) -> None:
+        """Record that the job's transaction has ended, and with it that of each connection."""
+        self.savepoints.clear()
+        for connection in self.open:
+            self.settings.end(connection.scope, commit=True)
+        self.settings.invalidate()
 
 
 class JoinedConnection(BorrowedConnection):
     """The DBAPI connection that the application's pool returns inside a job."""
 
+    #: Does what the pool would do with a returned connection, and returns whether the pool keeps it.
+    on_close: Callable[[], bool] | None = None
+
     def __init__(self, state: JoinState, *, autocommit: bool) -> None:
         super().__init__(state.root.raw)
         #: No rollback undoes this connection's statements. They still commit with the job.
         self.autocommit = autocommit
-        state.session_settings.open(self)
         self.state, self.guard = state, state.transaction.guard
-        self._name = new_savepoint_name()
+        self.savepoint_name = new_savepoint_name()
+        self.scope = Scope(dict(state.pooled_settings.committed))
+        self._in_transaction = False
+        state.open.add(self)
 
     def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
         state, traits = self.state, inspect_sql(sql)
         if state.closed:
             raise UsageError("This connection was opened inside a job that has ended. Open one in each job.")
-        with state.exclusive():
+        with state.holders.take_turn(self, traits, state.exclusive, self._decide_other_trial):
             state.root.ensure_begun()
-            if self.guard.active:
-                self.guard.run_pending()
-            if get_status(self.raw) != Status.FAILED:
-                self._apply_settings(sql, parameters)
+            self.check(sql)
+            self._in_transaction = True
+            if is_sound := get_status(self.raw) != Status.FAILED:
+                state.switch(self)
+                for name, local in () if state.privileged else find_changes(sql, traits, parameters):
+                    state.settings.track(self.scope, name, local=local)
             if command := _SAVEPOINT.match(sql):
                 self._note_savepoint(command[1].upper(), command[2])
-            elif traits.writes and not self.guard.read_only:
-                self._note_write()
-            elif traits.calls_function and state.transaction.options.defer_commits and not self.guard.read_only:
-                return self._call_function(sql, parameters, execute)
-            return super().send(sql, parameters, execute)
+            elif is_sound and not self.guard.read_only:
+                self._protect(traits)
+            if is_sound:
+                state.savepoints.run()
+            try:
+                return self.watch(execute)
+            finally:
+                if self.autocommit:
+                    state.holders.end_transaction(self)
+                    if self.scope.uncommitted:
+                        state.settings.end(self.scope, commit=True)
 
-    def _apply_settings(self, sql: str, parameters: Any) -> None:
-        state, traits = self.state, inspect_sql(sql)
-        state.settings.switch(self)
-        state.session_settings.switch(self)
-        if state.privileged:
-            return
-        if traits.effect is Effect.changes_session:
-            state.session_settings.track(self, sql, parameters)
-            if self.autocommit:
-                state.session_settings.end(self, undo=False)
-        elif traits.sets_local:
-            state.settings.track(sql, parameters)
+    def fetch_first(self, sql: str, parameters: Any) -> Any:
+        cursor = self.cursor()
+        cursor.execute(sql, parameters)
+        return cursor.fetchone()
 
-    def _note_write(self) -> None:
-        self._ensure_savepoint()
+    def __getattr__(self, name: str) -> Any:
+        value = super().__getattr__(name)
+        if name == "lobject":
+            return lambda *args, **kwargs: self.send(DRIVER_CALL, None, lambda: value(*args, **kwargs))
+        return self._run_block if name == "transaction" else value
+
+    @contextmanager
+    def _run_block(self, savepoint_name: str | None = None, force_rollback: bool = False) -> Iterator[Any]:
+        """Run psycopg 3's `transaction()`. In the job it is a savepoint, but an outermost one expects to commit."""
+        is_outermost, name = not self._in_transaction, new_savepoint_name()
+        cursor = self.cursor().execute(f"SAVEPOINT {name}")
+        keeps = False
+        try:
+            with suppress(sys.modules["psycopg"].Rollback):
+                yield SimpleNamespace(connection=self, savepoint_name=savepoint_name or name)
+                keeps = not force_rollback
+        finally:
+            cursor.execute(f"{'RELEASE' if keeps else 'ROLLBACK TO'} SAVEPOINT {name}")
+            if is_outermost:
+                self._commit_now()
+
+    @property
+    def _trial(self) -> Trial | None:
+        trial = self.state.savepoints.trial
+        return trial if trial and trial.savepoint.owner is self else None
+
+    def _decide_other_trial(self) -> None:
+        if self._trial is None:
+            self.state.savepoints.decide_trial()
+
+    def _protect(self, traits: Traits) -> None:
+        """Set whatever savepoint is needed to undo the next statement."""
+        savepoints = self.state.savepoints
+        if traits.writes and self._trial:
+            savepoints.end_trial(wrote=True)
+        elif traits.writes:
+            self._ensure_savepoint()
+            self.note_write()
+        elif not traits.sets_isolation and (trial := self._trial or self._start_trial()):
+            trial.locks |= traits.locks
+            trial.calls_function |= traits.calls_function
+
+    def _start_trial(self) -> Trial | None:
+        """Start a trial, unless another write of this connection would change nothing."""
+        state, savepoints = self.state, self.state.savepoints
+        stack = savepoints.stack
+        is_recorded = all(savepoint.owner is self for savepoint in stack) or self in stack[-1].writers
+        if (is_recorded and (self.autocommit or self in state.dirty)) or state.privileged or not self.guard.active:
+            return None
+        is_first = not self.autocommit and savepoints.find(self, self.savepoint_name) is None
+        savepoints.trial = Trial(savepoints.create(self, self.savepoint_name if is_first else new_savepoint_name()))
+        return savepoints.trial
+
+    def _ensure_savepoint(self) -> None:
+        state = self.state
+        can_roll_back = state.transaction.options.defer_commits and not self.autocommit
+        if can_roll_back and self not in state.dirty and state.savepoints.find(self, self.savepoint_name) is None:
+            state.savepoints.create(self, self.savepoint_name)
+
+    def note_write(self) -> None:
+        self.guard.note_write()
         if not self.autocommit:
             self.state.dirty.add(self)
-        for savepoint in self.state.savepoints[-1:]:
+        for savepoint in self.state.savepoints.stack[-1:]:
             savepoint.writers.add(self)
 
-    def _call_function(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
-        """Send a SELECT that calls a function, and ask the server whether it wrote."""
-        stack, name = self.state.savepoints, self._name
-        if stack and self in stack[-1].writers and self in self.state.dirty:
-            return super().send(sql, parameters, execute)
-        is_first = self._find(name) is None
-        self._ensure_savepoint()
-        before = self.run(_COUNT_CHANGES)
-        try:
-            result = super().send(sql, parameters, execute)
-        except Exception:
-            self._note_write()  # so that rollback() recovers
-            raise
-        if self.run(_COUNT_CHANGES) != before:
-            self.guard.wrote = True
-            self._note_write()
-        elif is_first and self._find(name) is not None:
-            self.run(f"RELEASE SAVEPOINT {name}")
-            stack.pop()
-        return result
+    def note_row_locks(self) -> None:
+        if not self.autocommit:
+            self.state.holders.add(self)
+
+    def _note_savepoint(self, verb: str, name: str) -> None:
+        savepoints = self.state.savepoints
+        if verb == "SAVEPOINT":
+            if not (self._trial or self.guard.read_only):
+                self._start_trial()
+            savepoints.run()
+            savepoints.stack.append(Savepoint(self, name))
+            return
+        position = savepoints.find(self, name)
+        if verb != "RELEASE":
+            if position is not None and not savepoints.has_other_writers(self, position):
+                savepoints.note_rollback(position)
+            else:
+                self.state.transaction.report(_INTERLEAVED, fatal=True)
+        elif position is not None:
+            if self._trial and self._trial.savepoint in savepoints.stack[position:]:
+                savepoints.decide_trial()
+            savepoints.note_release(position)
 
     def set_autocommit(self, level: Any) -> None:
         self.autocommit = bool(level)
@@ -135,7 +224,20 @@ class JoinedConnection(BorrowedConnection):
 
     def close(self) -> None:
         super().close()
-        self.state.session_settings.displaced.pop(self, None)
+        state = self.state
+        if self in state.open and self.scope.committed and self.on_close and self.guard.active and not state.closed:
+            state.pooled_settings = self.scope if self.on_close() else Scope()
+        state.open.discard(self)
+        state.holders.remove(self)
+
+    @contextmanager
+    def ignoring_endings(self) -> Iterator[None]:
+        """Let `commit()` and `rollback()` do nothing in the block."""
+        vars(self).update(commit=lambda: None, rollback=lambda: None)
+        try:
+            yield
+        finally:
+            del vars(self)["commit"], vars(self)["rollback"]
 
     def commit(self) -> None:
         state = self.state
@@ -145,71 +247,69 @@ class JoinedConnection(BorrowedConnection):
             state.transaction.options.defer_commits or state.privileged or self.guard.read_only
         ):
             self.guard.fail(rejection("commit"))
+        self._commit_now()
+
+    def _commit_now(self) -> None:
+        state, savepoints = self.state, self.state.savepoints
         with state.exclusive():
-            state.session_settings.end(self, undo=False)
-            self._end()
+            if self._trial and any(savepoint.owner is not self for savepoint in savepoints.stack):
+                savepoints.decide_trial()
+            if not state.privileged:
+                state.transaction.temp_tables.note_commit()
+            self._end(commit=True)
 
     def rollback(self) -> None:
         state = self.state
         if state.closed:
             return
         with state.exclusive():
-            if self in state.dirty and not state.transaction.options.defer_commits:
-                state.transaction.report(DISCARDED, fatal=True)
-            elif self in state.dirty and self._roll_back_to(self._name):
-                if get_status(self.raw) == Status.OPEN:
-                    self.guard.run_pending()
-                    state.settings.switch(self)
-                    state.session_settings.switch(self)
-                self.run(f"ROLLBACK TO SAVEPOINT {self._name}")
-            state.session_settings.end(self, undo=get_status(self.raw) == Status.OPEN)
-            self._end()
+            undone = self._undo()
+            if self.scope.uncommitted and not undone and get_status(self.raw) == Status.OPEN:
+                state.savepoints.decide_trial()
+                state.settings.reset(list(self.scope.uncommitted))
+                state.transaction.discard = True  # its defaults may differ from what the engine had set up
+            self._end(commit=False)
 
-    def _end(self) -> None:
-        state, stack = self.state, self.state.savepoints
-        state.dirty.discard(self)
-        state.settings.end(self)
-        # SQLAlchemy leaves a savepoint in place after rolling back to it, and every connection uses the same names.
-        while stack and stack[-1].owner is self and get_status(self.raw) == Status.OPEN:
-            self.run(f"RELEASE SAVEPOINT {stack[-1].name}")
-            self._release(len(stack) - 1)
-        self._name = new_savepoint_name()
-
-    def _ensure_savepoint(self) -> None:
-        state = self.state
-        can_roll_back = state.transaction.options.defer_commits and not self.autocommit
-        if can_roll_back and self not in state.dirty and self._find(self._name) is None:
-            self.run(f"SAVEPOINT {self._name}")
-            state.savepoints.append(_Savepoint(self, self._name))
-
-    def _note_savepoint(self, verb: str, name: str) -> None:
-        if verb == "SAVEPOINT":
-            self._ensure_savepoint()
-            self.state.savepoints.append(_Savepoint(self, name))
-        elif verb != "RELEASE":
-            self._roll_back_to(name)
-        elif (position := self._find(name)) is not None:
-            self._release(position)
-
-    def _find(self, name: str) -> int | None:
-        stack = self.state.savepoints
-        return next((n for n in reversed(range(len(stack))) if stack[n].owner is self and stack[n].name == name), None)
-
-    def _release(self, position: int) -> None:
-        stack = self.state.savepoints
-        if position:
-            stack[position - 1].writers.update(*(savepoint.writers for savepoint in stack[position:]))
-        del stack[position:]
-
-    def _roll_back_to(self, name: str) -> bool:
-        """Update the stack for a rollback. If that would undo another connection's writes, fail the job instead."""
-        stack, position = self.state.savepoints, self._find(name)
-        if position is None or any(savepoint.writers - {self} for savepoint in stack[position:]):
-            self.state.transaction.report(
-                "rolled back or closed a session after another session had written. They share the job's transaction, "
-                "so both would be undone. Commit or roll back the first session before the second one writes.",
-                fatal=True,
-            )
+    def _undo(self) -> bool:
+        """Return to this connection's savepoint. Return False if that is unnecessary or impossible."""
+        state, savepoints, trial = self.state, self.state.savepoints, self._trial
+        defers = state.transaction.options.defer_commits
+        # Without a function call, a write may have come from the driver's object of another connection.
+        is_ambiguous = trial is not None and not trial.calls_function and len(state.open) > 1
+        if trial and (self.autocommit or is_ambiguous or (trial.calls_function and not defers)):
+            was_dirty = self in state.dirty
+            savepoints.decide_trial()
+            if is_ambiguous and self in state.dirty and not was_dirty:
+                state.transaction.report(_INTERLEAVED, fatal=True)
+        if self in state.dirty and not defers:
+            state.transaction.report(DISCARDED, fatal=True)
             return False
-        stack[position:] = [_Savepoint(self, name)]
+        if self in state.dirty:
+            if get_status(self.raw) == Status.OPEN:
+                self.guard.run_pending()
+                self._decide_other_trial()
+            position = savepoints.find(self, self.savepoint_name)
+            if position is None or savepoints.has_other_writers(self, position):
+                state.transaction.report(_INTERLEAVED, fatal=True)
+                return False
+        elif self._trial and not self.autocommit:
+            position = savepoints.stack.index(self._trial.savepoint)
+        else:
+            return False
+        if get_status(self.raw) == Status.OPEN:
+            state.settings.read()  # the last values may be another connection's
+        savepoints.roll_back(position)
         return True
+
+    def _end(self, *, commit: bool) -> None:
+        state, savepoints = self.state, self.state.savepoints
+        if self._trial:
+            savepoints.trial = None
+        state.dirty.discard(self)
+        state.holders.end_transaction(self)
+        if self._in_transaction:
+            state.settings.end(self.scope, commit=commit)
+        # SQLAlchemy leaves a savepoint in place after rolling back to it.
+        while savepoints.stack and savepoints.stack[-1].owner is self and get_status(self.raw) == Status.OPEN:
+            savepoints.release_top()
+        self.savepoint_name, self._in_transaction = new_savepoint_name(), False

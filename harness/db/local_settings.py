@@ -1,20 +1,30 @@
-"""Isolate the settings of application transactions and connections that share a job's transaction."""
+"""Isolate the settings of application transactions and connections that share a job's transaction.
+
+PostgreSQL cannot list custom settings, so their names are read from the statements. Their values come from the server,
+and are only ever applied locally: nothing that is done here outlives the job's transaction.
+"""
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from harness.core.errors import TransactionRefused
+from harness.db.probes import Run
+from harness.db.statements import Effect, Traits
 
-_NAME = r'(TIME\s+ZONE|SESSION\s+AUTHORIZATION|[\w."]+)'
-_SET_LOCAL = re.compile(rf"\bSET\s+LOCAL\s+{_NAME}", re.IGNORECASE)
-_SET_SESSION = re.compile(
-    r"(?:^|;)\s*(?:RE)?SET\s+(?:SESSION\s+(?!AUTHORIZATION))?+"
-    rf"(?!(?:LOCAL|CONSTRAINTS|TRANSACTION|CHARACTERISTICS|XML|ALL)\b){_NAME}",
-    re.IGNORECASE,
+_SET = re.compile(
+    r"(?:^|;)(?:\s|/\*.*?\*/|--[^\n]*\n)*(?:RE)?SET\s+(?:(?P<local>LOCAL)\s+|SESSION\s+(?!AUTHORIZATION))?+"
+    r"(?!(?:CONSTRAINTS|TRANSACTION(?:_isolation|_read_only|_deferrable)?|CHARACTERISTICS|XML)\b(?!\.))"
+    r'(?P<name>TIME\s+ZONE|SESSION\s+AUTHORIZATION|[\w."]+)',
+    re.IGNORECASE | re.DOTALL,
 )
-_SET_CONFIG = re.compile(
-    r"\bset_config\s*\(\s*(?:'(?P<literal>[^']+)'|%\((?P<named>\w+)\)s|\$(?P<numbered>\d+)|(?P<positional>%s))?",
+_SET_CONFIG = re.compile(r"\bset_config\s*\(", re.IGNORECASE)
+_TOKEN = re.compile(r"'[^']*'|%\(\w+\)s|[(),]")
+#: A literal or a placeholder, possibly in parentheses or with a cast.
+_VALUE = re.compile(
+    r"(?:\s|\(|cast\b)*(?:E?'(?P<literal>[^']*)'|(?P<word>true|false)\b|%\((?P<named>\w+)\)s|\$(?P<numbered>\d+)|%s)"
+    r"(?:\s|\)|(?:::|as\s)\s*\w+)*",
     re.IGNORECASE,
 )
 _ALIASES = {
@@ -25,106 +35,132 @@ _ALIASES = {
 }
 
 
-class LocalSettings:
-    """Gives each owner, such as a session's transaction or an `atomic()` block, its own values of local settings.
+@dataclass(slots=True, eq=False)
+class _Value:
+    """A value that an owner has set. It is read from the server only once another owner needs the connection."""
 
-    Args:
-        run: Sends a statement and returns its first value.
-    """
+    text: str = ""
 
-    def __init__(self, run: Callable[[str], Any]) -> None:
+
+@dataclass(eq=False)
+class Scope:
+    """The settings of one owner: a connection of the application, or a Django `atomic()` block."""
+
+    committed: dict[str, _Value] = field(default_factory=dict)
+    uncommitted: dict[str, _Value] = field(default_factory=dict)
+    local: dict[str, _Value] = field(default_factory=dict)
+
+
+class Settings:
+    """Applies the settings of whichever `Scope` is about to use the connection."""
+
+    def __init__(self, run: Run) -> None:
         self._run = run
         #: The value of each setting before any owner changed it.
-        self._initial: dict[str, str | None] = {}
-        self._values: dict[object, dict[str, str | None]] = {}
-        self._owner: object = None
+        self._initial: dict[str, _Value] = {}
+        self._unread: dict[str, _Value] = {}
+        self._applied: object = None
 
-    def switch(self, owner: object) -> None:
-        """Apply the settings of `owner`."""
-        previous, self._owner = self._owner, owner
-        if previous == owner or not self._initial:
+    def switch(self, scope: Scope | None) -> None:
+        """Apply the settings of `scope`. None stands for the harness."""
+        if scope is self._applied:
             return
-        for name in self._values.get(previous, ()):
-            self._values[previous][name] = self._read(name)
-        for name, value in (self._initial | self._values.get(owner, {})).items():
-            self._run(f"SELECT set_config({_quote(name)}, {_quote(value or '')}, true)")
+        self.read()
+        values = self._initial | (scope.committed | scope.uncommitted | scope.local if scope else {})
+        if calls := [f"set_config({_quote(name)}, {_quote(value.text)}, true)" for name, value in values.items()]:
+            self._run(f"SELECT {', '.join(calls)}")
+        self._applied = scope
 
-    def track(self, sql: str, parameters: Any) -> None:
-        """Record the settings that the current owner is about to change."""
-        for name in _find_names(_SET_LOCAL, sql, parameters):
-            if name not in self._initial:
-                self._initial[name] = self._read(name)
-            self._values.setdefault(self._owner, {})[name] = None
+    def track(self, scope: Scope, name: str, *, local: bool) -> None:
+        """Record that `scope`, whose settings are applied, is about to change one."""
+        if name == "all":
+            for known in self._initial:
+                self.track(scope, known, local=False)
+            return
+        if name not in self._initial:
+            self._initial[name] = self._unread[name] = _Value()
+        values = scope.local if local else scope.uncommitted
+        if name in self._unread and self._unread[name] is not values.get(name):
+            self.read()
+        scope.local.pop(name, None)
+        values[name] = self._unread[name] = _Value()
 
-    def end(self, owner: object) -> None:
-        """Drop the values of an owner whose transaction has ended. They are reverted before the next statement."""
-        self._values.pop(owner, None)
-        if self._owner == owner:
-            self._owner = object()
+    @property
+    def in_use(self) -> bool:
+        return bool(self._initial)
 
-    def _read(self, name: str) -> str | None:
-        value: str | None = self._run(f"SELECT current_setting({_quote(name)}, true)")
-        return value
+    def is_tracked(self, name: str) -> bool:
+        return name in self._initial or name == "all"
 
+    def end(self, scope: Scope, *, commit: bool) -> None:
+        """End the transaction of `scope`. Its changes are reverted before the next statement."""
+        if commit:
+            scope.committed.update(scope.uncommitted)
+        for name, value in scope.local.items():
+            if self._unread.get(name) is value:
+                del self._unread[name]
+        scope.uncommitted, scope.local = {}, {}
+        self.invalidate()
 
-class SessionSettings:
-    """Hides the `SET` of one connection from the others that are open, and undoes it if the connection rolls back."""
+    def invalidate(self) -> None:
+        """Record that the server no longer has the applied values."""
+        self._applied = object()
 
-    def __init__(self, run: Callable[[str], Any]) -> None:
-        self._run = run
-        #: For each open connection, its values of the settings that another one has changed.
-        self.displaced: dict[object, dict[str, str]] = {}
-        self._undo: dict[object, dict[str, str]] = {}
+    def reset(self, names: list[str]) -> None:
+        """Return settings to their defaults, because their owner has rolled back without a savepoint to return to."""
+        self.read()
+        self._run(f"SELECT {', '.join(f'set_config({_quote(name)}, NULL, false)' for name in names)}")
+        self.invalidate()
 
-    def switch(self, owner: object) -> None:
-        """Apply the settings of `owner`."""
-        values = self.displaced.get(owner)
-        while values:
-            self._set(owner, *values.popitem())
-
-    def track(self, owner: object, sql: str, parameters: Any) -> None:
-        """Record the settings that `owner` is about to change."""
-        for name in _find_names(_SET_SESSION, sql, parameters):
-            self._undo.setdefault(owner, {}).setdefault(name, self._displace(owner, name))
-
-    def end(self, owner: object, *, undo: bool) -> None:
-        """Keep or undo the changes of an owner whose transaction has ended."""
-        for name, value in self._undo.pop(owner, {}).items():
-            if undo:
-                self._set(owner, name, value)
-
-    def _set(self, owner: object, name: str, value: str) -> None:
-        self._displace(owner, name)
-        self.displaced.get(owner, {}).pop(name, None)
-        self._run(f"SELECT set_config({_quote(name)}, {_quote(value)}, false)")
-
-    def _displace(self, owner: object, name: str) -> str:
-        value: str = self._run(f"SELECT current_setting({_quote(name)}, true)") or ""
-        for other, values in self.displaced.items():
-            if other is not owner:
-                values.setdefault(name, value)
-        return value
-
-    def open(self, owner: object) -> None:
-        """Register a connection. It does not inherit the uncommitted changes of the others."""
-        changes = reversed(self._undo.values())
-        self.displaced[owner] = {name: value for values in changes for name, value in values.items()}
+    def read(self) -> None:
+        """Read the values that were set last."""
+        if unread := self._unread:
+            row = self._run(f"SELECT {', '.join(f'current_setting({_quote(name)}, true)' for name in unread)}")[0]
+            for value, text in zip(unread.values(), row, strict=True):
+                value.text = text or ""
+            self._unread = {}
 
 
-def _find_names(pattern: re.Pattern[str], sql: str, parameters: Any) -> Iterator[str]:
-    for match in pattern.finditer(sql):
-        name = " ".join(match[1].replace('"', "").lower().split())
-        yield _ALIASES.get(name, name)
-    for match in _SET_CONFIG.finditer(sql):
-        if match["literal"]:
-            yield match["literal"].lower()
-        elif match["named"] and isinstance(parameters, Mapping):
-            yield str(parameters[match["named"]]).lower()
-        elif parameters and (match["numbered"] or match["positional"]):
-            index = int(match["numbered"]) - 1 if match["numbered"] else sql.count("%s", 0, match.start())
-            yield str(parameters[index]).lower()
-        else:
-            raise TransactionRefused("In a job, pass the name to set_config() as a string literal or a parameter.")
+def find_changes(sql: str, traits: Traits, parameters: Any) -> Iterator[tuple[str, bool]]:
+    """Yield the name of each setting that `sql` changes, and whether the change is local.
+
+    Raises TransactionRefused if either depends on an expression.
+    """
+    if not (traits.sets_local or traits.effect is Effect.changes_session):
+        return
+    for match in _SET.finditer(sql):
+        name = " ".join(match["name"].replace('"', "").lower().split())
+        yield _ALIASES.get(name, name), bool(match["local"])
+    for match in _SET_CONFIG.finditer(sql) if "set_config" in traits.code else ():
+        if len(spans := _find_arguments(sql, match.end())) == 3:
+            name, local = (str(_evaluate(sql, span, parameters)).lower() for span in spans[::2])
+            if not name.startswith("transaction_") or name == "transaction_timeout":
+                yield name, local.startswith(("t", "y", "on", "1"))
+
+
+def _find_arguments(sql: str, start: int) -> list[tuple[int, int]]:
+    spans, depth = [], 0
+    for token in _TOKEN.finditer(sql, start):
+        if depth == 0 and token[0] in (",", ")"):
+            spans.append((start, token.start()))
+            start = token.end()
+        depth += {"(": 1, ")": -1}.get(token[0], 0)
+        if depth < 0:
+            break
+    return spans
+
+
+def _evaluate(sql: str, span: tuple[int, int], parameters: Any) -> Any:
+    if match := _VALUE.fullmatch(sql, *span):
+        if match["literal"] is not None or match["word"]:
+            return match["literal"] or match["word"]
+        if match["named"] and isinstance(parameters, Mapping):
+            return parameters[match["named"]]
+        if parameters and not isinstance(parameters, Mapping):
+            return parameters[int(match["numbered"]) - 1 if match["numbered"] else sql.count("%s", 0, span[0])]
+    raise TransactionRefused(
+        "In a job, pass the first and last arguments of set_config() as literals or parameters, or pass atomic=False."
+    )
 
 
 def _quote(value: str) -> str:

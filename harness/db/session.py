@@ -8,7 +8,8 @@ from typing import Any, NoReturn
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransaction
 
-from harness.db.guard import Guard, reject
+from harness.core.errors import TransactionRefused
+from harness.db.guard import ISOLATION, Guard, reject
 
 
 class WorkSession(Session):
@@ -25,6 +26,14 @@ class WorkSession(Session):
         if not nested:
             reject("begin a transaction")
         return super().begin(nested=True)
+
+    def connection(self, bind_arguments: Any = None, execution_options: Any = None) -> Connection:
+        """Return the job's connection. SQLAlchemy would ignore a request for another isolation level."""
+        connection = super().connection(bind_arguments)
+        level = (execution_options or {}).get("isolation_level")
+        if level is not None and level.replace("_", " ").upper() != connection.get_isolation_level():
+            raise TransactionRefused(f"The handler asked for isolation_level={level!r}. {ISOLATION}")
+        return connection
 
     def close(self) -> NoReturn:
         reject("close the session")
@@ -65,8 +74,8 @@ def _get_unrelated_class(name: str) -> type:
 def guarded(connection: Connection) -> Iterator[None]:
     """Prevent application code in the block from committing on one of the harness's connections."""
     guard = getattr(connection.connection.dbapi_connection, "guard", None) or Guard()
-    guard.active = True
+    guard.enter_handler()
     try:
         yield
     finally:
-        guard.active = False
+        guard.reset()

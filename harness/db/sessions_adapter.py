@@ -4,26 +4,36 @@ While the handler runs, the engine's pool returns a view of the job's connection
 engine therefore joins the transaction, with its own class, listeners and options, however it was created.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session
-from sqlalchemy.pool import Pool, PoolProxiedConnection
+from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
 
 from harness.core.errors import UsageError
 from harness.db.after_commit import defer_after_commit
 from harness.db.app_sessions import SessionSource
-from harness.db.borrowed import BorrowedConnection, SavepointConnection
+from harness.db.batching import BatchingConnection
+from harness.db.borrowed import BorrowedConnection, SavepointConnection, new_savepoint_name
 from harness.db.connections import OwnConnection
 from harness.db.database import OWN_ISOLATION, Database
+from harness.db.drivers import Status, get_status
 from harness.db.joined import DISCARDED, JoinedConnection, JoinState
-from harness.db.local_settings import LocalSettings
 from harness.db.session import StoreSession
-from harness.db.transaction import CURRENT, JobTransaction, T, TransactionOptions, has_changes
+from harness.db.transaction import (
+    CURRENT,
+    Committed,
+    JobTransaction,
+    RolledBack,
+    T,
+    TransactionOptions,
+    Unknown,
+    has_changes,
+)
 
 _ENDINGS = ("commit", "rollback", "close")
 _ABANDONED = (
@@ -69,9 +79,11 @@ class SessionsTransaction(JobTransaction):
 
     def _borrow(self, cleanup: ExitStack) -> BorrowedConnection:
         if isinstance(self.outer, SessionsTransaction) and self.outer.engine.pool is self.engine.pool:
-            for savepoint in self.outer.state.savepoints[-1:]:
-                savepoint.writers.add(self)
             self.outer.raw.ensure_begun()
+            self.outer.state.savepoints.decide_trial()
+            self.outer.state.savepoints.run()
+            for savepoint in self.outer.state.savepoints.stack[-1:]:
+                savepoint.writers.add(self)
             self.enclosing = self.outer
             return SavepointConnection(self.outer.state.root.raw, check_constraints=False)
         if self.database.test_connection is not None:
@@ -115,7 +127,34 @@ class SessionsTransaction(JobTransaction):
         if self._pooled is not None:
             pooled.info.update(self._pooled.info)
             pool.dispatch.checkout(joined, self._pooled._connection_record, pooled)
+        joined.on_close = partial(self._check_in, pool, joined, pooled._connection_record)  # type: ignore[attr-defined]
         return pooled
+
+    def _check_in(self, pool: Pool, joined: JoinedConnection, record: Any) -> bool:
+        """Find out which of a closed view's settings the pool's next user would get. Return False if none."""
+        if isinstance(pool, NullPool):
+            return False
+        if not (pool.dispatch.reset or pool.dispatch.checkin) or get_status(self.raw) != Status.OPEN:
+            return True
+        # The listeners run under a savepoint that is rolled back, because RESET ALL would undo the job's timeouts.
+        state, savepoints = self.state, self.state.savepoints
+        with state.exclusive():
+            savepoints.decide_trial()
+            state.settings.read()
+            savepoint, joined.autocommit = savepoints.create(joined, new_savepoint_name()), True
+        try:
+            with joined.ignoring_endings():
+                pool.dispatch.reset(joined, record, PoolResetState(True, False, True))
+                pool.dispatch.checkin(joined, record)
+            state.settings.read()
+        except Exception:  # such as DISCARD ALL, which cannot run in a transaction
+            return False
+        finally:
+            with state.exclusive():
+                savepoints.roll_back(savepoints.stack.index(savepoint))
+                savepoints.release_top()
+                state.settings.invalidate()
+        return True
 
     def note_session(self, session: Session) -> None:
         if session in self._sessions:
@@ -123,7 +162,7 @@ class SessionsTransaction(JobTransaction):
         if not self._uses_engine(session):
             super().note_session(session)
             return
-        self._sessions[session] = defer_after_commit(session, self.after_commit)
+        self._sessions[session] = defer_after_commit(session, self.after_commit, self.closures)
         for name in _ENDINGS:  # there is no event before a close, nor for ending a session that has no transaction
             vars(session)[name] = partial(self._end_session, session, name)
 
@@ -142,9 +181,14 @@ class SessionsTransaction(JobTransaction):
         if self.options.defer_commits:
             if left_open and method == "close":
                 self._commit_sessions([session], implicit=True)
-        elif (method == "close" and has_changes(session)) or (method == "rollback" and left_open):
+        elif (method == "close" and has_changes(session)) or (method == "rollback" and self._discards(left_open)):
             self.report(DISCARDED, fatal=True)
         getattr(type(session), method)(session)
+
+    def _discards(self, left_open: bool) -> bool:
+        """Return whether a wrapper's rollback comes too late for writes that the job has already kept."""
+        may_be_hidden = self.finishing and not self.guard.seen.wrote and not self.state.privileged
+        return left_open or (may_be_hidden and bool(self.read_locks().written))
 
     def _detach_sessions(self) -> None:
         sessions, self._sessions, self._injected = self._sessions, {}, None
@@ -173,10 +217,11 @@ class SessionsTransaction(JobTransaction):
 
     def configure(self, hook: Callable[[Session], object]) -> None:
         session = self.inject()
-        with self._privileged():
+        with self.state.as_harness():
             super().configure(lambda _: hook(getattr(session, "sync_session", session)))
         self.state.dirty.clear()
-        self.state.savepoints.clear()
+        while self.state.savepoints.stack:
+            self.state.savepoints.release_top()
 
     def flush(self) -> None:
         for session in list(self._sessions):
@@ -184,6 +229,8 @@ class SessionsTransaction(JobTransaction):
 
     def _keep_writes(self) -> None:
         self.flush()
+        if self.options.defer_commits and not self.injected:
+            self.state.savepoints.decide_trial()
         self._left_open.update(filter(self._has_written, self._sessions))
         if not self.options.defer_commits:  # otherwise a base class may still commit or roll back
             self._settle(implicit=False)
@@ -199,7 +246,7 @@ class SessionsTransaction(JobTransaction):
     def _commit_sessions(self, sessions: list[Session], *, implicit: bool) -> None:
         if implicit and any(map(self._has_written, sessions)):
             self._report_abandoned()
-        with self._privileged():
+        with self.state.as_harness():
             for session in sessions:
                 if session.in_transaction():
                     session.commit()
@@ -217,8 +264,16 @@ class SessionsTransaction(JobTransaction):
     def pause(self) -> None:
         super().pause()
         self.state.settings.switch(None)
-        self.state.savepoints.clear()
-        self.state.settings = LocalSettings(self.state.root.run)
+
+    def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
+        try:
+            return super().commit(final=final)
+        finally:
+            self.state.restart()
+
+    def rollback(self) -> None:
+        super().rollback()
+        self.state.restart()
 
     def find_nested_session(self) -> Session | None:
         return next((session for session in reversed(self._sessions) if session.in_nested_transaction()), None)
@@ -226,16 +281,13 @@ class SessionsTransaction(JobTransaction):
     def _in_savepoint(self) -> bool:
         return any(session.in_nested_transaction() for session in self._sessions)
 
-    def _has_uncommitted_writes(self) -> bool:
-        return self.guard.wrote or any(map(has_changes, self._sessions))
+    def _has_unflushed_changes(self) -> bool:
+        return any(map(has_changes, self._sessions))
 
-    @contextmanager
-    def _privileged(self) -> Iterator[None]:
-        self.state.privileged = True
-        try:
-            yield
-        finally:
-            self.state.privileged = False
+    def _keep_locks(self) -> None:
+        self.state.savepoints.decide_trial()  # or closing the session would release them
+        self.state.savepoints.run()
+        super()._keep_locks()
 
 
 def _intercept_checkouts(engine: Engine) -> None:
@@ -244,10 +296,16 @@ def _intercept_checkouts(engine: Engine) -> None:
         vars(pool)["connect"] = partial(_check_out, pool)
         if not event.contains(engine, "engine_disposed", _intercept_checkouts):  # which creates a new pool
             event.listen(engine, "engine_disposed", _intercept_checkouts)
+            if engine.dialect.driver == "psycopg2":
+                event.listen(engine, "do_connect", _allow_batching)
+
+
+def _allow_batching(dialect: Any, record: Any, args: list[Any], parameters: dict[str, Any]) -> None:
+    parameters.setdefault("connection_factory", BatchingConnection)
 
 
 def _check_out(pool: Pool) -> PoolProxiedConnection:
     transaction = CURRENT.get()
-    if isinstance(transaction, SessionsTransaction) and transaction.guard.active and transaction.engine.pool is pool:
+    if isinstance(transaction, SessionsTransaction) and transaction.is_joinable and transaction.engine.pool is pool:
         return transaction.join(pool)
     return type(pool).connect(pool)

@@ -1,4 +1,8 @@
-"""Recognise what a handler's SQL does from its text. Functions that the SQL calls are not inspected."""
+"""Read hints from a statement's text.
+
+The text can show that a statement writes or locks, but never that it does not: any query may call a function. So a hint
+gives an early error or saves a round trip, and PostgreSQL decides the rest (see `tripwire` and `probes`).
+"""
 
 import re
 from enum import Enum, auto
@@ -18,11 +22,31 @@ class Traits(NamedTuple):
     """The properties of a statement that matter to a job's transaction."""
 
     effect: Effect
+    #: The text in lower case, without comments, literals and quoted identifiers.
+    code: str
     writes: bool
+    #: It starts like a query, so it can run in a transaction block.
+    is_query: bool
+    #: It takes row, table or advisory locks explicitly.
+    locks: bool
     sets_local: bool
-    releases_lock: bool
-    #: A SELECT that starts with the call of a function which may write.
-    calls_function: bool
+
+    @property
+    def releases_lock(self) -> bool:
+        return "pg_advisory_unlock" in self.code
+
+    @property
+    def sets_isolation(self) -> bool:
+        return "isolation level" in self.code
+
+    @property
+    def only_sets(self) -> bool:
+        """Whether every statement is a SET, or a SELECT of `set_config()`."""
+        return all(_ONLY_SETS.match(statement) for statement in self.code.split(";") if statement.strip())
+
+    @property
+    def calls_function(self) -> bool:
+        return bool(_CALL.search(self.code))
 
 
 _FLAGS = re.IGNORECASE | re.DOTALL
@@ -49,20 +73,24 @@ _WRITES = re.compile(
     r"|COPY\b(?!.*\bTO\s+STDOUT)|WITH\b.*[()]\s*(?:INSERT|UPDATE|DELETE|MERGE))\b",
     _FLAGS,
 )
+_QUERY = re.compile(r"[\s(]*(?:select|with|values|table|execute|explain)\b")
+_LOCKS = re.compile(rf"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|{_START}lock\b|advisory_(?:xact_)?lock")
 #: `set_config(name, value, true)` is SET LOCAL.
 _LOCAL_CONFIG = re.compile(r"set_config\s*\((?:[^()]|\([^()]*\))*,\s*(?:true|'t(?:rue)?'|'on')\s*\)", _FLAGS)
 _SETS_LOCAL = re.compile(rf"{_START}SET\s+LOCAL\b|\bset_config\b", _FLAGS)
-_CALLS_FUNCTION = re.compile(
-    r"\s*SELECT\s+(?:[\w.*, ]+\sFROM\s+)?(?!pg_|(?:count|sum|min|max|avg|exists|coalesce|cast|now|nextval|set_config"
-    r"|current_setting|distinct)\b)[\w.]+\s*\(",
-    _FLAGS,
-)
+_ONLY_SETS = re.compile(r"\s*(?:set\s|select\s+(?:pg_catalog\.)?set_config\b)")
+_CALL = re.compile(r"\w\(")
 _MAX_CACHED_LENGTH = 4096
 
 
 def inspect_sql(sql: str) -> Traits:
     """Return the traits of one or more statements."""
     return _inspect_cached(sql) if len(sql) <= _MAX_CACHED_LENGTH else _inspect(sql)
+
+
+def mentions(sql: str, table: str) -> bool:
+    """Return whether the name of a table, without its schema, appears in `sql`."""
+    return bool(re.search(rf"(?<!\w){re.escape(table.rpartition('.')[2])}(?!\w)", sql, re.IGNORECASE))
 
 
 def _inspect(sql: str) -> Traits:
@@ -72,8 +100,8 @@ def _inspect(sql: str) -> Traits:
         effect = Effect.ends_transaction
     elif _CHANGES_SESSION.search(code) or ("set_config" in code and "set_config" in _LOCAL_CONFIG.sub("", sql).lower()):
         effect = Effect.changes_session
-    writes, sets_local = bool(_WRITES.search(code)), bool(_SETS_LOCAL.search(code))
-    return Traits(effect, writes, sets_local, "pg_advisory_unlock" in code, bool(_CALLS_FUNCTION.match(code)))
+    found = _WRITES.search(code), _QUERY.match(code), _LOCKS.search(code), _SETS_LOCAL.search(code)
+    return Traits(effect, code, *map(bool, found))
 
 
 _inspect_cached = lru_cache(maxsize=1024)(_inspect)

@@ -2,31 +2,39 @@
 
 import asyncio
 import logging
+import os
 import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar, TypeVar
 
-from sqlalchemy import Connection, Engine, Executable, Row
-from sqlalchemy.exc import PendingRollbackError
+from sqlalchemy import Connection, Engine, Executable, Row, text
 from sqlalchemy.orm import Session
 
 from harness.core.errors import HarnessError, TransactionRefused
 from harness.core.failure import Kind, classify, is_application_file
-from harness.db import errors
+from harness.db import errors, probes
 from harness.db.after_commit import defer_after_commit
-from harness.db.borrowed import BorrowedConnection
+from harness.db.borrowed import BorrowedConnection, new_savepoint_name
+from harness.db.closures import Snapshot
 from harness.db.cursors import CursorOwner
 from harness.db.database import Database
 from harness.db.direct import DirectSql, wrap_error
-from harness.db.drivers import Status, get_status, is_lost
+from harness.db.drivers import Status, get_status, is_lost, unwrap
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
-from harness.db.guard import ENDED_BY_LISTENER, Guard
+from harness.db.explain import explain, explain_abort
+from harness.db.forks import Fork
+from harness.db.guard import ENDED, Guard, Phase
 from harness.db.session import WorkSession
+from harness.db.session_state import KeptLocks, TempTables
+from harness.db.sockets import detach
+from harness.db.statements import Traits
+from harness.db.tripwire import Tripwire
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
@@ -59,17 +67,24 @@ class Unknown:
 
 @dataclass(slots=True)
 class TransactionOptions:
-    """The job's name for messages, its `defer_commits` option, and whether it may join the caller's transaction."""
+    """The job's part in its transaction.
+
+    Attributes:
+        task: The job's name, for messages.
+        eager: Whether it may join the caller's transaction.
+        on_callback_error: Called with the `Job` and the error when an after-commit callback fails.
+    """
 
     task: str = ""
     defer_commits: bool = False
     eager: bool = False
+    on_callback_error: Callable[[Any, Exception], object] | None = None
 
 
 def current_transaction() -> "JobTransaction | None":
     """Return the transaction of the running handler; None outside a handler and after `job.commit()`."""
     transaction = CURRENT.get()
-    return transaction if transaction and transaction.guard.active and not transaction.guard.read_only else None
+    return transaction if transaction and transaction.is_joinable and not transaction.guard.read_only else None
 
 
 def find_caller() -> str:
@@ -110,13 +125,25 @@ class JobTransaction(ABC):
     isolation: str | None = None
     #: The job in whose transaction this one runs as a savepoint, through a nested `apply()`.
     enclosing: "JobTransaction | None" = None
+    #: Set once the handler has forked.
+    fork: Fork | None = None
+    #: This process was forked by the handler, so the connection belongs to its parent.
+    is_inherited = False
+    #: The `Job` whose handler or callback is running.
+    _job: Any = None
+    _holds_fence = False
+    _server: probes.Server | None = None
     #: The job that a worker is running in its main thread, as the prefork and solo pools do.
     in_main_thread: ClassVar["JobTransaction | None"] = None
 
     def __init__(self, database: Database, options: TransactionOptions) -> None:
         self.database, self.options = database, options
-        self.guard = Guard()
+        may_nest = options.eager or database.test_connection is not None
+        self.guard = Guard(Tripwire(new_savepoint_name()) if may_nest else Tripwire())
+        self.kept_locks, self.temp_tables = KeptLocks(), TempTables()
         self.after_commit: list[Callable[[], object]] = []
+        #: The variables of the queued `after_commit` listeners.
+        self.closures: list[Snapshot] = []
         #: Sessions on other connections that the handler has used, and the line of first use.
         self.foreign_sessions: dict[Session, str] = {}
         #: Those of them that had uncommitted changes when the handler's body returned.
@@ -159,10 +186,13 @@ class JobTransaction(ABC):
             raise
         except Exception as error:
             raise DatabaseUnavailable(f"cannot connect: {getattr(error, 'orig', error)}") from error
-        self.raw.guard, self.guard.on_unlock = self.guard, self._check_unlock
+        self.raw.guard, self.guard.on_statement = self.guard, self._before_statement
 
     def _close(self) -> None:
-        self.guard.active, self.guard.on_unlock = False, None
+        self.guard.leave_handler()
+        self.guard.on_statement = None
+        if self.fork is not None and not self.is_inherited:
+            self.fork.end()
         if JobTransaction.in_main_thread is self:
             JobTransaction.in_main_thread = None
         try:
@@ -194,8 +224,8 @@ class JobTransaction(ABC):
         """Return a `DirectSql` for the harness's statements. The first statement opens the transaction."""
         if self._session is not None:
             self._session.connection()  # SQLAlchemy's `begin` listeners precede the fence
-        if not self.guard.fenced:
-            self.guard.fenced, self.guard.ended = True, False
+        self.guard.begin()
+        self._holds_fence = True
         return DirectSql(self.raw, self.engine, lambda: self.session)
 
     def execute(self, statement: Executable) -> Sequence[Row[Any]]:
@@ -208,22 +238,48 @@ class JobTransaction(ABC):
 
         On an application's connection `session` may be None: a handler that needs one calls `inject`.
         """
-        token = CURRENT.set(self)
+        token, self._job = CURRENT.set(self), job
         try:
-            self.resume()
-            result = handler(self._session, job)
-            self.finish()
-            self._settle(implicit=True)
+            with self._guard_driver():
+                self.resume()
+                result = handler(self._session, job)
+                self.finish()
+                self._settle(implicit=True)
             self._verify()
             self._check_foreign_sessions()
             return result
         except Exception as error:
-            if self._follows_swallowed_error(error):
-                raise self._swallowed() from error
+            if (explained := self.explain(error)) is not error:
+                raise explained from error
             raise
         finally:
-            self.guard.active = False
+            self.guard.leave_handler()
             CURRENT.reset(token)
+
+    @contextmanager
+    def _guard_driver(self) -> Iterator[None]:
+        """Reject `commit()` on the driver's object, if it permits that. The tripwire cannot stop a second COMMIT."""
+        driver = unwrap(self.raw)
+        if isinstance(driver, CursorOwner) and driver is self.raw:
+            yield
+            return
+        attributes, commit = getattr(driver, "__dict__", {}), getattr(driver, "commit", None)
+        before = attributes.get("commit")
+
+        def check_and_commit() -> Any:
+            try:
+                self.guard.check_commit()
+            except TransactionRefused as error:
+                self.guard.note_violation(error)
+                raise
+            return commit and commit()
+
+        attributes["commit"] = check_and_commit
+        try:
+            yield
+        finally:
+            attributes.pop("commit", None)
+            attributes.update({"commit": before} if before else {})
 
     def call_shared(self, handler: Callable[[Session, Any], T], job: Any) -> T:
         """Like `call`, for one of several jobs in this transaction. The job gets a session of its own."""
@@ -235,31 +291,48 @@ class JobTransaction(ABC):
         def call_and_commit(session: Session, job: Any) -> T:
             result = handler(session, job)
             self.finish()
-            defer_after_commit(session, self.after_commit)
+            defer_after_commit(session, self.after_commit, self.closures)
             Session.commit(session)  # runs before_commit listeners, but does not reach the connection
             return result
 
         try:
             earlier, result = len(self.after_commit), self.call(call_and_commit, job)
-            self.after_commit[earlier:] = map(self.wrap_callback, self.after_commit[earlier:])
+            self.after_commit[earlier:] = map(self.bind_callback, self.after_commit[earlier:])
             return result
         finally:
             self._session, self.connection._execution_options = main, options
 
+    def bind_callback(self, callback: Callable[[], object]) -> Callable[[], object]:
+        """Tie an after-commit callback to the job that is running."""
+        job, wrapped = self._job, self.wrap_callback(callback)
+
+        def run() -> object:
+            self._job = job
+            return wrapped()
+
+        return run
+
     def limit_idle_time(self, seconds: float) -> None:
         """Set `idle_in_transaction_session_timeout` for this transaction."""
         timeout = int(min(seconds * 1000, MAX_TIMEOUT_MS))
-        self.session.connection().exec_driver_sql(f"SET LOCAL idle_in_transaction_session_timeout = {timeout}")
+        self.session.connection()
+        self.raw.watch(partial(self.raw.run, f"SET LOCAL idle_in_transaction_session_timeout = {timeout}"))
 
     @property
     def is_used(self) -> bool:
         """Whether the handler has done anything that depends on the commit."""
-        return self.guard.used or bool(self.after_commit) or get_status(self.raw) == Status.OPEN
+        return bool(self.guard.seen.statements or self.after_commit) or get_status(self.raw) == Status.OPEN
+
+    @property
+    def is_joinable(self) -> bool:
+        """Whether application code is running in this transaction."""
+        return self.guard.active and not self.is_inherited
 
     @property
     def is_unfit(self) -> bool:
         """Whether the application's connection must be closed. A failed job may have left an advisory lock on it."""
-        return self.discard or (self.guard.session_changed and not self.guard.committed) or self.guard.made_temp
+        seen = self.guard.seen
+        return self.discard or (seen.session_changed and not self.guard.committed) or seen.made_temp
 
     def pause(self) -> None:
         """Take the transaction back from the handler for `job.commit()` or `job.checkpoint()`."""
@@ -271,41 +344,49 @@ class JobTransaction(ABC):
         self.finish()
         self._settle(implicit=False)
         self._verify()
-        self.guard.active = self.finishing = False
+        self.guard.leave_handler()
+        self.finishing = False
 
-    def resume(self) -> None:
+    def resume(self, *, read_only: bool = False) -> None:
         """Hand the transaction to the handler, when it starts or after it has requested a commit."""
-        guard = self.guard
-        if guard.fenced and guard.ended:
-            raise TransactionRefused(ENDED_BY_LISTENER)
-        guard.active, guard.ended, guard.committed, guard.wrote = True, False, False, False
+        self._set_tripwire()
+        self.guard.enter_handler(read_only=read_only)
+        if read_only:
+            self.execute(text("SET TRANSACTION READ ONLY"))
+
+    def _set_tripwire(self) -> None:
+        if not self.guard.ended and (declaration := self.guard.tripwire.take_declaration()):
+            self.raw.run(*declaration)
 
     def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
         """Commit, then run the after-commit callbacks. Without `final`, the handler continues afterwards."""
         guard, token = self.guard, CURRENT.set(self)
-        guard.active, guard.committing, guard.committed = True, True, False  # before_commit listeners are guarded too
+        guard.start_commit()
         try:
+            self.kept_locks.hand_over(self.raw.run)
             self._send_commit()
             if not guard.committed:
                 raise errors.CommitRolledBack("The job's connection was replaced before its COMMIT.")
         except Exception as error:
             if not guard.committed:
                 self.discard |= is_lost(self.raw)
-                return Unknown(error) if is_lost(self.raw) else RolledBack(error)
-            self._report_after_commit(error)
+                return Unknown(error) if is_lost(self.raw) else RolledBack(self.explain(error))
+            self.report_callback_error(error)
             Session.close(self.session)
         finally:
-            guard.active = guard.committing = False
+            guard.leave_handler()
             CURRENT.reset(token)
+        while self.closures:
+            self.closures.pop().settle()
         if self.enclosing is not None:
-            self.enclosing.guard.wrote = True
+            self.enclosing.guard.note_write()
             self.enclosing.after_commit += self.after_commit
             self.after_commit.clear()
         while self.after_commit:
             try:
                 self.after_commit.pop(0)()
             except Exception as error:
-                self._report_after_commit(error)
+                self.report_callback_error(error)
         return Committed()
 
     def _send_commit(self) -> None:
@@ -320,15 +401,46 @@ class JobTransaction(ABC):
 
     def rollback(self) -> None:
         """Roll back whatever is open."""
-        self.guard.fenced = False
+        self.guard.reset()
         self.after_commit.clear()
         try:
+            self._give_up_locks()
             if (session := self._session) is not None and (session.in_transaction() or session.identity_map):
                 Session.close(session)
             if self._connection is None or not self._connection.invalidated:
                 self.raw.rollback()  # SQLAlchemy does not roll back after a failed COMMIT
         except Exception:
             self.discard = True
+        self.guard.reset()
+
+    def _give_up_locks(self) -> None:
+        """Release the kept advisory locks while a pooler still assigns their connection to this job."""
+        if not self.kept_locks:
+            return
+        self.discard = True
+        with suppress(Exception):
+            if get_status(self.raw) == Status.FAILED and not self.options.eager and not self.database.test_connection:
+                self.raw.run("ROLLBACK AND CHAIN")
+            self.kept_locks.hand_over(self.raw.run)
+
+    def explain(self, error: BaseException) -> BaseException:
+        """Return an error that names the fix if the job's transaction is the cause of `error`, else `error`."""
+        explained = explain(self.guard, error, is_writable=self._is_writable)
+        if explained is None and self._has_ended_unnoticed() and not isinstance(error, TransactionRefused):
+            explained = TransactionRefused(ENDED)  # what followed may have been committed, so it must not be retried
+        if explained is not None:
+            explained.__cause__ = error
+        return explained or error
+
+    @property
+    def _is_writable(self) -> bool:
+        return self._holds_fence or self.guard.seen.asked_for_read_only
+
+    def _has_ended_unnoticed(self) -> bool:
+        """Return whether the handler has ended the transaction on the driver's object or through its cursor."""
+        guard = self.guard
+        is_open = guard.phase is Phase.HANDLER and guard.tripwire.is_set and not guard.ended
+        return is_open and get_status(self.raw) == Status.IDLE
 
     def classify(self, error: BaseException) -> ErrorKind:
         """Determine what an error means for this transaction. Call it before rolling back."""
@@ -341,7 +453,7 @@ class JobTransaction(ABC):
             return ErrorKind.LOCK_TIMEOUT
         if code in errors.RETRYABLE_SQLSTATES:
             return ErrorKind.RETRYABLE
-        if ours and code in errors.CANNOT_WRITE_SQLSTATES:
+        if ours and code in errors.CANNOT_WRITE_SQLSTATES and not isinstance(error, TransactionRefused):
             self.discard = True
             return ErrorKind.READ_ONLY
         return ErrorKind.OUT_OF_RESOURCES if ours and code.startswith("53") else ErrorKind.OTHER
@@ -360,9 +472,12 @@ class JobTransaction(ABC):
 
     def configure(self, hook: Callable[[Session], object]) -> None:
         """Call a hook whose `SET LOCAL` statements apply to the whole transaction."""
-        before = self.guard.set_local
-        hook(self.session)
-        self.guard.set_local = before
+        with self.guard.configuring():
+            hook(self.session)
+
+    def outside(self) -> AbstractContextManager[object]:
+        """Return a context manager that keeps the block's statements off the job's connection."""
+        return nullcontext()
 
     def resolve(self, awaitable: Awaitable[T]) -> T:
         """Run the coroutine that a handler returned to completion."""
@@ -403,24 +518,27 @@ class JobTransaction(ABC):
 
     def _verify(self) -> None:
         """Raise TransactionRefused unless a COMMIT would keep everything that the handler wrote."""
-        if self.guard.violation is not None:
-            raise self.guard.violation
+        guard = self.guard
+        if guard.violation is not None:
+            raise guard.violation
+        if self.fork is not None and (violation := self.fork.read_violation()):
+            raise TransactionRefused(violation)
         status = get_status(self.raw)
         if status == Status.FAILED:
-            raise self._swallowed()
-        if self.guard.ended or (status != Status.OPEN and self.guard.used):
-            raise TransactionRefused(
-                "The job's transaction has ended while the handler ran: the handler or a failed flush rolled it back, "
-                "and the handler continued. Let the exception propagate, or wrap what may fail in "
-                f"`with session.begin_nested():` or Django's `atomic()`.{self.guard.describe_error()}"
-            )
+            raise explain_abort(guard, is_writable=self._is_writable)
+        if guard.ended or (status != Status.OPEN and (guard.seen.statements or guard.tripwire.is_set)):
+            if guard.error is not None and guard.tripwire.has_rejected_commit(guard.error):
+                raise explain_abort(guard, is_writable=self._is_writable)
+            raise TransactionRefused(ENDED + guard.describe_error())
 
     def report(self, problem: str, *, fatal: bool, where: str = "") -> TransactionRefused | None:
         """Report unsafe handler code with its task and line. If `fatal`, the job fails; otherwise it is logged once."""
         message = f"Job {self.options.task} at {where or find_caller()} {problem}"
         if fatal:
             error = TransactionRefused(message)
-            self.guard.violation = self.guard.violation or error
+            self.guard.note_violation(error)
+            if self.fork is not None and self.is_inherited:
+                self.fork.write_violation(message)
             return error
         if message not in _warned:
             _warned.add(message)
@@ -442,17 +560,64 @@ class JobTransaction(ABC):
     def _in_savepoint(self) -> bool:
         return self._session is not None and self._session.in_nested_transaction()
 
-    def _has_uncommitted_writes(self) -> bool:
-        return self.guard.wrote or (self._session is not None and has_changes(self._session))
+    def _has_unflushed_changes(self) -> bool:
+        return self._session is not None and has_changes(self._session)
 
-    def _check_unlock(self) -> None:
-        # Nothing is raised here: in a `finally` block that would replace the handler's own exception.
-        if self._has_uncommitted_writes():
-            self.report(
-                "released an advisory lock before its writes were committed, so the next holder cannot see them. Use "
-                "lock= or pg_advisory_xact_lock(), or call job.commit() before releasing the lock.",
-                fatal=self.strict,
+    def has_uncommitted_writes(self) -> bool:
+        """Return whether the handler has made changes that other connections cannot see yet."""
+        return self.guard.seen.wrote or self._has_unflushed_changes() or bool(self.read_locks().written)
+
+    @property
+    def can_ask(self) -> bool:
+        """Whether the caller can run a statement in the open transaction."""
+        return not self.is_inherited and get_status(self.raw) == Status.OPEN
+
+    def read_locks(self) -> probes.Locks:
+        """Return the locks of the job's transaction, which name the tables that it has written."""
+        if self.fork is not None and self.is_inherited:
+            return self.fork.locks
+        return probes.read_locks(self.raw.run) if self.can_ask else probes.Locks()
+
+    def identify(self) -> probes.Server:
+        """Return the identity of the job's database."""
+        if self._server is None and self.can_ask:
+            self._server = probes.identify(self.raw.run)
+        elif self._server is None:
+            with self.database.begin("identify") as session:
+                self._server = probes.identify(lambda sql: list(session.connection().exec_driver_sql(sql)))
+        return self._server
+
+    def _before_statement(self, sql: str, traits: Traits) -> None:
+        tripwire = self.guard.tripwire
+        if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
+            tripwire.is_due = True  # an external job's transaction begins here
+            self._set_tripwire()
+        if not self.can_ask:
+            return
+        if traits.releases_lock and self.has_uncommitted_writes():
+            self._keep_locks()
+        if table := self.temp_tables.find_leftover(sql, traits, self.raw.run):
+            self.reject(
+                f"used the temporary table {table} again, which still has its rows: its ON COMMIT action waits for the "
+                "job's commit. TRUNCATE it first, or pass atomic=False.",
+                fatal=True,
             )
+
+    def _keep_locks(self) -> None:
+        self.kept_locks.keep(self.raw.run)
+
+    def prepare_fork(self) -> None:
+        """Find out what a child will need in order to check its own connections."""
+        self.fork = self.fork or Fork()
+        with suppress(Exception):
+            self.fork.locks = self.read_locks()
+            self.identify()
+
+    def leave_to_parent(self) -> None:
+        """Make the job's connection unusable in this forked process, without ending its session."""
+        self.is_inherited = True
+        with suppress(Exception):
+            detach([unwrap(self.raw).fileno()])
 
     def _check_foreign_sessions(self) -> None:
         for session in self.uncommitted:
@@ -463,31 +628,21 @@ class JobTransaction(ABC):
                 where=self.foreign_sessions[session],
             )
 
-    def _follows_swallowed_error(self, error: Exception) -> bool:
-        first = self.guard.error
-        if first is None or sqlstate(first) in errors.RETRYABLE_SQLSTATES + errors.CANNOT_WRITE_SQLSTATES:
-            return False
-        if isinstance(error, PendingRollbackError):
-            return self.guard.ended
-        return sqlstate(error) == errors.IN_FAILED_TRANSACTION
-
-    def _swallowed(self) -> TransactionRefused:
-        return TransactionRefused(
-            "A statement failed and the handler continued, but PostgreSQL has aborted the whole transaction. Let the "
-            "exception propagate, or wrap the statement in Django's `atomic()` or `with session.begin_nested():`."
-            + self.guard.describe_error()
-        )
-
     def raise_pending_timeout(self) -> None:
         """Raise a soft time limit that fired during a commit in the middle of the handler."""
         error, self._timeout = self._timeout, None
         if error is not None:
             raise error
 
-    def _report_after_commit(self, error: Exception) -> None:
+    def report_callback_error(self, error: Exception) -> None:
+        """Log and record the failure of an after-commit callback."""
         if classify(error).kind is Kind.timed_out:
             self._timeout = error
-        log.exception("An after-commit callback of job %s failed. The job's writes are committed.", self.options.task)
+        message = "An after-commit callback of job %s failed. The job's writes are committed."
+        log.error(message, self.options.task, exc_info=error)
+        if self.options.on_callback_error is not None:
+            with suspended():
+                self.options.on_callback_error(self._job, error)
 
 
 def has_changes(session: Session) -> bool:
@@ -503,3 +658,22 @@ def suspended() -> Iterator[None]:
         yield
     finally:
         CURRENT.reset(token)
+
+
+@contextmanager
+def outside_transaction() -> Iterator[None]:
+    """Like `suspended`, but Django's statements on the job's own alias use another connection too."""
+    transaction = CURRENT.get()
+    with transaction.outside() if transaction and transaction.is_joinable else nullcontext(), suspended():
+        yield
+
+
+def _on_fork(action: Callable[[JobTransaction], None]) -> None:
+    if (transaction := CURRENT.get()) is not None and transaction.is_joinable:
+        action(transaction)
+
+
+os.register_at_fork(
+    before=partial(_on_fork, lambda transaction: transaction.prepare_fork()),
+    after_in_child=partial(_on_fork, lambda transaction: transaction.leave_to_parent()),
+)

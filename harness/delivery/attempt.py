@@ -8,7 +8,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
@@ -20,6 +19,7 @@ from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout, is_unavailable
 from harness.db.transaction import Committed, JobTransaction, TransactionOptions
+from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Call, Context, Failed, Held, Lost, NotOwner, Result, Rollback
 from harness.delivery.leases import Lock, release
@@ -62,6 +62,8 @@ class Attempt(ABC):
     def open(self) -> JobTransaction:
         """Create the job's transaction."""
         options = TransactionOptions(self.spec.task, self.spec.defer_commits, self.call.eager)
+        if not self.call.eager:
+            options.on_callback_error = lambda job, error: record_callback_failure(self.context, error, job.attempt)
         self.transaction = self.spec.transaction(self.context.database, options)
         return self.transaction
 
@@ -95,6 +97,7 @@ class Attempt(ABC):
 
 def explain_error(context: Context, transaction: JobTransaction, error: BaseException) -> Failed | Lost:
     """Convert an exception from a handler or its COMMIT into the attempt's result."""
+    error = transaction.explain(error)
     kind = transaction.classify(error)
     failure = context.spec.classify(error) if context.spec else classify(error)
     if kind is ErrorKind.DISCONNECTED and failure.kind is not Kind.timed_out:
@@ -240,9 +243,8 @@ class FencedAttempt(Attempt):
             return
         self._pause()
         self._interrupt_on(self._commit("work", partial(self._write_done, b"" if self.call.keep else None)))
-        self._done = transaction.guard.read_only = True
-        transaction.resume()
-        transaction.execute(text("SET TRANSACTION READ ONLY"))
+        self._done = True
+        transaction.resume(read_only=True)
         self._configure()
         transaction.raise_pending_timeout()
 
@@ -260,7 +262,6 @@ class FencedAttempt(Attempt):
         callbacks = self.transaction.after_commit[:]
         self.transaction.rollback()
         self.transaction.after_commit += callbacks
-        self.transaction.guard.ended = False
         if self._commit("result", partial(self._write_done, result)):
             log.warning("Could not store the result of job %s, so a duplicate will not return it.", self.key.job_id)
 
@@ -318,6 +319,5 @@ class FencedAttempt(Attempt):
                 self._error = result
             else:
                 self._interruption = result
-            guard = self.transaction.guard
-            guard.active, guard.interrupted, guard.violation = True, True, Interrupted()
+            self.transaction.guard.interrupt(Interrupted())
             raise Interrupted

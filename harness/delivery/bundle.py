@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from sqlalchemy.exc import DBAPIError
@@ -20,8 +20,9 @@ from harness.core.text import type_name
 from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.db.transaction import Committed, TransactionOptions
 from harness.delivery.attempt import explain_error
+from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.context import Context, Failed, Handler
-from harness.delivery.types import Delivery, JobSpec, Limits, build_job
+from harness.delivery.types import Delivery, Job, JobSpec, Limits, build_job
 from harness.store.shared import delete_rows, keep_results, lock_new_rows
 
 log = logging.getLogger("harness")
@@ -85,6 +86,7 @@ class SharedAttempt:
         assert context.spec is not None
         self.context, self.members, self.callbacks = context, members, callbacks
         options = TransactionOptions(context.spec.task, context.spec.defer_commits)
+        options.on_callback_error = self._record_callback_failure
         self.transaction = context.spec.transaction(context.database, options)
         self.result = BundleResult()
         self._fenced: dict[int, Delivery] = {}
@@ -134,7 +136,7 @@ class SharedAttempt:
         callbacks, guard = self.callbacks, self.transaction.guard
         durations: dict[int, float] = {}
         for positions in [admitted] if callbacks.batch else [[position] for position in admitted]:
-            if guard.set_local or guard.session_changed:  # the next job would inherit it
+            if guard.seen.set_local or guard.seen.session_changed:  # the next job would inherit it
                 self.result.backoff = math.inf
                 break
             if durations and callbacks.stop():
@@ -182,6 +184,10 @@ class SharedAttempt:
             return False
         self._reach("work committed", executed)
         return True
+
+    def _record_callback_failure(self, job: Job, error: Exception) -> None:
+        delivery = next(each for each in self._fenced.values() if each.arrival.job_id == job.id)
+        record_callback_failure(replace(self.context, delivery=delivery, payload=None), error, job.attempt)
 
     def _is_contended(self, error: BaseException) -> bool:
         return self.transaction.classify(error) in (ErrorKind.LOCK_TIMEOUT, ErrorKind.RETRYABLE)

@@ -23,7 +23,8 @@ from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.engine_adapter import EngineTransaction
-from harness.db.transaction import MAX_TIMEOUT_MS, JobTransaction, TransactionOptions, suspended
+from harness.db.other_connection import allow_stale_reads
+from harness.db.transaction import CURRENT, MAX_TIMEOUT_MS, JobTransaction, TransactionOptions, outside_transaction
 from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
 from harness.delivery.steps import OptionStep
 from harness.deprecated.names import with_old_attributes
@@ -257,11 +258,19 @@ class Job:
         return Reported()
 
     def outside_transaction(self) -> AbstractContextManager[None]:
-        """Return a context manager in which new sessions and other Django aliases commit on their own.
+        """Return a context manager in which new sessions and Django's connections commit on their own.
 
-        Use it for writes such as progress reports, which survive a rollback and repeat on a retry.
+        Use it for writes such as progress reports, which survive a rollback and repeat on a retry. Tasks that are sent
+        in the block go straight to the broker.
         """
-        return suspended()
+        return outside_transaction()
+
+    def allow_stale_reads(self) -> AbstractContextManager[None]:
+        """Return a context manager in which a replica or second connection may read tables that the job has written.
+
+        Such a read does not see the job's writes. Writes and sent tasks remain part of the job's transaction.
+        """
+        return allow_stale_reads(CURRENT.get())
 
     def _get_attempt(self, method: str) -> RunningAttempt:
         attempt = CURRENT_ATTEMPT.get()

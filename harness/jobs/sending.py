@@ -148,6 +148,9 @@ def _build_sink(harness: Runtime, session: Any) -> Sink:
 
 
 def _send_in_job(harness: Runtime, transaction: JobTransaction, captured: Captured) -> None:
+    if captured.other_broker is not None:
+        transaction.after_commit.append(captured.publish_to_other_broker)
+        return
     write = partial(run_steps, harness, transaction.session, _insert(harness, captured), autoflush=False)
     if (nested := transaction.find_nested_session()) is None:
         transaction.write(write)
@@ -156,6 +159,14 @@ def _send_in_job(harness: Runtime, transaction: JobTransaction, captured: Captur
 
 
 def _send(harness: Runtime, session: Any, captured: Captured) -> None:
+    if captured.other_broker is not None:
+        if (transaction := job_transaction(harness)) is None:
+            raise UsageError(
+                f"{captured.task} was sent with a connection to another broker, but the relay only publishes to the "
+                "app's own. Send it after the commit, outside harness.sending()."
+            )
+        _send_in_job(harness, transaction, captured)
+        return
     session = unscoped(session)
     sync = getattr(session, "sync_session", session)
     steps = _insert(harness, captured)

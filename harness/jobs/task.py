@@ -23,6 +23,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import request_retry
 from harness.core.text import uuid7
 from harness.core.validation import Signature
+from harness.db.transaction import outside_transaction
 from harness.delivery.types import CURRENT_DELIVERY, Batch, Job, JobSpec
 from harness.jobs import retries
 from harness.jobs.activation import activate
@@ -87,9 +88,9 @@ class JobTask(Task):  # type: ignore[misc]
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         # Not in `__init__`: base classes inspect `run` in theirs, and may not call ours.
-        inherit_app_task(cls, JobTask)
-        task: Self = super().__new__(cls)
-        if not str(cls.name).startswith(RESERVED):
+        # If this changes the bases, start again: the app's class comes first, and may have a `__new__` too.
+        task: Self = cls.__new__(cls, *args, **kwargs) if inherit_app_task(cls, JobTask) else super().__new__(cls)
+        if not str(cls.name).startswith(RESERVED) and "run" not in vars(task):
             task.run = build_run(task, INJECTED)
         return task
 
@@ -355,6 +356,11 @@ class JobTask(Task):  # type: ignore[misc]
         if not throw and isinstance(error, Retry) and not self.request.called_directly and not self.spec.atomic:
             return error
         raise error
+
+    def update_state(self, *args: Any, **kwargs: Any) -> None:
+        """Store the task's state. A result backend in the job's database commits it at once, outside the job."""
+        with outside_transaction():
+            super().update_state(*args, **kwargs)
 
     def delay_on_commit(self, *args: Any, **kwargs: Any) -> None:
         """Call `delay` after Django's transaction commits, as `DjangoTask` does."""

@@ -30,7 +30,7 @@ class SavepointDatabase(Database):
     def __init__(self, bind: Any) -> None:
         borrow: Callable[[], BorrowedConnection]
         if hasattr(bind, "in_atomic_block"):
-            from harness.db.django_adapter import DjangoConnection
+            from harness.db.django_connection import DjangoConnection
 
             engine, raw, borrow = DjangoConnection(bind).engine, bind.connection, lambda: DjangoConnection(bind)
         else:

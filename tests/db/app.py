@@ -6,41 +6,23 @@ import random
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from unittest.mock import Mock, patch
 
-import psycopg2
-import tenacity
 from celery.exceptions import SoftTimeLimitExceeded
 from sqlalchemy import create_engine, event, orm, text
 
-from harness import Permanent, Policy
+from harness import Permanent
 from harness.db.transaction import current_transaction
-from tests.db import backends
-from tests.db.backends import KIND, URL, AlchemyDb, Entry, SessionLocal, scenario, settle
+from tests.db import backends, enforced  # noqa: F401
+from tests.db.backends import KIND, URL, AlchemyDb, Entry, SessionLocal, another, outside, quickly, scenario, settle
 
 app = backends.app
-
-
-def quickly(attempts):
-    return Policy(stop=tenacity.stop_after_attempt(attempts), wait=tenacity.wait_fixed(0), reason="tests")
-
-
-def outside(statement, *parameters):
-    """Run SQL on an unrelated connection."""
-    url = URL.set(drivername="postgresql").render_as_string(hide_password=False)
-    with closing(psycopg2.connect(url)) as connection, connection, connection.cursor() as cursor:
-        cursor.execute(statement, parameters)
-        return cursor.fetchone()[0]
 
 
 def note_visible(job):
     sql = "INSERT INTO ledger (job_id, note) SELECT %s, 'saw ' || count(*) FROM ledger WHERE job_id = %s RETURNING 1"
     outside(sql, job.id, job.id)
-
-
-def another(job):
-    return AlchemyDb(SessionLocal(), job)
 
 
 @scenario()

@@ -10,10 +10,12 @@ import os
 import sys
 from contextvars import ContextVar
 
+import psycopg2
+import tenacity
 from celery import Celery, Task
 from sqlalchemy import create_engine, event, make_url, orm, text
 
-from harness import Harness, Job
+from harness import Harness, Job, Policy
 
 KIND, DRIVER = os.environ["ADAPTER"].split("-")
 URL = make_url(os.environ.pop("HARNESS_DATABASE_URL")).set(drivername=f"postgresql+{DRIVER}")
@@ -175,3 +177,19 @@ def scenario(**options):
         return harness.job(name=function.__name__, **options)(run_async if KIND == "async" else run)
 
     return register
+
+
+def quickly(attempts):
+    return Policy(stop=tenacity.stop_after_attempt(attempts), wait=tenacity.wait_fixed(0), reason="tests")
+
+
+def outside(statement, *parameters):
+    """Run SQL on an unrelated connection."""
+    url = URL.set(drivername="postgresql").render_as_string(hide_password=False)
+    with contextlib.closing(psycopg2.connect(url)) as connection, connection, connection.cursor() as cursor:
+        cursor.execute(statement, parameters)
+        return cursor.fetchone()[0]
+
+
+def another(job):
+    return AlchemyDb(SessionLocal(), job)

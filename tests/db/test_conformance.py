@@ -5,6 +5,7 @@ from dataclasses import replace
 from uuid import uuid4
 
 import pytest
+from kombu import Connection
 from sqlalchemy.orm import Session
 
 from harness.admin.replay import replay
@@ -43,8 +44,7 @@ CASES = [
     ("shows_idle_timeout", ALL, ["101s"], None),
     ("catches_time_limit", ASYNC, ["caught"], None),
     ("times_out_in_query", (*ASYNC, "own-psycopg", "django-psycopg"), [], "timed_out"),
-    ("unlocks", DJANGO + SESSIONS, [], "released an advisory lock"),
-    ("unlocks", OWN, ["a"], None),
+    ("unlocks", ALL, ["a"], None),
     ("fails_with_hook", DJANGO + SYNC_SESSIONS, ["hook"], "permanent"),
     ("applies", OWN + DJANGO + SYNC_SESSIONS, ["a"], None),
     ("half_converted", ALL, [], r"half_converted at \S+app.py:\d+ changed objects"),
@@ -68,11 +68,64 @@ CASES = [
     ("reads_other_alias", DJANGO, [], "cannot see the job's uncommitted writes"),
     ("iterates", DJANGO, ["a", "b", "A", "B"], None),
 ]
+STRICT = DJANGO + SESSIONS
+NO_COMMIT = "may not commit its connection.*atomic=False"
+#: The cases of `enforced.py`, which also run behind PgBouncer.
+ENFORCED = [
+    ("ends_in_second_statement", ALL, [], NO_COMMIT),
+    ("swallows_rejected_commit", ALL, [], "has ended while the handler ran"),
+    ("commits_driver_in_loop", set(ALL) - {"async-asyncpg"}, [], "may not commit|has ended while"),
+    ("rolls_back_driver", ALL, [], "has ended while the handler ran"),
+    ("external_ends_early", ALL, [], NO_COMMIT),
+    ("external_sets_isolation", ALL, ["serializable"], None),
+    ("makes_job_read_only", ALL, [], "permanent.*read-only.*atomic=False"),
+    ("reads_in_read_only_block", ALL, ["a"], None),
+    ("sets_isolation", ALL, [], "permanent.*atomic=False"),
+    ("asks_for_isolation", OWN, [], "permanent.*atomic=False"),
+    ("vacuums", ALL, [], "permanent.*atomic=False.*VACUUM"),
+    ("calls_function_after_commit", ALL, [], None),
+    ("keeps_lock", ALL, ["a", "free False", "free true"], None),
+    ("unlocks_elsewhere", ALL, [], "released an advisory lock on another"),
+    ("reuses_temporary_table", ALL, [], "temporary table batch.*TRUNCATE"),
+    ("calls_function_elsewhere", STRICT, [], r"enforced.py:\d+ wrote through another"),
+    ("writes_by_raw_cursor_elsewhere", STRICT, [], "wrote through another"),
+    ("reads_elsewhere", ALL, ["a", "saw 0"], None),
+    ("reads_function_write_elsewhere", STRICT, [], r"read public.ledger.*allow_stale_reads"),
+    ("sends_with_stale_reads", ALL, [], "rolled back"),
+    ("binds_late", ALL, ["0", "1", "2"], None),
+    ("rolls_back_function", SESSIONS, ["kept"], None),
+    ("closes_after_function", SESSIONS, [], "closed or rolled back a session"),
+    ("sends_while_reading", SESSIONS, ["a"], None),
+    ("gathers_row_locks", ASYNC, ["10"], None),
+    ("is_durable", DJANGO, [], "permanent.*durable=True.*atomic=False"),
+    ("overwrites_callback_data", DJANGO, [], r".py:\d+ registered an on_commit callback that uses row.id"),
+    ("drains_buffer_after_commit", DJANGO, ["b"], None),
+    ("has_robust_callback", DJANGO, ["next"], None),
+    ("wraps_statements", DJANGO, ["a", "after ''"] * 3, None),
+    ("iterates_with_locks", DJANGO, ["a", "A"], None),
+    ("reports_progress", DJANGO, ["progress"], "failed"),
+    ("updates_own_row_outside", DJANGO[:1], ["before"], "waited in job.outside_transaction"),
+    ("updates_state", DJANGO, ["PROGRESS"], "failed"),
+    ("calls_procedure_on_other_alias", DJANGO, [], "wrote through Django's 'other' connection"),
+    ("forks", DJANGO, ["a", "child in job: 0"], None),
+    ("writes_in_fork", DJANGO, [], "wrote through Django's 'default' connection in a forked process"),
+    ("reads_in_fork", DJANGO, [], "read public.ledger through Django's 'default' connection in a forked process"),
+]
+POOLED = ("own-psycopg2", "django-psycopg", "factory-psycopg2", "async-psycopg")
+SCHEMA = """
+CREATE FUNCTION add_note(text, text) RETURNS int LANGUAGE sql AS
+    'INSERT INTO ledger (job_id, note) VALUES ($1, $2) RETURNING 1';
+CREATE TABLE deferred (n int UNIQUE INITIALLY DEFERRED);
+CREATE TABLE counter AS SELECT 0 AS n;
+CREATE TABLE balance AS SELECT 0 AS n
+"""
+#: The jobs that send or apply another one, which must run.
+WITH_INNER_JOB = ("applies", "sends_while_reading")
 LOGGED = {
+    "calls_function_after_commit": "job.commit() has completed this job",
     "starts_thread": "wrote from another thread",
     "callback_raises": "KeyError: 'callback failed'",
     "commits_early": "job.commit() has completed this job",
-    "unlocks": "released an advisory lock",
     "escapes": "outside the job's transaction",
 }
 
@@ -91,20 +144,26 @@ class Site(Worker):
         return [row[0] for row in self.state.sql("SELECT note FROM ledger WHERE job_id = :id ORDER BY id", id=job_id)]
 
 
-class Conformance:
+class Scenarios:
+    is_pooled = False
+
     @pytest.fixture(scope="class")
     @classmethod
     def site(cls, servers, tmp_path_factory):
         url, broker = servers.databases().make(), servers.redis_url()
-        site = Site(broker, url, tmp_path_factory.mktemp(cls.adapter) / "log", environment={"ADAPTER": cls.adapter})
+        pooler = servers.own_pgbouncer(url) if cls.is_pooled else None
+        log, environment = tmp_path_factory.mktemp(cls.adapter) / "log", {"ADAPTER": cls.adapter}
+        site = Site(broker, pooler.url if pooler else url, log, environment=environment)
         site.options = ["-I", "tests.rigs.apps.patient_bundles"]
         site.state, site.client, site.place = State(url), client(broker), Place(url)
-        site.state.sql("CREATE TABLE deferred (n int UNIQUE INITIALLY DEFERRED); CREATE TABLE counter AS SELECT 0 AS n")
+        site.state.sql(SCHEMA)
         yield site.start()
         site.end()
         site.client.close()
         site.state.close()
         site.place.database.dispose()
+        if pooler:
+            servers.discard(pooler)
         servers.databases().drop(url)
 
     def test_duplicates_write_once_inside_the_base_class(self, site):
@@ -122,7 +181,38 @@ class Conformance:
             until(lambda: site.has_logged(LOGGED.get(name, "")))
         until(lambda: len(site.notes(job_id)) >= len(notes))
         assert site.notes(job_id) == notes
-        assert site.notes(f"{job_id}-inner") == (["a"] if name == "applies" else [])
+        if name in WITH_INNER_JOB:
+            assert site.notes(site.wait(f"{job_id}-inner")) == ["a"]
+        else:
+            assert (site.state.inbox(f"{job_id}-inner"), site.state.fence(f"{job_id}-inner")) == (None, None)
+        if name not in ("callback_raises", "times_out_in_callback"):
+            assert site.state.letter(f"{job_id}#after-commit") is None
+
+    def test_failed_callback_leaves_a_dead_letter_whose_replay_writes_nothing(self, site):
+        job_id, place = site.wait(site.send("callback_raises")), site.place
+        letter = until(lambda: site.state.letter(f"{job_id}#after-commit"))
+        assert (letter.error_type, letter.task) == ("KeyError", "callback_raises")
+        site.send("callback_raises", job_id)
+        site.wait(site.send("writes"))
+        assert replay(place.database, place.store, "tests", letter.id, "test", place.events) == "resolved"
+        assert (site.state.inbox(letter.job_id), site.notes(job_id)) == (None, ["a", "saw 1"])
+
+
+class Conformance(Scenarios):
+    def test_failed_callback_in_a_shared_transaction_is_blamed_on_its_job(self, site):
+        jobs = [site.send("shares_and_fails_after_commit", f"{n}-{'bad' if n == 7 else 'good'}") for n in range(15)]
+        until(lambda: site.state.letter("7-bad#after-commit"))
+        assert [job_id for job_id in map(site.wait, jobs) if site.state.letter(f"{job_id}#after-commit")] == ["7-bad"]
+
+    def test_message_for_another_broker_goes_there_once_the_job_commits(self, site, servers):
+        broker = servers.redis_url()
+        for fails in (True, False):
+            sent = site.client.send_task("sends_to_other_broker", headers={"broker": broker, "fails": fails})
+            assert bool(site.state.letter(site.wait(sent.id))) == fails
+        with Connection(broker) as connection, connection.SimpleQueue("elsewhere") as queue:
+            received = queue.get(timeout=30)
+            received.ack()
+            assert received.decode()[0] == [sent.id], "the first job was rolled back"
 
     def test_class_listener_cannot_commit_the_fence_of_a_failing_job(self, site):
         job_id = site.wait(site.client.send_task("fails_after_listener", expires=3600).id)
@@ -171,10 +261,14 @@ class Conformance:
 def pytest_generate_tests(metafunc):
     if metafunc.function.__name__ == "test_scenario":
         adapter = metafunc.cls.adapter
-        cases = [pytest.param(name, *rest, id=name) for name, adapters, *rest in CASES if adapter in adapters]
+        table = ENFORCED if metafunc.cls.is_pooled else CASES + ENFORCED
+        cases = [pytest.param(name, *rest, id=name) for name, adapters, *rest in table if adapter in adapters]
         metafunc.parametrize(("name", "notes", "error"), cases)
 
 
 for adapter in ALL:
     class_name = "Test" + adapter.title().replace("-", "")
     globals()[class_name] = type(class_name, (Conformance,), {"adapter": adapter})
+    if adapter in POOLED:
+        options = {"adapter": adapter, "is_pooled": True}
+        globals()[f"{class_name}Pooled"] = type(f"{class_name}Pooled", (Scenarios,), options)

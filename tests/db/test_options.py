@@ -1,11 +1,12 @@
 """Transaction options that cannot work are rejected when the job is defined."""
 
 import pytest
-from celery import Celery
+from celery import Celery, Task
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from harness import Harness, Job, UsageError
+from harness import Harness, Job, JobTask, UsageError
 from harness.core.errors import ConfigError
+from harness.db.adapters import Adapters
 from harness.store.checkpoints import Checkpoint
 
 
@@ -54,3 +55,24 @@ def test_checkpoint_rejects_state_that_would_change(state):
 def test_database_and_sessions_exclude_each_other():
     with pytest.raises(ConfigError, match="cannot be combined"):
         _ = make(database="django", sessions=object()).settings
+
+
+def test_job_is_created_by_the_new_method_of_the_apps_task_class():
+    class Registered(Task):
+        def __new__(cls):
+            task = super().__new__(cls)
+            task.is_registered = True
+            return task
+
+    app = Celery(broker="memory://", task_cls=Registered, set_as_current=False)
+    Harness(app, database_url="postgresql:///none")
+    assert app.task(base=JobTask, shared=False)(credit).is_registered
+
+
+def test_sessions_callable_that_raises_falls_back_to_the_database_url():
+    def get_engine():
+        raise RuntimeError("The engine is created in worker_init.")
+
+    assert make(sessions=get_engine).database.url.database == "none"
+    with pytest.raises(ConfigError, match=r"raised RuntimeError.*harness_database_url"):
+        Adapters(sessions=get_engine).create_database()

@@ -1,23 +1,28 @@
 """Unchanged SQLAlchemy code leaves the same data in a job with `defer_commits` as in a plain function."""
 
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
+from functools import partial
 from uuid import uuid4
 
 import pytest
 import wrapt
 from celery import Celery, Task
-from sqlalchemy import Engine, create_engine, event, make_url, orm, text
+from sqlalchemy import Engine, NullPool, create_engine, event, func, make_url, orm, select, text
 
 from harness import Harness, Job
 from harness.core.errors import TransactionRefused
+from tests.rigs.servers import Databases, run_sql
 
 TENANT = ContextVar("tenant", default="none")
 INSERT = "INSERT INTO notes (text) VALUES ('a')"
 SCHEMA = """
 CREATE TABLE notes (id serial PRIMARY KEY, text text);
 CREATE FUNCTION add_note(text) RETURNS void LANGUAGE sql AS 'INSERT INTO notes (text) VALUES ($1)';
-CREATE FUNCTION count_notes() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM notes'
+CREATE FUNCTION count_notes() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM notes';
+CREATE VIEW adds_a_note AS SELECT 1 AS n WHERE add_note('by a view')::text = ''
 """
 
 
@@ -152,6 +157,75 @@ def indexes_after_commit(shop):
     TENANT.reset(token)
 
 
+def rolls_back_a_function_in_a_subquery(shop):
+    with shop.Session() as session:
+        session.execute(text("SELECT * FROM adds_a_note"))
+        session.rollback()
+        writes(shop)
+
+
+def rolls_back_a_driver_call(shop):
+    with closing(shop.engine.raw_connection()) as raw:
+        if hasattr(raw, "lobject"):
+            raw.lobject(mode="wb").write(b"x")
+        else:
+            list(raw.cursor().stream("SELECT lo_create(0)"))
+        raw.rollback()
+    with shop.Session() as session:
+        shop.seen.append(session.scalar(text("SELECT count(*) FROM pg_largeobject_metadata")))
+
+
+def recovers_from_a_failed_read(shop):
+    with shop.Session() as session:
+        with suppress(Exception):
+            session.execute(text("SELECT 1 / 0"))
+        session.rollback()
+    writes(shop)
+
+
+def locks_a_row_while_a_helper_writes(shop):
+    writes(shop)
+    with shop.Session() as session:
+        session.execute(text("SELECT id FROM notes FOR UPDATE"))
+        writes(shop)
+        with session.begin_nested():
+            session.execute(text("SELECT count(*) FROM notes"))
+        writes(shop)
+
+
+def commits_in_a_psycopg_block(shop):
+    with closing(shop.engine.raw_connection()) as raw:
+        if hasattr(raw, "pipeline"):
+            with raw.transaction():
+                raw.execute(INSERT)
+            with suppress(KeyError), raw.transaction():
+                raw.execute(INSERT)
+                raise KeyError
+
+
+def show_tenant(shop):
+    with shop.Session() as session:
+        shop.seen.append(session.scalar(text("SELECT coalesce(current_setting('app.tenant', true), '')")))
+
+
+def sets_a_local_tenant_with_bound_arguments(shop):
+    for tenant in ("acme", "globex"):
+        with shop.Session.begin() as session:
+            session.execute(select(func.set_config("app.tenant", tenant, True)))
+            show_tenant(shop)
+            shop.seen.append(session.scalar(select(func.current_setting("app.tenant"))))
+    with shop.Session() as session:
+        session.execute(select(func.set_config("app.tenant", "initech", True)))
+    show_tenant(shop)
+
+
+def rolls_back_a_setting_after_a_helper(shop):
+    with shop.Session() as session:
+        session.execute(text("SET app.tenant = 'acme'"))
+        writes(shop)
+    show_tenant(shop)
+
+
 @pytest.mark.parametrize(
     "body",
     [
@@ -164,6 +238,13 @@ def indexes_after_commit(shop):
         commits_a_setting,
         disposes_of_the_engine,
         indexes_after_commit,
+        rolls_back_a_function_in_a_subquery,
+        rolls_back_a_driver_call,
+        recovers_from_a_failed_read,
+        locks_a_row_while_a_helper_writes,
+        commits_in_a_psycopg_block,
+        sets_a_local_tenant_with_bound_arguments,
+        rolls_back_a_setting_after_a_helper,
     ],
 )
 def test_job_matches_plain_function(make_shop, body):
@@ -172,6 +253,86 @@ def test_job_matches_plain_function(make_shop, body):
     expected = plain.take_notes()
     job.apply(body)
     assert job.take_notes() == expected
+    job.seen.clear()
+    show_tenant(job)
+    assert job.seen == [""], "a later task has the job's tenant"
+
+
+def reset_all(connection, *_):
+    connection.cursor().execute("RESET ALL")
+    connection.commit()
+
+
+def discard_all(connection, *_):
+    connection.rollback()
+    connection.autocommit = True
+    connection.cursor().execute("DISCARD ALL")
+    connection.autocommit = False
+
+
+@pytest.mark.parametrize(
+    ("options", "listener", "inherited"),
+    [
+        ({"poolclass": NullPool}, None, ""),
+        ({}, None, "acme"),
+        ({}, ("checkin", lambda *_: None), "acme"),
+        ({}, ("checkin", reset_all), ""),
+        ({}, ("reset", discard_all), ""),
+    ],
+)
+def test_next_session_inherits_a_setting_only_if_the_pool_passes_it_on(make_shop, options, listener, inherited):
+    def body(shop):
+        with shop.Session.begin() as session:
+            session.execute(text("SET app.tenant = 'acme'"))
+        show_tenant(shop)
+
+    plain, job = make_shop(**options), make_shop(**options)
+    for shop in (plain, job) if listener else ():
+        event.listen(shop.engine, *listener)
+    body(plain)
+    job.apply(body)
+    assert job.seen == plain.seen == [inherited]
+
+
+def test_threads_that_share_the_job_cannot_both_lock_rows(make_shop):
+    def lock(shop, then):
+        with shop.Session.begin() as session:
+            session.execute(text("SELECT id FROM notes FOR UPDATE"))
+            then()
+
+    def body(shop):
+        context = copy_context()
+        with ThreadPoolExecutor() as threads:
+            lock(shop, lambda: threads.submit(context.run, lock, shop, list).result())
+
+    with pytest.raises(TransactionRefused, match=r"concurrent sessions.*atomic=False"):
+        make_shop().apply(body)
+
+
+def test_read_of_a_standby_fails_only_for_a_table_that_the_job_has_written(servers):
+    primary, standby = servers.own_postgres(), servers.own_postgres()
+    url = make_url(Databases(primary.url).make()).set(drivername="postgresql+psycopg2")
+    run_sql(url.set(drivername="postgresql").render_as_string(False), f"{SCHEMA}; CREATE TABLE rates (n int)")
+    primary.stop(), standby.stop()
+    subprocess.run(["cp", "-aT", primary.data, standby.data], check=True)
+    (standby.data / "standby.signal").touch()
+    standby.password = primary.password
+    primary.start(), standby.start()
+    shop, replica = Shop(url), create_engine(url.set(port=standby.port), isolation_level="AUTOCOMMIT")
+
+    def write_and_read(table, shop):
+        writes(shop)
+        with replica.connect() as connection:
+            connection.execute(text(f"SELECT count(*) FROM {table}"))
+
+    try:
+        shop.apply(partial(write_and_read, "rates"))
+        with pytest.raises(TransactionRefused, match=r"read public\.notes.*allow_stale_reads"):
+            shop.apply(partial(write_and_read, "notes"))
+        assert shop.take_notes() == ["a"]
+    finally:
+        replica.dispose(), shop.engine.dispose(), shop.harness.close()
+        servers.discard(primary), servers.discard(standby)
 
 
 @pytest.mark.parametrize(

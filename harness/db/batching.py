@@ -1,0 +1,161 @@
+"""Send several of the harness's statements in one round trip, including BEGIN and COMMIT."""
+
+import inspect
+from collections.abc import Sequence
+from typing import Any
+
+from psycopg2 import ProgrammingError
+from psycopg2.extensions import STATUS_READY
+from psycopg2.extensions import connection as PgConnection
+from psycopg2.extensions import cursor as PgCursor
+
+from harness.db.drivers import Status, get_status, is_asyncpg
+
+_AUTOCOMMIT: Any = vars(PgConnection)["autocommit"]
+
+
+class BatchingConnection(PgConnection):
+    """A psycopg2 connection whose transaction may begin with a BEGIN in the text of its first statement.
+
+    psycopg2 does not know about such a transaction and stays in autocommit mode, where its `commit()` and `rollback()`
+    do nothing. This class hides that. In any other transaction it behaves like its base class.
+    """
+
+    _began_in_text = False
+
+    def allow_begin_in_text(self) -> bool:
+        """Keep psycopg2 from sending BEGIN, unless that has to carry options. No transaction may be open."""
+        self._hand_back()
+        PgConnection.rollback(self)  # sends nothing, unless psycopg2 missed a COMMIT that a listener sent as SQL
+        if not self.autocommit and (self.isolation_level, self.readonly, self.deferrable) == (None, None, None):
+            _AUTOCOMMIT.__set__(self, True)
+            self._began_in_text = True
+        return self._began_in_text
+
+    @property
+    def accepts_commit_in_text(self) -> bool:
+        """Whether psycopg2 is unaware of the open transaction, so that it will not send a COMMIT of its own."""
+        return self._began_in_text and self.status == STATUS_READY and bool(_AUTOCOMMIT.__get__(self))
+
+    @property
+    def autocommit(self) -> bool:
+        return not self._began_in_text and bool(_AUTOCOMMIT.__get__(self))
+
+    @autocommit.setter
+    def autocommit(self, value: bool) -> None:
+        self._require_idle()
+        _AUTOCOMMIT.__set__(self, value)
+
+    def set_session(self, *args: Any, **kwargs: Any) -> None:
+        self._require_idle()
+        super().set_session(*args, **kwargs)
+
+    def set_isolation_level(self, level: Any) -> None:
+        BatchingConnection.rollback(self)  # as psycopg2 does
+        super().set_isolation_level(level)
+
+    def cursor(self, name: Any = None, *args: Any, **kwargs: Any) -> Any:
+        if name is not None:
+            self._leave_autocommit()  # required for named cursors; the second BEGIN changes nothing
+        return super().cursor(name, *args, **kwargs)
+
+    def lobject(self, *args: Any, **kwargs: Any) -> Any:
+        self._leave_autocommit()
+        return super().lobject(*args, **kwargs)
+
+    def commit(self) -> None:
+        self.end("COMMIT")
+
+    def rollback(self) -> None:
+        self.end("ROLLBACK")
+
+    def end(self, statement: str) -> None:
+        """End the transaction with COMMIT or ROLLBACK, however it began."""
+        try:
+            (PgConnection.commit if statement == "COMMIT" else PgConnection.rollback)(self)
+            if self._began_in_text and self.get_transaction_status() != Status.IDLE:
+                _AUTOCOMMIT.__set__(self, True)
+                PgCursor(self).execute(statement)
+        finally:
+            self._hand_back()
+
+    def _require_idle(self) -> None:
+        if self._began_in_text and get_status(self) not in (Status.IDLE, Status.LOST):
+            raise ProgrammingError("set_session cannot be used inside a transaction")
+        self._hand_back()
+
+    def _leave_autocommit(self) -> None:
+        if self._began_in_text and not self.closed and _AUTOCOMMIT.__get__(self):
+            _AUTOCOMMIT.__set__(self, False)
+
+    def _hand_back(self) -> None:
+        self._leave_autocommit()
+        self._began_in_text = False
+
+
+def is_psycopg(raw: Any) -> bool:
+    """Return whether `raw` is a synchronous connection of psycopg 3."""
+    return hasattr(raw, "pgconn") and not hasattr(raw, "driver_connection")
+
+
+def open_cursor(raw: Any) -> Any:
+    """Return a cursor on a DBAPI connection that bypasses the guard and the application's cursor and row factories."""
+    if isinstance(raw, PgConnection):
+        return PgCursor(inspect.unwrap(raw))  # type: ignore[arg-type]  # tracing agents add a proxy
+    if is_psycopg(raw):
+        from psycopg import ClientCursor, rows
+
+        return ClientCursor(inspect.unwrap(raw), row_factory=rows.tuple_row)
+    return raw.cursor()
+
+
+def execute(raw: Any, cursor: Any, statements: Sequence[str], parameters: Any = None) -> list[Any]:
+    """Run statements in a transaction on a DBAPI connection, and return the rows of the last one."""
+    begins = get_status(raw) == Status.IDLE
+    if is_asyncpg(raw):  # which prepares every statement
+        for statement in statements:
+            cursor.execute(statement)
+    elif begins and isinstance(raw, BatchingConnection) and raw.allow_begin_in_text():
+        cursor.execute("; ".join(["BEGIN", *statements]), parameters)
+    elif begins and _begins_without_options(raw):
+        raw._autocommit = True  # the public attribute cannot be set back inside a transaction
+        try:
+            cursor.execute("; ".join(["BEGIN", *statements]), parameters)
+        finally:
+            raw._autocommit = False
+    elif isinstance(raw, PgConnection) or is_psycopg(raw):
+        cursor.execute("; ".join(statements), parameters)
+    else:  # SQLAlchemy's asyncio adapter only keeps the first result
+        if statements[:-1]:
+            cursor.execute("; ".join(statements[:-1]))
+        cursor.execute(statements[-1], parameters)
+    while is_psycopg(raw) and cursor.nextset():
+        pass
+    return list(cursor.fetchall()) if cursor.description else []
+
+
+def run(raw: Any, *statements: str) -> list[Any]:
+    """Like `execute`, for statements without parameters."""
+    cursor = open_cursor(raw)
+    try:
+        return execute(raw, cursor, statements)
+    finally:
+        cursor.close()
+
+
+def accepts_commit_in_text(raw: Any) -> bool:
+    """Return whether the driver copes with a COMMIT that is sent as SQL."""
+    return raw.accepts_commit_in_text if isinstance(raw, BatchingConnection) else is_psycopg(raw)
+
+
+def commit(raw: Any, before: Sequence[str]) -> None:
+    """Commit after the statements `before`, unless one of them fails."""
+    if before:
+        run(raw, *before, *(["COMMIT"] if accepts_commit_in_text(raw) else []))
+    raw.commit()
+
+
+def _begins_without_options(raw: Any) -> bool:
+    return (
+        is_psycopg(raw) and not raw.autocommit and (raw.isolation_level, raw.read_only, raw.deferrable) == (None,) * 3
+    )

@@ -1,0 +1,62 @@
+"""Replace errors that arise only because a job is one transaction with errors that name the fix."""
+
+from sqlalchemy.exc import PendingRollbackError
+
+from harness.core.errors import TransactionRefused
+from harness.db import errors
+from harness.db.errors import causes, sqlstate
+from harness.db.guard import COMPLETED, ENDED, ISOLATION, Guard, rejection
+
+#: active_sql_transaction and invalid_transaction_termination, as for VACUUM or a procedure that commits.
+_NEEDS_OWN_TRANSACTION = ("25001", "2D000")
+_SWALLOWED = (
+    "A statement failed and the handler continued, but PostgreSQL has aborted the whole transaction. Let the exception "
+    "propagate, wrap the statement in Django's `atomic()` or `with session.begin_nested():`, or pass atomic=False."
+)
+_DURABLE = "durable atomic block"
+
+
+def explain(guard: Guard, error: BaseException, *, is_writable: bool) -> TransactionRefused | None:
+    """Return the error to raise instead of `error`, if any. `is_writable`: the server is known not to be a standby."""
+    if isinstance(error, TransactionRefused):
+        return None
+    if _follows_swallowed_error(guard, error):
+        return explain_abort(guard, is_writable=is_writable)
+    advice = next(filter(None, (_advise(guard, cause, is_writable) for cause in causes(error))), None)
+    return TransactionRefused(advice + guard.describe_error()) if advice else None
+
+
+def explain_abort(guard: Guard, *, is_writable: bool) -> TransactionRefused:
+    """Return the error for a handler that has continued after a failed statement."""
+    advice = guard.error and _advise(guard, guard.error, is_writable)
+    return TransactionRefused((advice or _SWALLOWED) + guard.describe_error())
+
+
+def _advise(guard: Guard, error: BaseException, is_writable: bool) -> str | None:
+    if guard.tripwire.has_rejected_commit(error):
+        return rejection("commit its connection")
+    if guard.tripwire.was_missing(error):
+        return ENDED
+    if isinstance(error, RuntimeError) and _DURABLE in str(error):
+        return "atomic(durable=True) needs a commit of its own, but a job is one transaction. Pass atomic=False."
+    if error is not guard.error:  # the handler may use other databases
+        return None
+    if sqlstate(error) in _NEEDS_OWN_TRANSACTION:
+        return f"A statement needs a transaction of its own, or none at all. {ISOLATION}"
+    if sqlstate(error) == errors.READ_ONLY and is_writable:
+        if guard.read_only:
+            return COMPLETED
+        return (
+            "The handler has made the job's transaction read-only, and then it or the harness had to write. Do that "
+            "inside Django's `atomic()` or `with session.begin_nested():`, or pass atomic=False."
+        )
+    return None
+
+
+def _follows_swallowed_error(guard: Guard, error: BaseException) -> bool:
+    first = guard.error
+    if first is None or sqlstate(first) in errors.RETRYABLE_SQLSTATES + errors.CANNOT_WRITE_SQLSTATES:
+        return False
+    if isinstance(error, PendingRollbackError):
+        return guard.ended
+    return sqlstate(error) == errors.IN_FAILED_TRANSACTION

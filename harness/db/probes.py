@@ -1,0 +1,90 @@
+"""Ask PostgreSQL what a transaction has done. Its locks also show the work of functions, views and driver calls.
+
+Reading `pg_locks` briefly blocks the server's lock manager, so a job that uses one session at a time never needs to.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+#: Runs a statement and returns its rows.
+Run = Callable[[str], list[Any]]
+
+_OWN_LOCKS = "pg_locks l WHERE l.pid = pg_backend_pid() AND l.granted"
+_WRITE_MODES = ("RowExclusiveLock", "AccessExclusiveLock")
+#: A job writes these itself.
+_HARNESS_TABLES = ("processed_jobs", "inbox")
+_LOCKS = (
+    "SELECT l.locktype, l.mode, (SELECT c.relnamespace::regnamespace::text || '.' || c.relname FROM pg_class c "
+    "WHERE c.oid = l.relation AND c.relkind IN ('r', 'p', 'f', 'm') AND c.relpersistence <> 't' "
+    "AND (c.relnamespace <> 'pg_catalog'::regnamespace OR c.relname = 'pg_largeobject')) "
+    f"FROM {_OWN_LOCKS} AND l.locktype IN ('relation', 'transactionid')"
+)
+_SERVER = (
+    "SELECT current_database()::text, pg_is_in_recovery(), extract(epoch FROM pg_postmaster_start_time())::text, "
+    "has_function_privilege('pg_control_system()', 'EXECUTE')"
+)
+
+
+class Locks(NamedTuple):
+    """The locks of a transaction. Tables are named with their schemas, which a replica shares.
+
+    Attributes:
+        levels: How many of the transaction and its open savepoints have written or locked a row. If one has, so have
+            those around it.
+    """
+
+    levels: int = 0
+    written: frozenset[str] = frozenset()
+    row_locked: frozenset[str] = frozenset()
+    read: frozenset[str] = frozenset()
+
+
+class Server(NamedTuple):
+    """The identity of a database, whichever host name or pooler leads to it. `cluster` is None if unreadable."""
+
+    database: str
+    is_standby: bool
+    started: str
+    cluster: int | None
+
+    def is_same(self, other: "Server") -> bool:
+        return (self.database, self.started) == (other.database, other.started)
+
+    def follows(self, primary: "Server") -> bool:
+        """Return whether this is the database `primary` or its physical standby."""
+        same_cluster = None in (self.cluster, primary.cluster) or self.cluster == primary.cluster
+        return self.is_same(primary) or (self.is_standby and same_cluster and self.database == primary.database)
+
+
+def read_locks(run: Run) -> Locks:
+    """Return the locks of the open transaction."""
+    rows = run(_LOCKS)
+    tables = [(mode, name) for _, mode, name in rows if name and name.rpartition(".")[2] not in _HARNESS_TABLES]
+    return Locks(
+        sum((kind, mode) == ("transactionid", "ExclusiveLock") for kind, mode, _ in rows),
+        frozenset(name for mode, name in tables if mode in _WRITE_MODES),
+        frozenset(name for mode, name in tables if mode == "RowShareLock"),
+        frozenset(name for mode, name in tables if mode in ("AccessShareLock", "RowShareLock")),
+    )
+
+
+def has_transaction_id(run: Run) -> bool:
+    """Return whether the open transaction has written or locked a row. This is much cheaper than `read_locks`."""
+    return bool(run("SELECT pg_current_xact_id_if_assigned() IS NOT NULL")[0][0])
+
+
+def identify(run: Run) -> Server:
+    """Return the identity of the connection's database."""
+    database, is_standby, started, may_read_control = run(_SERVER)[0]
+    cluster = run("SELECT system_identifier FROM pg_control_system()")[0][0] if may_read_control else None
+    return Server(database, is_standby, started, cluster)
+
+
+def read_advisory_locks(run: Run) -> set[str]:
+    """Return the connection's advisory locks, each as the end of a call: `(1, 2)` or `_shared(3)`."""
+    columns = "l.classid::int, l.objid::int, (l.classid::bigint << 32) | l.objid::bigint, l.objsubid, l.mode"
+    return {
+        ("_shared" if mode == "ShareLock" else "")
+        + (f"('{key}'::bigint)" if keys == 1 else f"('{a}'::int, '{b}'::int)")
+        for a, b, key, keys, mode in run(f"SELECT {columns} FROM {_OWN_LOCKS} AND l.locktype = 'advisory'")
+    }

@@ -1,0 +1,45 @@
+"""Have PostgreSQL reject any COMMIT of a job's transaction but the harness's own.
+
+A cursor `WITH HOLD` runs its query at COMMIT, and this one's query fails. The harness closes the cursor just before it
+commits. That also proves that the transaction is still the fence's, because a rollback drops the cursor.
+"""
+
+from dataclasses import dataclass
+
+from harness.db.errors import sqlstate
+
+_UNKNOWN_SETTING = "only_the_harness_may_commit_this_job"
+_UNDEFINED_OBJECT, _INVALID_CURSOR = "42704", "34000"
+
+
+@dataclass(slots=True)
+class Tripwire:
+    """The cursor of one job. Its statements are handed out, so that they can share a round trip with others."""
+
+    name: str = "harness_fence"
+    #: The declaration has to be sent before any application code runs.
+    is_due: bool = False
+    is_set: bool = False
+
+    def take_declaration(self) -> list[str]:
+        """Return the statement that sets the tripwire, if it is due."""
+        if not self.is_due:
+            return []
+        self.is_due, self.is_set = False, True
+        return [f"DECLARE {self.name} CURSOR WITH HOLD FOR SELECT current_setting('{_UNKNOWN_SETTING}')"]
+
+    def get_closing(self) -> list[str]:
+        """Return the statement that has to precede the harness's COMMIT."""
+        return [f"CLOSE {self.name}"] if self.is_set else []
+
+    def clear(self) -> None:
+        """Record that the harness has ended the transaction."""
+        self.is_due = self.is_set = False
+
+    def has_rejected_commit(self, error: BaseException) -> bool:
+        """Return whether `error` is that of a COMMIT which the tripwire has turned into a rollback."""
+        return sqlstate(error) == _UNDEFINED_OBJECT and _UNKNOWN_SETTING in str(error)
+
+    def was_missing(self, error: BaseException) -> bool:
+        """Return whether `error` shows that the harness was about to commit a transaction other than the fence's."""
+        return sqlstate(error) == _INVALID_CURSOR and self.name in str(error)
