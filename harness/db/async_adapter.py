@@ -20,7 +20,9 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from sqlalchemy.util.concurrency import in_greenlet
 
 from harness.core.errors import UsageError
+from harness.db import probes
 from harness.db.borrowed import BorrowedConnection
+from harness.db.drivers import is_asyncpg, unwrap
 from harness.db.sessions_adapter import SessionsTransaction
 from harness.db.transaction import T
 
@@ -87,6 +89,14 @@ class AsyncTransaction(SessionsTransaction):
     @property
     def can_ask(self) -> bool:
         return in_greenlet() and super().can_ask
+
+    def read_locks(self) -> probes.Locks:
+        if in_greenlet() or self.is_inherited:
+            return super().read_locks()
+        # Synchronous code cannot await the job's connection. Behind a pooler this ID is made up, and finds no locks.
+        driver = unwrap(self.raw)
+        pid = driver.get_server_pid() if is_asyncpg(driver) else driver.info.backend_pid
+        return self._ask_elsewhere(lambda run: probes.read_locks(run, pid))
 
     @contextmanager
     def _exclusive(self) -> Iterator[None]:

@@ -59,7 +59,7 @@ class JoinState:
         """Prepare the job's connection for a statement of `owner`, or by default of the harness."""
         if (trial := self.savepoints.trial) and trial.savepoint.owner is not owner:
             self.savepoints.decide_trial()
-        self.settings.switch(owner and owner.scope)
+        self.settings.switch(owner.scope if owner else None)
         if owner is None:
             self.savepoints.run()
 

@@ -67,17 +67,18 @@ class OtherConnection:
     def _send_query(self, sql: str, execute: Callable[[], T]) -> T:
         if (server := self._identify()) is None:
             return execute()
-        unseen = self._find_unseen_tables(server)
-        if server.is_standby and not unseen:
+        unseen = self._find_unseen_writes(server)
+        if server.is_standby and unseen is None:
             return execute()
         is_open = get_status(self.raw) == Status.OPEN
-        before = self._read_locks(always=bool(unseen)) if is_open else Locks()
+        before = self._read_locks(always=unseen is not None) if is_open else Locks()
         with self._in_transaction(is_open):
             result = execute()
-            after = self._read_locks(always=bool(unseen))
+            after = self._read_locks(always=unseen is not None)
             if after.written - before.written:
                 self._reject_write()
-            if stale := [t for t in unseen & after.read if t not in before.read or mentions(sql, t)]:
+            overlap = after.read & (unseen.written or after.read) if unseen is not None else frozenset()
+            if stale := [table for table in overlap if table not in before.read or mentions(sql, table)]:
                 self.transaction.reject(
                     f"read {min(stale)} through {self.name} after writing to it. That connection cannot see the job's "
                     "uncommitted writes. Read through the job's connection, accept stale data with "
@@ -86,12 +87,18 @@ class OtherConnection:
                 )
         return result
 
-    def _find_unseen_tables(self, server: probes.Server) -> frozenset[str]:
-        """Return the tables in which the job has writes that this connection could be expected to show."""
+    def _find_unseen_writes(self, server: probes.Server) -> Locks | None:
+        """Return the job's locks if it has writes that this connection could be expected to show.
+
+        If they name no table, the server could not be asked, and any may have been written.
+        """
         transaction = self.transaction
-        if _STALE_READS_ALLOWED.get() is transaction or not (written := transaction.read_locks().written):
-            return frozenset()
-        return written if self.is_replica or server.database == transaction.identify().database else frozenset()
+        if _STALE_READS_ALLOWED.get() is transaction:
+            return None
+        locks = transaction.read_locks()
+        if not (locks.written or (transaction.is_async and transaction.guard.seen.wrote and not locks.levels)):
+            return None
+        return locks if self.is_replica or server.database == transaction.identify().database else None
 
     @contextmanager
     def _in_transaction(self, is_open: bool) -> Iterator[None]:

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 #: Runs a statement and returns its rows.
 Run = Callable[[str], list[Any]]
 
-_OWN_LOCKS = "pg_locks l WHERE l.pid = pg_backend_pid() AND l.granted"
 _WRITE_MODES = ("RowExclusiveLock", "AccessExclusiveLock")
 #: A job writes these itself.
 _HARNESS_TABLES = ("processed_jobs", "inbox")
@@ -17,7 +16,7 @@ _LOCKS = (
     "SELECT l.locktype, l.mode, (SELECT c.relnamespace::regnamespace::text || '.' || c.relname FROM pg_class c "
     "WHERE c.oid = l.relation AND c.relkind IN ('r', 'p', 'f', 'm') AND c.relpersistence <> 't' "
     "AND (c.relnamespace <> 'pg_catalog'::regnamespace OR c.relname = 'pg_largeobject')) "
-    f"FROM {_OWN_LOCKS} AND l.locktype IN ('relation', 'transactionid')"
+    "FROM pg_locks l WHERE l.pid = {} AND l.granted AND l.locktype IN ('relation', 'transactionid')"
 )
 _SERVER = (
     "SELECT current_database()::text, pg_is_in_recovery(), extract(epoch FROM pg_postmaster_start_time())::text, "
@@ -56,9 +55,9 @@ class Server(NamedTuple):
         return self.is_same(primary) or (self.is_standby and same_cluster and self.database == primary.database)
 
 
-def read_locks(run: Run) -> Locks:
-    """Return the locks of the open transaction."""
-    rows = run(_LOCKS)
+def read_locks(run: Run, pid: int | None = None) -> Locks:
+    """Return the locks of the open transaction, or of that of the server process `pid`."""
+    rows = run(_LOCKS.format("pg_backend_pid()" if pid is None else int(pid)))
     tables = [(mode, name) for _, mode, name in rows if name and name.rpartition(".")[2] not in _HARNESS_TABLES]
     return Locks(
         sum((kind, mode) == ("transactionid", "ExclusiveLock") for kind, mode, _ in rows),
@@ -83,8 +82,9 @@ def identify(run: Run) -> Server:
 def read_advisory_locks(run: Run) -> set[str]:
     """Return the connection's advisory locks, each as the end of a call: `(1, 2)` or `_shared(3)`."""
     columns = "l.classid::int, l.objid::int, (l.classid::bigint << 32) | l.objid::bigint, l.objsubid, l.mode"
+    held = "l.pid = pg_backend_pid() AND l.granted AND l.locktype = 'advisory'"
     return {
         ("_shared" if mode == "ShareLock" else "")
         + (f"('{key}'::bigint)" if keys == 1 else f"('{a}'::int, '{b}'::int)")
-        for a, b, key, keys, mode in run(f"SELECT {columns} FROM {_OWN_LOCKS} AND l.locktype = 'advisory'")
+        for a, b, key, keys, mode in run(f"SELECT {columns} FROM pg_locks l WHERE {held}")
     }

@@ -127,7 +127,7 @@ class SessionsTransaction(JobTransaction):
         if self._pooled is not None:
             pooled.info.update(self._pooled.info)
             pool.dispatch.checkout(joined, self._pooled._connection_record, pooled)
-        joined.on_close = partial(self._check_in, pool, joined, pooled._connection_record)  # type: ignore[attr-defined]
+        joined.on_close = partial(self._check_in, pool, joined, pooled._connection_record)
         return pooled
 
     def _check_in(self, pool: Pool, joined: JoinedConnection, record: Any) -> bool:

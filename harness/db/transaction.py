@@ -583,9 +583,12 @@ class JobTransaction(ABC):
         if self._server is None and self.can_ask:
             self._server = probes.identify(self.raw.run)
         elif self._server is None:
-            with self.database.begin("identify") as session:
-                self._server = probes.identify(lambda sql: list(session.connection().exec_driver_sql(sql)))
+            self._server = self._ask_elsewhere(probes.identify)
         return self._server
+
+    def _ask_elsewhere(self, probe: Callable[[probes.Run], T]) -> T:
+        with self.database.begin("probe") as session:
+            return probe(lambda sql: list(session.connection().exec_driver_sql(sql)))
 
     def _before_statement(self, sql: str, traits: Traits) -> None:
         tripwire = self.guard.tripwire

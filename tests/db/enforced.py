@@ -174,6 +174,13 @@ async def reads_elsewhere(db, job):
 
 
 @once()
+async def reads_write_elsewhere(db, job):
+    await db.sql(insert(job, "a"))
+    with connect_again().connect() as other:
+        other.execute(text("SELECT count(*) FROM ledger"))
+
+
+@once()
 async def reads_function_write_elsewhere(db, job):
     await db.sql(add_by_function(job, "a"))
     with connect_again().connect() as other:

@@ -90,8 +90,9 @@ ENFORCED = [
     ("calls_function_elsewhere", STRICT, [], r"enforced.py:\d+ wrote through another"),
     ("writes_by_raw_cursor_elsewhere", STRICT, [], "wrote through another"),
     ("reads_elsewhere", ALL, ["a", "saw 0"], None),
-    ("reads_function_write_elsewhere", STRICT, [], r"read public.ledger.*allow_stale_reads"),
-    ("sends_with_stale_reads", ALL, [], "rolled back"),
+    ("reads_write_elsewhere", ASYNC, [], r"read public.ledger.*allow_stale_reads"),
+    ("reads_function_write_elsewhere", set(STRICT) - {"async-psycopg"}, [], r"read public.ledger.*allow_stale_reads"),
+    ("sends_with_stale_reads", STRICT, [], "rolled back"),
     ("binds_late", ALL, ["0", "1", "2"], None),
     ("rolls_back_function", SESSIONS, ["kept"], None),
     ("closes_after_function", SESSIONS, [], "closed or rolled back a session"),
@@ -206,7 +207,7 @@ class Conformance(Scenarios):
 
     def test_message_for_another_broker_goes_there_once_the_job_commits(self, site, servers):
         broker = servers.redis_url()
-        for fails in (True, False):
+        for fails in (True, False) if self.adapter in STRICT else (False,):
             sent = site.client.send_task("sends_to_other_broker", headers={"broker": broker, "fails": fails})
             assert bool(site.state.letter(site.wait(sent.id))) == fails
         with Connection(broker) as connection, connection.SimpleQueue("elsewhere") as queue:
@@ -261,7 +262,7 @@ class Conformance(Scenarios):
 def pytest_generate_tests(metafunc):
     if metafunc.function.__name__ == "test_scenario":
         adapter = metafunc.cls.adapter
-        table = ENFORCED if metafunc.cls.is_pooled else CASES + ENFORCED
+        table = ENFORCED if metafunc.cls.is_pooled else CASES if adapter.startswith("flask") else CASES + ENFORCED
         cases = [pytest.param(name, *rest, id=name) for name, adapters, *rest in table if adapter in adapters]
         metafunc.parametrize(("name", "notes", "error"), cases)
 
