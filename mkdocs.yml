@@ -55,7 +55,7 @@ nav:
   - Guides:
       - Retries and automatic replay: howto/retries.md
       - Jobs that commit for themselves: howto/own-commits.md
-      - Locks, commits and checkpoints: howto/transactions.md
+      - Jobs in one transaction: howto/transactions.md
       - Transactional enqueue: howto/enqueue.md
       - Arguments and typing: howto/typing.md
       - Chains, groups and chords: howto/canvas.md

@@ -20,7 +20,7 @@ PARTS: dict[str, dict[str, str]] = {
         "Harness": "job enqueue enqueue_many sending send_immediately attach receive source webhooks of settings "
         "status status_many cancel astatus astatus_many acancel database jobs migrate close",
         "JobTask": "apply_async retry",
-        "Job": "state commit checkpoint progress outside_transaction",
+        "Job": "state commit checkpoint progress outside_transaction allow_stale_reads",
         "Batch": "",
         "Policy": "",
         "backoff": "window",

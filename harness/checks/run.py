@@ -15,6 +15,7 @@ from harness.checks import (
     jobs,
     limits,
     postgresql,
+    private_names,
     pubsub,
     queues,
     rabbitmq,
@@ -36,7 +37,8 @@ from harness.tracking.selection import is_track_only
 log = logging.getLogger("harness")
 
 MODULES = (
-    service, jobs, base_classes, workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues,
+    service, private_names, jobs, base_classes,
+    workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues,
 )  # fmt: skip
 #: All checks by name, in running order.
 CHECKS = {check.name: check for module in MODULES for check in vars(module).values() if isinstance(check, Check)}
