@@ -20,16 +20,13 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from sqlalchemy.util.concurrency import in_greenlet
 
 from harness.core.errors import UsageError
-from harness.db import probes
 from harness.db.borrowed import BorrowedConnection
-from harness.db.drivers import is_asyncpg, unwrap
+from harness.db.lock_holders import AsyncLockHolders
 from harness.db.sessions_adapter import SessionsTransaction
 from harness.db.transaction import T
 
 #: The signal with which Celery's prefork pool delivers a soft time limit.
 _SOFT_LIMIT = signal.SIGUSR1
-#: Seconds that a session waits for another one which holds locks and sends nothing: it may be waiting in turn.
-MAX_HOLDER_IDLE = 30.0
 #: By process and thread. A forked process leaves its parent's entries alone, because closing them would affect it.
 _loops: dict[tuple[int, int], tuple[asyncio.AbstractEventLoop, dict[Engine, Pool]]] = {}
 
@@ -71,32 +68,9 @@ class AsyncTransaction(SessionsTransaction):
     def _connect(self) -> BorrowedConnection:
         connection = super()._connect()
         self.state.exclusive = self._exclusive
-        holders, self._progress = self.state.holders, asyncio.Event()
-        holders.get_user, holders.wait, holders.on_progress = asyncio.current_task, self._wait_for_holder, self._wake
+        self.state.holders = AsyncLockHolders(self)
+        self.inspector.can_send = in_greenlet
         return connection
-
-    def _wait_for_holder(self) -> bool:
-        try:
-            await_only(asyncio.wait_for(self._progress.wait(), MAX_HOLDER_IDLE))
-        except TimeoutError:
-            return False
-        return True
-
-    def _wake(self) -> None:
-        self._progress.set()
-        self._progress = asyncio.Event()
-
-    @property
-    def can_ask(self) -> bool:
-        return in_greenlet() and super().can_ask
-
-    def read_locks(self) -> probes.Locks:
-        if in_greenlet() or self.is_inherited:
-            return super().read_locks()
-        # Synchronous code cannot await the job's connection. Behind a pooler this ID is made up, and finds no locks.
-        driver = unwrap(self.raw)
-        pid = driver.get_server_pid() if is_asyncpg(driver) else driver.info.backend_pid
-        return self._ask_elsewhere(lambda run: probes.read_locks(run, pid))
 
     @contextmanager
     def _exclusive(self) -> Iterator[None]:

@@ -60,13 +60,14 @@ def _watch_django(connection: Any, **_: Any) -> None:
 
 def _get_running() -> JobTransaction | None:
     transaction = CURRENT.get()
-    if transaction is None or (transaction.fork is not None and transaction.fork.is_over):
+    if transaction is None or ((fork := transaction.inspector.fork) is not None and fork.is_over):
         return None
     return transaction if transaction.guard.active else None
 
 
 def _note_session(session: Session, _: SessionTransaction) -> None:
-    if not isinstance(session, WorkSession | StoreSession) and (transaction := _get_running()):
+    transaction = _get_running()
+    if transaction and transaction.is_joinable and not isinstance(session, WorkSession | StoreSession):
         transaction.note_session(session)
 
 
@@ -137,7 +138,8 @@ def _send_django(connection: Any, sql: Any, execute: Callable[[], Any]) -> Any:
     other = OtherConnection(
         transaction,
         connection.connection,
-        f"Django's {connection.alias!r} connection" + (" in a forked process" if transaction.is_inherited else ""),
+        f"Django's {connection.alias!r} connection"
+        + (" in a forked process" if transaction.inspector.is_inherited else ""),
         is_postgres=connection.vendor == "postgresql",
         is_replica=mirror is not None and mirror == transaction.django_alias,
     )

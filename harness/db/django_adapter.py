@@ -241,11 +241,21 @@ class DjangoTransaction(JobTransaction):
             _OUTSIDE.reset(token)
 
     def _execute_outside(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
-        """Keep a statement from waiting forever for a row that the job has locked. PostgreSQL sees no deadlock."""
+        """Send a statement of `outside()`, with two exceptions for the tables that the job has written.
+
+        A read runs on the job's connection, which sees both sets of writes. A write has a lock timeout, because
+        PostgreSQL would not recognise its wait for the job as a deadlock.
+        """
         text = get_text(sql, self._outside.connection)
         traits = inspect_sql(text)
-        locks = self.read_locks() if traits.writes or traits.locks else None
-        if locks is None or not any(mentions(text, table) for table in locks.written | locks.row_locked):
+        if not (traits.writes or traits.locks):
+            written = self.inspector.find_written_tables() if not self._outside.in_atomic_block else None
+            if traits.is_query and any(mentions(text, table) for table in written or ()):
+                context["cursor"].cursor.close()
+                context["cursor"].cursor = self.wrapper.create_cursor()
+            return execute(sql, params, many, context)
+        locks = self.inspector.read_locks()
+        if not any(mentions(text, table) for table in locks.written | locks.row_locked):
             return execute(sql, params, many, context)
         try:
             with django_transaction.atomic(self.django_alias, savepoint=False):

@@ -1,13 +1,14 @@
 """The differences between psycopg2, psycopg 3 and asyncpg connections. No other module reads driver state."""
 
 import re
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from enum import IntEnum
 from typing import Any
 
 from psycopg2.extensions import connection as PgConnection
 
+from harness.core.errors import TransactionRefused
 from harness.db.errors import CommitRolledBack, DatabaseUnavailable
 from harness.db.guard import Guard
 
@@ -83,6 +84,32 @@ def confirmed_commit(connection: Any, guard: Guard, send: Callable[[list[str]], 
         connection.close()
         raise DatabaseUnavailable("COMMIT was interrupted before a synchronous standby confirmed it")
     guard.note_commit()
+
+
+@contextmanager
+def guard_driver(connection: Any, guard: Guard) -> Iterator[None]:
+    """Reject `commit()` on the driver's object behind a proxy, unless it has no instance attributes.
+
+    The tripwire stops only the first COMMIT. A handler that rolled back and went on could commit again.
+    """
+    driver = unwrap(connection)
+    attributes = {} if driver is connection else getattr(driver, "__dict__", {})
+    commit, before = getattr(driver, "commit", None), attributes.get("commit")
+
+    def check_and_commit() -> Any:
+        try:
+            guard.check_commit()
+        except TransactionRefused as error:
+            guard.note_violation(error)
+            raise
+        return commit and commit()
+
+    attributes["commit"] = check_and_commit
+    try:
+        yield
+    finally:
+        del attributes["commit"]
+        attributes.update({"commit": before} if before else {})
 
 
 def _collect_notices(driver: Any, send: Callable[[], object]) -> list[str]:

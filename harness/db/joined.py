@@ -276,7 +276,7 @@ class JoinedConnection(BorrowedConnection):
         defers = state.transaction.options.defer_commits
         # Without a function call, a write may have come from the driver's object of another connection.
         is_ambiguous = trial is not None and not trial.calls_function and len(state.open) > 1
-        if trial and (self.autocommit or is_ambiguous or (trial.calls_function and not defers)):
+        if trial and (self.autocommit or is_ambiguous or ((trial.calls_function or trial.locks) and not defers)):
             was_dirty = self in state.dirty
             savepoints.decide_trial()
             if is_ambiguous and self in state.dirty and not was_dirty:

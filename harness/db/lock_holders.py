@@ -4,17 +4,24 @@ PostgreSQL never makes a connection wait for itself. So a coroutine that may nee
 session holds any. A thread cannot wait, and is rejected.
 """
 
+import asyncio
 import re
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
+from sqlalchemy.util import await_only
+
 from harness.db.statements import Traits
 from harness.db.transaction import JobTransaction
 
+#: Seconds to wait for a holder that sends nothing. It may be waiting in turn.
+MAX_IDLE = 30.0
+#: The same once its tasks have finished. Their caller may still commit, as after `asyncio.wait_for()`.
+MAX_IDLE_AFTER_TASKS = 1.0
 _CHANGES_ROWS = re.compile(r"\b(?:update|delete|merge)\b")
 _CONCURRENT = (
     "took locks in concurrent sessions. They share the job's connection, so their locks would not exclude each other. "
@@ -27,11 +34,14 @@ class Hold:
     """The locks of one connection."""
 
     #: The threads or asyncio tasks that have used the connection since. They would wait for themselves.
-    users: set[object] = field(default_factory=set)
+    users: set[Any] = field(default_factory=set)
     #: Whether it has asked for locks, rather than just changed rows.
     is_explicit: bool = False
     #: Session-level advisory locks, which outlast the transaction.
     session_locks: int = 0
+    statements: int = 0
+    #: The value of `statements` when waiting for it proved pointless.
+    idle_at: int = -1
 
 
 #: The holds of the code that started the current task, and presumably waits for it.
@@ -45,10 +55,6 @@ class LockHolders:
         self._transaction = transaction
         self._holds: dict[object, Hold] = {}
         self._last_users: dict[object, object] = {}
-        self.get_user: Callable[[], object] = threading.get_ident
-        #: Waits until `on_progress` is called. Returns False if that does not happen.
-        self.wait: Callable[[], bool] = lambda: False
-        self.on_progress: Callable[[], object] = lambda: None
 
     @contextmanager
     def take_turn(
@@ -59,25 +65,31 @@ class LockHolders:
         find_hidden_locks: Callable[[], None],
     ) -> Iterator[None]:
         """Enter `exclusive` once no other user holds locks that the statement might need."""
-        user = self._last_users[connection] = self.get_user()
+        user = self._last_users[connection] = self._get_user()
         takes_locks = traits.locks or (traits.writes and bool(_CHANGES_ROWS.search(traits.code)))
-        may_wait, gave_up = takes_locks or (traits.is_query and traits.calls_function), False
-        while True:
-            with exclusive():
-                find_hidden_locks()
-                others = self._find_others(connection, user) if may_wait and not traits.releases_lock else []
-                if not others or gave_up:
-                    if takes_locks and any(traits.locks or hold.is_explicit for hold in others):
-                        self._transaction.reject(_CONCURRENT, fatal=True)
-                    self._note(connection, user, traits, takes_locks)
-                    yield
-                    return
-            gave_up = not self.wait()
+        may_wait = (takes_locks or (traits.is_query and traits.calls_function)) and not traits.releases_lock
+        with ExitStack() as in_line:
+            is_in_line = False
+            while True:
+                with exclusive():
+                    find_hidden_locks()
+                    others = self._find_others(connection, user) if may_wait else []
+                    if not (busy := [hold for hold in others if hold.idle_at != hold.statements]):
+                        if takes_locks and any(traits.locks or h.is_explicit for h in others if self._is_running(h)):
+                            self._transaction.reject(_CONCURRENT, fatal=True)
+                        self._note(connection, user, traits, takes_locks)
+                        yield
+                        return
+                if is_in_line:
+                    self._wait(busy[0])
+                else:
+                    in_line.enter_context(self._line_up())
+                    is_in_line = True
 
     def _find_others(self, connection: object, user: object) -> list[Hold]:
-        holds = (hold for holder, hold in self._holds.items() if holder is not connection)
-        others = [hold for hold in holds if user not in hold.users and hold not in _INHERITED.get()]
-        return [] if connection in self._holds else others  # two holders would wait for each other
+        if connection in self._holds:  # two holders would wait for each other
+            return []
+        return [hold for hold in self._holds.values() if user not in hold.users and hold not in _INHERITED.get()]
 
     def _note(self, connection: object, user: object, traits: Traits, takes_locks: bool) -> None:
         if takes_locks:
@@ -87,7 +99,7 @@ class LockHolders:
             hold.users.add(user)
             hold.is_explicit |= traits.locks
             hold.session_locks += ("advisory_lock" in traits.code) - traits.releases_lock
-            self.on_progress()
+            hold.statements += 1
 
     def add(self, connection: object) -> None:
         """Record that a connection holds locks."""
@@ -96,11 +108,62 @@ class LockHolders:
     def end_transaction(self, connection: object) -> None:
         """Release the locks of a connection's transaction."""
         if (hold := self._holds.get(connection)) and hold.session_locks <= 0:
-            del self._holds[connection]
-            self.on_progress()
+            self._release(connection)
 
     def remove(self, connection: object) -> None:
         """Forget a connection that is closed."""
         self._last_users.pop(connection, None)
+        self._release(connection)
+
+    def _release(self, connection: object) -> None:
+        self._holds.pop(connection, None)
+
+    def _get_user(self) -> object:
+        return threading.get_ident()
+
+    def _is_running(self, hold: Hold) -> bool:
+        return True
+
+    def _line_up(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def _wait(self, hold: Hold) -> None:
+        hold.idle_at = hold.statements
+
+
+class AsyncLockHolders(LockHolders):
+    """The same for asyncio tasks, which wait in a line."""
+
+    def __init__(self, transaction: JobTransaction) -> None:
+        super().__init__(transaction)
+        self._line, self._released = asyncio.Lock(), asyncio.Event()
+
+    def _release(self, connection: object) -> None:
         if self._holds.pop(connection, None):
-            self.on_progress()
+            self._released.set()
+
+    def _get_user(self) -> object:
+        return asyncio.current_task()
+
+    def _is_running(self, hold: Hold) -> bool:
+        return any(task and not task.done() for task in hold.users)
+
+    @contextmanager
+    def _line_up(self) -> Iterator[None]:
+        await_only(self._line.acquire())
+        try:
+            yield
+        finally:
+            self._line.release()
+
+    def _wait(self, hold: Hold) -> None:
+        running, statements = [task for task in hold.users if task and not task.done()], hold.statements
+        timeout = MAX_IDLE if running else MAX_IDLE_AFTER_TASKS * self._transaction.options.defer_commits
+        self._released.clear()
+        released = asyncio.ensure_future(self._released.wait())
+        try:
+            done, _ = await_only(asyncio.wait([released, *running], timeout=timeout, return_when="FIRST_COMPLETED"))
+        finally:
+            released.cancel()
+        if not done:
+            hold.idle_at = statements

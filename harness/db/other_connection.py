@@ -5,7 +5,6 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from harness.db import batching, probes
 from harness.db.drivers import Status, get_status, unwrap
@@ -14,7 +13,6 @@ from harness.db.statements import inspect_sql, mentions
 from harness.db.transaction import JobTransaction, T
 
 _STALE_READS_ALLOWED: ContextVar[JobTransaction | None] = ContextVar("harness_stale_reads", default=None)
-_servers: "WeakKeyDictionary[Any, probes.Server]" = WeakKeyDictionary()
 
 
 @contextmanager
@@ -65,40 +63,29 @@ class OtherConnection:
         return False
 
     def _send_query(self, sql: str, execute: Callable[[], T]) -> T:
-        if (server := self._identify()) is None:
+        server, inspector = self._identify(), self.transaction.inspector
+        if server is None or not (self.is_replica or server.database == inspector.identify().database):
             return execute()
-        unseen = self._find_unseen_writes(server)
-        if server.is_standby and unseen is None:
+        unseen = frozenset() if _STALE_READS_ALLOWED.get() is self.transaction else inspector.find_written_tables()
+        may_be_stale = unseen is None or bool(unseen)
+        if server.is_standby and not may_be_stale:
             return execute()
         is_open = get_status(self.raw) == Status.OPEN
-        before = self._read_locks(always=unseen is not None) if is_open else Locks()
+        before = self._read_locks(always=may_be_stale) if is_open else Locks()
         with self._in_transaction(is_open):
             result = execute()
-            after = self._read_locks(always=unseen is not None)
+            after = self._read_locks(always=may_be_stale)
             if after.written - before.written:
                 self._reject_write()
-            overlap = after.read & (unseen.written or after.read) if unseen is not None else frozenset()
+            overlap = after.read if unseen is None else after.read & unseen
             if stale := [table for table in overlap if table not in before.read or mentions(sql, table)]:
                 self.transaction.reject(
                     f"read {min(stale)} through {self.name} after writing to it. That connection cannot see the job's "
                     "uncommitted writes. Read through the job's connection, accept stale data with "
                     "job.allow_stale_reads(), or pass atomic=False.",
-                    fatal=self.transaction.strict and (self.is_replica or server.follows(self.transaction.identify())),
+                    fatal=self.transaction.strict and self._is_job_database(),
                 )
         return result
-
-    def _find_unseen_writes(self, server: probes.Server) -> Locks | None:
-        """Return the job's locks if it has writes that this connection could be expected to show.
-
-        If they name no table, the server could not be asked, and any may have been written.
-        """
-        transaction = self.transaction
-        if _STALE_READS_ALLOWED.get() is transaction:
-            return None
-        locks = transaction.read_locks()
-        if not (locks.written or (transaction.is_async and transaction.guard.seen.wrote and not locks.levels)):
-            return None
-        return locks if self.is_replica or server.database == transaction.identify().database else None
 
     @contextmanager
     def _in_transaction(self, is_open: bool) -> Iterator[None]:
@@ -120,14 +107,12 @@ class OtherConnection:
 
     def _identify(self) -> probes.Server | None:
         """Return the connection's database, or None if it only speaks PostgreSQL's protocol."""
-        driver = unwrap(self.raw)
-        if driver not in _servers and self._can_ask and _is_supported(driver):
-            _servers[driver] = probes.identify(self._run)
-        return _servers.get(driver)
+        is_supported = self._can_ask and _is_supported(unwrap(self.raw))
+        return probes.identify_once(self.raw, self._run) if is_supported else None
 
     def _is_job_database(self) -> bool:
-        server = self._identify() if self.is_postgres and self._can_ask else None
-        return self.is_replica or (server is not None and server.follows(self.transaction.identify()))
+        server = self._identify()
+        return self.is_replica or (server is not None and server.follows(self.transaction.inspector.identify()))
 
     def _reject_write(self) -> None:
         self.transaction.reject(

@@ -5,6 +5,9 @@ Reading `pg_locks` briefly blocks the server's lock manager, so a job that uses 
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from harness.db.drivers import unwrap
 
 #: Runs a statement and returns its rows.
 Run = Callable[[str], list[Any]]
@@ -22,6 +25,7 @@ _SERVER = (
     "SELECT current_database()::text, pg_is_in_recovery(), extract(epoch FROM pg_postmaster_start_time())::text, "
     "has_function_privilege('pg_control_system()', 'EXECUTE')"
 )
+_servers: "WeakKeyDictionary[Any, Server]" = WeakKeyDictionary()
 
 
 class Locks(NamedTuple):
@@ -77,6 +81,13 @@ def identify(run: Run) -> Server:
     database, is_standby, started, may_read_control = run(_SERVER)[0]
     cluster = run("SELECT system_identifier FROM pg_control_system()")[0][0] if may_read_control else None
     return Server(database, is_standby, started, cluster)
+
+
+def identify_once(connection: Any, run: Run) -> Server:
+    """Like `identify`, but remember the answer for as long as the connection lives."""
+    if (driver := unwrap(connection)) not in _servers:
+        _servers[driver] = identify(run)
+    return _servers[driver]
 
 
 def read_advisory_locks(run: Run) -> set[str]:

@@ -188,7 +188,7 @@ class SessionsTransaction(JobTransaction):
     def _discards(self, left_open: bool) -> bool:
         """Return whether a wrapper's rollback comes too late for writes that the job has already kept."""
         may_be_hidden = self.finishing and not self.guard.seen.wrote and not self.state.privileged
-        return left_open or (may_be_hidden and bool(self.read_locks().written))
+        return left_open or (may_be_hidden and bool(self.inspector.read_locks().written))
 
     def _detach_sessions(self) -> None:
         sessions, self._sessions, self._injected = self._sessions, {}, None

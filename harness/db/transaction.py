@@ -18,21 +18,20 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import HarnessError, TransactionRefused
 from harness.core.failure import Kind, classify, is_application_file
-from harness.db import errors, probes
+from harness.db import errors
 from harness.db.after_commit import defer_after_commit
 from harness.db.borrowed import BorrowedConnection, new_savepoint_name
 from harness.db.closures import Snapshot
 from harness.db.cursors import CursorOwner
 from harness.db.database import Database
 from harness.db.direct import DirectSql, wrap_error
-from harness.db.drivers import Status, get_status, is_lost, unwrap
+from harness.db.drivers import Status, get_status, guard_driver, is_lost
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
 from harness.db.explain import explain, explain_abort
-from harness.db.forks import Fork
 from harness.db.guard import ENDED, Guard, Phase
+from harness.db.inspector import Inspector
 from harness.db.session import WorkSession
 from harness.db.session_state import KeptLocks, TempTables
-from harness.db.sockets import detach
 from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
 
@@ -125,14 +124,9 @@ class JobTransaction(ABC):
     isolation: str | None = None
     #: The job in whose transaction this one runs as a savepoint, through a nested `apply()`.
     enclosing: "JobTransaction | None" = None
-    #: Set once the handler has forked.
-    fork: Fork | None = None
-    #: This process was forked by the handler, so the connection belongs to its parent.
-    is_inherited = False
     #: The `Job` whose handler or callback is running.
     _job: Any = None
     _holds_fence = False
-    _server: probes.Server | None = None
     #: The job that a worker is running in its main thread, as the prefork and solo pools do.
     in_main_thread: ClassVar["JobTransaction | None"] = None
 
@@ -140,6 +134,7 @@ class JobTransaction(ABC):
         self.database, self.options = database, options
         may_nest = options.eager or database.test_connection is not None
         self.guard = Guard(Tripwire(new_savepoint_name()) if may_nest else Tripwire())
+        self.inspector = Inspector(self.guard, database)
         self.kept_locks, self.temp_tables = KeptLocks(), TempTables()
         self.after_commit: list[Callable[[], object]] = []
         #: The variables of the queued `after_commit` listeners.
@@ -186,13 +181,14 @@ class JobTransaction(ABC):
             raise
         except Exception as error:
             raise DatabaseUnavailable(f"cannot connect: {getattr(error, 'orig', error)}") from error
+        self.inspector.raw = self.raw
         self.raw.guard, self.guard.on_statement = self.guard, self._before_statement
 
     def _close(self) -> None:
         self.guard.leave_handler()
         self.guard.on_statement = None
-        if self.fork is not None and not self.is_inherited:
-            self.fork.end()
+        if self.inspector.fork is not None and not self.inspector.is_inherited:
+            self.inspector.fork.end()
         if JobTransaction.in_main_thread is self:
             JobTransaction.in_main_thread = None
         try:
@@ -240,7 +236,7 @@ class JobTransaction(ABC):
         """
         token, self._job = CURRENT.set(self), job
         try:
-            with self._guard_driver():
+            with guard_driver(self.raw, self.guard):
                 self.resume()
                 result = handler(self._session, job)
                 self.finish()
@@ -255,31 +251,6 @@ class JobTransaction(ABC):
         finally:
             self.guard.leave_handler()
             CURRENT.reset(token)
-
-    @contextmanager
-    def _guard_driver(self) -> Iterator[None]:
-        """Reject `commit()` on the driver's object, if it permits that. The tripwire cannot stop a second COMMIT."""
-        driver = unwrap(self.raw)
-        if isinstance(driver, CursorOwner) and driver is self.raw:
-            yield
-            return
-        attributes, commit = getattr(driver, "__dict__", {}), getattr(driver, "commit", None)
-        before = attributes.get("commit")
-
-        def check_and_commit() -> Any:
-            try:
-                self.guard.check_commit()
-            except TransactionRefused as error:
-                self.guard.note_violation(error)
-                raise
-            return commit and commit()
-
-        attributes["commit"] = check_and_commit
-        try:
-            yield
-        finally:
-            attributes.pop("commit", None)
-            attributes.update({"commit": before} if before else {})
 
     def call_shared(self, handler: Callable[[Session, Any], T], job: Any) -> T:
         """Like `call`, for one of several jobs in this transaction. The job gets a session of its own."""
@@ -326,7 +297,7 @@ class JobTransaction(ABC):
     @property
     def is_joinable(self) -> bool:
         """Whether application code is running in this transaction."""
-        return self.guard.active and not self.is_inherited
+        return self.guard.active and not self.inspector.is_inherited
 
     @property
     def is_unfit(self) -> bool:
@@ -521,7 +492,7 @@ class JobTransaction(ABC):
         guard = self.guard
         if guard.violation is not None:
             raise guard.violation
-        if self.fork is not None and (violation := self.fork.read_violation()):
+        if self.inspector.fork is not None and (violation := self.inspector.fork.read_violation()):
             raise TransactionRefused(violation)
         status = get_status(self.raw)
         if status == Status.FAILED:
@@ -537,8 +508,8 @@ class JobTransaction(ABC):
         if fatal:
             error = TransactionRefused(message)
             self.guard.note_violation(error)
-            if self.fork is not None and self.is_inherited:
-                self.fork.write_violation(message)
+            if self.inspector.fork is not None and self.inspector.is_inherited:
+                self.inspector.fork.write_violation(message)
             return error
         if message not in _warned:
             _warned.add(message)
@@ -565,37 +536,14 @@ class JobTransaction(ABC):
 
     def has_uncommitted_writes(self) -> bool:
         """Return whether the handler has made changes that other connections cannot see yet."""
-        return self.guard.seen.wrote or self._has_unflushed_changes() or bool(self.read_locks().written)
-
-    @property
-    def can_ask(self) -> bool:
-        """Whether the caller can run a statement in the open transaction."""
-        return not self.is_inherited and get_status(self.raw) == Status.OPEN
-
-    def read_locks(self) -> probes.Locks:
-        """Return the locks of the job's transaction, which name the tables that it has written."""
-        if self.fork is not None and self.is_inherited:
-            return self.fork.locks
-        return probes.read_locks(self.raw.run) if self.can_ask else probes.Locks()
-
-    def identify(self) -> probes.Server:
-        """Return the identity of the job's database."""
-        if self._server is None and self.can_ask:
-            self._server = probes.identify(self.raw.run)
-        elif self._server is None:
-            self._server = self._ask_elsewhere(probes.identify)
-        return self._server
-
-    def _ask_elsewhere(self, probe: Callable[[probes.Run], T]) -> T:
-        with self.database.begin("probe") as session:
-            return probe(lambda sql: list(session.connection().exec_driver_sql(sql)))
+        return self.guard.seen.wrote or self._has_unflushed_changes() or bool(self.inspector.read_locks().written)
 
     def _before_statement(self, sql: str, traits: Traits) -> None:
         tripwire = self.guard.tripwire
         if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
             tripwire.is_due = True  # an external job's transaction begins here
             self._set_tripwire()
-        if not self.can_ask:
+        if not self.inspector.can_ask:
             return
         if traits.releases_lock and self.has_uncommitted_writes():
             self._keep_locks()
@@ -609,18 +557,9 @@ class JobTransaction(ABC):
     def _keep_locks(self) -> None:
         self.kept_locks.keep(self.raw.run)
 
-    def prepare_fork(self) -> None:
-        """Find out what a child will need in order to check its own connections."""
-        self.fork = self.fork or Fork()
-        with suppress(Exception):
-            self.fork.locks = self.read_locks()
-            self.identify()
-
     def leave_to_parent(self) -> None:
-        """Make the job's connection unusable in this forked process, without ending its session."""
-        self.is_inherited = True
-        with suppress(Exception):
-            detach([unwrap(self.raw).fileno()])
+        """Keep this process, which the handler has just forked, off the job's connection."""
+        self.inspector.leave_to_parent()
 
     def _check_foreign_sessions(self) -> None:
         for session in self.uncommitted:
@@ -677,6 +616,6 @@ def _on_fork(action: Callable[[JobTransaction], None]) -> None:
 
 
 os.register_at_fork(
-    before=partial(_on_fork, lambda transaction: transaction.prepare_fork()),
+    before=partial(_on_fork, lambda transaction: transaction.inspector.prepare_fork()),
     after_in_child=partial(_on_fork, lambda transaction: transaction.leave_to_parent()),
 )

@@ -262,6 +262,15 @@ if KIND == "async":
         await asyncio.gather(*(add_one() for _ in range(10)))
         await db.add(await db.sql("SELECT n FROM balance"))
 
+    @once()
+    async def gathers_open_sessions(db, job):
+        async def add_one(helper):
+            await helper.sql(f"UPDATE balance SET n = {await helper.sql('SELECT n FROM balance FOR UPDATE') + 1}")
+
+        await db.sql("UPDATE balance SET n = 0")
+        await asyncio.gather(*(add_one(another(job)) for _ in range(10)))
+        await db.add(await db.sql("SELECT n FROM balance"))
+
 
 if KIND == "own":
 
@@ -324,7 +333,7 @@ if KIND == "django":
     async def reports_progress(db, job):
         await db.add("rolled back")
         with job.outside_transaction():
-            await db.add("progress")
+            await db.add(f"saw {Row.objects.filter(job_id=job.id).count()}")
         raise Permanent("failed")
 
     @once()
