@@ -1,6 +1,6 @@
 """The driver connections of the harness's own engine: guarded, and reset after each job."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
@@ -54,14 +54,17 @@ class OwnConnection(CursorOwner):
         self._end("COMMIT")
 
     def commit(self) -> None:
-        confirmed_commit(self, self.guard, lambda closing: self._end("COMMIT", closing))
+        confirmed_commit(self, self.guard, lambda _: self._end("COMMIT"))
 
     def rollback(self) -> None:
         # Not rejected: SQLAlchemy rolls back by itself after a failed flush.
         self.guard.note_rollback()
         self._end("ROLLBACK")
 
-    def _end(self, statement: str, before: Sequence[str] = ()) -> None:
+    def _end(self, statement: str) -> None:
+        self._end_after(self.guard.tripwire.get_closing() if statement == "COMMIT" else [], statement)
+
+    def _end_after(self, before: list[str], statement: str) -> None:
         statements = [*before, statement] if before or get_status(self) != Status.IDLE else []
         if self.reset_due:
             statements.append(self.reset_sql)
@@ -83,14 +86,14 @@ class GuardedConnection(OwnConnection, BatchingConnection):
         cursor.connection = self
         return cursor
 
-    def _end(self, statement: str, before: Sequence[str] = ()) -> None:
+    def _end_after(self, before: list[str], statement: str) -> None:
         if not self.accepts_commit_in_text:
             if before:
                 batching.run(self, *before)
             self.end(statement)
-            before = ()
+            before = []
         try:
-            super()._end(statement, before)
+            super()._end_after(before, statement)
         finally:
             if get_status(self) == Status.IDLE:
                 self._hand_back()

@@ -64,10 +64,9 @@ def test_fence_handler_commit_in_three_round_trips_and_one_row(app: Celery, logg
     before = len(statements(logging_postgres))
     assert deliver(uuid7()).outcome == "completed"
     fence, handler, commit = statements(logging_postgres)[before:]
-    assert fence.startswith("BEGIN; INSERT INTO core.processed_jobs ")
-    assert fence.count(";") == 1
+    assert [part.split()[0] for part in fence.split("; ")] == ["BEGIN", "DECLARE", "INSERT"]
     assert "/* handler */" in handler
-    assert commit.startswith("COMMIT; ")
+    assert commit.startswith("CLOSE harness_fence; COMMIT; ")
     engine = create_engine(with_driver(Harness.of(app).settings.database_url))
     with engine.connect() as connection:
         tables = ("processed_jobs", "inbox", "dead_letters", "audit_log")
@@ -85,7 +84,7 @@ def test_storing_a_result_costs_one_statement(app: Celery, logging_postgres: Pos
         job_id = uuid7()
         assert deliver(job_id, n, ignore_result=ignored).outcome == "completed"
         fence, _handler, *others, commit = statements(logging_postgres)[before:]
-        assert (fence[:7], commit[:6]) == ("BEGIN; ", "COMMIT")
+        assert (fence.split("; ")[0], commit.split("; ")[1]) == ("BEGIN", "COMMIT")
         assert [one[: len(kept[0])] for one in others] == kept if kept else others == []
         assert app.AsyncResult(job_id).state == ("PENDING" if ignored else "SUCCESS")
 
