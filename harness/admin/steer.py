@@ -91,11 +91,13 @@ def pause(
         raise Refused("rate applies only to jobs, and must be between 0 and 1,000,000 per second.")
     if not name or len(name) > MAX_NAME_LENGTH:
         raise Refused(f"The name must have 1 to {MAX_NAME_LENGTH} characters.")
-    if what is What.job and name not in harness.app.tasks:
-        raise Refused(f"The app has no job {name!r}. To list them: celery -A yourapp inspect registered")
     with harness.database.begin("pause") as session:
         _require_table(harness, session)
         service = harness.settings.service
+        # The outbox also holds messages for other services' tasks.
+        is_foreign = what is What.job and name not in harness.app.tasks
+        if is_foreign and not harness.store.waiting.find_ids(session, service, JobFilter(task=name), 1):
+            raise Refused(f"The app has no job {name!r}. To list them: celery -A yourapp inspect registered")
         known = harness.store.pauses.in_force(session, service)
         others = [each for each in known if (each.what, scoped_name(each.name, each.tenant)) != (what, name)]
         if len(others) >= MAX_PAUSES:

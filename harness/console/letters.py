@@ -412,9 +412,9 @@ def _build_cause_history(found: Cause) -> list[dict[str, Any]]:
         at = datetime.fromisoformat(note["at"])
         history.append({"at": at, "what": f"{note['by']}: “{note['text']}”", "kind": ""})
     if found.succeeded_at:
-        history.append(
-            {"at": found.succeeded_at, "what": f"{pluralize(found.resolved, 'job')} resolved", "kind": "good"}
-        )
+        # A tracked task's dead letter is resolved when it is published, whatever its outcome.
+        what, kind = ("sent again", "") if is_tracked(found.consumer) else ("resolved", "good")
+        history.append({"at": found.succeeded_at, "what": f"{pluralize(found.resolved, 'job')} {what}", "kind": kind})
     return sorted(history, key=lambda each: each["at"])
 
 

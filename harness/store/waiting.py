@@ -252,7 +252,8 @@ class WaitingJobs:
         if is_narrow or not (which.kinds or which.correlation_id or which.task or which.queue or which.tenant):
             return " UNION ALL ".join(arm(DUE, self._where(which, each)) for each in _SERVICES)
         if capabilities.has(session, self._index):
-            session.execute(text("SET LOCAL enable_seqscan = off"))
+            # The penalty for an unavoidable scan would otherwise make a later statement compile with JIT.
+            session.execute(text("SET LOCAL enable_seqscan = off; SET LOCAL jit = off"))
         arms = []
         for service in _SERVICES:
             mine = f"service = {service} {self._terms(which, service)}"

@@ -139,6 +139,7 @@ def test_stuck_outbox_message_is_listed_and_can_be_cancelled(console, client, pl
     [publishing] = [part for part in check_health(console.harness) if part.name == "publishing"]
     assert (publishing.well, "no queue mail" in publishing.text) == (False, True)
 
+    assert client.post(f"{API}/pauses", json={"what": "job", "name": "mail.send", "note": "x"}).status_code == 200
     assert client.post(f"{API}/inbox/run-now", json={"job_id": "mail-2"}).json() == {"job_ids": ["mail-2"]}
     assert client.post("/jobs?id=mail-1", data={"act": "cancel", "reason": "no such queue"}).status_code == 303
     assert (listed(client, ""), listed(client, "state=stuck")) == (["mail-2"], [])

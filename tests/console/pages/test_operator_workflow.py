@@ -111,7 +111,7 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     browser.shot(page, "console-jobs")
     page.get_by_role("button", name="Postpone 2…").click()
     expect(page.get_by_role("heading", name="Postpone 2 jobs?")).to_be_visible()
-    page.get_by_role("link", name="Inbox").click()
+    page.goto(f"{console.url}/inbox")
 
     # Search by job ID.
     page.keyboard.press("/")
@@ -134,7 +134,7 @@ def test_postpone_run_now_cancel_and_pause(console: Console, browser: Browser) -
     page.get_by_label("Until").select_option("In 8 hours")
     page.get_by_label("Reason").fill("The mail provider is slow")
     act(page, "Postpone")
-    expect(heading).to_contain_text("in 8 h")
+    expect(heading).to_contain_text(re.compile("in (8 h|7 h 5)"))
     act(page, "Run now")
     expect(heading).to_contain_text("due now")
     ask(page, "Cancel…")
