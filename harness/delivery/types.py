@@ -26,7 +26,6 @@ from harness.db.engine_adapter import EngineTransaction
 from harness.db.other_connection import allow_stale_reads
 from harness.db.transaction import CURRENT, MAX_TIMEOUT_MS, JobTransaction, TransactionOptions, outside_transaction
 from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
-from harness.delivery.steps import OptionStep
 from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import Key, Timeouts
@@ -339,7 +338,7 @@ class JobSpec:
         lock: Returns the name of the job's lock from its validated `(args, kwargs)`.
         atomic: Whether the handler runs in the fence's transaction.
         status: Whether its commits and retry decisions race `harness.cancel()` for its outcome row.
-        steps: What its options add to the executor.
+        steps: The `OptionStep`s that its options add to the executor.
     """
 
     service: str
@@ -367,7 +366,7 @@ class JobSpec:
     session_type: type | None = None
     atomic: bool = True
     status: bool = False
-    steps: tuple[OptionStep, ...] = ()
+    steps: tuple[Any, ...] = ()
 
     @property
     def is_leased(self) -> bool:
