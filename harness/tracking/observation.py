@@ -39,7 +39,7 @@ class Observation:
         self.request = request
         self.profile = Profile(runs=1)
         self.started = time.monotonic()
-        self.had_error = False
+        self.had_error = self._finished = False
         #: The sockets whose use has been recorded.
         self.sockets: set[int] = set()
         self._tracer, self._package, self._function = find_tracer(), module.partition(".")[0], function
@@ -53,7 +53,8 @@ class Observation:
 
     def find_origin(self) -> Origin | None:
         """Return the origin of the current event, or None if it is not part of the task's body."""
-        return find_origin(self._tracer, self._package)
+        # A thread or an asyncio task can outlive the run whose context it has inherited.
+        return None if self._finished else find_origin(self._tracer, self._package)
 
     def add_effect(self, kind: str, origin: Origin) -> None:
         """Record the first occurrence of an effect outside the transaction."""
@@ -116,7 +117,7 @@ class Observation:
 
     def finish(self, *, failed: bool) -> Profile:
         """Return the profile of the finished run."""
-        profile, self._tracer = self.profile, None
+        profile, self._tracer, self._finished = self.profile, None, True
         profile.seconds = profile.max_seconds = round(time.monotonic() - self.started, 4)
         profile.max_commits = profile.commits
         profile.failures = int(failed)

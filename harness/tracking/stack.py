@@ -85,7 +85,10 @@ def locate(filename: str, line: int) -> str:
 
 @cache
 def _shorten(filename: str) -> str:
-    return filename.removeprefix(os.getcwd() + os.sep)
+    try:
+        return filename.removeprefix(os.getcwd() + os.sep)
+    except OSError:  # the working directory has been deleted
+        return filename
 
 
 def _walk(frame: FrameType | None) -> Iterator[FrameType]:
@@ -110,7 +113,7 @@ def _is_body(frame: FrameType) -> bool:
 
 @cache
 def _get_role(module: str | None, filename: str | None, package: str) -> Role:
-    if filename and (str(module).partition(".")[0] == package or is_application_file(filename)):
+    if filename and (str(module).partition(".")[0] == package or is_application_file(str(filename))):
         return Role.application
     names = f"{module}."
     return next(

@@ -1,6 +1,7 @@
 """A Django and SQLAlchemy application whose tasks depend on their commits in ways that their source hides."""
 
 import asyncio
+import functools
 import json
 import os
 import signal
@@ -152,6 +153,33 @@ async def save(task_id):
 @app.task(name="save_async")
 def save_async():
     asyncio.run(save(current_task.request.id))
+    fail_if_asked()
+
+
+class AsyncTask(Task):
+    def __call__(self, *args, **kwargs):
+        return asyncio.run(super().__call__(*args, **kwargs))
+
+
+@app.task(name="async_by_base", base=AsyncTask, bind=True)
+async def async_by_base(self):
+    await save(self.request.id)
+
+
+def synchronous(function):
+    @functools.wraps(function)
+    def run(*args, **kwargs):
+        return asyncio.run(function(*args, **kwargs))
+
+    return run
+
+
+@app.task(name="async_by_decorator")
+@synchronous
+async def async_by_decorator():
+    async with AsyncSession(async_engine) as session, session.begin():
+        if await harness.once(session, "save"):
+            await session.execute(text("INSERT INTO ledger (job_id) VALUES (:id)"), {"id": current_task.request.id})
     fail_if_asked()
 
 

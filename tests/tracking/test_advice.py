@@ -24,6 +24,8 @@ EXPECTED = {
     "mixed": ("non_atomic", []),
     "import_rows": ("non_atomic", []),
     "guarded": ("non_atomic", []),
+    "async_by_base": ("non_atomic", ["coroutine"]),
+    "async_by_decorator": ("non_atomic", ["coroutine"]),
     "save_async": ("non_atomic", ["coroutine"]),
 }
 
@@ -69,7 +71,7 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         assert read_line(loop["location"]) == "with Session(engine) as session, session.begin():"
         assert 'await harness.once(session, "name")' in awaited["advice"]
         assert "transaction.atomic()" in autocommit["advice"]
-        assert reports["guarded"]["once"] == []
+        assert reports["guarded"]["once"] == reports["async_by_decorator"]["once"] == []
 
         text = shop.command("adopt", "con*", "transfer").stdout
         assert "3 tracked tasks: 1 suited to one transaction, 2 to promote with atomic=False." in text
@@ -101,6 +103,7 @@ def test_following_the_advice_loses_nothing(redis_url, database, tmp_path):
         "kill-call_api": (1, "outcome_unknown"),
         "error-import_rows": (2, "permanent"),
         "error-save_async": (1, "permanent"),
+        "kill-async_by_decorator": (1, None),
         "kill-guarded": (3, None),
     }
     with observe(redis_url, database, tmp_path) as (shop, reports):
