@@ -6,7 +6,7 @@ import sys
 import time
 from typing import Any
 
-from . import cancellation, checkpoints, contents, key_locks, leases, order, outside
+from . import cancellation, checkpoints, contents, key_locks, leases, limits, order, outside, unique
 from .search import search
 from .worlds import BAD, DEEP, DESIGN
 
@@ -18,6 +18,8 @@ SMALL: dict[str, Any] = {
     "checkpoints": checkpoints,
     "cancellation": cancellation,
     "leases": leases,
+    "unique": unique,
+    "limits": limits,
 }
 
 

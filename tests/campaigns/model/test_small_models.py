@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.campaigns.model import cancellation, checkpoints, contents, key_locks, leases, order, outside
+from tests.campaigns.model import cancellation, checkpoints, contents, key_locks, leases, limits, order, outside, unique
 from tests.campaigns.model.__main__ import SMALL
 
 #: A search must visit more states than this to be meaningful.
@@ -14,7 +14,9 @@ MIN_STATES = {
     contents: 2_000,
     key_locks: 500,
     leases: 500,
+    limits: 2_000,
     order: 2_000,
+    unique: 2_000,
     outside: 500,
 }
 DESIGNS = [
