@@ -19,7 +19,7 @@ READY_FOR_PEERS := $(PEERS)/.ready
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock model crash-sweep failover soak order races rollout sources fuzz failures console-e2e watch-e2e bench bench-headline bench-stalls bench-peers bench-relay bench-footprint bench-scale celery-suite docs docs-serve screenshots
+.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock model crash-sweep failover soak order limits races rollout sources fuzz failures console-e2e watch-e2e bench bench-headline bench-stalls bench-peers bench-relay bench-footprint bench-scale celery-suite docs docs-serve screenshots
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -124,6 +124,9 @@ endif
 BROKER ?= rabbitmq
 order: $(READY) ## Verify the order of 20,000 jobs under failures [BROKER=redis]
 	$(BIN)/python -m tests.campaigns.order --broker $(BROKER) $(if $(SEED),--seed $(SEED))
+
+limits: $(READY) ## Measure unique jobs and limits under faults on both brokers (20 min) [SHORT=1]
+	$(BIN)/python -m tests.campaigns.limits $(if $(SHORT),--short) $(if $(SEED),--seed $(SEED))
 
 sources: $(READY) ## Test every kind of source under kills and disconnects (10 min)
 	$(BIN)/python -m tests.campaigns.sources

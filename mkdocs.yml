@@ -60,6 +60,7 @@ nav:
       - Arguments and typing: howto/typing.md
       - Chains, groups and chords: howto/canvas.md
       - Ordering: howto/ordering.md
+      - Unique jobs and limits: howto/limits.md
       - External effects: howto/external-effects.md
       - Status, progress and cancellation: howto/status.md
       - Batching: howto/batching.md

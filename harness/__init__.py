@@ -29,6 +29,8 @@ _EXPORTS = {
         "RetryLater",
         "UsageError",
     ],
+    "harness.core.limits": ["Limit"],
+    "harness.core.unique": ["Unique"],
     "harness.core.policy": ["Policy", "backoff"],
     "harness.core.status": ["Cancellation", "JobState", "JobStatus", "Progress"],
     "harness.delivery.types": ["Batch", "Job"],
@@ -59,8 +61,10 @@ if TYPE_CHECKING:
         RetryLater,
         UsageError,
     )
+    from harness.core.limits import Limit
     from harness.core.policy import Policy, backoff
     from harness.core.status import Cancellation, JobState, JobStatus, Progress
+    from harness.core.unique import Unique
     from harness.delivery.types import Batch, Job
     from harness.jobs.task import JobTask
     from harness.sources.dead_letter_queues import DeadLetterQueue
@@ -106,6 +110,7 @@ __all__ = [
     "JobState",
     "JobStatus",
     "JobTask",
+    "Limit",
     "NoRoute",
     "NotReady",
     "OutcomeUnknown",
@@ -117,6 +122,7 @@ __all__ = [
     "RedisStream",
     "RetryLater",
     "Unfit",
+    "Unique",
     "Unreadable",
     "UsageError",
     "backoff",

@@ -156,6 +156,8 @@ _NAMES: dict[type[Event], tuple[str, int]] = {
     outcome.Swept: ("swept", logging.INFO),
     outcome.AlertSent: ("alert_sent", logging.INFO),
 }
+#: Waits for a unique key or a limit, which are no cause for a warning.
+_ROUTINE_WAITS = ("Unique", "Debounced", "Held")
 #: Fields that may quote the payload or are too long for a log line.
 _LEFT_OUT = ("message", "traceback", "delays", "age")
 _FIRST = ("job_id", "task", "attempt", "correlation_id")
@@ -164,6 +166,8 @@ _FIRST = ("job_id", "task", "attempt", "correlation_id")
 def log_event(event: Event) -> None:
     """Log an event as `event key=value …`, without payloads. JSON formatters can read `record.harness`."""
     name, level = _NAMES[type(event)]
+    if isinstance(event, outcome.JobDeferred) and not event.attempt and event.error_type in _ROUTINE_WAITS:
+        level = logging.INFO
     if not event_log.isEnabledFor(level):
         return
     names, read = _FIELDS[type(event)], _READERS[type(event)]

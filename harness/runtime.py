@@ -18,6 +18,7 @@ from harness.brokers import compression
 from harness.brokers.messages import decode_arguments
 from harness.core.digest import ArgumentForms
 from harness.core.errors import ConfigError, UsageError
+from harness.core.limits import Limit
 from harness.core.outcome import Events, JobEvent
 from harness.core.validation import Signature
 from harness.db.adapters import Adapters
@@ -156,6 +157,10 @@ class Runtime:
     def jobs(self) -> dict[str, JobSpec]:
         """Return the app's jobs by task name."""
         return {task.name: task.spec for task in self.tasks()}
+
+    def limits(self) -> dict[str, Limit]:
+        """Return the limits of the app's jobs by name."""
+        return {limit.name: limit for task in self.tasks() for limit in task.spec.limits}
 
     def destination(self, task: str | None, queue: str | None) -> Destination:
         """Return the target of a redirected replay. Raises UsageError if `task` is not a job."""

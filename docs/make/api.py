@@ -22,6 +22,8 @@ PARTS: dict[str, dict[str, str]] = {
         "JobTask": "apply_async retry",
         "Job": "state commit checkpoint progress outside_transaction allow_stale_reads",
         "Batch": "",
+        "Unique": "",
+        "Limit": "",
         "Policy": "",
         "backoff": "window",
         "Enqueued": "",
@@ -55,8 +57,8 @@ PARTS: dict[str, dict[str, str]] = {
         "",
     ),
     "harness.testing": {
-        "Jobs": "run drain advance replay can_replay sent progress cancel_at assert_enqueued assert_not_enqueued "
-        "assert_deferred assert_dead assert_done",
+        "Jobs": "run drain advance replay can_replay sent progress cancel_at running merged_into assert_enqueued "
+        "assert_not_enqueued assert_deferred assert_dead assert_done",
         "Worker": "start stop kill fail until wait wait_dead wait_deferred",
         "delays": "",
         "steady_jitter": "",

@@ -23,6 +23,7 @@ from harness.store.outbox import is_outbox
 from harness.store.pauses import RELEASED
 from harness.store.store import Store
 from harness.store.tables import ALL_TENANTS, WAITS_FOR, PageCursor, Tenants
+from harness.store.unique import Merged
 from harness.store.waiting import JobFilter, Wait
 
 #: Maximum number of dead letters read per job, newest first.
@@ -74,6 +75,8 @@ class JobHistory:
     row: InboxRow | None
     dead_letter: DeadLetter | None
     steps: list[Step]
+    #: Set for a unique job that did not run. Its state is `done`.
+    merged: Merged | None = None
 
     @property
     def is_confirmed(self) -> bool:
@@ -96,8 +99,9 @@ def histories(
     for letter in store.dead_letters.find(session, service, which, limit=MOST_DEAD_LETTERS):
         dead.setdefault(letter.consumer, []).append(letter)
     leased = {seen["consumer"] for seen in listed if seen["leased"]}
+    merges = {each.consumer: each for each in store.unique.find_merged(session, service, [job_id], tenants)}
     found = []
-    for consumer in dict.fromkeys([*(fences if tenants == ALL_TENANTS else ()), *rows, *dead]):
+    for consumer in dict.fromkeys([*(fences if tenants == ALL_TENANTS else ()), *rows, *dead, *merges]):
         row, letters = rows.get(consumer), dead.get(consumer, [])
         newest = letters[0] if letters else None
         fence, fenced_at = (fences[consumer].state, fences[consumer].at) if consumer in fences else (None, None)
@@ -105,13 +109,16 @@ def histories(
         known = row or newest
         task = known.task if known else consumer.removeprefix(f"{service}/")
         steps = _steps(session, store, row, letters)
-        if state is JobState.done:
+        if merged := merges.get(consumer) if fence in (None, FenceState.DONE) and row is None else None:
+            state, since, task = JobState.done, merged.at, merged.task
+            steps.append(Step(since, "skipped" if merged.skipped else "merged into a newer job"))
+        elif state is JobState.done:
             steps.append(
                 Step(since, "replay published") if is_tracked(consumer) else Step(since, "took effect", tone="good")
             )
         # A quick task can succeed before the relay has recorded its publication.
         steps.sort(key=lambda step: (step.what == REPLAY_SUCCEEDED, step.at))
-        found.append(JobHistory(job_id, consumer, task, state, since, row, newest, steps))
+        found.append(JobHistory(job_id, consumer, task, state, since, row, newest, steps, merged))
     return found
 
 

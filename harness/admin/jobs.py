@@ -56,7 +56,11 @@ class JobReader(Collaborator):
             # A worker's report may be older than the job's outcome. A plain task's ID can run again at any time.
             if run and not (run.is_leased or not run.is_job or life.state in (JobState.sent, JobState.claimed)):
                 run = None
-            jobs.append(JobLife(job_id, life.task, life.consumer, life.state, life.since, life.steps, row, letter, run))
+            job = JobLife(job_id, life.task, life.consumer, life.state, life.since, life.steps, row, letter, run)
+            if (merge := life.merged) is not None:
+                survivor = merge.survivor if self.scope.may(Permission.view_payload, merge.tenant) else None
+                job = replace(job, skipped=merge.skipped, merged=not merge.skipped, survivor=survivor)
+            jobs.append(job)
         return jobs + [self._first_run(job_id, run) for run in running.values()]
 
     def _first_run(self, job_id: str, run: RunningJob) -> JobLife:

@@ -243,6 +243,7 @@ class _Run:
             while after is not None:
                 with self.database.begin("prune_order") as session:
                     after = self.store.order.forget_positions(session, self.service, after, BATCH)
+            self.limits()
             with self.database.begin("prune_causes") as session:
                 self.store.causes.prune(session, self.service)
                 self.store.alerts.prune(session, self.service)
@@ -251,6 +252,16 @@ class _Run:
         except Exception as error:
             log.error("prune: cannot delete old heartbeats, ordering positions and causes: %s", error)
             self.counts["failed"] += 1
+
+    def limits(self) -> None:
+        """Delete old records of merged jobs, and the keys of limits that are idle."""
+        deleted = BATCH
+        while deleted == BATCH:
+            with self.database.begin("prune_limits") as session:
+                if not self.store.limits.exists(session):
+                    return
+                merges = self.store.unique.prune(session, self.service, self.processed_ttl, BATCH)
+                deleted = max(merges, self.store.limits.prune(session, self.service, BATCH))
 
     def _batch(self, name: str, what: str, batch: Callable[[Session], int], *, quiet: bool = False) -> int | None:
         """Run one transaction. Return the number of deleted rows, or None if it failed."""

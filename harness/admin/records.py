@@ -91,7 +91,8 @@ class Details:
 class JobLife:
     """The state and timeline of one consumer's job. `waits` is its inbox row and `dead_letter` its newest.
 
-    `running` is set while a lease or a worker's report shows that it runs.
+    `running` is set while a lease or a worker's report shows that it runs. A unique job that was `merged` or
+    `skipped` is done without having run. `survivor` is the job that ran instead, which requires `view_payload`.
     """
 
     job_id: str
@@ -103,6 +104,9 @@ class JobLife:
     waits: dict[str, Any] | None
     dead_letter: Row | None
     running: RunningJob | None = None
+    skipped: bool = False
+    merged: bool = False
+    survivor: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from harness.admin.bulk_operations import BulkOperations
 from harness.admin.erasure import Eraser
 from harness.admin.jobs import JobReader
 from harness.admin.letters import DeadLetterReader
+from harness.admin.limits import Limiting
 from harness.admin.pausing import Pausing
 from harness.admin.review import DeadLetterReview
 from harness.admin.running import RunningJobs
@@ -72,6 +73,11 @@ class Admin(Scope):
     def pausing(self) -> Pausing:
         """Pause and resume jobs."""
         return Pausing(self)
+
+    @property
+    def limits(self) -> Limiting:
+        """Read and override limits."""
+        return Limiting(self)
 
     @property
     def system(self) -> System:

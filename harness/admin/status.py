@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from sqlalchemy.orm import Session
@@ -39,7 +40,7 @@ def find_statuses(
     Raises:
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
-    statuses = (build_status(harness, row) for row in fetch_rows(harness, list(job_ids)))
+    statuses = resolve_merged(harness, [build_status(harness, row) for row in fetch_rows(harness, list(job_ids))])
     return [status for status in statuses if is_selected(status, tenants, task)]
 
 
@@ -51,6 +52,28 @@ def fetch_rows(harness: Runtime, job_ids: Sequence[str]) -> Sequence[Any]:
             return read_rows(harness, own, job_ids)
 
     return call_reconnecting(fetch)
+
+
+def resolve_merged(harness: Runtime, statuses: list[JobStatus]) -> list[JobStatus]:
+    """Give each merged job the status of its survivor, and mark skipped ones as cancelled."""
+    done = [status.job_id for status in statuses if status.state is JobState.done and status.result is None]
+    if not done:
+        return statuses
+    with harness.database.begin("status") as session:
+        merges = harness.store.unique.find_merged(session, harness.settings.service, done)
+    if not merges:
+        return statuses
+    rows = fetch_rows(harness, [merge.survivor for merge in merges if not merge.skipped])
+    known = {(each.job_id, each.consumer): each for each in (*statuses, *(build_status(harness, row) for row in rows))}
+    resolved = {}
+    for merge in (merge for merge in merges if (merge.job_id, merge.consumer) in known):
+        own = known[merge.job_id, merge.consumer]
+        if merge.skipped:
+            status = replace(own, state=JobState.cancelled, error=f"Skipped: {merge.survivor} was running", attempts=0)
+        else:
+            status = replace(known.get((merge.survivor, merge.consumer), own), merged_into=merge.survivor)
+        resolved[merge.job_id, merge.consumer] = replace(status, job_id=merge.job_id, tenant=merge.tenant)
+    return [resolved.get((status.job_id, status.consumer), status) for status in statuses]
 
 
 def read_rows(harness: Runtime, own: Session, job_ids: Iterable[str], session: Any = None) -> Sequence[Any]:

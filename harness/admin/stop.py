@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.admin.cancel import cancel as cancel_row
-from harness.admin.status import build_ambiguity_error, build_status, fetch_rows, is_selected, read_rows
+from harness.admin.status import build_ambiguity_error, build_status, fetch_rows, is_selected, read_rows, resolve_merged
 from harness.admin.steer import has_callbacks
 from harness.brokers.capture import Captured
 from harness.core.errors import JobBusy, NotWaiting, ReasonMissing
@@ -72,6 +72,8 @@ def stop_job(
         found = stop.find_running(task) or stop.find(tenants, task)  # it may have ended meanwhile
     checks = 0
     while found is not None and not found.status.is_finished:
+        if found.status.merged_into is not None:
+            return stop_job(harness, found.status.merged_into, actor, reason, task=found.status.task, then=then)
         if stop.cancel_waiting(found):
             return Cancellation.cancelled
         if found.is_binding or not _is_atomic_with_status(harness, found.status.task) or checks == _START_CHECKS:
@@ -105,7 +107,10 @@ class _Stop:
 
     def find(self, tenants: Tenants, task: str | None) -> _Found | None:
         rows = fetch_rows(self.harness, [self.job_id])
-        found = [one for one in self._interpret(rows) if is_selected(one.status, tenants, task)]
+        found = self._interpret(rows)
+        statuses = resolve_merged(self.harness, [one.status for one in found])
+        resolved = (replace(one, status=status) for one, status in zip(found, statuses, strict=True))
+        found = [one for one in resolved if is_selected(one.status, tenants, task)]
         if len(found) > 1:
             raise build_ambiguity_error(self.job_id, (one.status.task for one in found))
         return found[0] if found else None

@@ -23,6 +23,7 @@ from harness.canvas import chords, redis_chords, step
 from harness.canvas.correlation import correlated
 from harness.canvas.errbacks import failing
 from harness.canvas.map import MAP
+from harness.canvas.merged import share_result, store_skipped
 from harness.canvas.publishing import (
     PERMANENT_ERRORS,
     Incomplete,
@@ -64,6 +65,8 @@ class Callbacks:
         Raises:
             Unpublished: A callback is still unsent, so the message must not be acknowledged.
         """
+        if isinstance(outcome, Stale | Duplicate):
+            store_skipped(self.job)
         match outcome:
             case Deferred() | Stale(dead=False, conflict=False):
                 return
@@ -75,12 +78,16 @@ class Callbacks:
                 match outcome:
                     case Completed(result):
                         succeed(self.job, result)
+                        share_result(self.job, result, states.SUCCESS)
                     case Duplicate(result, ended):
                         self.job.ended = ended
                         succeed(self.job, step.decode_result(result), is_duplicate=True)
+                        if step.is_known_result(known := step.decode_result(result)):
+                            share_result(self.job, known, states.SUCCESS)
                     case Dead(reason, _, failure):
                         cause = error if isinstance(error, Exception) else build_error(reason, failure)
                         fail(self.job, cause, failure.traceback, get_backend_state(reason))
+                        share_result(self.job, cause, get_backend_state(reason), failure.traceback)
                     case Stale():
                         self._resend_errbacks()
         except SoftTimeLimitExceeded as timeout:

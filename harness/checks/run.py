@@ -20,6 +20,7 @@ from harness.checks import (
     queues,
     rabbitmq,
     redis,
+    releases,
     service,
     source_queues,
     streams,
@@ -38,7 +39,7 @@ log = logging.getLogger("harness")
 
 MODULES = (
     service, private_names, jobs, base_classes,
-    workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues,
+    workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues, releases,
 )  # fmt: skip
 #: All checks by name, in running order.
 CHECKS = {check.name: check for module in MODULES for check in vars(module).values() if isinstance(check, Check)}

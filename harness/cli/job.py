@@ -112,6 +112,8 @@ def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[s
     spec = current_harness().jobs().get(job.task)
     is_non_atomic = spec is not None and not spec.atomic
     match job.state:
+        case JobState.done if job.merged is not None:
+            return str(job.merged)
         case JobState.done:
             return (
                 "done" if not is_tracked(job.consumer) else REPLAY_SUCCEEDED if job.is_confirmed else "replay published"
@@ -156,6 +158,8 @@ def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], 
         "held_by": held if job.state is JobState.sent else {},
         "dead_letter": job.dead_letter and dead_letter_json(job.dead_letter, brief=True),
         "waiting": waiting,
+        "merged_into": job.merged.survivor if job.merged and not job.merged.skipped else None,
+        "skipped": bool(job.merged and job.merged.skipped),
         "life": [{"at": step.at, "what": str(step)} for step in job.steps],
     }
 

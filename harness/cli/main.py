@@ -44,6 +44,7 @@ _WHERE = {
     "explain": ("explain", "explain"),
     "pause": ("pause", "pause"),
     "resume": ("pause", "resume"),
+    "limits": ("limits", "limits"),
     "schedule": ("pause", "schedule"),
     "reorder": ("inbox", "reorder"),
     "enqueue": ("enqueue", "enqueue"),

@@ -20,7 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from harness.admin.cache import QueryCache
 from harness.admin.errors import AuditUnavailable, Forbidden, NotFound
-from harness.console import access, api, bulk, pages, steering
+from harness.console import access, api, bulk, limits_api, pages, steering
 from harness.console.view import plain_page
 from harness.core.errors import HarnessError, InvalidPayload, NoSuchDeadLetter, ReasonMissing, Refused
 from harness.core.text import with_app
@@ -51,7 +51,7 @@ NO_TABLE = ("42P01", "42703", "42501")
 #: `Retry-After` in seconds while PostgreSQL is unavailable.
 RETRY_AFTER = 5
 #: In matching order.
-ROUTERS = (pages.router, access.router, bulk.router, api.router, steering.router)
+ROUTERS = (pages.router, access.router, bulk.router, api.router, steering.router, limits_api.router)
 
 
 def create_app(harness: Runtime) -> FastAPI:

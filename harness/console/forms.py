@@ -12,7 +12,7 @@ from harness.admin.bulk import MAX_BULK, FewerLeft
 from harness.admin.errors import NotFound, requiring_audit
 from harness.admin.identity import Permission
 from harness.admin.replay import Result, check_reason
-from harness.console import job_list
+from harness.console import job_list, limits
 from harness.console.editing import build_diff, parse_arguments
 from harness.console.format import format_duration, pluralize
 from harness.console.letters import cause_filter, letter, letters, matching, parse_ids, parse_until
@@ -51,7 +51,7 @@ def submit(view: View, form: Form, ids: Sequence[str]) -> str | Rendering:
     handler = HANDLERS.get(f"/{page}/{{id}}" if number else f"/{page}", {}).get(form.get("act", ""))
     if handler is None or len(number) > 18:
         raise NotFound("No such action.")
-    fields = _FIELDS | {"task"} if page == "jobs" else _FIELDS
+    fields = _FIELDS | {"jobs": {"task"}, "limits": limits.FIELDS}.get(page, set())
     unknown = view.query.keys() - _NAVIGATION - _FILTERS.get(view.path, set())
     unknown |= {name for name in form.keys() - fields if not name.startswith(("argument.", "remove."))}
     if unknown:
@@ -372,5 +372,6 @@ HANDLERS: dict[str, dict[str, Handler]] = {
         **{f"{action}-all": partial(_steer_all, action) for action in job_list.MAX_SELECTED},
     },
     "/inbox": {"pause": _pause, "resume": _resume},
+    "/limits": {**limits.HANDLERS},
     "/system": {"run": _run},
 }

@@ -90,6 +90,10 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     facts += [("Holds", name, build_url("/jobs", lease=name)) for name in (job.running.holds if job.running else ())]
     if known.get("lease"):
         facts.append(("Waits for", known["lease"], build_url("/jobs", lease=known["lease"])))
+    if job.survivor:
+        facts.append(
+            ("Merged into" if job.merged else "Was running", job.survivor, build_url("/jobs", id=job.survivor))
+        )
     if known.get("tenant"):
         facts.append(("Tenant", known["tenant"], ""))
     if known.get("ordering_key"):
@@ -182,6 +186,7 @@ def inbox(view: View) -> Rendering:
         "keys": [_key(view, each, errors.get(each["letter_id"]), len(stuck)) for each in stuck],
         "can_steer": can_steer,
         "do": "pause" if can_steer and view.do == "pause" else "",
+        "has_limits": view.reader.sees_everything and view.may("view_payload") and bool(view.reader.harness.limits()),
         "paused": [_paused(view, each) for each in paused],
         "until": UNTIL,
         "kinds": KINDS if view.may("platform") else [kind for kind in KINDS if kind[0] == What.tenant],

@@ -21,7 +21,7 @@ from starlette.routing import compile_path
 from harness.admin.cache import QueryCache
 from harness.admin.errors import NotFound
 from harness.admin.service import Admin
-from harness.console import forms, jobs, letters, live, overview, system
+from harness.console import forms, jobs, letters, limits, live, overview, system
 from harness.console.access import CurrentAdmin
 from harness.console.format import Clock, parse_zone
 from harness.console.view import Notice, Rendering, View
@@ -65,6 +65,7 @@ PAGES: dict[str, Page] = {
     "/dead-letters/{number:int}": letters.letter,
     "/jobs": jobs.job,
     "/inbox": jobs.inbox,
+    "/limits": limits.limits,
     "/system": system.system,
     "/audit": system.audit,
     "/shortcuts": shortcuts,
@@ -131,6 +132,8 @@ NOTICES = {
     "terminated": Notice("Its worker was told to terminate the task. This page shows it until it has stopped."),
     "paused": Notice("Paused. New jobs will wait."),
     "unknown-queue": Notice("The app has no queue of this name. Check the spelling.", "Paused.", "amber"),
+    "overridden": Notice("Overridden. It applies from the next start."),
+    "reset": Notice("Reset. The limit's own numbers apply again."),
     "run": Notice("Sent. The schedule is unchanged."),
     "resumed": Notice("Resumed. Held jobs are being released."),
 }
@@ -208,8 +211,8 @@ async def stream(request: Request, reader: CurrentAdmin, page: str) -> Response:
 
 for _path in PAGES:
     router.add_api_route(_path, show, methods=["GET"])
-for _path in ("/", "/causes/{number:int}", "/dead-letters", "/dead-letters/{number:int}", "/jobs", "/inbox", "/system"):
-    router.add_api_route(_path, submit, methods=["POST"])
+for _path in forms.HANDLERS:
+    router.add_api_route(_path.replace("{id}", "{number:int}"), submit, methods=["POST"])
 
 
 # -- preferences -------------------------------------------------------------------------------------------------------

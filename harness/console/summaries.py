@@ -274,6 +274,10 @@ def describe_job(job: JobLife, clock: Clock) -> tuple[str, str]:
         heading = "Running, asked to stop" if run.cancel_requested else "Running"
         return heading, Markup("It is running on {}{}.{}").format(run.worker, since, doubt)
     match job.state:
+        case JobState.done if job.skipped:
+            return "Skipped", "It arrived while another job of its unique key was running, so it did not run."
+        case JobState.done if job.merged:
+            return "Merged", "A newer job of its unique key stands in for it."
         case JobState.done if is_tracked(job.consumer):
             return ("Completed", _CONFIRMED) if job.steps[-1].what == REPLAY_SUCCEEDED else ("Replayed", _PUBLISHED)
         case JobState.done:

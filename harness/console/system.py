@@ -49,6 +49,8 @@ DESCRIPTIONS: dict[str, str] = {
     Action.cancelled: "cancelled {}",
     Action.erased: "deleted the message of {} from the log",
     Action.terminated: "terminated {}",
+    Action.limit_overridden: "overrode {}",
+    Action.limit_reset: "reset {}",
     Action.token_created: "created {}",
     Action.token_revoked: "revoked {}",
 }
@@ -188,6 +190,8 @@ def _describe_subject(details: dict[str, Any]) -> str:
     for key, noun in (("dead_letter_ids", "dead letter"), ("job_ids", "job"), ("audit_ids", "retained message")):
         if key in details:
             return pluralize(len(details[key]), noun)
+    if "limit" in details and "key" in details:
+        return f"the limit {details['limit']}" + ("" if details["key"] is None else f" for {details['key']}")
     if "subject" in details:
         return f"the alert {details['subject']}" if details["subject"] else "all alerts"
     return next((f"{what} {details[what]}" for what in (*What, "token") if what in details), "an item")

@@ -69,12 +69,20 @@ class RetryLater(JobError):
     Args:
         delay: Seconds or a timedelta. A negative delay counts as 0.
         message: The error message to record.
+        hold: One `Limit` of the job, or a list of them. No job of the same key starts during the delay.
 
     Raises:
-        UsageError: `delay` is not a finite duration.
+        UsageError: `delay` is not a finite duration, or `hold` is not a `Limit`.
     """
 
-    def __init__(self, delay: float | timedelta, message: str = "") -> None:
+    #: The names of the limits to hold.
+    holds: tuple[str, ...] = ()
+
+    def __init__(self, delay: float | timedelta, message: str = "", *, hold: object = None) -> None:
+        limits: Any = hold if isinstance(hold, list | tuple) else () if hold is None else (hold,)
+        if not all(hasattr(limit, "allowance") for limit in limits):
+            raise UsageError(f"RetryLater: hold must be a harness.Limit from the job's limits=, got {hold!r}.")
+        self.holds = tuple(limit.name for limit in limits)
         seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
             raise UsageError(
@@ -90,7 +98,7 @@ class RetryLater(JobError):
         return self.message or f"retry in {self.delay:g} s"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.delay, self.message)
+        return type(self), (self.delay, self.message), {"holds": self.holds}
 
 
 class NotReady(JobError):

@@ -9,6 +9,7 @@ import sysconfig
 import textwrap
 import traceback
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -123,6 +124,8 @@ class Failure:
     delay: float | None = None
     attempts: float | None = None
     changes: MessageChanges | None = None
+    #: The limits whose key is held for `delay`.
+    holds: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
         for name, limit in (("error_type", NAME_BYTES), ("message", MESSAGE_BYTES), ("fingerprint", NAME_BYTES)):
@@ -187,7 +190,17 @@ def classify(
         delay=delay if requested_delay is None else requested_delay,
         attempts=attempts,
         changes=changes,
+        holds=_find_holds(exc) if kind is Kind.retry_later else frozenset(),
     )
+
+
+def _find_holds(exc: BaseException) -> frozenset[str]:
+    holds: set[str] = set()
+    with suppress(BaseException):
+        for inner in _causes(exc):
+            holds.update(inner.holds if isinstance(inner, RetryLater) else ())
+            holds.update(*map(_find_holds, inner.exceptions if isinstance(inner, BaseExceptionGroup) else ()))
+    return frozenset(holds)
 
 
 def _find_kind(

@@ -62,6 +62,7 @@ class JobStatus:
         started_at: When the first attempt started.
         cancel_requested: Whether an unfinished job has been asked to stop.
         dead_letter_id: The dead letter of a job that failed, was cancelled or is being replayed.
+        merged_into: For a unique job that was merged, the ID of its survivor, which the other fields describe.
     """
 
     job_id: str
@@ -79,6 +80,7 @@ class JobStatus:
     finished_at: datetime | None = None
     cancel_requested: bool = False
     dead_letter_id: int | None = None
+    merged_into: str | None = None
 
     @property
     def is_finished(self) -> bool:

@@ -83,6 +83,10 @@ class Attempt(ABC):
     def run_steps_at_admission(self, session: Session) -> Result | None:
         return first_result(step.acquire(self.context, self.arguments, session) for step in self.steps)
 
+    def run_steps_before_handler(self) -> None:
+        for step in self.steps:
+            step.before_handler(self.context)
+
     def run_steps_before_commit(self, sql: DirectSql, *, final: bool) -> Result | None:
         self.context.result = self.result
         return first_result(step.before_commit(self.context, sql, final=final) for step in self.steps)
@@ -133,6 +137,8 @@ class FencedAttempt(Attempt):
         with self.context.begin("acquire") as session:
             if refused := self.run_steps_at_admission(session):
                 raise Rollback
+        if refused is None:
+            self.run_steps_before_handler()
         return refused
 
     def admit(self) -> Result | None:

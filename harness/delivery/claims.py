@@ -46,6 +46,8 @@ class ClaimedAttempt(Attempt):
             if is_lock_timeout(error):
                 raise
             return Failed(self.spec.classify(error), error)
+        if refused is None:
+            self.run_steps_before_handler()
         self.is_claimed, self._admitted = refused is None, time.perf_counter()
         return refused
 

@@ -35,6 +35,7 @@ class Context:
         stored_at: When the job's inbox row was created, which is its place in line. None if it has no row.
         names: The capacity of each name that the run holds or has asked for. Their waiters are woken at its end.
         result: The handler's return value when the job last committed.
+        notes: What each of the job's steps keeps between its hooks.
     """
 
     database: Database
@@ -46,6 +47,7 @@ class Context:
     stored_at: datetime | None = None
     names: dict[str, int] = field(default_factory=dict)
     result: Any = None
+    notes: dict[object, Any] = field(default_factory=dict)
     _claim: int = 0
 
     @property

@@ -30,10 +30,7 @@ def take(context: Context, session: Session, name: str, capacity: int = 1) -> bo
     sql, store = DirectSql.of(session), context.store
     store.holders.require(sql, context.delivery.arrival.task)
     context.names[name] = capacity
-    if store.waiters.has_earlier(sql, get_place(context, name)):
-        return False
-    take_lock(sql, f"{context.delivery.arrival.service}/{name}", 0)
-    return store.holders.add_if_room(sql, context.holder, name, capacity)
+    return store.waiters.take(sql, context.holder, get_place(context, name), capacity)
 
 
 def get_place(context: Context, name: str) -> Place:
@@ -119,9 +116,7 @@ def release(context: Context, *, only: str | None = None, is_short: bool = False
             sql = DirectSql.of(session)
             if not store.holders.is_available(sql):
                 return
-            sql.first_row("SELECT set_config('synchronous_commit', 'off', true)", {})
-            names = store.holders.release(sql, context.claim, only) | ({} if only else context.names)
-            if names:
+            if names := store.waiters.release(sql, context.holder, only, {} if only else context.names):
                 # A short job ends before the next one has come through the broker, so keep one more on its way.
                 store.waiters.wake(sql, service, names, most=1, spare=int(is_short))
     except Exception as error:

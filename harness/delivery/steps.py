@@ -35,6 +35,9 @@ class OptionStep:
         """
         return None
 
+    def before_handler(self, context: Context) -> None:
+        """Act once everything is acquired and committed, just before the handler is called."""
+
     def before_commit(self, context: Context, sql: DirectSql, *, final: bool) -> Result | None:
         """Write in the transaction that commits a checkpoint or, if `final`, completes the job."""
         return None

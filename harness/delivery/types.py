@@ -15,10 +15,12 @@ from sqlalchemy.orm import Session
 
 from harness.core.admission import Ticket
 from harness.core.errors import UsageError
-from harness.core.failure import ErrorMatchers, Failure, classify
+from harness.core.failure import ErrorMatchers, Failure, Kind, classify
+from harness.core.limits import Limit
 from harness.core.outcome import Outcome
 from harness.core.policy import MAX_DELAY, Policy
 from harness.core.text import idempotency_key
+from harness.core.unique import Unique
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.db.direct import DirectSql
@@ -367,6 +369,8 @@ class JobSpec:
     atomic: bool = True
     status: bool = False
     steps: tuple[Any, ...] = ()
+    unique: Unique | None = None
+    limits: tuple[Limit, ...] = ()
 
     @property
     def is_leased(self) -> bool:
@@ -380,7 +384,11 @@ class JobSpec:
     def classify(self, error: BaseException) -> Failure:
         """Return the failure that a handler's exception represents."""
         unknown = self.external.unknown if self.external else ()
-        return classify(error, self.permanent, unknown, self.retry, self.retry_bugs)
+        failure = classify(error, self.permanent, unknown, self.retry, self.retry_bugs)
+        if foreign := sorted(failure.holds - {limit.name for limit in self.limits}):
+            text = f"RetryLater(hold=) names the limit {foreign[0]!r}, which {self.task} lacks. Add it to limits=."
+            return replace(failure, kind=Kind.permanent, error_type=UsageError.__name__, message=text, delay=None)
+        return failure
 
 
 @dataclass(frozen=True, slots=True)

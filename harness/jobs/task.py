@@ -35,6 +35,7 @@ from harness.jobs.options import OPTIONS, build_spec, check_options, declare_opt
 from harness.jobs.options.messages import apply_job_options
 from harness.jobs.options.names import check_names
 from harness.jobs.options.status import STATUS
+from harness.jobs.options.unique import check_send
 from harness.jobs.options.values import spells_flag
 from harness.jobs.sending import is_dual_write, store_immediately
 from harness.jobs.transactions import check_transaction_options
@@ -137,6 +138,7 @@ class JobTask(Task):  # type: ignore[misc]
                 cls.max_retries = Task.max_retries
             return
         values = read_options(cls)
+        cls._is_unique = values["unique"] is not None
         if "_signature_of_handler" in vars(cls) and not rebased:
             # Finalizing the app binds each task again, and only the configuration can have changed.
             check_options(cls, cls._signature_of_handler, values)
@@ -293,6 +295,8 @@ class JobTask(Task):  # type: ignore[misc]
         Runtime.of(self.app)  # creates the harness if necessary, which installs `brokers.sending`
         options |= dict(zip(("producer", "link", "link_error", "shadow"), more, strict=False))
         options = apply_job_options(self.name, options)
+        if self.refusal is None and self._is_unique:
+            check_send(self.name, options)
         _warn_of_dual_write(self)
         if self.app.conf.task_always_eager:  # Celery serializes eager arguments without building a message
             args, kwargs = self.signature_of_handler.write(args or (), kwargs or {})

@@ -60,7 +60,7 @@ class Heartbeats:
     def prune(self, session: Session, service: str) -> int:
         """Delete old heartbeats and return their number."""
         t = self.table
-        old = delete(t).where(t.c.service == service, t.c.seen_at < func.now() - RETENTION)
+        old = delete(t).where(t.c.service.in_((service, current_relays(service))), t.c.seen_at < func.now() - RETENTION)
         return cast(CursorResult[Any], session.execute(old)).rowcount
 
 
@@ -69,6 +69,8 @@ class HeartbeatSender:
 
     def __init__(self, database: Database, heartbeats: Heartbeats, service: str, role: str, *names: str) -> None:
         self.database, self.heartbeats, self.service, self.role, self.names = database, heartbeats, service, role, names
+        #: Another service name under which to repeat each heartbeat.
+        self.echo: str | None = None
         self._next = 0.0
 
     def send(self) -> None:
@@ -82,8 +84,15 @@ class HeartbeatSender:
                 session.execute(text("SET LOCAL lock_timeout = '1s'"))
                 for name in sorted(self.names):  # a consistent lock order prevents deadlocks
                     self.heartbeats.touch(session, self.service, self.role, name)
+                    if self.echo is not None:
+                        self.heartbeats.touch(session, self.echo, self.role, name)
         except Exception as error:
             log.debug("could not write the heartbeat of %s %s: %s", self.role, self.names, error)
+
+
+def current_relays(service: str) -> str:
+    """Return the service name under which relays repeat their heartbeats. Those of older releases do not."""
+    return f"{service}/limits"
 
 
 def receiver_name(source: str, host: str) -> str:

@@ -19,6 +19,8 @@ from harness.store import capabilities
 RUN = "run"
 #: The kind of the names that `lock=` builds.
 LOCK = "lock"
+#: The kind of the names that nobody holds, because jobs wait for the clock.
+RATE = "rate"
 #: Seconds after its lease at which a running job's inbox row becomes due, even if no relay expires leases.
 CLAIM_MARGIN = 600.0
 _MAX_KEY_BYTES = 400
@@ -75,11 +77,15 @@ class Holders:
 
     def add_if_room(self, sql: DirectSql, holder: Holder, name: str, capacity: int) -> bool:
         """Hold a name unless `capacity` other runs do. The caller must have the name's advisory lock."""
+        values = holder._asdict() | {"name": name, "capacity": capacity}
+        return sql.first_row(self.build_insert_if_room("true"), values) is not None
+
+    def build_insert_if_room(self, condition: str) -> str:
+        """Return the statement of `add_if_room`, with a further condition."""
         others = f"""SELECT count(*) FROM {self.table.fullname}
             WHERE service = %(service)s AND name = %(name)s AND generation <> %(generation)s"""
-        statement = f"""{self.insert} WHERE ({others}) < %(capacity)s
+        return f"""{self.insert} WHERE {condition} AND ({others}) < %(capacity)s
             ON CONFLICT (generation, name) DO UPDATE SET expires_at = excluded.expires_at RETURNING 1"""
-        return sql.first_row(statement, holder._asdict() | {"name": name, "capacity": capacity}) is not None
 
     def is_held(self, sql: DirectSql, holder: Holder, name: str) -> bool:
         """Return whether another run holds a name."""

@@ -17,6 +17,7 @@ from harness.store.heartbeats import Heartbeat
 from harness.store.key_locks import HeldKey
 from harness.store.outbox import WITH_OUTBOX
 from harness.store.pauses import Pause
+from harness.store.releases import find_outdated
 from harness.store.revisions import OLDEST, VERSION_TABLE
 from harness.store.sequences import IdentitySequence, read_sequences
 from harness.store.store import Store
@@ -38,6 +39,7 @@ class Server:
     Attributes:
         skew: This machine's clock minus the server's, in seconds, ± `skew_error`.
         has_remember: Whether fences can store their retention.
+        outdated: The running workers and relays of releases that ignore `unique=` and `limits=`.
         overdue: The number of overdue inbox rows. The oldest is `overdue_by` seconds late.
         held_keys: Ordering keys that wait for an open transaction.
         workers: The concurrency of each running worker.
@@ -71,6 +73,7 @@ class Server:
     pauses: tuple[Pause, ...] = ()
     undelivered_alerts: tuple[tuple[str, int, str], ...] = ()
     denied_alert_tables: tuple[str, ...] = ()
+    outdated: tuple[str, ...] = ()
 
     def setting(self, name: str) -> str:
         """Return a setting's value, or an empty string if this PostgreSQL version lacks it."""
@@ -236,6 +239,7 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
         found["pauses"] = tuple(store.pauses.in_force(session, service))
     if capabilities.has(session, tables.presence, "SELECT"):
         found["heartbeats"] = tuple(store.heartbeats.seen(session, service))
+    found["outdated"] = tuple(find_outdated(session, store.schema, service))
     if capabilities.has(session, tables.alert_deliveries, "SELECT"):
         rows = store.alerts.undelivered(session, service)
         found["undelivered_alerts"] = tuple((row.channel, row.messages, row.error) for row in rows)

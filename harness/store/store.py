@@ -19,6 +19,7 @@ from harness.store.heartbeats import Heartbeats
 from harness.store.holders import Holders
 from harness.store.inbox import Inbox
 from harness.store.key_locks import KeyLocks
+from harness.store.limits import LimitKeys
 from harness.store.maintenance import Maintenance
 from harness.store.once import OnceFences
 from harness.store.ordering import Order, Wake
@@ -28,6 +29,7 @@ from harness.store.runs import Runs
 from harness.store.status import Statuses
 from harness.store.tables import tables_of
 from harness.store.tracked import TrackedTasks
+from harness.store.unique import UniqueJobs
 from harness.store.waiters import Waiters
 from harness.store.waiting import WaitingJobs
 
@@ -48,10 +50,12 @@ class Store:
         self.pauses = Pauses(tables.pauses, tables.inbox)
         self.inbox = Inbox(tables.inbox, tables.processed_jobs, self.order, self.key_locks, self.pauses)
         self.holders = Holders(tables.holders, tables.inbox)
-        self.waiters = Waiters(tables.inbox, tables.holders, self.wake.channel)
+        self.waiters = Waiters(tables.inbox, self.holders, self.wake.channel)
         self.runs = Runs(tables.processed_jobs, tables.inbox, self.holders)
         self.once = OnceFences(tables)
         self.waiting = WaitingJobs(tables)
+        self.unique = UniqueJobs(tables)
+        self.limits = LimitKeys(tables)
         self.claim_function = ClaimFunction(schema)
         self.audit = AuditLog(tables.audit_log, tables.audit_messages)
         self.dead_letters = DeadLetters(tables.dead_letters, self.audit)

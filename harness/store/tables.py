@@ -151,6 +151,10 @@ class Tables:
     maintenance: Table
     holders: Table
     once_fences: Table
+    unique_jobs: Table
+    merged_jobs: Table
+    limit_keys: Table
+    limit_overrides: Table
 
 
 @lru_cache
@@ -192,6 +196,10 @@ def tables_of(schema: str) -> Tables:
         maintenance(metadata),
         holders(metadata),
         once_fences(metadata),
+        unique_jobs(metadata),
+        merged_jobs(metadata),
+        limit_keys(metadata),
+        limit_overrides(metadata),
     )
 
 
@@ -309,6 +317,64 @@ def once_fences(metadata: MetaData) -> Table:
         Column("run", BigInteger, nullable=False),
         time_column("created_at"),
         PrimaryKeyConstraint("service", "job_id", "consumer", "name"),
+    )
+
+
+def unique_jobs(metadata: MetaData) -> Table:
+    """The key of each unique job that has not finished."""
+    table = Table(
+        "unique_jobs",
+        metadata,
+        *(Column(name, Text, nullable=False) for name in ("consumer", "job_id", "service", "name", "tiebreak")),
+        Column("sent_at", DateTime(timezone=True), nullable=False),
+        Column("screened", Boolean, nullable=False, server_default=text("false")),
+        time_column("registered_at"),
+        Column("first_at", DateTime(timezone=True), server_default=text("now()")),
+        Column("turn_at", DateTime(timezone=True)),
+        PrimaryKeyConstraint("consumer", "job_id"),
+    )
+    Index("unique_jobs_name_idx", table.c.service, table.c.name)
+    return table
+
+
+def merged_jobs(metadata: MetaData) -> Table:
+    """The unique jobs that were merged into another, or skipped."""
+    table = Table(
+        "merged_jobs",
+        metadata,
+        *(Column(name, Text, nullable=False) for name in ("job_id", "consumer", "service", "task", "survivor")),
+        Column("tenant", Text),
+        Column("skipped", Boolean, nullable=False),
+        time_column("merged_at"),
+        PrimaryKeyConstraint("job_id", "consumer"),
+    )
+    Index("merged_jobs_survivor_idx", table.c.survivor)
+    Index("merged_jobs_age_idx", table.c.service, table.c.merged_at)
+    return table
+
+
+def limit_keys(metadata: MetaData) -> Table:
+    """The rate and the hold of each key of a limit."""
+    return Table(
+        "limit_keys",
+        metadata,
+        *(Column(name, Text) for name in ("service", "name")),
+        *(Column(name, DateTime(timezone=True)) for name in ("charged_at", "paid_at", "promised_until", "held_until")),
+        Column("spacing", Double),
+        PrimaryKeyConstraint("service", "name"),
+    )
+
+
+def limit_overrides(metadata: MetaData) -> Table:
+    """The numbers that operators have set for single keys of limits."""
+    return Table(
+        "limit_overrides",
+        metadata,
+        *(Column(name, Text, nullable=False) for name in ("service", "name", "actor", "reason")),
+        *(Column(name, Integer) for name in ("concurrency", "burst")),
+        Column("rate", Text),
+        time_column("since"),
+        PrimaryKeyConstraint("service", "name"),
     )
 
 

@@ -4,6 +4,7 @@ A waiter's row is set aside like one that waits for its turn: `relay_error` says
 `leased_until`. `created_at` is its place in line. Waking it is only a hint, because the job checks again.
 """
 
+import json
 from collections.abc import Mapping
 from datetime import datetime
 from typing import NamedTuple
@@ -12,12 +13,13 @@ from sqlalchemy import Table
 
 from harness.db.direct import DirectSql
 from harness.store.fence import Key
-from harness.store.holders import LOCK
+from harness.store.holders import LOCK, RATE, Holder, Holders
 from harness.store.locks import get_lock_number
 from harness.store.tables import IS_WAITER, WAITS_FOR
 
 #: Seconds (±25%) after which a waiter that was never woken checks again.
 RECHECK_AFTER = 3600.0
+_RECHECK = f"{RECHECK_AFTER} * (0.75 + random() / 2)"
 #: Matches the waiters that a release may wake. The others wait for a time.
 _IN_LINE = f"service = %(service)s AND {IS_WAITER} AND available_at <= now()"
 
@@ -38,26 +40,67 @@ def get_name_lock(service: str, name: str) -> int:
 class Waiters:
     """Queries on the inbox rows that wait for a name."""
 
-    def __init__(self, inbox: Table, holders: Table, channel: str) -> None:
-        self._inbox, self._holders, self._channel = inbox.fullname, holders.fullname, channel
+    def __init__(self, inbox: Table, holders: Holders, channel: str) -> None:
+        self._inbox, self._holders, self._channel = inbox.fullname, holders.table.fullname, channel
+        self._leases = holders
+        self._fresh = f"nextval('{inbox.schema}.{inbox.info['generation'].name}')"
+        self._earlier = f"""SELECT 1 FROM {self._inbox}
+            WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
+              AND created_at < coalesce(CAST(%(since)s AS timestamptz), 'infinity') ORDER BY created_at LIMIT 1"""
 
     def park(self, sql: DirectSql, key: Key, name: str, delay: float | None, deliveries: int = 0) -> None:
         """Set aside a row that this transaction has deferred, until it is woken or `delay` seconds have passed.
 
         `deliveries` is the number of earlier ones that ended without an outcome.
         """
-        seconds = f"{RECHECK_AFTER} * (0.75 + random() / 2)" if delay is None else "%(delay)s"
+        seconds = _RECHECK if delay is None else "%(delay)s"
         statement = f"""UPDATE {self._inbox} SET relay_error = '{WAITS_FOR}' || %(name)s, deliveries = %(deliveries)s,
                 leased_until = now() + make_interval(secs => {seconds})
             WHERE consumer = %(consumer)s AND job_id = %(job_id)s RETURNING 1"""
         sql.first_row(statement, key._asdict() | {"name": name, "delay": delay, "deliveries": deliveries})
 
+    def park_unsent(self, sql: DirectSql, names: Mapping[int, str]) -> set[int]:
+        """Put rows that a relay has just leased for the first time in line for names. Return their IDs."""
+        statement = f"""WITH parked AS (
+                UPDATE {self._inbox} SET relay_error = '{WAITS_FOR}' || (%(names)s::json ->> id::text),
+                    leased_until = now() + make_interval(secs => {_RECHECK}),
+                    deliveries = 0, dispatches = 0, generation = {self._fresh}
+                WHERE id = ANY(ARRAY(
+                    SELECT id FROM {self._inbox} WHERE id = ANY(%(ids)s::bigint[])
+                      AND generation = 0 AND dispatches = 1 AND deliveries = 1 FOR UPDATE SKIP LOCKED
+                )) RETURNING id
+            ) SELECT array_agg(id) FROM parked"""
+        return set(sql.first_row(statement, {"ids": [*names], "names": json.dumps(names)})[0] or ())
+
+    def notify(self, sql: DirectSql, service: str) -> None:
+        """Make the relays poll when this transaction commits."""
+        sql.first_row(f"SELECT pg_notify('{self._channel}', %(service)s)::text", {"service": service})
+
+    def take(self, sql: DirectSql, holder: Holder, place: Place, capacity: int) -> bool:
+        """Hold a name unless it is full or an earlier job waits for it. Keeps its advisory lock until the commit."""
+        insert = self._leases.build_insert_if_room(f"({self._earlier}) IS NULL")
+        values = holder._asdict() | place._asdict() | {"capacity": capacity, "lock": get_name_lock(*place[:2])}
+        return sql.first_row(f"SELECT pg_advisory_xact_lock(%(lock)s); {insert}", values) is not None
+
+    def release(self, sql: DirectSql, holder: Holder, only: str | None, asked: Mapping[str, int]) -> dict[str, int]:
+        """Delete a run's leases, or `only` one. Return the capacities of those and the `asked` names that have waiters.
+
+        The commit is asynchronous: a release that a crash undoes expires instead.
+        """
+        statement = f"""WITH released AS (
+                DELETE FROM {self._holders} WHERE generation = %(generation)s AND name = coalesce(%(only)s, name)
+                RETURNING name, capacity
+            ) SELECT json_object_agg(name, capacity), set_config('synchronous_commit', 'off', true)
+            FROM (SELECT * FROM released UNION ALL SELECT * FROM unnest(%(names)s::text[], %(sizes)s::int[])) n WHERE (
+                SELECT true FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || n.name
+                ORDER BY created_at LIMIT 1
+            )"""
+        values = holder._asdict() | {"only": only, "names": [*asked], "sizes": [*asked.values()]}
+        return dict(sql.first_row(statement, values)[0] or {})
+
     def has_earlier(self, sql: DirectSql, place: Place) -> bool:
         """Return whether another job has waited longer for the name."""
-        query = f"""SELECT 1 FROM {self._inbox}
-            WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
-              AND created_at < coalesce(CAST(%(since)s AS timestamptz), 'infinity') ORDER BY created_at LIMIT 1"""
-        return sql.first_row(query, place._asdict()) is not None
+        return sql.first_row(self._earlier, place._asdict()) is not None
 
     def wake(self, sql: DirectSql, service: str, names: Mapping[str, int], most: int, spare: int = 0) -> int:
         """Make the oldest waiters of each name due if it has room, notify the relays and return the number woken.
@@ -73,9 +116,10 @@ class Waiters:
                     SELECT count(*) FROM {self._holders} h WHERE h.service = %(service)s AND h.name = n.name
                 )) AS room
                 FROM unnest(%(names)s::text[], %(capacities)s::int[], %(locks)s::bigint[]) AS n (name, capacity, lock)
-                WHERE NOT starts_with(name, '{LOCK}:') OR pg_try_advisory_xact_lock_shared(lock)
+                WHERE NOT starts_with(name, '{RATE}:')
+                  AND (NOT starts_with(name, '{LOCK}:') OR pg_try_advisory_xact_lock_shared(lock))
             ), woken AS (
-                UPDATE {self._inbox} SET available_at = clock_timestamp(), leased_until = NULL, relay_error = NULL
+                UPDATE {self._inbox} SET available_at = now(), leased_until = NULL, relay_error = NULL
                 WHERE id = ANY(ARRAY(
                     SELECT oldest.id FROM names CROSS JOIN LATERAL (
                         SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || names.name

@@ -1,7 +1,7 @@
 """Control retry delays and the passage of time in tests."""
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -11,11 +11,13 @@ from sqlalchemy.orm import Session
 
 from harness.core import policy as wait
 from harness.core.failure import classify
+from harness.core.limits import Limit
 from harness.core.policy import Policy, Retry, decide
 from harness.store.fence import Key
 from harness.store.inbox import InboxRow, seconds
 from harness.store.store import Store
-from harness.store.tables import tables_of
+from harness.store.tables import WAITS_FOR, tables_of
+from harness.testing import limits
 
 
 def delays(policy: Any, error: BaseException | None = None, *, queue: str = "", most: int = 100) -> list[float]:
@@ -88,19 +90,24 @@ class Clock:
 
     def __init__(self, schema: str, service: str) -> None:
         self.store, self.service = Store.of(schema), service
+        #: The app's limits by name.
+        self.limits: Mapping[str, Limit] = {}
         self.table = tables_of(schema).inbox
 
     def next(self, session: Session) -> tuple[Key, float] | None:
         """Return the next job's key and the seconds until it is due, or None if no job is waiting."""
         t = self.table
         due: Any = func.coalesce(t.c.leased_until, t.c.available_at)
+        is_in_line = t.c.relay_error.startswith(WAITS_FOR) & (t.c.available_at <= func.now()) & (due > func.now())
         row = session.execute(
             select(t.c.job_id, t.c.consumer, func.extract("epoch", due - func.now()).label("due_in"))
-            .where(*self._mine())
+            .where(*self._mine(), is_in_line.is_not(True))
             .order_by(due, t.c.id)
             .limit(1)
         ).first()
-        return None if row is None else (Key(row.job_id, row.consumer), max(0.0, float(row.due_in)))
+        timed = None if row is None else (Key(row.job_id, row.consumer), max(0.0, float(row.due_in)))
+        paced = limits.find_next_start(session, self.store, self.service, self.limits) if self.limits else None
+        return min(filter(None, (timed, paced)), key=lambda found: found[1], default=None)
 
     def advance(self, session: Session, duration: float) -> None:
         """Advance time by `duration` seconds."""
@@ -109,6 +116,7 @@ class Clock:
         session.execute(
             update(t).where(*self._mine()).values({column.name: column - seconds(duration) for column in times})
         )
+        limits.advance(session, self.store, self.service, duration)
 
     def lease(self, session: Session, key: Key) -> InboxRow | None:
         """Lease and return a row as the relay would."""
@@ -120,9 +128,17 @@ class Clock:
                 dispatches=t.c.dispatches + 1,
                 deliveries=t.c.deliveries + func.least(1, func.greatest(0, 1 - t.c.dispatches)),
                 leased_until=func.now() + seconds(300.0),
+                relay_error=None,
             )
         )
         return self.store.inbox.find(session, key)
+
+    def lease_if_due(self, session: Session, key: Key) -> InboxRow | None:
+        """Like `lease`, but return None for a row that is not due."""
+        t = self.table
+        is_due = func.coalesce(t.c.leased_until, t.c.available_at) <= func.now()
+        found = session.scalar(select(is_due).where(t.c.job_id == key.job_id, t.c.consumer == key.consumer))
+        return self.lease(session, key) if found else None
 
     def _mine(self) -> Iterator[ColumnElement[bool]]:
         yield self.table.c.service == self.service

@@ -14,19 +14,22 @@ from sqlalchemy.orm import Session
 
 from harness.admin.replay import ask_gate, gate_arguments, gate_session, replay
 from harness.app import Harness
-from harness.brokers.messages import BrokerMessage, build_delivery, decode_arguments
+from harness.brokers.messages import BrokerMessage, build_delivery, decode_arguments, decode_payload
 from harness.brokers.outbox import EVENT
+from harness.canvas.callbacks import has_callbacks
 from harness.core.errors import UsageError
 from harness.core.message import digest
-from harness.core.outcome import Outcome
+from harness.core.outcome import Deferred, Outcome
 from harness.core.status import Progress
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.dev.environment import get_harness, has_database
 from harness.store.dead_letters import DeadLetter
+from harness.store.fence import Key
 from harness.store.inbox import InboxRow, load_message
 from harness.store.outbox import outbox_service
 from harness.store.tables import tables_of
+from harness.testing import limits
 from harness.testing.application import django_connection, joined_sessions, reject_async_engine
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
 from harness.testing.clock import Clock
@@ -42,6 +45,8 @@ _ENDED = (
 )
 #: Stops a test whose jobs keep sending or deferring themselves.
 MAX_RUNS = 1000
+#: Seconds by which PostgreSQL's rounding can make a job late.
+_TICK = 1e-5
 
 
 @dataclass(frozen=True)
@@ -124,7 +129,45 @@ class Jobs(Assertions):
             job.apply_async(args, kwargs, **options)
         if not found:
             raise UsageError("Nothing was sent: task_always_eager is on. Switch it off; this helper needs no broker.")
-        return self._deliver(found[0].received).outcome
+        ran = self._deliver(found[0].received)
+        spec = self.app.tasks[ran.task].spec
+        if spec.unique is not None and isinstance(ran.outcome, Deferred) and not ran.outcome.attempt:
+            # A unique job goes through the inbox before it starts.
+            with self._transaction() as session:
+                row = self.clock.lease_if_due(session, Key(ran.job_id, spec.consumer))
+            return ran.outcome if row is None else self._deliver(dispatched(self.app, row)).outcome
+        return ran.outcome
+
+    @contextmanager
+    def running(self, job: Any, /, *args: Any, **kwargs: Any) -> Iterator[None]:
+        """Pretend that another worker is running a job inside the block, holding its unique key and its limits.
+
+        Args:
+            job: A job, or a signature if it needs a `tenant`. Its arguments follow. The handler is not called.
+
+        Raises:
+            UsageError: The job has neither `unique=` nor `limits=`, or could not start now.
+        """
+        found: list[Sent] = []
+        with captured(self.app, found.append), self.harness.send_immediately():
+            job.apply_async(args, kwargs)
+        received, spec = found[0].received, self.app.tasks[found[0].task].spec
+        context = self.harness.build_context(build_delivery(received, spec.service, spec.consumer), spec)
+        with limits.occupy(context, spec.signature.validate(*decode_arguments(self.app, received.message))):
+            yield
+
+    def merged_into(self, job_id: str) -> str | None:
+        """Find the job that stands in for a merged one.
+
+        Args:
+            job_id: The ID under which a unique job was sent.
+
+        Returns:
+            The survivor's ID, or None if the job has not been merged.
+        """
+        with self._transaction() as session:
+            found = self.harness.store.unique.find_merged(session, self.settings.service, [job_id])
+        return next((each.survivor for each in found if not each.skipped), None)
 
     def drain(self) -> list[Ran]:
         """Run every sent or waiting job, including retries, until none is left. Plain tasks are not run.
@@ -154,7 +197,9 @@ class Jobs(Assertions):
         while (step := self._next(left)) is not None:
             received, waited = step
             left -= waited
-            ran.append(self._deliver(received))
+            delivered = self._deliver(received)
+            if limits.is_attempt(self.app.tasks[delivered.task].spec, delivered.outcome):
+                ran.append(delivered)
             if len(ran) >= MAX_RUNS:
                 raise AssertionError(f"Jobs are still pending after {MAX_RUNS} runs. Latest runs: {ran[-3:]}")
         return ran
@@ -167,11 +212,12 @@ class Jobs(Assertions):
             if getattr(self.app.tasks.get(sent.task), "is_job", False):
                 return sent.received, 0.0
         with self._transaction() as session:
+            self.clock.limits = self.harness.limits()
             due = self.clock.next(session)
             wait = min(left, due[1] if due else left)
             if 0 < wait < math.inf:
                 self.clock.advance(session, wait)
-            if due is None or due[1] > left:
+            if due is None or due[1] > left + _TICK:
                 return None
             row = self.clock.lease(session, due[0])
         if row is None:
@@ -190,6 +236,11 @@ class Jobs(Assertions):
         args, kwargs = decode_arguments(self.app, received.message)
         delivery = build_delivery(received, self.settings.service, task.spec.consumer)
         delivery = replace(delivery, arrival=replace(delivery.arrival, digest=digest(args, kwargs)))
+        if task.spec.unique is not None:  # it rejects callbacks, which are otherwise ignored here
+            payload = decode_payload(received.message, self.harness.accepts)
+            delivery = replace(
+                delivery, has_callbacks=not isinstance(payload, dict) and has_callbacks(payload[2] or {})
+            )
         current = CurrentDelivery(self.harness, task, delivery, False)
         with _as_in_a_worker(task, received, args, kwargs, current):
             current.decide(list(args), dict(kwargs))

@@ -23,6 +23,7 @@ from harness.db.turns import call_blocking
 from harness.runtime import Runtime
 from harness.store.activity import Activity
 from harness.store.heartbeats import EVERY
+from harness.store.releases import ENFORCES
 
 log = logging.getLogger("harness")
 
@@ -82,6 +83,7 @@ class WorkerActivity:
             "name": worker.hostname,
             "concurrency": getattr(worker.pool, "num_processes", None) or worker.concurrency,
             "busy": len(active),
+            ENFORCES: ["unique", "limits"],
             "running": running,
             "queues": {name: seen and seen[0] for name, seen in waits.items()},
             "completed": self._totals["completed"],

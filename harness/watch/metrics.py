@@ -8,12 +8,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 from wsgiref.simple_server import WSGIServer
 
 from prometheus_client import CollectorRegistry, make_asgi_app, make_wsgi_app, start_http_server
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 from sqlalchemy import text
@@ -30,7 +30,9 @@ from harness.store import counts
 from harness.store.activity import Activity
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, parse_receiver_name
 from harness.store.ordering import MAX_COUNTED
+from harness.watch import limit_metrics
 from harness.watch.counters import OTHERS
+from harness.watch.metric_spec import MetricSpec, Sample
 
 log = logging.getLogger("harness")
 
@@ -46,23 +48,6 @@ OPEN_STATUSES = ("pending_review", "replayed")
 MAX_HEARTBEAT_AGE = 60.0
 #: Maximum number of unknown consumers with their own label.
 MAX_UNKNOWN_CONSUMERS = 100
-
-
-@dataclass(frozen=True, slots=True)
-class MetricSpec:
-    """A metric definition. `part` is the table or queue source that it is read from."""
-
-    name: str
-    part: str
-    labels: tuple[str, ...]
-    text: str
-
-    def family(self) -> CounterMetricFamily | GaugeMetricFamily:
-        """Return an empty metric family."""
-        if self.name.endswith("_total"):
-            return CounterMetricFamily(self.name, self.text, labels=self.labels)
-        unit = "seconds" if self.name.endswith("_seconds") else ""
-        return GaugeMetricFamily(self.name, self.text, labels=self.labels, unit=unit)
 
 
 DEAD_LETTERS = MetricSpec(
@@ -174,11 +159,11 @@ FAILURES = MetricSpec(
 METRICS = (
     DEAD_LETTERS, SURFACED, OLDEST_DEAD_LETTER, INBOX, OLDEST_JOB, BLOCKED_KEYS, HEARTBEAT, WORKERS, FENCES,
     KEPT_FENCES, UNSEALED, UNSEALED_AGE, ALERTS, UNDELIVERED, QUEUE, SOURCE, SOURCE_AGE, SUCCESS, FAILURES,
+    *limit_metrics.METRICS,
 )  # fmt: skip
 PARTS = tuple(dict.fromkeys(spec.part for spec in METRICS if spec.part))
 #: The prefixes of alert subjects.
 KINDS = ("cause", "causes", "surfaced", "blocked", "inbox", "stuck", "retrying", "queue", "silent", "audit", "alerting")
-Sample = tuple[MetricSpec, tuple[str, ...], float]
 
 
 @dataclass
@@ -292,12 +277,13 @@ class Tables:
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
         #: Slowest last.
-        self.parts = {
+        self.parts: dict[str, Callable[[Session], Iterable[Sample]]] = {
             "presence": self._heartbeats,
             "processed_jobs": self._fences,
             "audit_log": self._unsealed,
             "order_places": self._blocked_keys,
             "alert_deliveries": self._undelivered,
+            limit_metrics.PART: partial(limit_metrics.read_samples, harness),
             "inbox": self._inbox,
             "dead_letters": self._dead_letters,
         }

@@ -25,7 +25,7 @@ from harness.runtime import Runtime
 from harness.watch import counters
 from harness.watch.counters import BUCKETS, Histogram, Key, WorkerCounts
 from harness.watch.health import Part, check_broker, check_database
-from harness.watch.metrics import MetricSpec
+from harness.watch.metric_spec import MetricSpec
 
 log = logging.getLogger("harness")
 

@@ -42,6 +42,7 @@ from harness.delivery.context import Call
 from harness.delivery.executor import Executor, wait_if_early
 from harness.delivery.progress import Reporter
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
+from harness.delivery.unique import screen_early
 from harness.jobs.options.option import warn_once
 from harness.jobs.task import JobTask
 from harness.observe import build_event
@@ -104,6 +105,8 @@ def run_job(current: CurrentDelivery | Failure, name: str, received: BrokerMessa
     if early and (waits := wait_if_early(harness.build_context(delivery, current.task.spec))):
         harness.report(build_event(delivery.arrival, waits))
         return _reply(waits, None, 0.0)
+    if current.task.spec.unique and not delivery.generation and (outcome := current.screen()):
+        return _reply(outcome, None, 0.0)
     return current.trace()
 
 
@@ -193,6 +196,16 @@ class CurrentDelivery:
         #: Whether a handler with `atomic=False` has ended by raising `Ignore`.
         self._ignored = False
         self._attempted: Completed | Failure | None = None
+
+    def screen(self) -> Outcome | None:
+        """Merge or store a unique job that has just arrived, before Celery reports it as started."""
+        context = self.harness.build_context(self.delivery, self.task.spec)
+        self.outcome = screen_early(context, self.request["args"], self.request["kwargs"])
+        self.delivery = context.delivery
+        if self.outcome is not None:
+            self.harness.report(build_event(self.delivery.arrival, self.outcome))
+            self.follow(Context(self.request))
+        return self.outcome
 
     def trace(self, attempted: Completed | Failure | None = None) -> Reply:
         """Run the delivery inside Celery's tracer.

@@ -27,6 +27,7 @@ from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps
 from harness.watch.watch import run_watch
 from harness.worker.forwarder import Forwarder
+from harness.worker.gate import build_gate
 from harness.worker.rejections import record_rejection
 
 log = logging.getLogger("harness")
@@ -49,7 +50,7 @@ def build_relay(harness: Runtime) -> Relay:
     """Build the relay for the harness's service."""
     settings, publisher = harness.settings, Publisher(harness.app)
     catalog, own_caps = Catalog(settings.schema_name, settings.service), cache(partial(get_caps, harness))
-    return Relay(
+    relay = Relay(
         harness.database,
         harness.store,
         settings.service,
@@ -70,6 +71,8 @@ def build_relay(harness: Runtime) -> Relay:
         forward=Forwarder(harness),
         dead_letter=partial(record_rejection, harness),
     )
+    relay.gate = build_gate(harness)
+    return relay
 
 
 def get_caps(harness: Runtime) -> dict[str, int | None]:

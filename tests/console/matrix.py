@@ -64,6 +64,9 @@ OTHERS: dict[tuple[str, str], tuple[set[Permission], str, Any]] = {
     ("POST", "/running/terminate"): ({VIEW, STEER}, "/running/terminate", {"job_id": "nobody", "note": "x"}),
     ("GET", "/tasks"): ({VIEW, PLATFORM}, "/tasks", None),
     ("POST", "/schedule/run"): ({VIEW, STEER, PLATFORM}, "/schedule/run", {"name": "nobody"}),
+    ("GET", "/limits"): ({VIEW, PAYLOAD, PLATFORM}, "/limits", None),
+    ("POST", "/limits/override"): ({VIEW, STEER, PLATFORM}, "/limits/override", {"name": "none", "note": "x"}),
+    ("POST", "/limits/reset"): ({VIEW, STEER, PLATFORM}, "/limits/reset", {"name": "none"}),
     ("GET", "/checks"): ({VIEW, PLATFORM}, "/checks", None),
     ("GET", "/metrics"): ({VIEW, PLATFORM}, "/metrics", None),
     ("GET", "/bulk"): ({VIEW}, "/bulk", None),
@@ -132,6 +135,8 @@ class Matrix:
         for (method, _), (needed, path, body) in OTHERS.items():
             got = self.ask(who, method, path, body)
             expected = self._expected(who, needed)
+            if expected == 200 and path.startswith("/limits") and who is not None and who.clearance < 3:
+                expected = 403  # keys quote arguments of any level
             if expected == 200 and path.startswith(("/jobs/", "/bulk/")):
                 expected = 404  # there is none
             if expected == 200 and path == "/tasks" and who is not None and who.clearance < 3:

@@ -36,6 +36,7 @@ GLOBEX = """
     UNION ALL SELECT to_jsonb(p) FROM core.pauses p WHERE name NOT LIKE '%acme'
     UNION ALL SELECT to_jsonb(o) FROM core.job_outcomes o WHERE task = 'ship'
     UNION ALL SELECT to_jsonb(action) FROM core.audit_log WHERE action = 'terminated'
+    UNION ALL SELECT to_jsonb(o) FROM core.limit_overrides o
     UNION ALL SELECT to_jsonb(state) FROM core.bulk_acts WHERE id = 1
     UNION ALL SELECT to_jsonb(muted_until) FROM core.causes WHERE muted_until IS NOT NULL
     ORDER BY 1"""
@@ -71,6 +72,7 @@ def build(start, place):
     status = {"run": "r", "name": "w", "completed": 0, "retried": 0, "busy": 2, "concurrency": 2, "queues": {}}
     with place.database.begin() as session:
         Activity("core").report(session, SERVICE, status | {"running": running})
+    place.run(f"INSERT INTO core.limit_overrides VALUES ('billing', 'pay:{CANARY}', 'root', '{CANARY}', 1)")
     count_causes(place.database, place.store, SERVICE)
     globex = member(console, "globex")
     assert globex.post("/causes/1", data={"act": "note", "reason": CANARY}).status_code == 303

@@ -110,6 +110,15 @@ def test_new_name_is_never_an_option_on_plain_class(read_new, caplog):
     assert "It belongs to Plain" in caplog.text
 
 
+def test_new_name_that_a_job_class_reads_stays_its_own(read_new, caplog):
+    class Auditing(JobTask):
+        def before_start(self, *args):
+            return getattr(self, "audited", False)
+
+    assert read_new(base=Auditing, audited=True) is False
+    assert "It belongs to Auditing" in caplog.text
+
+
 def test_near_miss_of_new_name_only_warns(read_new, caplog):
     assert read_new(audit=True) is False
     assert "did you mean audited=" in caplog.text

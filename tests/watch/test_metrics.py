@@ -18,6 +18,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as read_text
 from sqlalchemy.orm import Session
 
+from harness import Limit
 from harness.app import Harness
 from harness.core.failure import Reason
 from harness.sources.dead_letter_queues import DeadLetterQueue
@@ -265,7 +266,12 @@ def test_reference_lists_every_scraped_metric(place: Place, make: Make) -> None:
     page = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8").partition("## Worker metrics")[0]
     rows = re.findall(r"^\| `(\w+)` \| (.*?) \|", page, re.M)
     documented = {name: set(re.findall(r"`(\w+)`", labels)) for name, labels in rows}
-    assert documented == {name: set(labels) for name, labels, _ in Scrape(make(place.url)).samples}
+    service = make(place.url)
+
+    @service.harness.job(name="index", shared=False, unique="{doc_id}", limits=[Limit("indexing", concurrency=1)])
+    def index(doc_id: int) -> None: ...
+
+    assert documented == {name: set(labels) for name, labels, _ in Scrape(service).samples}
 
 
 def test_command_prints_the_metrics(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:

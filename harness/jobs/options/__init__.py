@@ -17,6 +17,7 @@ from harness.jobs.options.deduplication import CONSUMER, REMEMBER
 from harness.jobs.options.dispatch import MAX_IN_FLIGHT, ON_DEAD
 from harness.jobs.options.effects import CLAIM_MARGIN, EFFECTS, UNKNOWN
 from harness.jobs.options.expiry import ON_EXPIRED
+from harness.jobs.options.limits import LIMITS
 from harness.jobs.options.lock import LOCK
 from harness.jobs.options.messages import apply_job_options, describe_invalid_option
 from harness.jobs.options.option import Definition, Option
@@ -25,6 +26,7 @@ from harness.jobs.options.retries import PERMANENT, POLICY, RETRY
 from harness.jobs.options.status import STATUS
 from harness.jobs.options.time_limits import SOFT_TIME_LIMIT, TIME_LIMIT
 from harness.jobs.options.together import TOGETHER
+from harness.jobs.options.unique import UNIQUE
 from harness.jobs.options.values import printable
 from harness.jobs.transactions import build_spec_fields
 
@@ -61,6 +63,8 @@ OPTIONS: tuple[Option, ...] = (
     MAX_IN_FLIGHT,
     STATUS,
     LOCK,
+    UNIQUE,
+    LIMITS,
     DEFER_COMMITS,
     SEND_ON_COMMIT,
     INJECT_INTO_CALL,

@@ -7,12 +7,16 @@ from string import Formatter
 from typing import Any
 
 from harness.core.errors import UsageError
-from harness.core.validation import Signature
+from harness.core.text import safe_str
+from harness.core.validation import Arguments, Signature
+from harness.delivery.unique import BuildKey
 
 #: Returns a name from a job's validated `(args, kwargs)`.
 KeyFunction = Callable[[tuple[Any, ...], dict[str, Any]], str | None]
 
 EXPECTED = 'a template such as "account:{account_id}" or a function'
+#: The end of a default `repr`.
+_ADDRESS = re.compile(r" at 0x[0-9a-f]{6,}>")
 
 
 def list_parameters(key: Any) -> list[str]:
@@ -24,23 +28,56 @@ def list_parameters(key: Any) -> list[str]:
 
 def build_key_function(key: Any, signature: Signature, job: str, option: str) -> KeyFunction:
     """Return a function that builds the name. Raises UsageError if `key` does not suit the job's parameters."""
+    build = _compile(key, [*signature.sent.parameters], job, option)
+    return lambda args, kwargs: build(signature.by_name(args, kwargs))
+
+
+def build_tenant_key(key: Any, signature: Signature, job: str, option: str) -> BuildKey:
+    """Like `build_key_function`, for a key that may also use `tenant` and whose errors are never retried."""
+    parameters = [*signature.sent.parameters]
+    build = _compile(key, [*dict.fromkeys((*parameters, "tenant"))], job, option)
+
+    def build_key(arguments: Arguments, tenant: str | None) -> str | None:
+        try:
+            name = build({"tenant": tenant} | signature.by_name(*arguments))
+        except Exception as error:
+            raise UsageError(
+                f"{job}: {option}= cannot be built from this job's arguments: {type(error).__name__}: "
+                f"{safe_str(error)}. Correct the key or the arguments, then replay the job."
+            ) from error
+        if name is not None and _ADDRESS.search(name) and not _ADDRESS.search(_list_strings(arguments)):
+            raise UsageError(
+                f"{job}: {option}= contains the address of an object, so no two jobs would have the same key. Build it "
+                'from an ID, as in "{order.id}".'
+            )
+        return name
+
+    return build_key
+
+
+def _list_strings(arguments: Arguments) -> str:
+    return " ".join(value for value in (*arguments[0], *arguments[1].values()) if isinstance(value, str))
+
+
+def _compile(key: Any, known: list[str], job: str, option: str) -> Callable[[dict[str, Any]], str | None]:
     try:
         needed = list_parameters(key)
     except (TypeError, ValueError):
         raise UsageError(f"{job}: {option} must be {EXPECTED}, got {key!r}.") from None
-    if unknown := [name for name in needed if name not in signature.sent.parameters]:
-        known = ", ".join(signature.sent.parameters) or "none"
-        raise UsageError(f"{job}: {option}= uses {unknown[0]!r}, which is not one of its parameters ({known}).")
+    if unknown := [name for name in needed if name not in known]:
+        listed = ", ".join(known) or "none"
+        raise UsageError(f"{job}: {option}= uses {unknown[0]!r}, which is not one of its parameters ({listed}).")
+    if inspect.iscoroutinefunction(key):
+        raise UsageError(f"{job}: {option}= cannot be an async function. Build it from the arguments alone.")
     function, accepted = key.format if isinstance(key, str) else key, None
     if callable(key) and not any(one.kind is one.VAR_KEYWORD for one in inspect.signature(key).parameters.values()):
         accepted = {one.name for one in _get_named(key)}
 
-    def get_name(args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
-        arguments = signature.by_name(args, kwargs)
+    def build(arguments: dict[str, Any]) -> str | None:
         name = function(**{key: value for key, value in arguments.items() if accepted is None or key in accepted})
         return None if name is None else str(name)
 
-    return get_name
+    return build
 
 
 def is_key_of(key: Any, signature: Signature) -> bool:

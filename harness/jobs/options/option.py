@@ -1,10 +1,12 @@
 """`Option`, the declaration of one job option, and `Definition`, the job that it is checked against."""
 
+import dis
 import functools
 import inspect
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import pairwise
 from types import CodeType
 from typing import Any
 
@@ -137,6 +139,7 @@ class NewOption(Option):
                 self._warn_ignored(cls, value, f"To use the job option, pass {self.expected}.")
             return UNSET
         owner = next((one for one in owners if one in plain and not _is_method(one, self.name)), None)
+        owner = owner or next((one for one in cls.__mro__[1:] if _reads_attribute(one, self.name)), None)
         if owner is not None and not _is_harness_object(value):
             advice = f"It belongs to {owner.__name__}. To use the job option, rename that class's attribute."
             self._warn_ignored(cls, value, advice)
@@ -165,19 +168,31 @@ def get_declared(owner: Any, name: str) -> Any:
 
 def is_mentioned(job: type[Task], name: str) -> bool:
     """Return whether a method of the application's task classes refers to an attribute of this name."""
-    for owner in job.__mro__:
-        if owner.__module__.partition(".")[0] in ("builtins", "celery", "harness"):
-            continue
-        for member in vars(owner).values():
-            function = member.fget if isinstance(member, property) else member
-            if inspect.isfunction(function) and name in _list_names(function.__code__):
-                return True
-    return False
+    return any(name in _list_names(code) for owner in job.__mro__ for code in _list_methods(owner))
 
 
 @functools.cache
 def warn_once(message: str) -> None:
     logging.getLogger("harness").warning("%s", message)
+
+
+def _list_methods(owner: type) -> Iterator[CodeType]:
+    if owner.__module__.partition(".")[0] not in ("builtins", "celery", "harness"):
+        for member in vars(owner).values():
+            function = member.fget if isinstance(member, property) else member
+            if inspect.isfunction(function):
+                yield getattr(inspect.unwrap(function), "__code__", function.__code__)
+
+
+def _reads_attribute(owner: type, name: str) -> bool:
+    """Return whether a method of `owner` has `self.name` or `getattr(self, "name")`."""
+    for code in _list_methods(owner):
+        for load, use in pairwise(dis.get_instructions(code) if name in (*code.co_names, *code.co_consts) else ()):
+            loaded = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval
+            is_self = load.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and loaded == "self"
+            if is_self and use.opname in ("LOAD_ATTR", "LOAD_CONST") and use.argval == name:
+                return True
+    return False
 
 
 def _list_names(code: CodeType) -> Iterator[Any]:

@@ -1,0 +1,24 @@
+"""Checks that unique jobs and limits can be enforced: by the schema, and by every worker and relay."""
+
+from collections.abc import Iterator
+
+from harness.checks.facts import Facts
+from harness.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
+from harness.store.releases import UPGRADE_ORDER
+
+
+@check(
+    "`unique=` and `limits=` of a job, the releases of running workers and relays",
+    Diagnosis(
+        Severity.broken,
+        means="An older worker runs these jobs without merging them or obeying their limits, and an older relay does "
+        "not wake those that wait.",
+        do=UPGRADE_ORDER,
+    ),
+    start=AtStartup.logs,
+    part="database",
+)
+def older_workers(facts: Facts) -> Iterator[Observation]:
+    jobs = [task.name for task in facts.jobs() if task.spec.unique or task.spec.limits]
+    if jobs and facts.server.outdated:
+        yield f"{jobs[0]} has unique= or limits=, but an older release runs as {', '.join(facts.server.outdated[:5])}."

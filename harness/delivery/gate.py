@@ -1,0 +1,187 @@
+"""The relay's part in unique jobs and limits: keep jobs that could only wait out of the broker, and pace rates.
+
+Workers decide again, so a row that is published anyway only costs time.
+"""
+
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
+from functools import cached_property
+from typing import NamedTuple
+
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.limits import Limit
+from harness.core.validation import Arguments
+from harness.db.database import Database
+from harness.db.direct import DirectSql
+from harness.db.errors import is_lock_timeout
+from harness.delivery.limits import LimitsStep, find_allowances, pace
+from harness.delivery.types import JobSpec
+from harness.delivery.unique import UniqueStep, build_send, merge_waiting
+from harness.store.inbox import InboxRow
+from harness.store.locks import try_lock
+from harness.store.releases import UPGRADE_ORDER, find_outdated
+from harness.store.store import Store
+
+log = logging.getLogger("harness")
+
+#: Seconds between passes over the rates that jobs wait for, and the names per pass.
+PACE_EVERY, PACE_NAMES = 0.5, 2000
+#: Seconds between checks for workers and relays of older releases.
+CHECK_EVERY = 30.0
+#: Milliseconds for which the relay waits for a lock here.
+LOCK_WAIT_MS = 250
+
+
+class Content(NamedTuple):
+    """A decoded message. `is_plain`: it has no callbacks and no expiry, which only a worker can deal with."""
+
+    arguments: Arguments
+    sent_at: datetime | None
+    is_plain: bool
+
+
+class _Job(NamedTuple):
+    row: InboxRow
+    spec: JobSpec
+    content: Content
+
+
+class Gate:
+    """Acts on one service's rows between their lease and their publication.
+
+    Args:
+        load_specs: Returns the service's jobs by task name. Called on first use.
+        read: Decodes a row's message. It may raise anything.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        store: Store,
+        service: str,
+        load_specs: Callable[[], Mapping[str, JobSpec]],
+        read: Callable[[InboxRow], Content],
+    ) -> None:
+        self.database, self.store, self._load_specs, self.read = database, store, load_specs, read
+        self.service = service
+        self._next_pass, self._next_check, self._last_name = 0.0, 0.0, ""
+
+    @cached_property
+    def specs(self) -> dict[str, JobSpec]:
+        return {task: spec for task, spec in self._load_specs().items() if spec.unique or spec.limits}
+
+    @cached_property
+    def limits(self) -> dict[str, Limit]:
+        return {limit.name: limit for spec in self.specs.values() for limit in spec.limits}
+
+    def divert(self, rows: Sequence[InboxRow]) -> list[InboxRow]:
+        """Merge leased rows, or add them to a limit's line. Return those that are still to be published."""
+        jobs = [job for row in rows if row.task in self.specs and (job := self._decode(row))]
+        diverted: set[tuple[str, str]] = set()
+        try:
+            self._merge([job for job in jobs if job.spec.unique and job.content.is_plain], diverted)
+            self._line_up([job for job in jobs if not job.spec.unique], diverted)
+        except DBAPIError as error:
+            if not is_lock_timeout(error):
+                log.warning("relay: leaving unique jobs and limits to the workers: %s", error.orig)
+        return [row for row in rows if row.key not in diverted]
+
+    def _decode(self, row: InboxRow) -> _Job | None:
+        """Return the job of a row that no worker has seen, unless a worker will have to reject it."""
+        spec = self.specs[row.task]
+        if row.generation or row.dispatches > 1 or row.sequence is not None or row.consumer != spec.consumer:
+            return None
+        with suppress(Exception):
+            content = self.read(row)
+            return _Job(row, spec, content._replace(arguments=spec.signature.validate(*content.arguments)))
+        return None
+
+    def _merge(self, jobs: Sequence[_Job], diverted: set[tuple[str, str]]) -> None:
+        store, names = self.store, dict[str, str]()
+        for spec in {job.spec.task: job.spec for job in jobs}.values():
+            sends = [
+                build_send(job.row.key, name, job.content.sent_at or job.row.created_at)
+                for job in jobs
+                if job.spec is spec
+                for name in _get_unique_name(job)
+            ]
+            with self.database.begin("register_unique") as session:
+                if not store.unique.exists(session):
+                    return
+                store.fence.set_lock_timeout(session, LOCK_WAIT_MS)
+                store.unique.register_unsent(session, spec.service, sends, spec.remember)
+                crowded = store.unique.find_crowded(session, spec.service, {send.name for send in sends})
+            names |= dict.fromkeys(crowded, spec.consumer)
+        for name, consumer in names.items():
+            with self.database.begin("merge_unique") as session:
+                store.fence.set_lock_timeout(session, LOCK_WAIT_MS)
+                is_free = try_lock(DirectSql.of(session), f"{self.service}/{name}").taken
+                group = merge_waiting(session, store, self.service, name, "relay") if is_free else None
+            diverted.update((job_id, consumer) for job_id in (group.merged if group else ()))
+
+    def _line_up(self, jobs: Sequence[_Job], diverted: set[tuple[str, str]]) -> None:
+        """Set aside the jobs that others are waiting ahead of, and those of which a batch has more than can start."""
+        if not (wanted := [(job.row, rooms) for job in jobs if (rooms := _list_rooms(job))]):
+            return
+        store, published, places = self.store, Counter[str](), dict[int, str]()
+        with self.database.begin("line_up") as session:
+            if not store.limits.exists(session):
+                return
+            lines = store.limits.find_lines(session, self.service, {name for _, rooms in wanted for name in rooms})
+            for row, rooms in wanted:
+                if full := [name for name, room in rooms.items() if name in lines or published[name] >= room]:
+                    places[row.id] = full[0]
+                else:
+                    published.update(rooms.keys())
+            parked = store.waiters.park_unsent(DirectSql.of(session), places) if places else set()
+        diverted.update(row.key for row, _ in wanted if row.id in parked)
+
+    def step(self, *, has_rates: bool) -> None:
+        """Give start times to the jobs that wait for a rate, if a pass is due. Raises DatabaseUnavailable.
+
+        `has_rates` says that some do, which matters if their limits are defined in modules that the relay lacks.
+        """
+        if not (has_rates or self.specs) or (now := time.monotonic()) < self._next_pass:
+            return
+        self._next_pass, store = now + PACE_EVERY, self.store
+        with self.database.begin("pace") as session:
+            if not store.limits.exists(session):
+                return
+            if self.specs and now >= self._next_check:
+                self._next_check = now + CHECK_EVERY
+                self._warn_of_older_releases(session)
+            names = store.waiters.list_names(DirectSql.of(session), self.service, self._last_name, PACE_NAMES)
+            self._last_name = next(reversed(names)) if len(names) == PACE_NAMES else ""
+            if allowances := find_allowances(names, self.limits):
+                pace(session, store, self.service, allowances)
+
+    def _warn_of_older_releases(self, session: Session) -> None:
+        if outdated := find_outdated(session, self.store.schema, self.service):
+            message = "An older release, which ignores unique= and limits=, runs as %s. %s"
+            log.error(message, ", ".join(outdated[:5]), UPGRADE_ORDER)
+
+
+def _get_unique_name(job: _Job) -> Iterator[str]:
+    with suppress(Exception):
+        for step in job.spec.steps:
+            if isinstance(step, UniqueStep) and (name := step.get_name(job.row, job.content.arguments)):
+                yield name
+
+
+def _list_rooms(job: _Job) -> dict[str, float]:
+    """Map the names that a job may have to wait for to the number of jobs that could start within about a second."""
+    rooms: dict[str, float] = {}
+    with suppress(Exception):
+        step = next(step for step in job.spec.steps if isinstance(step, LimitsStep))
+        for key in step.list_keys(job.content.arguments, job.row.tenant):
+            allowance = key.limit.allowance
+            rooms[key.slot] = allowance.concurrency or math.inf
+            rooms[key.rate] = (allowance.burst or 1) + 1 / allowance.spacing if allowance.spacing else math.inf
+    return rooms

@@ -1,0 +1,222 @@
+"""The steps of a unique job: merge it with the waiting jobs of its key, then hold the key while it runs.
+
+A job does not start on its first delivery. It is stored and sent to the back of its queue, so that the messages which
+piled up behind it are merged first. Steady traffic could repeat that forever. So when the message of a merged job comes
+round, the key has had its turn, and a little later the next delivery starts at once.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.admission import Step, admit
+from harness.core.errors import HarnessError, UsageError
+from harness.core.failure import Failure, Kind
+from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
+from harness.core.text import uuid7_time
+from harness.core.unique import Unique
+from harness.core.validation import Arguments
+from harness.db.direct import DirectSql
+from harness.delivery import leases
+from harness.delivery.context import Context, Held, NotOwner, Result, Rollback, Wait
+from harness.delivery.protocol import check_age, settle, take_ownership
+from harness.delivery.steps import OptionStep
+from harness.delivery.verdict import defer
+from harness.store.fence import FenceState, Key
+from harness.store.holders import build_name
+from harness.store.inbox import Arrival, InboxRow
+from harness.store.locks import take_lock
+from harness.store.store import Store
+from harness.store.unique import UNIQUE, Group, Send
+
+#: Returns a job's key from its validated arguments and its tenant, or None if the job is exempt. Raises UsageError.
+BuildKey = Callable[[Arguments, str | None], str | None]
+#: Seconds to wait for another delivery of the key that is just being decided.
+RETRY_DELAY = 0.1
+#: Seconds after which a key has had its turn even if no message came round, as when the relay has a backlog.
+LATEST_TURN = 30.0
+
+NO_CALLBACKS = (
+    "{task} has unique=, so it cannot have callbacks or be part of a chord: they would be lost when it is merged. Send "
+    "the next task from its handler, or remove unique=."
+)
+NO_ORDERING = (
+    "{task} has unique=, so it cannot have an ordering key: merging would reorder its jobs. Jobs with the same unique "
+    "key already run one at a time. Remove one of them."
+)
+
+
+@dataclass(frozen=True)
+class UniqueStep(OptionStep):
+    """What `unique=` adds to the executor."""
+
+    unique: Unique
+    build_key: BuildKey
+
+    def get_name(self, job: Arrival | InboxRow, arguments: Arguments) -> str | None:
+        """Return the name that a run of the job holds."""
+        if (key := self.build_key(arguments, job.tenant)) is None:
+            return None
+        # Quoting keeps a tenant and a key that contain the separator apart.
+        tenant = "" if job.tenant is None else f" of {job.tenant!r}"
+        return build_name(UNIQUE, f"{job.consumer.removeprefix(f'{job.service}/')}{tenant}: {key}")
+
+    def screen(self, context: Context, arguments: Arguments) -> Result | None:
+        delivery = context.delivery
+        if (name := self.get_name(delivery.arrival, arguments)) is None:
+            return None
+        if delivery.has_callbacks or delivery.ordered is not None:
+            raise UsageError(
+                (NO_CALLBACKS if delivery.has_callbacks else NO_ORDERING).format(task=delivery.arrival.task)
+            )
+        result: Result | None = None
+        with context.begin("screen_unique") as session:
+            context.store.unique.require(session)
+            held = take_ownership(context, DirectSql.of(session), FenceState.WAITING)
+            if not isinstance(held, Held):
+                result = NotOwner()
+                raise Rollback
+            if held.checkpoint is None and (result := check_age(context, DirectSql.of(session), held.row)):
+                raise Rollback  # an expired job must not displace another
+            screening = _Screening(self.unique, context, session, name, held.row)
+            result = screening.decide()
+        if isinstance(result, NotOwner):
+            self._note_turn(context, name)
+        elif result is None and not delivery.relayed:
+            context.delivery = delivery.after_count(screening.row.generation)
+        return result
+
+    def _note_turn(self, context: Context, name: str) -> None:
+        store, service = context.store, context.delivery.arrival.service
+        with context.begin("unique_turn") as session:
+            lock_key(session, service, name)
+            if store.unique.find_running(session, service, name, context.claim) is None:
+                store.unique.set_turn(session, service, name, 0.0)
+
+    def acquire(self, context: Context, arguments: Arguments, session: Session) -> Result | None:
+        if (name := self.get_name(context.delivery.arrival, arguments)) is None:
+            return None
+        if not leases.take(context, session, name):
+            return Wait(name)
+        context.store.unique.start(session, context.delivery.key)
+        return None
+
+    def after_outcome(self, context: Context, outcome: Outcome) -> None:
+        if context.names and not isinstance(outcome, Deferred | Stale):
+            with context.begin("unique_finished") as session:
+                DirectSql.of(session).first_row("SELECT set_config('synchronous_commit', 'off', true)", {})
+                context.store.unique.forget(session, context.delivery.key)
+
+
+class _Screening:
+    """Decides, in a transaction that holds a job's fence, whether the job is merged, waits or may start."""
+
+    def __init__(self, unique: Unique, context: Context, session: Session, name: str, row: InboxRow | None) -> None:
+        self.unique, self.context, self.session, self.name = unique, context, session, name
+        self.store, self.key, self.service = context.store, context.delivery.key, context.delivery.arrival.service
+        self._sent_at = context.delivery.sent_at or (row.created_at if row else None)
+        if row is None:
+            defer(context, session, None, 0.0, 0, [])
+        self.row = row or self._read_row()
+
+    def decide(self) -> Outcome | None:
+        jobs, session = self.store.unique, self.session
+        lock_key(session, self.service, self.name)
+        is_new = jobs.register(session, self.service, build_send(self.key, self.name, self._sent_at))
+        running = jobs.find_running(session, self.service, self.name, self.context.claim)
+        if running not in (None, self.key.job_id) and is_new and self._may_skip():
+            jobs.skip(session, self.key, str(running))
+            return Stale()
+        group = merge_waiting(session, self.store, self.service, self.name, self.context.delivery.worker)
+        if group is None or self.key.job_id not in (group.survivor, *group.merged):
+            return None if running is None else self._wait("Unique", "an earlier run holds its key")
+        if group.survivor != self.key.job_id:
+            return Stale()
+        if group.merged:
+            self.row = self._read_row()
+        if running is not None:
+            jobs.set_turn(session, self.service, self.name, None)
+        return self._schedule(group, is_new=is_new, is_held=running is not None)
+
+    def _schedule(self, group: Group, *, is_new: bool, is_held: bool) -> Deferred | None:
+        if is_new and (delay := self.unique.get_delay(group.since_first, group.since_last)):
+            return self._wait("Debounced", "waits until its key is quiet", delay)
+        if is_held:
+            return self._wait("Unique", "another job of its key is running")
+        if not group.is_complete:
+            return self._wait("Unique", "another job of its key is being decided", RETRY_DELAY)
+        if is_new and not group.is_overdue:
+            deferred = self._wait("Unique", "goes behind the other messages of its key")
+            self.store.unique.set_turn(self.session, self.service, self.name, LATEST_TURN)
+            self.store.waiters.wake(DirectSql.of(self.session), self.service, {self.name: 1}, most=1)
+            return deferred
+        if not self.context.delivery.relayed:
+            lease = self.context.limits.recount_lease
+            self.store.inbox.count_delivery(self.session, self.key, self.row.generation, lease=lease)
+        return None
+
+    def _may_skip(self) -> bool:
+        """A replay, or a job that has begun its work, waits instead."""
+        row = self.row
+        return self.unique.while_running == "skip" and row.letter_id is None and not row.attempts
+
+    def _wait(self, kind: str, message: str, delay: float | None = None) -> Deferred:
+        row, sql = self.row, DirectSql.of(self.session)
+        self.store.inbox.defer(self.session, row.id, delay=delay or 0.0, attempts=row.attempts, failures=row.failures)
+        self.store.waiters.park(sql, self.key, self.name, delay, max(row.deliveries - 1, 0))
+        return Deferred(0, delay or 0.0, Failure(Kind.retry_later, kind, message), False)
+
+    def _read_row(self) -> InboxRow:
+        row = self.store.inbox.find(self.session, self.key)
+        assert row is not None, "the transaction holds the fence"
+        return row
+
+
+def screen_early(context: Context, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outcome | None:
+    """Screen the usual delivery of a unique job. None leaves it to `Executor`."""
+    spec = context.spec
+    if spec is None or admit(context.delivery.get_ticket(spec)).step is not Step.RUN:
+        return None
+    step = next(step for step in spec.steps if isinstance(step, UniqueStep))
+    try:
+        result = step.screen(context, spec.signature.validate(args, kwargs))
+        result = settle(context) if isinstance(result, NotOwner) else result
+    except (HarnessError, DBAPIError):
+        return None
+    is_merged = isinstance(result, Duplicate) and result.result is None
+    return (
+        result
+        if isinstance(result, Outcome) and (is_merged or result == Stale() or isinstance(result, Deferred))
+        else None
+    )
+
+
+def build_send(key: Key, name: str, sent_at: datetime | None) -> Send:
+    """Describe a job for `UniqueJobs`. Generated IDs order the jobs that one process sent in the same millisecond."""
+    tiebreak = "~" if sent_at is None else key.job_id if uuid7_time(key.job_id) else ""
+    return Send(key.consumer, key.job_id, name, sent_at, tiebreak)
+
+
+def lock_key(session: Session, service: str, name: str) -> None:
+    """Take the advisory lock under which a key's jobs are merged and started."""
+    take_lock(DirectSql.of(session), f"{service}/{name}", 0)
+
+
+def merge_waiting(session: Session, store: Store, service: str, name: str, actor: str) -> Group | None:
+    """Merge the waiting jobs of a locked key into the newest. Return None if it has none."""
+    rows, is_complete = store.unique.lock_waiting(session, service, name)
+    if not rows:
+        return None
+    *older, newest = rows
+    merged: Sequence[str] = [row.job_id for row in older]
+    if merged:
+        store.unique.merge(session, Key(newest.job_id, newest.consumer), merged)
+    for row in older:
+        if row.letter_id is not None:
+            store.dead_letters.resolve(session, Key(row.job_id, row.consumer), actor or "harness")
+    is_overdue, since_first = any(row.is_overdue for row in rows), max(row.since_first for row in rows)
+    return Group(newest.job_id, [*merged], is_complete, is_overdue, since_first, newest.since_last)

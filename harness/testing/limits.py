@@ -1,0 +1,73 @@
+"""Simulate what the passage of time and other workers do to unique jobs and limits."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+from sqlalchemy import DateTime, func, select, update
+from sqlalchemy.orm import Session
+
+from harness.core.errors import UsageError
+from harness.core.limits import Allowance, Limit
+from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
+from harness.core.validation import Arguments
+from harness.db.direct import DirectSql
+from harness.delivery import leases
+from harness.delivery.context import Context, Wait
+from harness.delivery.limits import LimitsStep, find_allowances
+from harness.delivery.types import JobSpec
+from harness.delivery.unique import UniqueStep
+from harness.store.fence import Key
+from harness.store.holders import RATE
+from harness.store.inbox import seconds
+from harness.store.store import Store
+from harness.store.tables import WAITS_FOR
+
+
+def find_next_start(
+    session: Session, store: Store, service: str, limits: Mapping[str, Limit]
+) -> tuple[Key, float] | None:
+    """Return the next job that a rate permits and the seconds until it does, or None if no job waits for one."""
+    t, starts = store.inbox.table, []
+    mine = (t.c.service == service, t.c.xid == func.pg_current_xact_id())
+    line = select(t.c.job_id, t.c.consumer, t.c.relay_error).order_by(t.c.created_at, t.c.id)
+    heads: dict[str, Key] = {}
+    for job_id, consumer, reason in session.execute(line.where(*mine, t.c.relay_error.like(f"{WAITS_FOR}{RATE}:%"))):
+        heads.setdefault(reason.removeprefix(WAITS_FOR), Key(job_id, consumer))
+    for name, allowance in find_allowances(heads, limits).items():
+        state = store.limits.frozen.read(DirectSql.of(session), service, name, None)
+        starts.append(
+            (heads[f"{RATE}:{name}"], state.meter.get_wait((allowance or Allowance()).overridden_by(state.override)))
+        )
+    return min(starts, key=lambda start: start[1], default=None)
+
+
+def advance(session: Session, store: Store, service: str, duration: float) -> None:
+    """Backdate the service's rates, holds and unique jobs by `duration` seconds."""
+    for table in (store.limits.table, store.unique.table) if store.limits.exists(session) else ():
+        times = [column for column in table.c if isinstance(column.type, DateTime) and column.name != "sent_at"]
+        values = {column.name: column - seconds(duration) for column in times}
+        session.execute(update(table).where(table.c.service == service).values(values))
+
+
+def is_attempt(spec: JobSpec, outcome: Outcome) -> bool:
+    """Return False for a delivery that only made a job wait for its key or limit, or found that it was merged."""
+    if isinstance(outcome, Deferred):
+        return bool(outcome.attempt) or not (spec.unique or spec.limits)
+    return spec.unique is None or not isinstance(outcome, Stale | Duplicate)
+
+
+@contextmanager
+def occupy(context: Context, arguments: Arguments) -> Iterator[None]:
+    """Hold a job's unique key and limits inside the block. Raises UsageError if the job could not start."""
+    assert context.spec is not None
+    steps = [step for step in context.spec.steps if isinstance(step, UniqueStep | LimitsStep)]
+    if not steps:
+        raise UsageError(f"{context.spec.task} has neither unique= nor limits=, so a run of it holds nothing.")
+    with context.begin("acquire") as session:
+        for step in steps:
+            if isinstance(wait := step.acquire(context, arguments, session), Wait):
+                raise UsageError(f"{context.spec.task} cannot be running: it would have to wait for {wait.name}.")
+    try:
+        yield
+    finally:
+        leases.release(context)

@@ -1,0 +1,1 @@
+"""`make limits`: unique jobs and limits on real workers."""

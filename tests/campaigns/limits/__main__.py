@@ -1,0 +1,78 @@
+"""`make limits`: run unique jobs and limits on three workers, under kills and a restart of PostgreSQL.
+
+Exits with 0 if every target is met. Otherwise exits with 1 and keeps the workers' logs.
+"""
+
+import argparse
+import random
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.campaigns.limits import measures
+from tests.campaigns.limits.cluster import Cluster
+from tests.campaigns.limits.measures import Measure
+from tests.campaigns.limits.plan import SHORT, SLOTS, Plan
+from tests.rigs.servers import Databases, Servers, end_on_sigterm, rabbitmq_missing
+
+PARTS = ("merging", "use", "backlog", "kill", "faults", "throughput")
+
+
+def measure(servers: Servers, broker: str, folder: Path, options: argparse.Namespace) -> Iterator[Measure]:
+    plan, postgres = SHORT if options.short else Plan(), servers.own_postgres()
+    url = servers.redis_url() if broker == "redis" else servers.rabbitmq_url()
+    cluster = Cluster(Databases(postgres.url).make(), url, folder, worker_prefetch_multiplier=4)
+
+    def restart() -> None:
+        postgres.kill()
+        postgres.start()
+
+    parts = {
+        "merging": lambda: (measures.runs_after_sends(cluster, f"index{kind}") for kind in measures.KINDS),
+        "use": lambda: measures.use_under_backlog(cluster, plan),
+        "backlog": lambda: measures.start_behind_backlog(cluster, plan),
+        "kill": lambda: (measures.freed_after_kill(cluster, *job) for job in (("index", 1), ("build", SLOTS))),
+        "faults": lambda: measures.under_faults(cluster, plan, options.seed, restart),
+        "throughput": lambda: measures.throughput(cluster, plan),
+    }
+    try:
+        for part in options.only or PARTS:
+            cluster.start()
+            yield from parts[part]()
+    finally:
+        cluster.close()
+        servers.discard(postgres)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.limits", description=__doc__)
+    parser.add_argument("--broker", choices=("redis", "rabbitmq"), action="append", help="(default: both)")
+    parser.add_argument("--only", choices=PARTS, action="append", help="(default: all)")
+    parser.add_argument("--short", action="store_true", help="use small sizes")
+    parser.add_argument("--seed", type=int, default=random.randrange(1_000_000), help="(default: chosen and printed)")
+    options = parser.parse_args()
+    end_on_sigterm()
+    brokers = options.broker or ["redis", "rabbitmq"]
+    if "rabbitmq" in brokers and (missing := rabbitmq_missing()):
+        print(f"limits: {missing}; or --broker redis", file=sys.stderr)
+        return 1
+    folder, servers, missed = Path(tempfile.mkdtemp(prefix="limits-")), Servers(), 0
+    try:
+        for broker in brokers:
+            print(f"{broker}, --seed {options.seed}", flush=True)
+            (folder / broker).mkdir()
+            for found in measure(servers, broker, folder / broker, options):
+                print(f"  {found.name:<72}{found.value:>9.4g}{'' if found.is_met else '  MISSED'}", flush=True)
+                missed += not found.is_met
+    finally:
+        servers.close()
+    print(f"limits: {missed} targets missed; logs: {folder}" if missed else "limits: all targets met")
+    if not missed:
+        shutil.rmtree(folder)
+    return 1 if missed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

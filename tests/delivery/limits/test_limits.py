@@ -1,0 +1,125 @@
+"""Limits on both kinds of job, through the pytest plugin."""
+
+import pytest
+import tenacity
+
+from harness import Limit, Policy, RetryLater
+from harness.core.outcome import Completed, Dead
+
+BUILDS = Limit("builds", key="{org}", concurrency=2)
+API = Limit("api", key="{org}", rate="6/m", burst=2)
+
+
+@pytest.fixture(params=[True, False], ids=["atomic", "non-atomic"])
+def define(request, harness):
+    """Return a function that defines a job. Its runs are recorded in `runs`, and `act` is called in each."""
+
+    def define(*limits, name="build", act=lambda number: None, **options):
+        @harness.job(name=name, shared=False, limits=limits, atomic=request.param, **options)
+        def build(org: str, number: int = 0) -> None:
+            runs.append((org, number))
+            act(number)
+
+        runs = build.runs = []
+        return build
+
+    return define
+
+
+def test_full_limit_holds_only_its_own_key_and_uses_no_attempt(define, harness_jobs):
+    build, deploy = define(BUILDS), define(BUILDS, name="deploy")
+    with harness_jobs.running(build, "acme"), harness_jobs.running(deploy, "acme"):
+        for number in range(3):
+            build.delay("acme", number)
+        build.delay("globex")
+        harness_jobs.drain()
+        assert build.runs == [("globex", 0)]
+    assert [ran.outcome for ran in harness_jobs.advance(0)] == [Completed(attempt=1)] * 3
+
+
+def test_job_takes_all_its_limits_or_none(define, harness_jobs):
+    first, last = Limit("a", concurrency=1, rate="1/h"), Limit("z", concurrency=1)
+    both, only_first, only_last = define(first, last), define(first, name="first"), define(last, name="last")
+    with harness_jobs.running(only_last, "acme"):
+        both.delay("acme")
+        assert harness_jobs.drain() == []
+        assert harness_jobs.run(only_first, "acme") == Completed()
+    assert harness_jobs.advance(3599) == []
+    assert len(harness_jobs.advance(1)) == 1
+
+
+def test_rate_permits_a_burst_and_then_spaces_starts_in_order(define, harness_jobs):
+    sync = define(API)
+    for number in range(5):
+        sync.delay("acme", number)
+    assert [len(harness_jobs.advance(seconds)) for seconds in (0, 9, 1, 10, 10)] == [2, 0, 1, 1, 1]
+    assert [number for _, number in sync.runs] == [0, 1, 2, 3, 4]
+
+
+def test_failed_attempts_are_charged(define, harness_jobs):
+    def fail(number):
+        raise ConnectionError
+
+    at_once = Policy(stop=tenacity.stop_after_attempt(5), wait=tenacity.wait_none(), reason="tests")
+    define(API, act=fail, policy=at_once).delay("acme")
+    assert [len(harness_jobs.advance(seconds)) for seconds in (0, 10, 10, 10, 10)] == [2, 1, 1, 1, 0]
+
+
+def test_limit_per_tenant(define, harness_jobs):
+    build = define(Limit("tenants", key="{tenant}", concurrency=1))
+    with harness_jobs.running(build.s("x").set(tenant="acme")):
+        for tenant in ("acme", "globex"):
+            build.apply_async((tenant,), tenant=tenant)
+        harness_jobs.drain()
+        assert build.runs == [("globex", 0)]
+
+
+@pytest.mark.parametrize("limit", [API, BUILDS], ids=["rate", "concurrency"])
+def test_hold_stops_every_job_of_the_key(define, harness_jobs, limit):
+    def act(number):
+        if len(sync.runs) == 1:
+            raise RetryLater(60, hold=limit)
+
+    sync, other = define(limit, act=act), define(limit, name="other")
+    harness_jobs.run(sync, "acme")
+    other.delay("acme")
+    other.delay("globex")
+    harness_jobs.advance(59)
+    assert other.runs == [("globex", 0)]
+    assert len(harness_jobs.advance(1)) == 2
+
+
+def test_hold_of_a_limit_that_the_job_lacks_is_an_error(define, harness_jobs):
+    def act(number):
+        raise RetryLater(60, hold=API)
+
+    outcome = harness_jobs.run(define(BUILDS, act=act), "acme")
+    assert isinstance(outcome, Dead)
+    assert "names the limit 'api', which build lacks" in outcome.failure.message
+
+
+def test_key_that_cannot_be_built_leaves_a_dead_letter(define, harness_jobs):
+    for name, key, message in (
+        ("a", "{org.id}", "AttributeError"),
+        ("b", lambda org: object(), "address of an object"),
+    ):
+        outcome = harness_jobs.run(define(Limit(name, key=key, concurrency=1), name=name), "acme")
+        assert isinstance(outcome, Dead)
+        assert message in outcome.failure.message
+
+
+@pytest.mark.parametrize("org", ["a\x00b", "é" * 5000, "%(service)s; :name '", ""])
+def test_any_text_is_a_key(define, harness_jobs, org):
+    sync = define(API, BUILDS, unique="{org}{number}")
+    for number in range(3):
+        sync.delay(org, number)
+    assert [len(harness_jobs.advance(seconds)) for seconds in (0, 10)] == [2, 1]
+
+
+def test_unique_jobs_merge_while_they_wait_for_a_limit(define, harness_jobs):
+    sync = define(Limit("api", rate="1/m"), unique="{org}")
+    for number in range(4):
+        sync.delay("acme", number)
+        harness_jobs.advance(10)
+    harness_jobs.drain()
+    assert sync.runs == [("acme", 0), ("acme", 3)]

@@ -1,0 +1,171 @@
+"""Unique jobs of both kinds, through the pytest plugin."""
+
+import pytest
+import tenacity
+from sqlalchemy import text
+
+from harness import Job, Permanent, Policy, Unique
+from harness.core.outcome import Completed, Dead, Deferred
+
+
+@pytest.fixture(params=[True, False], ids=["atomic", "non-atomic"])
+def define(request, harness):
+    """Return a function that defines a job. Its runs are recorded in `runs`, and `act` is called in each."""
+
+    def define(unique="doc:{doc_id}", act=lambda job, version: None, **options):
+        @harness.job(name="index", shared=False, unique=unique, atomic=request.param, **options)
+        def index(job: Job, doc_id: int, version: int = 0) -> None:
+            runs.append((doc_id, version))
+            act(job, version)
+
+        runs = index.runs = []
+        return index
+
+    return define
+
+
+def attempts(count):
+    return Policy(stop=tenacity.stop_after_attempt(count), wait=tenacity.wait_fixed(60), reason="tests")
+
+
+def fail(job, version):
+    raise ConnectionError
+
+
+def test_single_job_runs(define, harness_jobs):
+    assert harness_jobs.run(define(), 1) == Completed()
+
+
+def test_waiting_jobs_merge_into_the_newest_however_they_were_sent(define, harness, harness_jobs, harness_session):
+    index = define()
+    first = index.delay(1, 1)
+    harness.app.send_task("index", kwargs={"doc_id": 1, "version": 2})
+    harness.enqueue(harness_session, index, 1, 3)
+    last = index.delay(doc_id=1, version=4)
+    index.delay(2)
+    assert len(harness_jobs.drain()) == 2
+    assert sorted(index.runs) == [(1, 4), (2, 0)]
+    assert (harness_jobs.merged_into(first.id), harness_jobs.merged_into(last.id)) == (last.id, None)
+
+
+def test_running_job_does_not_swallow_its_successor(define, harness_jobs):
+    index = define()
+    with harness_jobs.running(index, 1):
+        for version in range(5):
+            index.delay(1, version)
+        assert harness_jobs.drain() == []
+    harness_jobs.advance(0)
+    assert index.runs == [(1, 4)]
+
+
+def test_keys_are_scoped_by_tenant(define, harness_jobs):
+    index = define()
+    for tenant in ("acme", "globex", None, "acme"):
+        index.apply_async((1,), tenant=tenant)
+    assert len(harness_jobs.drain()) == 3
+
+
+def test_default_key_is_the_arguments(define, harness_jobs):
+    index = define(Unique())
+    index.delay(1)
+    index.delay(doc_id="1", version=0)
+    index.delay(1, 2)
+    harness_jobs.drain()
+    assert sorted(index.runs) == [(1, 0), (1, 2)]
+
+
+def test_key_of_none_exempts_a_job(define, harness_jobs):
+    index = define(lambda doc_id: None)
+    index.delay(1)
+    index.delay(1)
+    assert len(harness_jobs.drain()) == 2
+
+
+def test_debounce_waits_for_a_quiet_period(define, harness_jobs):
+    index = define(Unique("{doc_id}", debounce=5, max_wait=60))
+    for version in range(3):
+        index.delay(1, version)
+        assert harness_jobs.advance(4) == []
+    harness_jobs.advance(1)
+    assert index.runs == [(1, 2)]
+
+
+def test_max_wait_bounds_a_debounce(define, harness_jobs):
+    index = define(Unique("{doc_id}", debounce=5, max_wait=10))
+    for version in range(6):
+        index.delay(1, version)
+        harness_jobs.advance(4)
+    assert index.runs == [(1, 2), (1, 5)]
+
+
+def test_skip_drops_and_records_jobs_only_while_one_runs(define, harness_jobs, harness_session):
+    index = define(Unique("{doc_id}", while_running="skip"))
+    with harness_jobs.running(index, 1):
+        skipped = index.delay(1, 1)
+        harness_jobs.drain()
+    index.delay(1, 2)
+    harness_jobs.drain()
+    assert index.runs == [(1, 2)]
+    assert harness_session.scalars(text("SELECT job_id FROM core.merged_jobs WHERE skipped")).all() == [skipped.id]
+
+
+def test_retry_merges_with_a_waiting_job_and_keeps_its_attempts(define, harness_jobs):
+    index = define(act=fail, policy=attempts(3))
+    outcomes = [harness_jobs.run(index, 1, version) for version in range(3)]
+    assert [type(outcome) for outcome in outcomes] == [Deferred, Deferred, Dead]
+    assert harness_jobs.drain() == []
+    assert len(harness_jobs.assert_dead(index).failures) == 3
+
+
+def test_survivor_starts_without_a_checkpoint(define, harness, harness_jobs):
+    states = []
+
+    def act(job, version):
+        states.append(job.state)
+        job.checkpoint("half")
+        if len(states) < 3:
+            raise ConnectionError
+
+    index = define(act=act, policy=attempts(5))
+    harness_jobs.run(index, 1, 2)
+    harness_jobs.advance(60)
+    index.apply_async((1, 1), headers={"harness_sent_at": harness_jobs.rows()[0].row.created_at.isoformat()})
+    harness_jobs.drain()
+    assert (states, index.runs) == ([None, "half", None], [(1, 2)] * 3)
+
+
+def test_dead_letter_frees_the_key_and_its_replay_does_not_displace_newer_arguments(define, harness_jobs):
+    def act(job, version):
+        if version == 1:
+            raise Permanent
+
+    index = define(act=act)
+    assert isinstance(harness_jobs.run(index, 1, 1, job_id="old"), Dead)
+    with harness_jobs.running(index, 1):
+        harness_jobs.run(index, 1, 2, job_id="new")
+        harness_jobs.replay(index)
+    harness_jobs.drain()
+    assert index.runs == [(1, 1), (1, 2)]
+    assert harness_jobs.merged_into("old") == "new"
+    assert all(job.letter is None or job.letter.resolved_at for job in harness_jobs.rows())
+
+
+def test_expired_job_does_not_displace_a_waiting_one(define, harness_jobs):
+    index = define()
+    index.delay(1, 1)
+    index.apply_async((1, 2), expires=-3600)
+    harness_jobs.drain()
+    assert index.runs == [(1, 1)]
+
+
+def test_key_that_cannot_be_built_leaves_a_dead_letter(define, harness_jobs):
+    outcome = harness_jobs.run(define(lambda doc_id: 1 / doc_id), 0)
+    assert isinstance(outcome, Dead)
+    assert "unique= cannot be built from this job's arguments: ZeroDivisionError" in outcome.failure.message
+
+
+def test_callbacks_sent_by_name_leave_a_dead_letter(define, harness, harness_jobs):
+    index = define()
+    harness.app.send_task("index", (1,), link=index.si(2))
+    harness_jobs.drain()
+    assert "cannot have callbacks" in harness_jobs.assert_dead(index).error_message
