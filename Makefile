@@ -19,7 +19,7 @@ READY_FOR_PEERS := $(PEERS)/.ready
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock model crash-sweep failover soak order limits races rollout sources fuzz failures console-e2e watch-e2e bench bench-headline bench-stalls bench-peers bench-relay bench-footprint bench-scale celery-suite docs docs-serve screenshots
+.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock model crash-sweep failover soak order limits races cancel-race rollout sources fuzz failures console-e2e watch-e2e bench bench-headline bench-stalls bench-peers bench-relay bench-footprint bench-scale celery-suite docs docs-serve screenshots
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile

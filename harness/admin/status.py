@@ -84,7 +84,12 @@ def read_rows(harness: Runtime, own: Session, job_ids: Iterable[str], session: A
     service, statuses = harness.settings.service, harness.store.statuses
     ids = json.dumps(sorted({job_key(job_id, b"") for job_id in job_ids}))
     rows = execute(harness, session or own, statuses.read(service, ids, extended=statuses.is_available(own)))
-    return [row for row in rows if not row.consumer.startswith(outside_consumer(service, ""))]
+    return [row for row in rows if not (row.consumer.startswith(outside_consumer(service, "")) or _has_left(row))]
+
+
+def _has_left(row: Any) -> bool:
+    """Return whether only a replayed dead letter remains. The job may have succeeded, or moved to another service."""
+    return row.letter_status == "replayed" and not (row.fence or row.row_task or row.has_result)
 
 
 def is_selected(status: JobStatus, tenants: Tenants, task: str | None) -> bool:
@@ -131,7 +136,7 @@ def _get_state(row: Any) -> JobState:
         return JobState.done
     # A job's fence may be pruned before its other rows.
     is_forgotten = row.fence is None and not is_stored and row.leased_by is None
-    if is_forgotten and (row.has_result or row.letter_status == "replayed"):
+    if is_forgotten and row.has_result:
         return JobState.done
     if row.fence == FenceState.DEAD or (is_forgotten and row.letter_id is not None):
         return JobState.cancelled if row.reason == Reason.revoked else JobState.failed

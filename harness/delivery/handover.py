@@ -34,6 +34,7 @@ def take_over(context: Context) -> Stale | None:
             return None
         if row is None or (fence and fence.state is not FenceState.WAITING):
             return Stale()
+        store.statuses.move(session, theirs, arrival)
         store.dead_letters.resolve(session, theirs, delivery.worker)  # another failure is this service's dead letter
         store.fence.forget(session, theirs)
         if (ours := store.inbox.find(session, delivery.key)) is None:

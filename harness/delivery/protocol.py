@@ -162,6 +162,7 @@ def rekey(context: Context) -> Result:
 def _move_row(context: Context, session: Session, row: InboxRow, key: Key, checkpoint: bytes | None) -> None:
     store, actor = context.store, context.delivery.worker
     arrival = replace(with_row(context.delivery.arrival, row), consumer=key.consumer)
+    store.statuses.move(session, row.key, arrival)
     existing = store.inbox.find(session, key)
     if existing is not None and has_different_arguments(store, existing, arrival):
         reject_row(session, store, row, existing.arrival, actor)

@@ -7,6 +7,7 @@ from celery import Celery
 from sqlalchemy.orm import Session
 
 from harness import Harness
+from harness.admin.replay import replay
 from harness.brokers.messages import CONSUMER, GENERATION
 from harness.worker.sidecars import build_relay
 from tests.rigs.workers import State, Worker, on_one_broker, until
@@ -71,3 +72,22 @@ def test_sender_decides_which_of_its_messages_are_out_of_date(
     start_worker(concurrency=1)
     until(lambda: state.effects("forwarded"))
     assert state.effects("cancelled") == 0
+
+
+@on_one_broker
+def test_status_follows_a_replay_to_the_other_service(
+    web: Harness, start_worker: Callable[..., Worker], state: State
+) -> None:
+    with web.database.begin() as session:
+        web.enqueue(session, web.app.tasks["credit"], job_id="j")
+    web.cancel("j")
+    replay(web.database, web.store, "web", state.letter("j").id, "ada", web.events)
+    state.sql(
+        "INSERT INTO core.job_progress (job_id, consumer, service, task, run, worker, binding, attempt) "
+        "VALUES ('j', 'web/credit', 'web', 'credit', 1, 'w', true, 1)"
+    )
+    assert build_relay(web).step() == 1
+    start_worker(concurrency=1)
+    until(lambda: state.fence("j") == "done")
+    assert (web.status("j"), state.letter("j"), state.effects("j")) == (None, None, 1)
+    assert state.sql("SELECT consumer FROM core.job_progress") == [("tests/credit",)]

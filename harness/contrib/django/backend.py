@@ -7,6 +7,7 @@ called `tasks`: Celery's autodiscovery would import it on older versions of Djan
 import inspect
 import sys
 from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from math import ceil
 from traceback import format_exception
 from typing import Any
@@ -61,6 +62,9 @@ class HarnessBackend(BaseTaskBackend):  # type: ignore[misc]
 
     def validate_task(self, task: Task) -> None:
         """Validate a task. Django calls this when it is defined, so this is also where its job is defined."""
+        if isinstance(task.run_after, timedelta):  # documented, but Django's own check accepts only a datetime
+            replace(task, run_after=None)  # validates the copy
+            return
         super().validate_task(task)
         self.define_job(task)
 
@@ -75,6 +79,8 @@ class HarnessBackend(BaseTaskBackend):  # type: ignore[misc]
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
         """Write the task to the inbox in the current transaction, if there is one."""
         self.validate_task(task)
+        if isinstance(task.run_after, timedelta):
+            task = task.using(run_after=timezone.now() + task.run_after)
         harness = get_harness()
         result = task_results.build_ready(task, uuid7(), args, kwargs, self.alias)
         options = {"headers": {task_results.HEADER: task_results.describe(result)}}

@@ -91,6 +91,12 @@ def test_run_after_defers_a_task_and_a_replay_runs_it():
     assert finish(result).status == "SUCCESSFUL"
 
 
+def test_run_after_may_be_relative_to_the_enqueue():
+    result = echo.using(run_after=timedelta(hours=1)).enqueue()
+    assert round((result.task.run_after - result.enqueued_at) / timedelta(minutes=1)) == 60
+    assert harness.status(result.id).waiting_for == "schedule"
+
+
 def test_higher_priority_is_served_first():
     with transaction.atomic():
         for priority in (-100, 0, 1, -1):
