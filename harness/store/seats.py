@@ -16,9 +16,8 @@ from harness.store import capabilities
 from harness.store.store import Store
 from harness.store.tables import tables_of
 
-#: Seconds without a renewal after which a seat is vacant.
-TERM = 7.0
-_EXPIRED = f"seen_at < now() - interval '{TERM} s'"
+#: Seconds without a renewal after which a seat is vacant, and the same if its holder's connection has closed.
+TERM, TERM_IF_CLOSED = 7.0, 3.0
 #: A candidate that freezes while it holds the lock must not keep the others from taking over.
 _SET_TIMEOUTS = text(
     "SELECT set_config('lock_timeout', '3s', true), set_config('idle_in_transaction_session_timeout', '5s', true)"
@@ -51,7 +50,7 @@ class Seats:
         if capabilities.has(session, self._pauses.table, "UPDATE", per_job=True):
             pauses = f"(SELECT json_agg(json_build_array(what, name, rate)) FROM ({self._pauses.of_service()}) p)"
         if capabilities.has(session, self._table, "SELECT, INSERT, UPDATE, DELETE", per_job=True):
-            taken = f"status->>'holder' = :holder OR NOT {_EXPIRED}"
+            taken = f"status->>'holder' = :holder OR NOT {_is_vacant(TERM_IF_CLOSED)}"
             seats = f"(SELECT coalesce(json_agg(status), '[]') FROM {self._rows} AND ({taken}))"
         try:
             row = session.execute(text(f"SELECT {pauses}, {seats}"), self._names | {"holder": holder}).one()
@@ -61,16 +60,15 @@ class Seats:
             raise
         return Standing(list(map(tuple, row[0] or ())), None if row[1] is None else list(map(_load, row[1])))
 
-    def lock(self, session: Session, holder: str, *, check_backends: bool) -> list[Seat]:
+    def lock(self, session: Session, holder: str, *, is_starting: bool) -> list[Seat]:
         """Exclude other candidates until the transaction ends, delete the expired seats and return the others.
 
-        `check_backends` also vacates a seat whose holder's connection has closed, without waiting for the term to end.
+        A candidate that `is_starting` does not give a holder whose connection has closed any time to reconnect.
         """
         name = f"{self._table.fullname}:{self._names['elected']}"
         session.execute(_SET_TIMEOUTS)
         session.execute(text("SELECT pg_advisory_xact_lock(hashtextextended(:name, 0))"), {"name": name})
-        closed = "NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = (status->>'backend')::int)"
-        vacant = f"{_EXPIRED} OR {closed}" if check_backends else _EXPIRED
+        vacant = _is_vacant(0 if is_starting else TERM_IF_CLOSED)
         delete = f"DELETE FROM {self._rows} AND status->>'holder' <> :holder AND ({vacant})"
         session.execute(text(delete), self._names | {"holder": holder})
         return list(map(_load, session.scalars(text(f"SELECT status FROM {self._rows}"), self._names)))
@@ -100,6 +98,15 @@ class Seats:
         session.execute(
             text(f"DELETE FROM {self._rows} AND status->>'holder' = :holder"), self._names | {"holder": holder}
         )
+
+
+def _is_vacant(term_if_closed: float) -> str:
+    """Return the SQL condition for a vacant seat. Behind a pooler the backend outlives its client, so TERM decides."""
+    return f"""CASE
+        WHEN seen_at < now() - interval '{TERM} s' THEN true
+        WHEN seen_at < now() - interval '{term_if_closed} s'
+        THEN NOT EXISTS (SELECT FROM pg_stat_get_activity((status->>'backend')::int))
+        ELSE false END"""
 
 
 def _load(status: dict[str, Any]) -> Seat:

@@ -1,5 +1,6 @@
 """A worker's part in the election of those that run the service's sidecars (see `harness.core.election`)."""
 
+import math
 import time
 from collections.abc import Collection
 from uuid import uuid4
@@ -55,10 +56,11 @@ class Candidate:
 
     def read(self) -> Standing:
         """Read the pauses and the seats, in one round trip."""
+        last_read_at, self._read_at = self._read_at, -math.inf  # a failure counts as an outage
         with autocommit(self.harness.database) as session:
             standing = self._seats.read(session, self.id)
         now = time.monotonic()
-        if now - self._read_at > TERM / 2:
+        if now - last_read_at > TERM / 2:
             self._claim_after = now + SETTLE
         self._read_at = now
         return standing
@@ -104,9 +106,9 @@ class Candidate:
         seats = (choose_seat(role, self.id, own, taken, self._size or 0) for role, own in self._roles.items())
         return {seat for seat in seats if seat is not None}
 
-    def _claim(self, check_backends: bool) -> None:
+    def _claim(self, is_starting: bool) -> None:
         with self.harness.database.begin("election") as session:
-            taken = self._seats.lock(session, self.id, check_backends=check_backends)
+            taken = self._seats.lock(session, self.id, is_starting=is_starting)
             chosen = self._choose(taken)
             if chosen != {seat for seat in taken if seat.holder == self.id}:
                 self._seats.replace(session, self.id, self.worker, chosen)
