@@ -14,6 +14,7 @@ PRIVATE_NAMES = {
     "celery.app.amqp": {"_create_task_sender": "transactional and confirmed sending"},
     "celery.canvas": {"uuid": "new IDs for each send of a canvas"},
     "celery.worker.request": {"_announce_revoked": "dead letters of revoked tasks"},
+    "celery.worker.worker": {"_process_task": "pauses of plain tasks"},
     "amqp.channel": dict.fromkeys(("_on_basic_ack", "_on_basic_nack", "_on_basic_return"), "publisher confirms"),
     "kombu.transport.redis": dict.fromkeys(
         ("_brpop_start", "_brpop_read", "_do_restore_message", "_remove_from_indices"), "redelivery on Redis"
