@@ -393,7 +393,7 @@ def schedule(harness: Runtime) -> list[Scheduled]:
     entries, now = sorted((harness.app.conf.beat_schedule or {}).items()), datetime.now(UTC)
     service, store = harness.settings.service, harness.store
     with harness.database.begin("schedule") as session:
-        beats = store.heartbeats.seen(session, service) if store.heartbeats.exists(session) else []
+        beats = store.heartbeats.seen(session, service)
         last = {beat.name: now - timedelta(seconds=beat.age) for beat in beats if beat.role == BEAT}
         for name, entry in entries:
             if getattr(task := harness.app.tasks.get(entry["task"]), "is_job", False):

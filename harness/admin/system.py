@@ -43,7 +43,7 @@ class System(Collaborator):
         self.scope.require(Permission.view)
         with self.scope.begin() as session:
             heartbeats = self.store.heartbeats
-            return heartbeats.seen(session, self.service) if heartbeats.exists(session) else []
+            return heartbeats.seen(session, self.service)
 
     def workers(self) -> list[dict[str, Any]]:
         """Return the live workers, each with the running jobs that the identity may see."""

@@ -11,7 +11,6 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
 from harness.db.database import Database
-from harness.store import capabilities
 
 log = logging.getLogger("harness")
 RELAY, BEAT, RECEIVER, WATCH = "relay", "beat", "receiver", "watch"
@@ -38,10 +37,6 @@ class Heartbeats:
 
     def __init__(self, table: Table) -> None:
         self.table = table
-
-    def exists(self, session: Session) -> bool:
-        """Return whether this role may read the table."""
-        return capabilities.has(session, self.table, "SELECT")
 
     def touch(self, session: Session, service: str, role: str, name: str) -> None:
         """Write a heartbeat."""

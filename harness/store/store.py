@@ -36,7 +36,10 @@ from harness.store.waiting import WaitingJobs
 
 @with_old_attributes(letters="dead_letters")
 class Store:
-    """The queries for one schema. Always lock in this order: fence, ordering key, inbox, dead letter, audit log."""
+    """The queries for one schema.
+
+    Always lock in this order: fence, ordering key, inbox row, outcome row, dead letter, audit log.
+    """
 
     def __init__(self, schema: str) -> None:
         self.schema, self.forms = schema, ArgumentForms()

@@ -4,6 +4,7 @@ import ast
 import tomllib
 from fnmatch import fnmatchcase
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,13 @@ EXAMPLES = ["examples", "tests/project/docs", "tests/project/examples"]
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--differences", type=Path, help="the tests to leave out, and why")
     parser.addoption("--changed-in", type=Path, help="leave out the tests that this checkout still has unchanged")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Bind the removed internal names to None, so that the other tests of a file that imports one still run."""
+    for path in tomllib.loads(config.getoption("differences").read_text())["removed"]:
+        module, _, name = path.partition(":")
+        setattr(import_module(module), name, None)
 
 
 @cache
