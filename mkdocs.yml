@@ -46,31 +46,33 @@ nav:
   - Overview: index.md
   - Start:
       - Tutorial: tutorial.md
-      - Migrating from Celery: howto/from-plain-celery.md
       - Choosing a setup: howto/setup.md
       - Django: howto/django.md
-      - Django's tasks framework: howto/django-tasks.md
       - SQLAlchemy, Flask and FastAPI: howto/sqlalchemy.md
+      - Migrating from Celery: howto/from-plain-celery.md
+  - The three levels:
       - Tracked tasks: howto/tracking.md
-  - Guides:
-      - Retries and automatic replay: howto/retries.md
       - Jobs that commit for themselves: howto/own-commits.md
       - Jobs in one transaction: howto/transactions.md
-      - Transactional enqueue: howto/enqueue.md
+  - Writing jobs:
       - Arguments and typing: howto/typing.md
-      - Chains, groups and chords: howto/canvas.md
-      - Ordering: howto/ordering.md
-      - Unique jobs and limits: howto/limits.md
+      - Retries and automatic replay: howto/retries.md
       - External effects: howto/external-effects.md
+      - Unique jobs and limits: howto/limits.md
       - Status, progress and cancellation: howto/status.md
       - Batching: howto/batching.md
       - Testing: howto/testing.md
+  - Sending jobs:
+      - Transactional enqueue: howto/enqueue.md
+      - Ordering: howto/ordering.md
+      - Chains, groups and chords: howto/canvas.md
+      - Django's tasks framework: howto/django-tasks.md
+      - Several Celery apps: howto/several-apps.md
       - Sources: howto/receive.md
       - Webhooks: howto/receive-webhooks.md
       - Streams, Pub/Sub and broker dead letters: howto/receive-streams.md
   - Operations:
       - Deployment: howto/deploy.md
-      - Several Celery apps: howto/several-apps.md
       - Failover and brokers: howto/failover.md
       - Upgrading: howto/upgrades.md
       - Runbook: howto/runbook.md
@@ -89,7 +91,6 @@ nav:
       - Glossary: glossary.md
   - Reference:
       - Celery compatibility: reference/celery.md
-      - Upgrade notes: reference/upgrade-notes.md
       - Failure modes: reference/failures.md
       - Size, nesting and rate limits: reference/limits.md
       - Python API: reference/api.md
@@ -99,3 +100,4 @@ nav:
       - Schema: reference/tables.md
       - HTTP API: reference/http-api.md
       - Metrics and events: reference/metrics.md
+      - Upgrade notes: reference/upgrade-notes.md
