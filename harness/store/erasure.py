@@ -13,8 +13,9 @@ from harness.store.audit import Action
 from harness.store.outbox import WITH_OUTBOX
 from harness.store.tables import Tables
 
-#: The suffixes under which a job's message is stored again: an ID conflict, an edit and a tracked task's further run.
-_SUFFIX = "(#[0-9a-f]{16}|~[0-9]+|~[0-9a-f]{16}-[0-9]+)*"
+#: The suffixes under which a job's message is stored again: an ID conflict, a failed after-commit callback, an edit
+#: and a tracked task's further run.
+_SUFFIX = "(#[0-9a-f]{16}|#after-commit|~[0-9]+|~[0-9a-f]{16}-[0-9]+)*"
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,7 +34,7 @@ MAX_COUNTED = 10_000
 #: Maximum number of outbox rows that are searched for a task ID.
 MAX_SEARCHED = 10_000
 #: Maximum number of each task's rows that are searched for an ID prefix.
-MAX_PREFIXED = 200
+MAX_PREFIXED = 60
 
 
 class Wait(StrEnum):
@@ -242,15 +242,15 @@ class WaitingJobs:
         Published rows are the only ones that need sorting, which a count can do without: `ordered=False`.
         """
 
-        def arm(at: str, where: str, source: str = self._inbox) -> str:
+        def arm(kind: str, at: str, where: str, source: str = self._inbox) -> str:
             after = f"AND ({at}, id) > (:at, :after)" if has_cursor else ""
             order = f"ORDER BY {at}, id" if ordered or source == self._inbox else ""
-            rows = f"SELECT id, {at} AS at, {_KIND} AS kind {columns} FROM {source} WHERE {where} {after}"
+            rows = f"SELECT id, {at} AS at, {kind} AS kind {columns} FROM {source} WHERE {where} {after}"
             return f"({rows} {order} LIMIT :limit)"
 
         is_narrow = any(each is not None for each in (which.job_ids, which.row_ids, which.id_prefix))
         if is_narrow or not (which.kinds or which.correlation_id or which.task or which.queue or which.tenant):
-            return " UNION ALL ".join(arm(DUE, self._where(which, each)) for each in _SERVICES)
+            return " UNION ALL ".join(arm(_KIND, DUE, self._where(which, each)) for each in _SERVICES)
         if capabilities.has(session, self._index):
             # The penalty for an unavoidable scan would otherwise make a later statement compile with JIT.
             session.execute(text("SET LOCAL enable_seqscan = off; SET LOCAL jit = off"))
@@ -258,15 +258,16 @@ class WaitingJobs:
         for service in _SERVICES:
             mine = f"service = {service} {self._terms(which, service)}"
             for kind in which.kinds or Wait:
+                name = f"text '{kind}'"
                 if kind is Wait.relay:
-                    arms.append(arm(DUE, f"{mine} AND {DUE} <= now() + interval '1 s' AND {_KIND} = '{kind}'"))
+                    arms.append(arm(name, DUE, f"{mine} AND {DUE} <= now() + interval '1 s' AND {_KIND} = '{kind}'"))
                 elif kind is Wait.worker:  # OFFSET keeps the planner from looking for them among the scheduled rows
                     sent = f"SELECT * FROM {self._inbox} WHERE {mine} AND {IN_FLIGHT} OFFSET 0"
-                    arms.append(arm("leased_until", "leased_until > now()", f"({sent}) sent"))
+                    arms.append(arm(name, "leased_until", "leased_until > now()", f"({sent}) sent"))
                 else:
                     timed = "AND available_at > now()" if kind in (Wait.attempt, Wait.ready, Wait.time) else ""
                     parked = f"{IS_PARKED} AND {PARKED_KIND} = '{kind}' {timed} {_hash_terms(which)}"
-                    arms.append(arm("available_at", f"{mine} AND {parked}"))
+                    arms.append(arm(name, "available_at", f"{mine} AND {parked}"))
         return " UNION ALL ".join(arms)
 
     def _where(self, which: JobFilter, service: str) -> str:

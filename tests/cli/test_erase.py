@@ -9,6 +9,7 @@ from sqlalchemy import make_url
 
 from harness.admin.causes import count_causes
 from harness.core.failure import Failure, Kind, Reason
+from harness.delivery.callback_failures import SUFFIX
 from harness.store.migrations import grants
 from harness.store.tables import tables_of
 from tests.cli.conftest import Shell
@@ -44,7 +45,7 @@ def tables_with(place, value):
 
 def store_everywhere(place, job_id, tenant, value):
     fail(place, job_id, tenant, value)
-    fail(place, f"{job_id}#{'0' * 16}", tenant, value)
+    fail(place, f"{job_id}#{'0' * 16}{SUFFIX}", tenant, value)
     with place.database.begin() as session:
         edited = arrival(f"{job_id}~1", tenant=tenant, message=message(job_id, account=value))
         place.store.inbox.add(session, edited, delay=60)
