@@ -1,6 +1,6 @@
 """Add leases, an index of the jobs that wait for one, and the fences of `once()`.
 
-Locks: blocks writes to `inbox` while it builds an index, which starts out empty.
+Locks: inbox SHARE, which blocks its writers while the index is built.
 
 Earlier releases work with it unchanged.
 """
