@@ -55,7 +55,7 @@ fault = os.environ.get("ORDER_FAULT", "")
 if fault:
     Store.of.cache_clear()  # the fork server may already have built the statements
 if fault in ("relay", "both"):
-    Order.is_first = lambda self, row, blocks: "true"  # type: ignore[method-assign]
+    Order.is_first = lambda self, row: "true"  # type: ignore[method-assign]
     Order.is_free = lambda self, row: "true"  # type: ignore[method-assign]
 if fault in ("copy", "both"):
     Order.take_turn = lambda self, session, key, generation: Turn.ours  # type: ignore[method-assign]
