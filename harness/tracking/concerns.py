@@ -43,8 +43,8 @@ REAL_COMMITS = {
     "no_database": 'It would suit one transaction if Harness() had database="django".',
     "no_evidence": "No run of its current code has been observed to write and succeed.",
 }
-#: Running these twice can do harm that `once()` cannot prevent.
-IRREVERSIBLE = ("network", "subprocess")
+#: A second run would repeat these despite `once()`, or skip them without a trace.
+IRREVERSIBLE = ("network", "subprocess", "send", "on_commit")
 
 BLIND_SPOTS = (
     "Branches that no observed run took, in libraries and signal receivers. Busy tasks are sampled.",

@@ -112,6 +112,7 @@ def _find_indications(definition: TaskDefinition, observed: Profile, kinds: set[
     indications = {
         "write": observed.commits,
         "commit": observed.commits and not django,
+        "send": observed.sends,
         "lock": observed.advisory_locks,
         "write_in_loop": observed.max_commits > _MAX_COMMITS or Trait.repeated in traits,
         "write_then_raise": observed.failures_after_commit,
@@ -153,21 +154,21 @@ def _list_repeatable(observed: Profile, hints: list[Hint], start: str | None, re
     if not observed.transactions:
         advice = "Not observed. Guard it if a second run would write again."
         return [Repeatable(hint.location, [hint.code], advice) for hint in hints if hint.kind == "write"]
-    found = []
+    found: list[Repeatable] = []
     for location, tags in observed.transactions.items():
         statements = [tag for tag in tags if " " in tag]
         verbs = {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT
         if verbs and not any(statement.endswith(".once_fences") for statement in statements):
-            advice = _advise_once(observed, set(tags), verbs)
+            advice = _advise_once(observed, set(tags), verbs, f"step-{len(found) + 1}")
             if retries and observed.failures_after_commit:
                 advice += " If each retry should write, add self.request.retries to the name."
             found.append(Repeatable(start if start and Trait.zope in tags else location, statements, advice))
     return found
 
 
-def _advise_once(observed: Profile, traits: set[str], verbs: set[str]) -> str:
+def _advise_once(observed: Profile, traits: set[str], verbs: set[str], step: str) -> str:
     is_django = all(name.startswith("django:") for name in observed.databases)
-    name = 'f"name:{item}"' if Trait.repeated in traits else '"name"'
+    name = f'f"{step}:{{item}}"' if Trait.repeated in traits else f'"{step}"'
     call = (
         f"{'await ' * (Trait.awaited in traits and not is_django)}harness.once({'session, ' * (not is_django)}{name})"
     )

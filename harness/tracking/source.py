@@ -151,12 +151,14 @@ def find_hints(function: FunctionType, wrappers: Sequence[FunctionType], writers
         wrappers: The functions that run around it.
         writers: Other functions that it was observed to call.
     """
-    package, hints = str(function.__module__).partition(".")[0], []
-    for each in (function, *wrappers, *writers):
-        if each is function or _is_own(each, package):
-            # A wrapper's indirect call is that of the task.
-            hints += [it for it in _scan(each, package, MAX_DEPTH) if it.kind != "dynamic_call" or each not in wrappers]
-    return list(_limit(hints))
+    package = str(function.__module__).partition(".")[0]
+    around, inside = (
+        [hint for each in functions if _is_own(each, package) for hint in _scan(each, package, MAX_DEPTH)]
+        for functions in (wrappers, writers)
+    )
+    calls_of_task = {hint for hint in around if hint.kind == "dynamic_call"}
+    others = [hint for hint in around + inside if hint not in calls_of_task]
+    return list(_limit([*_scan(function, package, MAX_DEPTH), *others]))
 
 
 @cache

@@ -63,14 +63,15 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         assert {name: reports["mixed"]["observed"][name] for name in mixed} == mixed
 
         external = {task for task, it in reports.items() if "effects" in it["options"]}
-        assert external == {"notify", "call_api", "convert"}
+        assert external == {"notify", "call_api", "convert", "announce", "mixed"}
         assert [task for task, it in reports.items() if "on_expired" in it["options"]] == ["sweep"]
         [loop], [awaited], [autocommit] = (reports[task]["once"] for task in ("import_rows", "save_async", "notify"))
-        assert 'harness.once(session, f"name:{item}")' in loop["advice"]
+        assert 'harness.once(session, f"step-1:{item}")' in loop["advice"]
         assert loop["statements"] == ["INSERT ledger"]
         assert read_line(loop["location"]) == "with Session(engine) as session, session.begin():"
-        assert 'await harness.once(session, "name")' in awaited["advice"]
+        assert 'await harness.once(session, "step-1")' in awaited["advice"]
         assert "transaction.atomic()" in autocommit["advice"]
+        assert [re.findall(r"step-\d", it["advice"]) for it in reports["mixed"]["once"]] == [["step-1"], ["step-2"]]
         assert reports["guarded"]["once"] == reports["async_by_decorator"]["once"] == []
 
         text = shop.command("adopt", "con*", "transfer").stdout
@@ -98,6 +99,7 @@ def test_following_the_advice_loses_nothing(redis_url, database, tmp_path):
         "error-consume": (1, "permanent"),  # its upload is gone, so the row must stay
         "kill-consume": (1, "permanent"),
         "error-announce": (2, "permanent"),
+        "kill-announce": (2, "outcome_unknown"),
         "error-notify": (1, "permanent"),
         "kill-notify": (1, "outcome_unknown"),
         "kill-call_api": (1, "outcome_unknown"),
