@@ -42,8 +42,9 @@ def build_tasks(broker_url: str, database_url: str, lease: float = 30.0) -> Task
     app = Celery(SERVICE, broker=broker_url, set_as_current=False)
     app.conf.update(
         task_default_queue="jobs",
-        task_queues=[Queue("jobs", routing_key="jobs"), Queue("bulk", routing_key="bulk")],
-        task_routes={"leaf": {"queue": "bulk"}},
+        task_queues=[Queue(name, routing_key=name) for name in ("jobs", "bulk", "locked")],
+        # In the busy queue, each waiter of a lock would wait for the whole backlog after its wake-up.
+        task_routes={"leaf": {"queue": "bulk"}, "locked": {"queue": "locked"}},
         task_time_limit=120,
         broker_connection_retry_on_startup=True,
         broker_transport_options={"heartbeat_timeout": lease / 2, "unacked_mutex_expire": 5},
