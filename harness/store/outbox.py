@@ -5,8 +5,10 @@ These rows hold messages that no fence protects, such as plain tasks. They are s
 jobs.
 """
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from functools import cache
+from itertools import count
 from typing import Any
 
 from sqlalchemy import Row, TextClause, text
@@ -66,8 +68,10 @@ class Outbox:
         lanes.advance(shares, [Read(row.share, (row.due, row.id), True) for row in rows], cut_short=len(rows) >= limit)
         self.has_more = self.progress.finish_batch(len(rows))
         sign = -1 if self._highest_first else 1
-        free = [row for row in rows if not row.paused]
-        return sorted(free, key=lambda row: (sign * shares[row.share].lane.priority, row.due, row.id))
+        # Interleave the lanes, so that each is served even if the caller stops early.
+        ranks: dict[int, Iterator[int]] = defaultdict(count)
+        free = sorted((row for row in rows if not row.paused), key=lambda row: (row.due, row.id))
+        return sorted(free, key=lambda row: (sign * shares[row.share].lane.priority, next(ranks[row.share])))
 
     def _lock_statement(self, index: LaneIndex, pauses: bool) -> TextClause:
         return text(f"""

@@ -29,7 +29,7 @@ log = logging.getLogger("harness")
 
 #: A message that the broker rejects this often becomes a dead letter, after about five minutes.
 MAX_REJECTIONS = 20
-#: Seconds after which a batch is cut short, so that a slow broker does not keep its transaction open.
+#: Seconds after which a batch ends once each lane has had a turn, so that a slow broker does not keep it open.
 BATCH_TIMEOUT = 1.0
 _REJECTIONS = (*PERMANENT_ERRORS, *AMBIGUOUS_ERRORS, MessageNacked)
 
@@ -65,7 +65,13 @@ class Forwarder:
         with self.harness.database.begin("outbox") as session:
             rows = self._outbox.lock_due(session, self.harness.settings.relay_batch)
             size, deadline = len(rows), time.monotonic() + BATCH_TIMEOUT
+            served: set[int] = set()
             for row in rows:
+                if row.share in served and time.monotonic() > deadline:
+                    self._outbox.progress.rewind()
+                    size = self.harness.settings.relay_batch
+                    break
+                served.add(row.share)
                 try:
                     rejection = self._publish(row)
                 except Exception as error:
@@ -80,10 +86,6 @@ class Forwarder:
                     self._outbox.postpone(session, row.id, UNROUTABLE_DELAY, _describe(rejection), rejected=True)
                     if row.dispatches + 1 >= MAX_REJECTIONS:
                         undeliverable.append((row, rejection))
-                if time.monotonic() > deadline and row is not rows[-1]:
-                    self._outbox.progress.rewind()
-                    size = self.harness.settings.relay_batch
-                    break
             self._outbox.delete(session, published)
         for row, rejection in undeliverable:
             if row.task != EVENT:

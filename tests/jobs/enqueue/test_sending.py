@@ -135,6 +135,15 @@ def test_fan_out_does_not_hold_up_another_queue(live):
     assert len(receive(live, "urgent")) == 1
 
 
+@on_one_broker
+def test_fan_out_does_not_hold_up_another_queue_on_a_slow_broker(live, monkeypatch):
+    monkeypatch.setattr("harness.worker.forwarder.BATCH_TIMEOUT", 0)
+    send_copies(live, 10, queue="bulk")
+    send_copies(live, 1, queue="urgent")
+    assert forward(live)
+    assert (len(receive(live, "urgent")), len(live.rows())) == (1, 9)
+
+
 def test_fan_out_does_not_hold_up_a_higher_priority(live, broker_url):
     low, high = (9, 0) if broker_url.startswith("redis") else (0, 9)
     send_copies(live, 300, queue="shared", priority=low)
