@@ -159,8 +159,15 @@ class _Stop:
             return False
         if not found.shares_id:  # the result backend has one entry for each ID
             with suppress(Exception):
-                harness.app.backend.mark_as_revoked(self.job_id, f"cancelled by {self.actor}")
+                for job_id in (self.job_id, *self._list_merged(found.key)):
+                    harness.app.backend.mark_as_revoked(job_id, f"cancelled by {self.actor}")
         return True
+
+    def _list_merged(self, key: Key) -> list[str]:
+        """Return the IDs of the unique jobs that a job stands in for."""
+        unique = self.harness.store.unique
+        with self.harness.database.begin("read_merged") as session:
+            return unique.list_merged_into(session, key) if unique.exists(session) else []
 
     def _notify_callbacks(self, session: Session, row: InboxRow) -> None:
         """Publish the message once more. A worker that finds the job dead calls its errbacks and fails its chord."""

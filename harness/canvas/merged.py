@@ -28,6 +28,7 @@ def store_skipped(job: FinishedJob) -> None:
             found = job.harness.store.unique.find_merged(session, service, [key.job_id])
         for skipped in (each for each in found if each.skipped and each.consumer == key.consumer):
             job.backend.store_result(key.job_id, TaskRevokedError(str(skipped)), states.REVOKED, request=job.request)
+            share_result(job, TaskRevokedError(str(skipped)), states.REVOKED)
 
     if _is_wanted(job) and job.task.spec.unique.while_running == "skip":
         job.best_effort(store)

@@ -167,7 +167,7 @@ class UniqueJobs:
         """
         of_job = "WHERE consumer = u.consumer AND job_id = u.job_id"
         fences = f"""
-            SELECT u.consumer, u.job_id, (
+            SELECT u.job_id, (
                 SELECT true FROM {self._fences} {of_job} AND state = 'waiting' FOR UPDATE SKIP LOCKED
             ) AS is_locked
             FROM {self._jobs} u WHERE service = :service AND name = :name
@@ -178,13 +178,12 @@ class UniqueJobs:
             SELECT u.consumer, u.job_id, i.letter_id, {_IS_OVERDUE} IS TRUE AS is_overdue,
                 extract(epoch FROM now() - coalesce(u.first_at, now()))::float8 AS since_first,
                 extract(epoch FROM now() - u.registered_at)::float8 AS since_last
-            FROM unnest(CAST(:consumers AS text[]), CAST(:ids AS text[])) AS k (consumer, job_id)
-            JOIN {self._jobs} u USING (consumer, job_id)
-            CROSS JOIN LATERAL (SELECT id, letter_id FROM {self._inbox} {of_job} FOR UPDATE) i
+            FROM {self._jobs} u CROSS JOIN LATERAL (SELECT id, letter_id FROM {self._inbox} {of_job} FOR UPDATE) i
+            WHERE u.service = :service AND u.name = :name AND u.job_id = ANY(:ids)
             ORDER BY i.letter_id IS NULL, u.sent_at, u.tiebreak COLLATE "C", i.id"""
-        locked = [row for row in found if row.is_locked]
-        keys = {"consumers": [row.consumer for row in locked], "ids": [row.job_id for row in locked]}
-        return [*session.execute(text(rows), keys)], len(locked) == len(found)
+        locked = [row.job_id for row in found if row.is_locked]
+        waiting = session.execute(text(rows), {"service": service, "name": name, "ids": locked}).all() if locked else ()
+        return [*waiting], len(locked) == len(found)
 
     def merge(self, session: Session, survivor: Key, job_ids: Sequence[str]) -> None:
         """End locked jobs in favour of `survivor`.

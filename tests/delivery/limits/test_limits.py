@@ -123,3 +123,15 @@ def test_unique_jobs_merge_while_they_wait_for_a_limit(define, harness_jobs):
         harness_jobs.advance(10)
     harness_jobs.drain()
     assert sync.runs == [("acme", 0), ("acme", 3)]
+
+
+def test_job_with_external_effects_and_status_is_limited_and_merged(define, harness, harness_jobs):
+    charge = define(Limit("bank", rate="1/m"), unique="{org}", effects="external", time_limit=30, status=True)
+    sent = []
+    for number in range(3):
+        sent.append(charge.delay("acme", number).id)
+        harness_jobs.advance(0)
+    waiting = harness.status(sent[1])
+    assert (waiting.merged_into, waiting.waiting_for) == (sent[2], "rate:bank")
+    harness_jobs.advance(60)
+    assert (charge.runs, harness.status(sent[1]).state) == ([("acme", 0), ("acme", 2)], "done")

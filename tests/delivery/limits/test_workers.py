@@ -67,6 +67,7 @@ def test_cancelling_a_merged_id_cancels_its_survivor(cluster):
     cluster.open_gate("cancelled")
     cluster.wait_until_idle()
     assert (cluster.harness.status(last.id).state, len(cluster.runs("cancelled"))) == (JobState.cancelled, 1)
+    assert first.state == "REVOKED"
 
 
 def test_periodic_job_does_not_pile_up_with_two_beats(cluster):
