@@ -22,7 +22,7 @@ from harness.core.outcome import Events, Relayed
 from harness.db.database import Database
 from harness.db.drivers import read_notifications
 from harness.db.errors import DatabaseUnavailable
-from harness.delivery.gate import Gate
+from harness.delivery.prefilter import Prefilter
 from harness.delivery.reaper import Reaper
 from harness.store.fence import FenceState
 from harness.store.heartbeats import RELAY, HeartbeatSender, current_relays
@@ -94,7 +94,7 @@ class Relay:
         self._stranded: list[InboxRow] = []
         self.cursor = Cursor()
         #: Merges unique jobs and paces limits.
-        self.gate: Gate | None = None
+        self.prefilter: Prefilter | None = None
         self.reaper = Reaper(database, store, service, run_lease, poll)
         self._last_repaired_key, self._repair_next = "", 0.0
         #: Called each second, to update what `caps` and `outside` know.
@@ -108,15 +108,15 @@ class Relay:
         wait = tenacity.wait_random_exponential(multiplier=0.2, max=3)
         failures = 0
         heartbeat = HeartbeatSender(self.database, self.store.heartbeats, self.service, RELAY, platform.node() or "?")
-        heartbeat.echo = current_relays(self.service) if self.gate else None
+        heartbeat.echo = current_relays(self.service) if self.prefilter else None
         while not stop.is_set():
             heartbeat.send()
             try:
                 self.follow_pauses()
                 self.repair_order()
                 self.reaper.step()
-                if self.gate is not None:
-                    self.gate.step(has_rates=self.reaper.has_rates)
+                if self.prefilter is not None:
+                    self.prefilter.step(has_rates=self.reaper.has_rates)
                 found = self.step()
                 failures = 0
             except Exception as error:
@@ -165,7 +165,7 @@ class Relay:
     def _divert(self, rows: list[InboxRow]) -> list[InboxRow]:
         """Return the rows that are to be published, without those that were merged or have to wait for a limit."""
         self._stranded = rows
-        kept, self._stranded = self.gate.divert(rows) if self.gate else rows, []
+        kept, self._stranded = self.prefilter.divert(rows) if self.prefilter else rows, []
         return kept
 
     def _connect(self) -> Exception | None:

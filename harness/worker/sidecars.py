@@ -27,7 +27,7 @@ from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps
 from harness.watch.watch import run_watch
 from harness.worker.forwarder import Forwarder
-from harness.worker.gate import build_gate
+from harness.worker.prefilter import build_prefilter
 from harness.worker.rejections import record_rejection
 
 log = logging.getLogger("harness")
@@ -71,7 +71,7 @@ def build_relay(harness: Runtime) -> Relay:
         forward=Forwarder(harness),
         dead_letter=partial(record_rejection, harness),
     )
-    relay.gate = build_gate(harness)
+    relay.prefilter = build_prefilter(harness)
     return relay
 
 

@@ -9,7 +9,7 @@ from sqlalchemy import text
 from harness import Limit
 from harness.core.outcome import Events
 from harness.relay import Relay, Sent
-from harness.worker.gate import build_gate
+from harness.worker.prefilter import build_prefilter
 
 
 class Line:
@@ -18,7 +18,7 @@ class Line:
     def __init__(self, harness):
         self.harness, self.published = harness, []
         self.relay = Relay(harness.database, harness.store, harness.settings.service, self.publish, Events())
-        self.relay.gate = build_gate(harness)
+        self.relay.prefilter = build_prefilter(harness)
 
     def publish(self, rows):
         self.published += rows
@@ -77,8 +77,8 @@ def test_waiting_jobs_get_start_times_at_the_rate(harness, line, knows_the_job):
     line.read(f"""INSERT INTO core.limit_keys (service, name, charged_at, paid_at, spacing)
         VALUES ('{harness.settings.service}', 'api', now(), now(), 0.25) RETURNING 1""")
     if not knows_the_job:
-        line.relay.gate.specs = {"work": replace(work.spec, limits=())}
-    line.relay.gate.step(has_rates=True)
+        line.relay.prefilter.specs = {"work": replace(work.spec, limits=())}
+    line.relay.prefilter.step(has_rates=True)
     scheduled = "core.inbox WHERE relay_error IS NOT NULL AND leased_until < now() + interval '1 minute'"
     times = line.read(f"SELECT leased_until FROM {scheduled} ORDER BY 1")
     assert len(times) == 7

@@ -53,7 +53,7 @@ class _Job(NamedTuple):
     content: Content
 
 
-class Gate:
+class Prefilter:
     """Acts on one service's rows between their lease and their publication.
 
     Args:

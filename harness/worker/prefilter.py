@@ -1,18 +1,18 @@
-"""Give the relay's `Gate` the app's jobs and a way to read their messages."""
+"""Give the relay's `Prefilter` the app's jobs and a way to read their messages."""
 
 from functools import partial
 
 from harness.brokers.messages import SENT_AT, decode_payload, parse_timestamp
 from harness.canvas.callbacks import has_callbacks
 from harness.core.text import uuid7_time
-from harness.delivery.gate import Content, Gate
+from harness.delivery.prefilter import Content, Prefilter
 from harness.runtime import Runtime
 from harness.store.inbox import InboxRow
 
 
-def build_gate(harness: Runtime) -> Gate:
-    """Build the gate for the harness's service."""
-    return Gate(harness.database, harness.store, harness.settings.service, harness.jobs, partial(_read, harness))
+def build_prefilter(harness: Runtime) -> Prefilter:
+    """Build the prefilter for the harness's service."""
+    return Prefilter(harness.database, harness.store, harness.settings.service, harness.jobs, partial(_read, harness))
 
 
 def _read(harness: Runtime, row: InboxRow) -> Content:
