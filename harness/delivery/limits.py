@@ -76,7 +76,7 @@ class LimitsStep(OptionStep):
         run = context.notes[self] = _Run([*self.list_keys(arguments, context.delivery.arrival.tenant)])
         store, sql, service = _get_keys(context), DirectSql.of(session), context.delivery.arrival.service
         store.require(sql)
-        states = [store.read(sql, service, key.name, context.stored_at) for key in run.keys]
+        states = [store.read(sql, service, key.name) for key in run.keys]
         allowances = [key.limit.allowance.overridden_by(it.override) for key, it in zip(run.keys, states, strict=True)]
         for key, allowance in zip(run.keys, allowances, strict=True):
             if allowance.concurrency and not leases.take(context, session, key.slot, allowance.concurrency):
@@ -86,7 +86,8 @@ class LimitsStep(OptionStep):
         for key, state, allowance in zip(run.keys, states, allowances, strict=True):
             delay = self._charge(context, sql, key, state, allowance, patience)
             if delay is None:
-                run.unpaced = None if state.has_backlog else key
+                has_backlog = store.has_earlier(sql, leases.get_place(context, key.rate), unscheduled=True)
+                run.unpaced = None if has_backlog else key
                 return Wait(key.rate)
             run.delay = max(run.delay, delay)
         return None
@@ -95,7 +96,11 @@ class LimitsStep(OptionStep):
         self, context: Context, sql: DirectSql, key: LimitKey, state: KeyState, allowance: Allowance, patience: float
     ) -> float | None:
         """Pay for a start and return the seconds until it, or None if the job has to wait in the inbox."""
-        if state.is_behind or (delay := state.meter.get_wait(allowance)) > patience:
+        if (delay := state.meter.get_wait(allowance)) > patience:
+            return None
+        # Jobs that could start soon have been promised start times, so the line is worth a query only then.
+        may_have_line = state.meter.promised > 0 or not _is_real(context)
+        if may_have_line and context.store.limits.has_earlier(sql, leases.get_place(context, key.rate)):
             return None
         if allowance.spacing is not None:
             meter = _get_keys(context).charge(sql, context.delivery.arrival.service, key.name, allowance.spacing)
@@ -138,10 +143,7 @@ def _restore_charges(context: Context, charges: Mapping[str, Meter]) -> None:
     limits, service = _get_keys(context), context.delivery.arrival.service
     with context.begin("acquire") as session:
         for name, before in charges.items():
-            if (
-                limits.read(DirectSql.of(session), service, name, None).meter.debt
-                < before.debt + (before.spacing or 0.0) / 2
-            ):
+            if limits.read(DirectSql.of(session), service, name).meter.debt < before.debt + (before.spacing or 0.0) / 2:
                 limits.charge(DirectSql.of(session), service, name, before.spacing or 0.0)
 
 

@@ -18,6 +18,7 @@ from harness.db.direct import DirectSql
 from harness.store import capabilities
 from harness.store.holders import RATE, build_name
 from harness.store.tables import IS_WAITER, WAITS_FOR, Tables
+from harness.store.waiters import Place
 
 #: The kind of the names of concurrency slots.
 SLOT = "limit"
@@ -26,15 +27,10 @@ _UNSCHEDULED = "leased_until > now() + interval '1 minute'"
 
 
 class KeyState(NamedTuple):
-    """What decides whether a job of one key may start.
-
-    `is_behind`: an earlier job is waiting for the rate. `has_backlog`: one of those has no start time yet.
-    """
+    """What decides whether a job of one key may start."""
 
     override: Allowance | None
     meter: Meter
-    is_behind: bool = False
-    has_backlog: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,8 +67,8 @@ def _select_state(clock: str = "now()") -> str:
 
 
 def _build_state(values: Sequence[Any]) -> KeyState:
-    numbers, meter, line = values[:3], values[3:8], values[8:]
-    return KeyState(Allowance(*numbers) if any(numbers) else None, Meter(*meter), *line)
+    numbers, meter = values[:3], values[3:]
+    return KeyState(Allowance(*numbers) if any(numbers) else None, Meter(*meter))
 
 
 class LimitKeys:
@@ -84,6 +80,9 @@ class LimitKeys:
         self.table, self.overrides_table = tables.limit_keys, tables.limit_overrides
         self._keys, self._overrides = tables.limit_keys.fullname, tables.limit_overrides.fullname
         self._inbox, self._holders = tables.inbox.fullname, tables.holders.fullname
+        self._read = f"""SELECT {_select_state(clock)} FROM (SELECT) one
+            LEFT JOIN {self._keys} k ON k.service = %(service)s AND k.name = %(name)s
+            LEFT JOIN {self._overrides} o ON o.service = %(service)s AND o.name = %(name)s"""
 
     def exists(self, session: Session | DirectSql) -> bool:
         """Return whether the schema has the tables and this role may read them."""
@@ -96,16 +95,16 @@ class LimitKeys:
 
     # Starting a job
 
-    def read(self, sql: DirectSql, service: str, name: str, since: datetime | None) -> KeyState:
-        """Return a key's state for a job that has waited `since` then, or has just arrived."""
-        line = f"""SELECT true FROM {self._inbox} WHERE service = %(service)s AND {IS_WAITER}
-            AND relay_error = '{WAITS_FOR}{RATE}:' || %(name)s
-            AND created_at < coalesce(%(since)s::timestamptz, 'infinity')"""
-        query = f"""SELECT {_select_state(self._clock)}, ({line} ORDER BY created_at LIMIT 1) IS TRUE,
-                ({line} AND {_UNSCHEDULED} ORDER BY created_at LIMIT 1) IS TRUE
-            FROM (SELECT) one LEFT JOIN {self._keys} k ON k.service = %(service)s AND k.name = %(name)s
-            LEFT JOIN {self._overrides} o ON o.service = %(service)s AND o.name = %(name)s"""
-        return _build_state(sql.first_row(query, {"service": service, "name": name, "since": since}))
+    def read(self, sql: DirectSql, service: str, name: str) -> KeyState:
+        """Return a key's state."""
+        return _build_state(sql.first_row(self._read, {"service": service, "name": name}))
+
+    def has_earlier(self, sql: DirectSql, place: Place, *, unscheduled: bool = False) -> bool:
+        """Return whether an earlier job waits for a rate or, with `unscheduled`, one that has no start time yet."""
+        query = f"""SELECT 1 FROM {self._inbox} WHERE service = %(service)s AND {IS_WAITER}
+            AND relay_error = '{WAITS_FOR}' || %(name)s AND created_at < coalesce(%(since)s::timestamptz, 'infinity')
+            AND {_UNSCHEDULED if unscheduled else "true"} ORDER BY created_at LIMIT 1"""
+        return sql.first_row(query, place._asdict()) is not None
 
     def charge(self, sql: DirectSql, service: str, name: str, spacing: float) -> Meter:
         """Count a start and return the state before it. Roll back if the job may not start."""

@@ -34,7 +34,7 @@ def find_next_start(
     for job_id, consumer, reason in session.execute(line.where(*mine, t.c.relay_error.like(f"{WAITS_FOR}{RATE}:%"))):
         heads.setdefault(reason.removeprefix(WAITS_FOR), Key(job_id, consumer))
     for name, allowance in find_allowances(heads, limits).items():
-        state = store.limits.frozen.read(DirectSql.of(session), service, name, None)
+        state = store.limits.frozen.read(DirectSql.of(session), service, name)
         starts.append(
             (heads[f"{RATE}:{name}"], state.meter.get_wait((allowance or Allowance()).overridden_by(state.override)))
         )
