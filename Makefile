@@ -104,8 +104,8 @@ failures: $(READY) ## Compare failure scenarios with plain Celery on both broker
 model: $(READY) ## Model-check the delivery protocol
 	$(BIN)/python -m tests.campaigns.model
 
-crash-sweep: $(READY) ## Inject faults at every fail point on both brokers
-	$(BIN)/python -m tests.campaigns.crash_sweep $(if $(ADAPTER),--adapter $(ADAPTER))
+crash-sweep: $(READY) ## Inject faults at every fail point on both brokers: [ADAPTER=django] [PGBOUNCER=1]
+	$(BIN)/python -m tests.campaigns.crash_sweep $(if $(ADAPTER),--adapter $(ADAPTER)) $(if $(PGBOUNCER),--pgbouncer)
 
 COUNT ?= 1000
 failover: $(READY) ## Test PostgreSQL and broker failovers: RABBITMQ4_PREFIX=DIR [K=sentinel] [COUNT=100]

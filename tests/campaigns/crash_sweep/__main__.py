@@ -39,7 +39,9 @@ def main() -> int:
     servers = Servers()
     began = time.monotonic()
     try:
-        made = sweep(servers, work, lanes=args.lanes, folder=folder, on_run=_Progress(len(work)))
+        made = sweep(
+            servers, work, lanes=args.lanes, folder=folder, on_run=_Progress(len(work)), pgbouncer=args.pgbouncer
+        )
     finally:
         servers.close()
     _report(made, pairs, brokers, folder, time.monotonic() - began)
@@ -61,6 +63,7 @@ def _arguments() -> argparse.Namespace:
         help="a point, fault, mode (bundle, together, batch, non_atomic) or POINT:FAULT[:MODE]; repeatable",
     )
     parser.add_argument("--adapter", choices=ADAPTERS, default=ADAPTERS[0], help="the connection that jobs run on")
+    parser.add_argument("--pgbouncer", action="store_true", help="connect the workers through PgBouncer")
     parser.add_argument("--lanes", type=int, default=3, help="parallel workers per broker (default: 3)")
     parser.add_argument("--list", action="store_true", help="list the runs and exit")
     return parser.parse_args()

@@ -45,9 +45,12 @@ class Violation(AssertionError):
 
 
 class Lane:
-    """A worker that is restarted whenever it dies. `folder` holds its logs and fail points."""
+    """A worker that is restarted whenever it dies. `folder` holds its logs and fail points.
 
-    def __init__(self, name: str, broker: Broker, results: str, database: str, folder: Path) -> None:
+    The worker connects through the URL `pooler`, if there is one.
+    """
+
+    def __init__(self, name: str, broker: Broker, results: str, database: str, folder: Path, pooler: str = "") -> None:
         self.name, self.broker, self.database, self.folder = name, broker, database, folder
         self.points = folder / "points"
         self.points.mkdir(parents=True)
@@ -57,7 +60,7 @@ class Lane:
         self.sender.conf.task_default_queue = name
         self.worker = ForkedWorker(
             broker.url,
-            database,
+            pooler or database,
             self.log,
             concurrency=1,
             service=name,

@@ -63,6 +63,7 @@ def sweep(
     lanes: int,
     folder: Path,
     on_run: Callable[[Run], None] = lambda run: None,
+    pgbouncer: bool = False,
 ) -> Sweep:
     """Run each (broker, pair) with `lanes` workers per broker. It starts servers, so call it on the main thread."""
     made = Sweep()
@@ -80,6 +81,7 @@ def sweep(
                 servers.redis_url(),
                 database,
                 folder / f"{kind}{number}",
+                servers.own_pgbouncer(database).url if pgbouncer else "",
             ),
         )
         for kind, queue in queues.items()

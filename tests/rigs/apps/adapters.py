@@ -2,9 +2,9 @@
 
 import os
 
-from sqlalchemy import make_url
+from sqlalchemy import create_engine, make_url
 
-ADAPTERS = ("psycopg2", "psycopg", "django")
+ADAPTERS = ("psycopg2", "psycopg", "sessions", "django")
 
 
 def get_adapter():
@@ -19,6 +19,8 @@ def configure_adapter():
     if get_adapter() == "psycopg":
         os.environ["HARNESS_DATABASE_URL"] = url.set(drivername="postgresql+psycopg").render_as_string(False)
         return {}
+    if get_adapter() == "sessions":
+        return {"sessions": create_engine(url.set(drivername="postgresql+psycopg2"))}
     from django.conf import settings
 
     default = {"NAME": url.database, "USER": url.username, "PASSWORD": url.password, "HOST": url.host, "PORT": url.port}
