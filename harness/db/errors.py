@@ -66,6 +66,13 @@ def is_lock_timeout(error: BaseException) -> bool:
     return sqlstate(error) == LOCK_NOT_AVAILABLE
 
 
+def is_write_in_read_only_transaction(error: BaseException) -> bool:
+    """Return whether a driver's error is this server's own refusal, rather than a trigger's or a foreign server's."""
+    routine = getattr(getattr(error, "diag", None), "source_function", None)
+    routine = routine or getattr(error.__cause__ or error, "server_source_function", None)  # asyncpg
+    return sqlstate(error) == READ_ONLY and routine == "PreventCommandIfReadOnly"
+
+
 def is_unavailable(error: BaseException) -> bool:
     """Return whether the error comes from an outage rather than from the statement."""
     if not isinstance(error, DBAPIError):

@@ -43,7 +43,7 @@ def _advise(guard: Guard, error: BaseException, is_writable: bool) -> str | None
         return None
     if sqlstate(error) in _NEEDS_OWN_TRANSACTION:
         return f"A statement needs a transaction of its own, or none at all. {ISOLATION}"
-    if sqlstate(error) == errors.READ_ONLY and is_writable:
+    if is_writable and errors.is_write_in_read_only_transaction(error):
         if guard.read_only:
             return COMPLETED
         return (

@@ -9,6 +9,8 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from copy import deepcopy
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,11 +21,11 @@ from harness.db.drivers import Status, get_status
 from harness.db.guard import rejection
 from harness.db.local_settings import Scope, Settings, find_changes
 from harness.db.lock_holders import LockHolders
-from harness.db.savepoints import Savepoint, Savepoints, Trial
+from harness.db.savepoints import Savepoints, Trial
 from harness.db.statements import Traits, inspect_sql
 from harness.db.transaction import JobTransaction
 
-_SAVEPOINT = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK\s+TO)\s+(?:SAVEPOINT\s+)?([\w\"]+)", re.IGNORECASE)
+_SAVEPOINT = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK\s+TO)\s+(?:SAVEPOINT\s+)?([\w\"]+)[\s;]*", re.IGNORECASE)
 DISCARDED = (
     "closed or rolled back a session with uncommitted changes. Leave the session open, and the job commits it. To keep "
     "the session's commit() and rollback() calls, pass atomic=False or defer_commits=True."
@@ -108,9 +110,9 @@ class JoinedConnection(BorrowedConnection):
                 state.switch(self)
                 for name, local in () if state.privileged else find_changes(sql, traits, parameters):
                     state.settings.track(self.scope, name, local=local)
-            if command := _SAVEPOINT.match(sql):
-                self._note_savepoint(command[1].upper(), command[2])
-            elif is_sound and not self.guard.read_only:
+            if (command := _SAVEPOINT.fullmatch(sql)) and self.watch(partial(self._run_savepoint, *command.groups())):
+                return None
+            if is_sound and not self.guard.read_only:
                 self._protect(traits)
             if is_sound:
                 state.savepoints.run()
@@ -197,24 +199,28 @@ class JoinedConnection(BorrowedConnection):
         if not self.autocommit:
             self.state.holders.add(self)
 
-    def _note_savepoint(self, verb: str, name: str) -> None:
-        savepoints = self.state.savepoints
+    def _run_savepoint(self, verb: str, alias: str) -> bool:
+        """Run a savepoint command under a unique name. Return False to send it as it is, and get the server's error."""
+        state, savepoints = self.state, self.state.savepoints
+        verb, alias = verb.upper(), alias.strip('"') if '"' in alias else alias.lower()
+        position, is_sound = savepoints.find(self, alias), get_status(self.raw) != Status.FAILED
         if verb == "SAVEPOINT":
             if not (self._trial or self.guard.read_only):
                 self._start_trial()
-            savepoints.run()
-            savepoints.stack.append(Savepoint(self, name))
-            return
-        position = savepoints.find(self, name)
-        if verb != "RELEASE":
-            if position is not None and not savepoints.has_other_writers(self, position):
-                savepoints.note_rollback(position)
-            else:
-                self.state.transaction.report(_INTERLEAVED, fatal=True)
-        elif position is not None:
-            if self._trial and self._trial.savepoint in savepoints.stack[position:]:
-                savepoints.decide_trial()
-            savepoints.note_release(position)
+            state.settings.read()
+            savepoint = savepoints.create(self, new_savepoint_name())
+            savepoint.alias, savepoint.settings = alias, deepcopy(self.scope)
+        elif verb == "RELEASE":
+            if position is None or not is_sound:
+                return False
+            savepoints.release(position)
+        elif position is None or savepoints.has_other_writers(self, position):
+            state.transaction.report(_INTERLEAVED, fatal=True)
+        else:
+            savepoints.roll_back(position)
+            self.scope = deepcopy(savepoints.stack[position].settings or self.scope)
+            state.settings.invalidate()
+        return True
 
     def set_autocommit(self, level: Any) -> None:
         self.autocommit = bool(level)
@@ -310,6 +316,9 @@ class JoinedConnection(BorrowedConnection):
         if self._in_transaction:
             state.settings.end(self.scope, commit=commit)
         # SQLAlchemy leaves a savepoint in place after rolling back to it.
-        while savepoints.stack and savepoints.stack[-1].owner is self and get_status(self.raw) == Status.OPEN:
-            savepoints.release_top()
+        for savepoint in savepoints.stack:
+            if savepoint.owner is self:
+                savepoint.alias = None
         self.savepoint_name, self._in_transaction = new_savepoint_name(), False
+        if get_status(self.raw) == Status.OPEN:
+            savepoints.release_unneeded()

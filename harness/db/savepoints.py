@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from harness.db.borrowed import BorrowedConnection, SavepointConnection
 from harness.db.drivers import Status, get_status
+from harness.db.local_settings import Scope
 from harness.db.probes import read_locks
 
 
@@ -28,8 +29,17 @@ class Owner(Protocol):
 class Savepoint:
     owner: Owner
     name: str
+    #: The application's name for it, until that is released. Every SQLAlchemy connection uses the same ones.
+    alias: str | None = None
+    #: The owner's settings when the application set it.
+    settings: Scope | None = None
     #: The connections and nested jobs that have written since this savepoint and before the next one.
     writers: set[object] = field(default_factory=set)
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether its owner may still return to it."""
+        return self.alias is not None or self.name == self.owner.savepoint_name
 
 
 @dataclass(slots=True)
@@ -63,9 +73,9 @@ class Savepoints:
         self.stack, self.trial, self._releases = [], None, []
 
     def find(self, owner: Owner, name: str) -> int | None:
-        """Return the position of a savepoint. Every SQLAlchemy connection uses the same names."""
-        stack = self.stack
-        return next((n for n in reversed(range(len(stack))) if stack[n].owner is owner and stack[n].name == name), None)
+        """Return the position of the owner's newest savepoint with this name or alias."""
+        found = (n for n, each in enumerate(self.stack) if each.owner is owner and name in (each.name, each.alias))
+        return max(found, default=None)
 
     def create(self, owner: Owner, name: str) -> Savepoint:
         """Set a savepoint."""
@@ -76,23 +86,37 @@ class Savepoints:
         return self.stack[-1]
 
     def release_top(self) -> None:
-        self._releases.append(f"RELEASE SAVEPOINT {self.stack[-1].name}")
-        self.note_release(len(self.stack) - 1)
+        released = self.stack.pop()
+        self._releases.append(f"RELEASE SAVEPOINT {released.name}")
+        for savepoint in self.stack[-1:]:
+            savepoint.writers |= released.writers
 
-    def note_release(self, position: int) -> None:
-        if position:
-            self.stack[position - 1].writers.update(*(savepoint.writers for savepoint in self.stack[position:]))
-        del self.stack[position:]
+    def release(self, position: int) -> None:
+        """Release a savepoint and its owner's later ones. They stay in place while another owner's is on top."""
+        owner = self.stack[position].owner
+        if self.trial and self.trial.savepoint in self.stack[position:]:
+            self.decide_trial()
+        for savepoint in self.stack[position:]:
+            if savepoint.owner is owner:
+                savepoint.alias = None
+        self.release_unneeded()
+
+    def release_unneeded(self) -> None:
+        """Release the savepoints at the top that no owner can return to."""
+        while self.stack and not (self.stack[-1].is_needed or (self.trial and self.trial.savepoint is self.stack[-1])):
+            self.release_top()
 
     def roll_back(self, position: int) -> None:
-        self._releases = []
-        self.run(f"ROLLBACK TO SAVEPOINT {self.stack[position].name}")
-        self.note_rollback(position)
-
-    def note_rollback(self, position: int) -> None:
+        """Return to a savepoint. Those that other owners have set since hold no writes of theirs, and are set again."""
+        target, *later = self.stack[position:]
+        others = [each for each in later if each.owner is not target.owner and each.is_needed]
         if self.trial and self.trial.savepoint in self.stack[position:]:
             self.trial = None
-        self.stack[position:] = [Savepoint(self.stack[position].owner, self.stack[position].name)]
+        self._releases = []
+        self.run(f"ROLLBACK TO SAVEPOINT {target.name}", *(f"SAVEPOINT {each.name}" for each in others))
+        self.stack[position + 1 :] = others
+        for savepoint in self.stack[position:]:
+            savepoint.writers = set()
 
     def has_other_writers(self, owner: Owner, position: int) -> bool:
         return any(savepoint.writers - {owner} for savepoint in self.stack[position:])
