@@ -125,6 +125,7 @@ class Eraser(Collaborator):
         statements, attachments = Erasure(tables_of(self.store.schema)), set[str]()
         with self.scope.begin() as session:  # first, because the dead letters lead to some of these rows
             erased.counts["results"] += statements.clear_results(session, subject)
+            statements.delete_unique_keys(session, subject)
             if needed := statements.delete_once_fences(session, subject):
                 erased.remains.append(f"The names in {needed} once() fences, until harness_processed_ttl has passed.")
         for kind in ("dead_letters", "audit_messages"):

@@ -181,6 +181,15 @@ class Erasure:
         session.execute(text(f"DELETE FROM {table.fullname} o WHERE {own} AND {finished}"), values)
         return int(session.scalar(text(f"SELECT count(*) FROM {table.fullname} WHERE {own}"), values) or 0)
 
+    def delete_unique_keys(self, session: Session, subject: Subject) -> None:
+        """Delete the unique keys that cancelled jobs have left for the next pruning."""
+        table, inbox = self._tables.unique_jobs, self._tables.inbox.fullname
+        if capabilities.has(session, table):
+            statement = f"""DELETE FROM {table.fullname} u WHERE (consumer, job_id) IN (
+                    SELECT consumer, job_id FROM {self._letters} WHERE service = :service AND {subject.sql()}
+                ) AND NOT EXISTS (SELECT FROM {inbox} i WHERE (i.consumer, i.job_id) = (u.consumer, u.job_id))"""
+            session.execute(text(statement), subject.values)
+
     def has_received_bodies(self, session: Session, service: str) -> bool:
         """Return whether the service retains the body of any received message."""
         table = self._tables.received

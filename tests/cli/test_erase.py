@@ -53,6 +53,7 @@ def store_everywhere(place, job_id, tenant, value):
     key, own = "job_id, consumer, service", ":id, 'billing/pay', 'billing'"
     for statement in (
         f"received ({key}, task, source, body) VALUES ({own}, 'pay', 'hook', :bytes)",
+        f"unique_jobs ({key}, name, tiebreak, sent_at) VALUES ({own}, :text, '', now())",
         f"once_fences ({key}, name, run) VALUES ({own}, :text, 1)",
         f"job_outcomes ({key}, task, tenant, result) VALUES ({own}, 'pay', :tenant, :bytes)",
         f"job_progress ({key}, task, tenant, run, worker, binding, attempt, message) "
