@@ -42,6 +42,7 @@ def test_group_lists_all_commands() -> None:
         "status", "cancel", "erase", "adopt", "dead-letters retry", "dead-letters discard",
         "audit", "audit list", "audit show", "audit verify", "audit export", "audit erase", "audit seal",
         "alerts", "alerts list", "alerts retry", "alerts mute", "alerts unmute", "alerts test",
+        "limits", "limits list", "limits set", "limits reset",
         "console", "console token", "console token create", "console token list", "console token revoke",
     }  # fmt: skip
 

@@ -60,7 +60,7 @@ def test_merged_id_resolves_to_its_survivor(cluster):
 def test_cancelling_a_merged_id_cancels_its_survivor(cluster):
     start_held(cluster, "index", "cancelled")
     first = cluster.publish("index", key="cancelled")
-    until(lambda: cluster.count(WAITING), 60)
+    until(lambda: cluster.count(f"{WAITING} AND job_id = :id", id=first.id), 60)
     last = cluster.publish("index", key="cancelled")
     until(lambda: cluster.count(f"{WAITING} AND job_id = :id", id=last.id), 60)
     assert cluster.harness.cancel(first.id) is Cancellation.cancelled
