@@ -171,7 +171,7 @@ class Settings(BaseModel):
     track_timeout: float = Field(
         60.0, ge=1, le=DAY, description="Seconds of silence after which a worker's tracked tasks are presumed lost."
     )
-    track_observe: bool = Field(True, description="Whether workers observe tracked tasks, for `harness adopt`.")
+    track_observe: bool = Field(True, description="Whether workers observe tracked tasks, for the `adopt` command.")
     fence_wait: PositiveFloat = Field(10.0, description="Seconds to wait for another delivery of the same job.")
     outage_hold: PositiveFloat = Field(
         900.0, description="Seconds to hold a message during a PostgreSQL outage before requeueing it."

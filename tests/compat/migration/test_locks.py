@@ -176,7 +176,7 @@ def test_migration_takes_only_declared_locks(growing: Place, revision: str) -> N
 
 
 def test_workers_continue_during_migrations(empty_database: str, next_release: Callable[..., Path]) -> None:
-    migrations.upgrade(empty_database, revision=KNOWN[0])
+    migrations.upgrade(empty_database, revision=revisions.OLDEST)
     place = Place(empty_database)
     fill(place)
     next_release("ALTER TABLE {schema}.processed_jobs ADD COLUMN novelty integer NOT NULL DEFAULT 0")
