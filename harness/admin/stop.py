@@ -76,9 +76,11 @@ def stop_job(
             return stop_job(harness, found.status.merged_into, actor, reason, task=found.status.task, then=then)
         if stop.cancel_waiting(found):
             return Cancellation.cancelled
-        if found.is_binding or not _is_atomic_with_status(harness, found.status.task) or checks == _START_CHECKS:
-            return stop.request(found)
-        found, checks = stop.find(tenants, found.status.task), checks + 1
+        is_starting = not found.is_binding and checks < _START_CHECKS and _will_bind(harness, found.status.task)
+        # After "too_late", look again: the job may have been merged into one that is still waiting.
+        if not is_starting and (answer := stop.request(found)) is not Cancellation.too_late:
+            return answer
+        found, checks = stop.find(ALL_TENANTS, found.status.task), checks + 1
     return None if found is None else _answer_for(found.status)
 
 
@@ -218,6 +220,7 @@ def _answer_for(status: JobStatus) -> Cancellation:
     return Cancellation.cancelled if status.state is JobState.cancelled else Cancellation.too_late
 
 
-def _is_atomic_with_status(harness: Runtime, name: str) -> bool:
+def _will_bind(harness: Runtime, name: str) -> bool:
+    """Return whether a run of the task, as this process knows it, checks the outcome row before each commit."""
     task = harness.app.tasks.get(name)
     return bool(getattr(task, "is_job", False) and task.spec.status and task.spec.atomic and not task.spec.external)
