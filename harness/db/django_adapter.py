@@ -23,6 +23,7 @@ from harness.db.errors import is_lock_timeout
 from harness.db.explain import explain_abort
 from harness.db.guard import Phase, rejection
 from harness.db.local_settings import Scope, Settings, find_changes
+from harness.db.session_state import ClosedSettings
 from harness.db.statements import Traits, inspect_sql, mentions
 from harness.db.transaction import JobTransaction, T, TransactionOptions, find_caller
 
@@ -72,6 +73,7 @@ class DjangoTransaction(JobTransaction):
         self.django_alias = alias
         #: The callbacks of the handler's current outermost block.
         self._in_block: list[Snapshot] = []
+        self._closed_settings = ClosedSettings()
 
     def _connect(self) -> DjangoConnection:
         cleanup = self._cleanup = ExitStack()
@@ -148,6 +150,8 @@ class DjangoTransaction(JobTransaction):
             if not self.options.defer_commits:
                 self.guard.fail(rejection("commit"))
             self.temp_tables.note_commit()
+        elif name == "close" or self.wrapper.settings_dict["CONN_MAX_AGE"] == 0:
+            self._closed_settings.note_close()
         return None  # the connection stays open until the job ends
 
     def _on_commit(self, register: Callable[..., None], func: Any, robust: bool = False) -> None:
@@ -188,6 +192,12 @@ class DjangoTransaction(JobTransaction):
             self.reject(
                 "wrote through the job's own connection in job.outside_transaction(). Enter that block in the "
                 "synchronous function that writes, before it opens a cursor.",
+                fatal=True,
+            )
+        if name := self._closed_settings.find_leftover(text, traits, params, self.raw.run):
+            self.reject(
+                f"closed its connection after setting {name}, and went on. A job keeps its connection, so the setting "
+                "still applies. RESET it or set it again, or pass atomic=False.",
                 fatal=True,
             )
         ends_here = self._apply_settings(text, traits, params)

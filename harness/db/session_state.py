@@ -1,8 +1,12 @@
-"""Advisory locks and temporary tables, which a task expects to follow its own commits rather than the job's."""
+"""Locks, temporary tables and settings that a task expects to end with its own commit or connection."""
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Any
 
+from harness.core.errors import TransactionRefused
+from harness.db.local_settings import find_changes
 from harness.db.probes import Run, read_advisory_locks
 from harness.db.statements import Traits, mentions
 
@@ -61,5 +65,29 @@ class TempTables:
             self._emptied.remove(name)
             exists = not _EMPTIES.match(traits.code) and run(f"SELECT to_regclass($n${name}$n$) IS NOT NULL")[0][0]
             if exists and run(f"SELECT EXISTS (SELECT FROM {name})")[0][0]:
+                return name
+        return None
+
+
+@dataclass(slots=True)
+class ClosedSettings:
+    """Roles and custom settings, such as a tenant, that a plain task would have lost by closing Django's connection."""
+
+    _names: set[str] = field(default_factory=set)
+    _closed: set[str] = field(default_factory=set)
+
+    def note_close(self) -> None:
+        self._closed, self._names = self._closed | self._names, set()
+
+    def find_leftover(self, sql: str, traits: Traits, parameters: Any, run: Run) -> str | None:
+        """Return a setting from before a close that still applies to `sql`."""
+        changed: set[str] = set()
+        with suppress(TransactionRefused):  # a computed name
+            changed = {name for name, local in find_changes(sql, traits, parameters) if not local}
+        self._names |= {name for name in changed if "." in name or name == "role"}
+        self._closed = set() if "all" in changed else self._closed - changed
+        while self._closed and not changed and (traits.is_query or traits.writes):
+            name = self._closed.pop()
+            if run(f"SELECT current_setting($n${name}$n$, true)")[0][0] not in (None, "", "none"):
                 return name
         return None

@@ -324,6 +324,20 @@ if KIND == "django":
             await db.add(f"after '{await db.sql(SHOW)}'")
 
     @once()
+    async def closes_with_tenant(db, job):
+        await db.sql("SET app.tenant = 'acme'")
+        connection.close()
+        await db.add("for no tenant")
+
+    @once()
+    async def sets_tenant_again_after_close(db, job):
+        for tenant in ("acme", "globex"):
+            await db.sql(f"SET app.tenant = '{tenant}'")
+            await db.add(await db.sql("SHOW app.tenant"))
+            connection.close()
+        await db.sql("RESET app.tenant")
+
+    @once()
     async def iterates_with_locks(db, job):
         await db.add("a")
         for row in Row.objects.filter(job_id=job.id, note="a").select_for_update().iterator():

@@ -104,6 +104,8 @@ ENFORCED = [
     ("drains_buffer_after_commit", DJANGO, ["b"], None),
     ("has_robust_callback", DJANGO, ["next"], None),
     ("wraps_statements", DJANGO, ["a", "after ''"] * 3, None),
+    ("closes_with_tenant", DJANGO, [], "closed its connection after setting app.tenant"),
+    ("sets_tenant_again_after_close", DJANGO, ["acme", "globex"], None),
     ("iterates_with_locks", DJANGO, ["a", "A"], None),
     ("reports_progress", DJANGO, ["saw 1"], "failed"),
     ("updates_own_row_outside", DJANGO[:1], ["before"], "waited in job.outside_transaction"),
