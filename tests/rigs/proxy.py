@@ -7,8 +7,8 @@ import threading
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit, urlunsplit
 
-#: Simple queries that end a transaction. The statements that reset the session may follow.
-COMMIT = re.compile(rb"Q.{4}COMMIT[;\0]", re.DOTALL)
+#: Simple queries that end a transaction. A job's closing statements may precede COMMIT, and a reset may follow.
+COMMIT = re.compile(rb"Q.{4}(?:[^\0]*; )?COMMIT[;\0]", re.DOTALL)
 ROLLBACK = re.compile(rb"Q.{4}ROLLBACK[;\0]", re.DOTALL)
 
 
