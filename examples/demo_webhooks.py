@@ -14,6 +14,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -40,7 +41,7 @@ class GitHub:
     """A stand-in for GitHub, which sends signed requests and counts the response statuses."""
 
     def __init__(self, port: int) -> None:
-        self._connection = HTTPConnection("127.0.0.1", port, timeout=15)
+        self.port = port
         self.answers: dict[int, int] = {}
 
     def send(self, delivery: Mapping[str, Any], secret: str = SECRET) -> str:
@@ -52,14 +53,13 @@ class GitHub:
             "X-GitHub-Event": delivery["event"],
             "X-Hub-Signature-256": f"sha256={hmac.new(secret.encode(), body, 'sha256').hexdigest()}",
         }
-        self._connection.request("POST", "/github", body, headers)
-        answer = self._connection.getresponse()
-        text = answer.read().decode().strip()
+        # One connection per delivery: the server closes one that is idle for five seconds.
+        with closing(HTTPConnection("127.0.0.1", self.port, timeout=15)) as connection:
+            connection.request("POST", "/github", body, headers)
+            answer = connection.getresponse()
+            text = answer.read().decode().strip()
         self.answers[answer.status] = self.answers.get(answer.status, 0) + 1
         return f"{answer.status} {text}"
-
-    def close(self) -> None:
-        self._connection.close()
 
 
 class Demo:
@@ -90,14 +90,11 @@ class Demo:
             github = GitHub(int(server.wait_for(_ANSWERS, self.deadline)[1]))
             self.answers = github.answers
             worker.wait_until_ready(self.deadline)
-            try:
-                self.send(github)
-                self.unblock()
-                echo(f"GitHub resends all {len(self.deliveries)}: each is a duplicate")
-                for delivery in self.deliveries:
-                    github.send(delivery)
-            finally:
-                github.close()
+            self.send(github)
+            self.unblock()
+            echo(f"GitHub resends all {len(self.deliveries)}: each is a duplicate")
+            for delivery in self.deliveries:
+                github.send(delivery)
         return self.differences()
 
     def send(self, github: GitHub) -> None:
