@@ -154,6 +154,11 @@ class _Screening:
             self.store.unique.set_turn(self.session, self.service, self.name, LATEST_TURN)
             self.store.waiters.wake(DirectSql.of(self.session), self.service, {self.name: 1}, most=1)
             return deferred
+        # A job that has absorbed others may be part of a burst, of which another relay still holds the rest.
+        has_absorbed = group.has_absorbed and self.context.database.test_connection is None
+        if has_absorbed and self.store.unique.may_have_more(self.session, self.key, self.row.tenant):
+            self.store.unique.set_turn(self.session, self.service, self.name, 0.0)
+            return self._wait("Unique", "more jobs of its key may be on their way", RETRY_DELAY)
         if not self.context.delivery.relayed:
             lease = self.context.limits.recount_lease
             self.store.inbox.count_delivery(self.session, self.key, self.row.generation, lease=lease)
@@ -219,4 +224,12 @@ def merge_waiting(session: Session, store: Store, service: str, name: str, actor
         if row.letter_id is not None:
             store.dead_letters.resolve(session, Key(row.job_id, row.consumer), actor or "harness")
     is_overdue, since_first = any(row.is_overdue for row in rows), max(row.since_first for row in rows)
-    return Group(newest.job_id, [*merged], is_complete, is_overdue, since_first, newest.since_last)
+    return Group(
+        newest.job_id,
+        [*merged],
+        is_complete,
+        is_overdue,
+        since_first,
+        newest.since_last,
+        bool(merged) or newest.has_absorbed,
+    )

@@ -20,6 +20,8 @@ from harness.store.tables import ALL_TENANTS, Tables, Tenants
 UNIQUE = "unique"
 #: Seconds after a key's turn came at which new arrivals stop sending its job to the back of the queue.
 PATIENCE = 2.0
+#: Seconds after its turn for which a job lets the relays catch up with a burst of stored sends.
+MAX_DELAY = 30.0
 _ALL = "SELECT, INSERT, UPDATE, DELETE"
 #: A sender whose clock is ahead must not win every merge.
 _SENT_AT = "least(CAST({} AS timestamptz), clock_timestamp())"
@@ -45,6 +47,7 @@ class Group(NamedTuple):
         is_complete: No waiting job was left out because another transaction held its fence.
         is_overdue: The key's turn came more than `PATIENCE` seconds ago.
         since_first, since_last: Seconds since the first of the jobs, and the survivor, were registered.
+        has_absorbed: Any job has been merged into the survivor, now or earlier.
     """
 
     survivor: str
@@ -53,6 +56,7 @@ class Group(NamedTuple):
     is_overdue: bool
     since_first: float
     since_last: float
+    has_absorbed: bool
 
 
 class Merged(NamedTuple):
@@ -134,6 +138,22 @@ class UniqueJobs:
             GROUP BY name HAVING count(*) > 1"""
         return list(session.scalars(text(query), {"service": service, "names": [*names]}))
 
+    def may_have_more(self, session: Session, key: Key, tenant: str | None) -> bool:
+        """Return whether due jobs of this task and tenant, stored before the job's turn, have no known key yet.
+
+        Only the newest rows are read, and a job whose turn came `MAX_DELAY` seconds ago no longer asks.
+        """
+        query = f"""SELECT true FROM {self._jobs} own CROSS JOIN LATERAL (
+                SELECT * FROM (
+                    SELECT job_id, tenant, generation, relay_error, created_at, available_at FROM {self._inbox}
+                    WHERE consumer = :consumer ORDER BY job_id DESC LIMIT 2000
+                ) i WHERE generation = 0 AND relay_error IS NULL AND tenant IS NOT DISTINCT FROM :tenant
+                  AND greatest(created_at, available_at) <= least(own.turn_at, now())
+                  AND (SELECT 1 FROM {self._jobs} WHERE consumer = :consumer AND job_id = i.job_id) IS NULL LIMIT 1
+            ) unknown WHERE own.consumer = :consumer AND own.job_id = :job_id
+              AND (own.turn_at < now() - interval '{MAX_DELAY} s') IS NOT TRUE"""
+        return bool(session.scalar(text(query), key._asdict() | {"tenant": tenant}))
+
     def set_turn(self, session: Session, service: str, name: str, delay: float | None) -> None:
         """Let the key's turn come within `delay` seconds, or with None withdraw it, because the key is held."""
         turn = "NULL" if delay is None else "now() + make_interval(secs => :delay)"
@@ -177,7 +197,8 @@ class UniqueJobs:
         rows = f"""
             SELECT u.consumer, u.job_id, i.letter_id, {_IS_OVERDUE} IS TRUE AS is_overdue,
                 extract(epoch FROM now() - coalesce(u.first_at, now()))::float8 AS since_first,
-                extract(epoch FROM now() - u.registered_at)::float8 AS since_last
+                extract(epoch FROM now() - u.registered_at)::float8 AS since_last,
+                (SELECT true FROM {self._merged} WHERE survivor = u.job_id LIMIT 1) IS TRUE AS has_absorbed
             FROM {self._jobs} u CROSS JOIN LATERAL (SELECT id, letter_id FROM {self._inbox} {of_job} FOR UPDATE) i
             WHERE u.service = :service AND u.name = :name AND u.job_id = ANY(:ids)
             ORDER BY i.letter_id IS NULL, u.sent_at, u.tiebreak COLLATE "C", i.id"""

@@ -98,11 +98,13 @@ class Clock:
         """Return the next job's key and the seconds until it is due, or None if no job is waiting."""
         t = self.table
         due: Any = func.coalesce(t.c.leased_until, t.c.available_at)
+        # A job that went back to its queue without failing comes after the messages that were in it.
+        is_requeued = (t.c.generation != 0) & (func.jsonb_array_length(t.c.failures) == 0) & t.c.letter_id.is_(None)
         is_in_line = t.c.relay_error.startswith(WAITS_FOR) & (t.c.available_at <= func.now()) & (due > func.now())
         row = session.execute(
             select(t.c.job_id, t.c.consumer, func.extract("epoch", due - func.now()).label("due_in"))
             .where(*self._mine(), is_in_line.is_not(True))
-            .order_by(due, t.c.id)
+            .order_by(due, is_requeued, t.c.id)
             .limit(1)
         ).first()
         timed = None if row is None else (Key(row.job_id, row.consumer), max(0.0, float(row.due_in)))

@@ -9,6 +9,7 @@ from sqlalchemy import text
 from harness import Limit
 from harness.core.outcome import Events
 from harness.relay import Relay, Sent
+from harness.store.fence import Key
 from harness.worker.prefilter import build_prefilter
 
 
@@ -83,3 +84,19 @@ def test_waiting_jobs_get_start_times_at_the_rate(harness, line, knows_the_job):
     times = line.read(f"SELECT leased_until FROM {scheduled} ORDER BY 1")
     assert len(times) == 7
     assert {round((later - earlier).total_seconds(), 3) for earlier, later in pairwise(times[1:])} == {0.25}
+
+
+def test_survivor_waits_for_stored_jobs_that_no_relay_has_read(harness, line):
+    work = define(harness, unique="{key}")
+    *_, survivor = line.send([work.s("a"), work.s("a")])
+
+    def may_have_more():
+        with harness.database.begin() as session:
+            return harness.store.unique.may_have_more(session, Key(survivor, work.spec.consumer), None)
+
+    assert not may_have_more()
+    with harness.database.begin() as session:
+        harness.enqueue(session, work, "a")
+    assert may_have_more()
+    line.read("UPDATE core.unique_jobs SET turn_at = now() - interval '1 minute' RETURNING 1")
+    assert not may_have_more()

@@ -48,6 +48,14 @@ def test_waiting_jobs_merge_into_the_newest_however_they_were_sent(define, harne
     assert (harness_jobs.merged_into(first.id), harness_jobs.merged_into(last.id)) == (last.id, None)
 
 
+def test_enqueued_jobs_merge(define, harness, harness_jobs, harness_session):
+    index = define()
+    for version in range(3):
+        harness.enqueue(harness_session, index, 1, version)
+    harness_jobs.advance(0)
+    assert index.runs == [(1, 2)]
+
+
 def test_running_job_does_not_swallow_its_successor(define, harness_jobs):
     index = define()
     with harness_jobs.running(index, 1):
