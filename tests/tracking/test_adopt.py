@@ -9,12 +9,13 @@ from urllib.request import urlopen
 import pytest
 from celery import Celery, Task
 from celery.exceptions import Ignore
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.core.errors import ConfigError
-from harness.tracking import source
-from harness.tracking.observation import Observation
+from harness.tracking import observer, source
+from harness.tracking.observation import OBSERVED, Observation
 from harness.tracking.profile import Collector, Profile
 from harness.tracking.report import build_report
 
@@ -317,6 +318,29 @@ def test_retry_limit_and_expiry_are_preserved():
     report = build_report(app.tasks["poll"], None)
     assert report.options == {"atomic": "False", "retry": "()", "max_retries": "3", "on_expired": '"drop"'}
     assert promote(report).reject_on_worker_lost
+
+
+def test_once_goes_at_the_start_under_zope_sqlalchemy():
+    zope, transaction = pytest.importorskip("zope.sqlalchemy"), pytest.importorskip("transaction")
+    engine, manager = create_engine("sqlite://"), transaction.TransactionManager()
+
+    def quarantine():
+        with Session(engine) as session, manager:
+            zope.register(session, transaction_manager=manager, initial_state="changed")
+            session.execute(text("CREATE TABLE events (id int)"))
+
+    task = app.task(quarantine, shared=False, lazy=False)
+    observation = Observation(None, __name__, "quarantine")
+    for name, listener in observer._ENGINE_LISTENERS.items():
+        event.listen(engine, name, listener)
+    token = OBSERVED.set(observation)
+    quarantine()
+    OBSERVED.reset(token)
+    engine.dispose()
+    report = build_report(task, observation.finish(failed=False))
+    [repeatable] = report.once
+    assert (report.level, repeatable.location) == ("non_atomic", report.location)
+    assert "transaction manager" in repeatable.advice
 
 
 def test_long_profile_reaches_the_collector():

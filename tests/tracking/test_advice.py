@@ -110,10 +110,12 @@ def test_following_the_advice_loses_nothing(redis_url, database, tmp_path):
     }
     with observe(redis_url, database, tmp_path) as (shop, reports):
         plain = Counter(row.job_id for row in shop.state.sql("SELECT job_id FROM ledger"))
-        expected |= {f"fine-{task}": (plain[task], None) for task in EXPECTED}
+        del reports["invalidate"]  # it stays tracked, so that jobs run in a process that has been instrumented
+        expected = {f"fine-{task}": (plain[task], None) for task in reports} | expected
         (tmp_path / "promoted.py").write_text(follow(reports))
         shop.app, shop.environment["PYTHONPATH"] = "promoted", str(tmp_path)
-        shop.start(harness_relay_poll=0.25)
+        shop.start(concurrency=1, harness_relay_poll=0.25)
+        until(send(shop, "invalidate", "tracked").successful, 60)
         shop.send("late", task="sweep", expires="2001-01-01T00:00:00+00:00")
         for task_id in expected:
             send(shop, task_id.partition("-")[2], task_id)
@@ -122,7 +124,7 @@ def test_following_the_advice_loses_nothing(redis_url, database, tmp_path):
             shop.state.sql("UPDATE core.inbox SET available_at = clock_timestamp() WHERE available_at > now()")
             return all(map(shop.state.settled, ["late", *expected]))
 
-        until(is_settled, 120)
+        until(is_settled, 240)
         reasons = {letter.job_id: letter.reason for letter in shop.state.letters()}
         until(lambda: shop.state.effects("fine-report"))  # its hook writes after the outcome
         assert {task_id: (shop.state.effects(task_id), reasons.pop(task_id, None)) for task_id in expected} == expected
