@@ -101,7 +101,7 @@ def without_password(url: str) -> str:
     cleaned = []
     for one in url.split(";"):
         parts = urlsplit(masked(one))
-        cleaned.append(parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl())
+        cleaned.append(parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl() if parts.netloc else masked(one))
     return ";".join(cleaned)
 
 
