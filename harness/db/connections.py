@@ -28,6 +28,7 @@ class OwnConnection(CursorOwner):
     """The behaviour that both drivers' connection classes share."""
 
     cursor: Any
+    autocommit: Any
     #: Reset the database session when the current transaction ends.
     reset_due = False
     #: The SQL that restores the session to its state after the engine's `connect` listeners.

@@ -22,6 +22,8 @@ class EngineTransaction(JobTransaction):
         self.engine = self.database.engine
         self._pooled = self._connection = self.engine.connect()
         raw: object = self._pooled.connection.dbapi_connection
+        if isinstance(raw, OwnConnection) and raw.autocommit:  # as a listener or an earlier user may have left it
+            raw.autocommit = False
         if not isinstance(raw, CursorOwner):  # opened by a do_connect listener
             raw = BorrowedConnection(raw)
             self._connection = raw.connect(self.engine)

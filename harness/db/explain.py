@@ -11,7 +11,7 @@ from harness.db.guard import COMPLETED, ENDED, ISOLATION, Guard, rejection
 _NEEDS_OWN_TRANSACTION = ("25001", "2D000")
 _SWALLOWED = (
     "A statement failed and the handler continued, but PostgreSQL has aborted the whole transaction. Let the exception "
-    "propagate, wrap the statement in Django's `atomic()` or `with session.begin_nested():`, or pass atomic=False."
+    "propagate, pass atomic=False, or wrap the statement in Django's `atomic()` or `with session.begin_nested():`."
 )
 _DURABLE = "durable atomic block"
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
 from harness.admin.identity import Permission
 from harness.brokers.messages import ORDERING_KEY, PAUSED, TENANT, BrokerMessage
+from harness.store.seats import Seats
 from harness.worker.pauses import KnownPauses
 from tests.admin.test_pauses import send as relay
 from tests.console.conftest import EVERYTHING, Console
-from tests.rigs.dead_letters import Place, message
+from tests.rigs.dead_letters import SERVICE, Place, message
 
 API = "/api/v1"
 MAY = (Permission.view, Permission.steer)
@@ -108,13 +108,12 @@ def test_key_pause_does_not_hold_another_tenants_jobs(console, place):
     wait(place, "b", "B", "order-7")
     place.run("UPDATE core.inbox SET available_at = now()")
     assert relay(place) == ["b"]
-    with closing(KnownPauses()) as worker:
-        worker.open()
-        worker.send(console.reader(*EVERYTHING).pauses())
-        worker.receive()
-        for tenant in "AB":
-            received = BrokerMessage(replace(message("c"), headers={ORDERING_KEY: "order-7", TENANT: tenant}), False)
-            assert (PAUSED in worker.marked(received).marks) == (tenant == "A")
+    worker = KnownPauses()
+    with place.database.begin() as session:
+        worker.update(Seats(place.store, SERVICE).read(session, "worker").pauses)
+    for tenant in "AB":
+        received = BrokerMessage(replace(message("c"), headers={ORDERING_KEY: "order-7", TENANT: tenant}), False)
+        assert (PAUSED in worker.marked(received).marks) == (tenant == "A")
     assert b.get(f"{API}/pauses").json() == []
     assert [client.post(f"{API}/pauses/resume", json=key).status_code for client in (b, a)] == [409, 200]
     assert relay(place) == ["a"]

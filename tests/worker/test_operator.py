@@ -34,5 +34,4 @@ def test_cli_reports_running_and_waiting_jobs(
     until(lambda: "running on" in harness("job", "long").stdout, 15, "the worker reports the running job")
     sender.send_task("credit", task_id="next")
     assert re.fullmatch(r"long: running on tests\d+@test \(first attempt\)\n", harness("job", "long").stdout)
-    behind = harness("job", "next").stderr
-    assert "Most likely it is still queued (jobs: 1 message)." in behind
+    assert harness("job", "next").stdout == "credit next: queued in jobs, behind 0 messages\n"

@@ -159,7 +159,7 @@ def test_jobs_wait_for_a_missing_migration(shell, harness_database_url):
 
 
 def test_older_workers_and_relays_are_reported(shell):
-    harness, status = shell.harness, {"completed": 0, "retried": 0}
+    harness, status = shell.harness, {"completed": 0, "retried": 0, "concurrency": 2}
 
     def check():
         return next(finding for finding in diagnose(harness) if finding.name == "older-workers")
