@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("no_redelivery")
 
 
 def test_cli_reports_running_and_waiting_jobs(
-    start_worker: Callable[..., Worker], sender: Celery, state: State
+    start_worker: Callable[..., Worker], sender: Celery, state: State, broker_url: str
 ) -> None:
     """One job is running, one is prefetched, and one waits in the inbox until it is cancelled."""
     worker = start_worker(concurrency=1)
@@ -34,4 +34,8 @@ def test_cli_reports_running_and_waiting_jobs(
     until(lambda: "running on" in harness("job", "long").stdout, 15, "the worker reports the running job")
     sender.send_task("credit", task_id="next")
     assert re.fullmatch(r"long: running on tests\d+@test \(first attempt\)\n", harness("job", "long").stdout)
-    assert harness("job", "next").stdout == "credit next: queued in jobs, behind 0 messages\n"
+    behind = harness("job", "next")
+    if broker_url.startswith("redis"):  # only its queues can be searched
+        assert behind.stdout == "credit next: queued in jobs, behind 0 messages\n"
+    else:
+        assert "Most likely it is still queued (jobs: 1 message)." in behind.stderr
