@@ -56,11 +56,11 @@ class BatchingConnection(PgConnection):
 
     def cursor(self, name: Any = None, *args: Any, **kwargs: Any) -> Any:
         if name is not None:
-            self._leave_autocommit()  # required for named cursors; the second BEGIN changes nothing
+            self.leave_autocommit()  # required for named cursors; the second BEGIN changes nothing
         return super().cursor(name, *args, **kwargs)
 
     def lobject(self, *args: Any, **kwargs: Any) -> Any:
-        self._leave_autocommit()
+        self.leave_autocommit()
         return super().lobject(*args, **kwargs)
 
     def commit(self) -> None:
@@ -84,12 +84,13 @@ class BatchingConnection(PgConnection):
             raise ProgrammingError("set_session cannot be used inside a transaction")
         self._hand_back()
 
-    def _leave_autocommit(self) -> None:
+    def leave_autocommit(self) -> None:
+        """Have psycopg2 send a BEGIN of its own before the next statement, which changes nothing on the server."""
         if self._began_in_text and not self.closed and _AUTOCOMMIT.__get__(self):
             _AUTOCOMMIT.__set__(self, False)
 
     def _hand_back(self) -> None:
-        self._leave_autocommit()
+        self.leave_autocommit()
         self._began_in_text = False
 
 

@@ -78,7 +78,13 @@ def guard_cursor_class(base: Any) -> Any:
         connection: Any = None
 
         def execute(self, query: Any, vars: Any = None) -> Any:
-            return self.connection.send(get_text(query, self), vars, partial(super().execute, query, vars))
+            return self.connection.send(get_text(query, self), vars, partial(self._execute_checked, query, vars))
+
+        def _execute_checked(self, query: Any, vars: Any) -> Any:
+            # A named cursor needs psycopg2 to know of the transaction, which the guard may only just have begun.
+            if self.name is not None and isinstance(driver := super().connection, batching.BatchingConnection):
+                driver.leave_autocommit()
+            return super().execute(query, vars)
 
         def executemany(self, query: Any, vars_list: Any) -> Any:
             return self.connection.send(get_text(query, self), None, partial(super().executemany, query, vars_list))
