@@ -110,6 +110,8 @@ def _change_message(context: Context, session: Session, changes: MessageChanges)
         link = {ORIGINAL_DIGEST: link_digests(fence.digest, changes.digest)}
         changes = replace(changes, headers=changes.headers | link)
     store.inbox.change_message(session, key, changes)
+    if changes.digest and context.spec is not None and context.spec.unique:
+        store.unique.forget(session, key)  # new arguments may have another key, which the next delivery registers
 
 
 def defer(

@@ -125,6 +125,21 @@ def test_retry_merges_with_a_waiting_job_and_keeps_its_attempts(define, harness_
     assert len(harness_jobs.assert_dead(index).failures) == 3
 
 
+def test_retry_with_new_arguments_is_not_merged_under_its_old_key(harness, harness_jobs):
+    pages = []
+
+    @harness.job(name="sync", shared=False, unique=Unique(), atomic=False, bind=True)
+    def sync(self, page: int) -> None:
+        pages.append(page)
+        if len(pages) == 1:
+            self.retry(args=(2,), countdown=60)
+
+    harness_jobs.run(sync, 1)
+    sync.delay(1)
+    harness_jobs.drain()
+    assert pages == [1, 1, 2]
+
+
 def test_survivor_starts_without_a_checkpoint(define, harness, harness_jobs):
     states = []
 
