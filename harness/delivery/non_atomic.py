@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 from sqlalchemy.orm import Session
 
-from harness.core.errors import UsageError
+from harness.core.errors import Unrecorded, UsageError
 from harness.core.failure import Failure, Kind, Reason, classify, matches
 from harness.core.outcome import Deferred, Outcome, Stale
 from harness.db.direct import DirectSql
@@ -129,7 +129,12 @@ class NonAtomicAttempt(ClaimedAttempt):
     def checkpoint(self, state: Any) -> None:
         """Store `state` now. Stop the handler if another delivery has taken over the job."""
         stored = Checkpoint(self.progress.number + 1, state).encode()
-        if refused := hold_during_outage(partial(self._commit_checkpoint, stored), self._get_hold_timeout):
+        try:
+            refused = hold_during_outage(partial(self._commit_checkpoint, stored), self._get_hold_timeout)
+        except Unrecorded as error:  # an outage consumes no attempt
+            failure = classify(error)
+            refused = Failed(as_unknown(failure) if self.spec.external else replace(failure, kind=Kind.not_ready))
+        if refused:
             self._interruption = replace(refused, claim=self.context.claim) if isinstance(refused, Failed) else refused
             raise Interrupted
         self.progress = Checkpoint.decode(stored)

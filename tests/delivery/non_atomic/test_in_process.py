@@ -14,6 +14,8 @@ from harness import Batch, Harness, HarnessError, Job, UsageError
 from harness.admin.prune import DAY, prune
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed
+from harness.db.errors import DatabaseUnavailable
+from harness.delivery.non_atomic import NonAtomicAttempt
 from harness.store.migrations import downgrade
 from harness.testing import Jobs
 from tests.rigs.dead_letters import arrival
@@ -222,3 +224,13 @@ def test_fences_are_pruned_once_nothing_can_run_the_task_again(place, state):
     prune(place.database, place.store, "tests", 7 * DAY, 7 * DAY, place.events, remember={"tests/brief": DAY})
     kept = {row[0] for row in state.sql("SELECT job_id FROM core.once_fences")}
     assert kept == {"recent", "just done", "waiting", "running", "dead", "suffixed", "other service"}
+
+
+def test_outage_during_a_checkpoint_consumes_no_attempt(harness, imports, engine, monkeypatch):
+    def fail(*_):
+        raise DatabaseUnavailable("the server is down")
+
+    monkeypatch.setattr(NonAtomicAttempt, "_commit_checkpoint", fail)
+    with engine.connect() as connection, connection.begin(), Jobs(harness, connection) as jobs:
+        outcome = jobs.run(imports, job_id="a")
+    assert (outcome.failure.kind, outcome.spends_attempt) == (Kind.not_ready, False)
