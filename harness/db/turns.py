@@ -1,7 +1,7 @@
 """Let the threads of a worker's main process share one connection."""
 
+import _thread
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any, TypeVar, cast
@@ -16,6 +16,8 @@ from harness.db.session import StoreSession
 
 T = TypeVar("T")
 
+#: A reentrant lock that gevent does not replace. Its own locks can miss a release by another native thread.
+NativeLock = _thread.RLock
 #: Seconds that urgent work waits for its turn.
 URGENT_WAIT = 0.5
 
@@ -25,7 +27,7 @@ class SharedConnection:
 
     def __init__(self, database: Database) -> None:
         self.database = database
-        self._lock = threading.RLock()
+        self._lock = NativeLock()
 
     @contextmanager
     def turn(self, *, urgent: bool = False) -> Iterator[Database]:

@@ -7,11 +7,10 @@ import time
 import weakref
 from _thread import start_new_thread
 from collections.abc import Callable
-from threading import Lock
 from typing import Any
 
 from harness.db.direct import DirectSql
-from harness.db.turns import SharedConnection
+from harness.db.turns import NativeLock, SharedConnection
 from harness.store.holders import Holders
 
 log = logging.getLogger("harness")
@@ -33,7 +32,7 @@ class Renewer:
         self._reset()
 
     def _reset(self) -> None:
-        self._pid, self._lock, self._is_running = os.getpid(), Lock(), False
+        self._pid, self._lock, self._is_running = os.getpid(), NativeLock(), False
         self._runs: dict[int, weakref.ref[Any]] = {}
 
     def add(self, claim: int, owner: object) -> None:

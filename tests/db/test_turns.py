@@ -1,0 +1,34 @@
+"""Native threads take turns on the shared connection in a process that gevent has patched."""
+
+import subprocess
+import sys
+
+import pytest
+
+PROGRAM = """
+from gevent import get_hub, monkey
+
+monkey.patch_all()
+from harness.db.turns import SharedConnection
+
+shared, sleep, holders = SharedConnection(None), monkey.get_original("time", "sleep"), []
+
+
+def take_turns(name):
+    for _ in range(200):
+        with shared.turn():
+            holders.append(name)
+            sleep(0.0001)
+            assert holders[-1] == name
+
+
+for thread in [get_hub().threadpool.spawn(take_turns, name) for name in range(3)]:
+    thread.get()
+print(len(holders))
+"""
+
+
+@pytest.mark.process
+def test_no_thread_misses_its_turn_under_gevent():
+    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120)
+    assert done.stdout == "600\n", done.stderr
