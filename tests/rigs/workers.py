@@ -116,8 +116,8 @@ class Worker:
         self.concurrency, self.log = concurrency, log
         self.process: subprocess.Popen[bytes] | Forked | None = None
 
-    def start(self, seconds: float = 0.0) -> "Worker":
-        """Start the worker and wait until it is ready."""
+    def start(self, seconds: float = 0.0, *, may_be_killed: bool = False) -> "Worker":
+        """Start the worker and wait until it is ready or, with `may_be_killed`, until a fault has sent it SIGKILL."""
         process = self.launch()
         ready = f"worker ready, see {self.log}"
         start_timeout = max(seconds, self.start_timeout)
@@ -126,7 +126,8 @@ class Worker:
         except AssertionError:
             self.kill()
             raise
-        assert process.poll() is None, self.text()[-3000:]
+        status = process.poll()
+        assert status is None or (may_be_killed and status == -signal.SIGKILL), self.text()[-3000:]
         return self
 
     def launch(self) -> "subprocess.Popen[bytes] | Forked":

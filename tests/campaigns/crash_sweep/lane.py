@@ -106,7 +106,7 @@ class Lane:
             if not self.worker.alive:
                 began = time.monotonic()
                 self.worker.kill()
-                self.worker.start(START_TIMEOUT)
+                self.worker.start(START_TIMEOUT, may_be_killed=True)  # a redelivery may reach an armed point
                 self.restarts += 1
                 deadline += time.monotonic() - began
             if time.monotonic() > deadline:
