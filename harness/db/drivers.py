@@ -48,6 +48,12 @@ def get_status(connection: Any) -> int:
     return Status.LOST if driver.closed else int(driver.info.transaction_status)
 
 
+def get_descriptor(connection: Any) -> int:
+    """Return the file descriptor of an open connection's socket."""
+    driver = unwrap(connection)
+    return int((driver._transport.get_extra_info("socket") if is_asyncpg(driver) else driver).fileno())
+
+
 def is_lost(connection: Any) -> bool:
     """Return whether this connection has broken. An error's text may be about another one (postgres_fdw, dblink)."""
     if get_status(connection) != Status.LOST:

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from harness.db import probes
 from harness.db.database import Database
-from harness.db.drivers import Status, get_status, is_asyncpg, unwrap
+from harness.db.drivers import Status, get_descriptor, get_status, is_asyncpg, unwrap
 from harness.db.forks import Fork
 from harness.db.guard import Guard
 from harness.db.sockets import detach
@@ -84,4 +84,4 @@ class Inspector:
         """Make the job's connection unusable in this forked process, without ending its session."""
         self.is_inherited = True
         with suppress(Exception):
-            detach([unwrap(self.raw).fileno()])
+            detach([get_descriptor(self.raw)])

@@ -27,7 +27,7 @@ from sqlalchemy import Pool, event
 
 from harness.core import failpoints as hooks
 from harness.db.cursors import CursorOwner
-from harness.db.drivers import is_lost, unwrap
+from harness.db.drivers import get_descriptor, is_lost, unwrap
 from harness.deprecated.names import FAIL_POINTS
 
 VARIABLE = "HARNESS_FAIL_POINTS"
@@ -275,7 +275,7 @@ def _fail(fault: Fault, point: str, job_id: str) -> int:
             os.kill(os.getpid(), signal.SIGKILL)
         case Fault.lose_database:
             drivers = [driver for driver, pid in list(_drivers.items()) if pid == os.getpid()]
-            return sum(_break(c.fileno()) for c in drivers if hasattr(c, "fileno") and not is_lost(c))
+            return sum(_break(get_descriptor(driver)) for driver in drivers if not is_lost(driver))
         case Fault.lose_broker:
             return _lose_broker(Path(os.environ[VARIABLE]))
         case Fault.raise_error:

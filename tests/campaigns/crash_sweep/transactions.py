@@ -4,6 +4,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Job
+from tests.rigs.apps.adapters import wait
 from tests.rigs.apps.standard import effect, harness, quick
 
 
@@ -11,11 +12,11 @@ from tests.rigs.apps.standard import effect, harness, quick
 def in_parts(session: Session, job: Job, key: str) -> int:
     for part in range(job.state or 0, 3):
         session.execute(text("INSERT INTO parts VALUES (:id, :part)"), {"id": job.id, "part": part})
-        job.checkpoint(part + 1)
+        wait(job.checkpoint(part + 1))
     parts = session.scalars(text("SELECT part FROM parts WHERE job_id = :id"), {"id": job.id})
     assert sorted(parts) == [0, 1, 2]
     effect(session, job)
-    job.commit()
+    wait(job.commit())
     return 3
 
 

@@ -1,10 +1,14 @@
 """Run the test app's jobs on another transaction adapter, named by TEST_ADAPTER in the environment."""
 
+import inspect
 import os
 
 from sqlalchemy import create_engine, make_url
+from sqlalchemy.util import await_only
 
-ADAPTERS = ("psycopg2", "psycopg", "sessions", "django")
+from harness import Harness
+
+ADAPTERS = ("psycopg2", "psycopg", "sessions", "django", "asyncpg")
 
 
 def get_adapter():
@@ -21,8 +25,48 @@ def configure_adapter():
         return {}
     if get_adapter() == "sessions":
         return {"sessions": create_engine(url.set(drivername="postgresql+psycopg2"))}
+    if get_adapter() == "asyncpg":
+        from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+
+        return {"sessions": async_sessionmaker(create_async_engine(url.set(drivername="postgresql+asyncpg")))}
     from django.conf import settings
 
     default = {"NAME": url.database, "USER": url.username, "PASSWORD": url.password, "HOST": url.host, "PORT": url.port}
     settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **default}})
     return {"database": "django"}
+
+
+def create_harness(app, **options):
+    """Return a harness on the chosen adapter."""
+    return (AsyncHarness if get_adapter() == "asyncpg" else Harness)(app, **options, **configure_adapter())
+
+
+class AsyncHarness(Harness):
+    """Registers each handler that takes a session as an `async def` that takes an `AsyncSession`."""
+
+    def job(self, **options):
+        register = super().job(**options)
+        return lambda handler: register(make_async(handler))
+
+
+def make_async(handler):
+    """Return a coroutine function that runs `handler` through `AsyncSession.run_sync`."""
+    from sqlalchemy.ext.asyncio import AsyncSession
+
+    signature = inspect.signature(handler, eval_str=True)
+    first, *others = signature.parameters.values()
+    if first.name != "session":
+        return handler
+
+    async def run(session, *args, **kwargs):
+        return await session.run_sync(handler, *args, **kwargs)
+
+    run.__name__ = run.__qualname__ = handler.__name__
+    run.__signature__ = signature.replace(parameters=[first.replace(annotation=AsyncSession), *others])
+    return run
+
+
+def wait(value):
+    """Await the result of `job.commit()` or `job.checkpoint()` in a handler that `make_async` has wrapped."""
+    if inspect.isawaitable(value):
+        await_only(value)

@@ -15,9 +15,9 @@ from pydantic import PositiveInt
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness import Harness, Job, JobTask, NotReady, Permanent, Policy, RetryLater, backoff
+from harness import Job, JobTask, NotReady, Permanent, Policy, RetryLater, backoff
 from harness.testing import failpoints
-from tests.rigs.apps.adapters import configure_adapter, get_adapter
+from tests.rigs.apps.adapters import create_harness, get_adapter
 
 REDIS = os.environ["BROKER_URL"].startswith("redis")
 app = Celery("tests")
@@ -45,7 +45,7 @@ app.conf.update(
     harness_outage_hold=30.0,
 )
 app.conf.update(json.loads(os.environ.get("TEST_SETTINGS", "{}")))
-harness = Harness(app, service=os.environ.get("TEST_SERVICE", "tests"), **configure_adapter())
+harness = create_harness(app, service=os.environ.get("TEST_SERVICE", "tests"))
 quick = Policy(stop=tenacity.stop_after_attempt(5), wait=backoff(base=0.05, cap=0.5), reason="tests do not wait")
 once = Policy(stop=tenacity.stop_after_attempt(1), reason="tests")
 
