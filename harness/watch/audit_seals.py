@@ -1,7 +1,7 @@
 """A hash chain that exposes modified, deleted and inserted audit entries.
 
-Each seal is a SHA-256 over the previous seal and the row. docs/howto/audit.md specifies the format and includes a
-verifier, so change both together.
+Each seal is a SHA-256 over the previous seal and the row. docs/howto/audit.md specifies the format and
+examples/audit/check_export.py verifies it, so change all three together.
 """
 
 import json

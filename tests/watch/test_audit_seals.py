@@ -32,7 +32,7 @@ from harness.store.fence import Key
 from harness.store.migrations import grants
 from harness.watch import audit_seals
 from tests.cli.conftest import Shell
-from tests.project.docs.pages import DOCS, blocks
+from tests.project.docs.pages import ROOT
 from tests.rigs.dead_letters import SERVICE, Place, message
 from tests.rigs.servers import run_sql
 
@@ -490,16 +490,15 @@ def test_audit_list_shows_and_filters_rows(place: Place, shell: Shell) -> None:
     assert "no audit entry" in shell("audit", "list", "--job-id", "x").stdout
 
 
-def script_of_the_docs(title: str) -> str:
-    [script] = [block.text for block in blocks(DOCS / "howto" / "audit.md") if block.title == title]
-    return script
+def example_script(name: str) -> str:
+    return (ROOT / "examples" / "audit" / name).read_text(encoding="utf-8")
 
 
 def test_rows_become_premis_events(place: Place, shell: Shell) -> None:
     die(place, "<a>")
     act(place, "b", reason="paid & done")
     replay_many(place.database, place.store, SERVICE, [7, 8], "ann", place.events)
-    command = [sys.executable, "-c", script_of_the_docs("premis.py")]
+    command = [sys.executable, "-c", example_script("premis.py")]
     export = shell("audit", "export").stdout
     done = subprocess.run(command, input=export, capture_output=True, text=True, timeout=60, check=True)
     root = ElementTree.fromstring(done.stdout)
@@ -511,11 +510,11 @@ def test_rows_become_premis_events(place: Place, shell: Shell) -> None:
     assert linked.text == "billing/pay/<a>"
 
 
-def test_export_is_checked_by_the_script_of_the_docs(place: Place, shell: Shell) -> None:
+def test_example_script_verifies_an_export(place: Place, shell: Shell) -> None:
     head = fill(place)
     act(place, "h")
     die(place, "x")
-    script = script_of_the_docs("check_export.py")
+    script = example_script("check_export.py")
     assert len(script.splitlines()) < 30
 
     def check(lines: list[str]) -> subprocess.CompletedProcess[str]:
