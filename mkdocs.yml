@@ -76,7 +76,7 @@ nav:
       - Failover and brokers: howto/failover.md
       - Upgrading: howto/upgrades.md
       - Runbook: howto/runbook.md
-      - Pause and cancel: howto/pause.md
+      - Pausing jobs: howto/pause.md
       - Monitoring: howto/metrics.md
       - Alerts: howto/alerts.md
       - Console: howto/console.md
@@ -85,14 +85,14 @@ nav:
       - Erasing data: howto/erasure.md
   - Concepts:
       - Guarantees: explanation/guarantees.md
-      - Limits and alternatives: explanation/limits.md
+      - Limitations and alternatives: explanation/limits.md
       - Performance: explanation/performance.md
       - Other job queues: explanation/peers.md
       - Glossary: glossary.md
   - Reference:
       - Celery compatibility: reference/celery.md
       - Failure modes: reference/failures.md
-      - Size, nesting and rate limits: reference/limits.md
+      - Maximum sizes and rates: reference/limits.md
       - Python API: reference/api.md
       - CLI: reference/cli.md
       - Settings: reference/settings.md

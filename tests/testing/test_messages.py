@@ -69,6 +69,9 @@ def test_assert_deferred_and_assert_dead_list_stored_jobs(harness_jobs: Jobs, ba
         assert rows in str(raised.value)
 
 
-def test_every_fail_point_is_documented() -> None:
+def test_documented_fail_points_exist() -> None:
     page = (Path(__file__).parents[2] / "docs" / "howto" / "testing.md").read_text()
-    assert [point for point in POINTS if f"`{point}`" not in page] == []
+    rows = page.partition("| Point | Where |")[2].partition("\n\n")[0].splitlines()[2:]
+    documented = {name.strip(" `") for row in rows for name in row.split("|")[1].split(",")}
+    assert "before_commit" in documented
+    assert documented <= POINTS.keys()

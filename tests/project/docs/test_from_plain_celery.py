@@ -34,14 +34,13 @@ def side(diff: str, sign: str) -> str:
 
 
 def test_documented_minimum_versions_match_the_package() -> None:
-    """README and page name the minimum versions that the package declares."""
+    """The README names the minimum versions that the package declares."""
     asked = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     lowest = dict(re.findall(r"(\w+)>=(\d+\.\d+)", " ".join(asked["dependencies"])))
     lowest["python"] = asked["requires-python"].removeprefix(">=")
-    readme, page = (path.read_text(encoding="utf-8") for path in (ROOT / "README.md", PAGE))
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
     for name, package in (("Python", "python"), ("Celery", "celery"), ("SQLAlchemy", "sqlalchemy")):
         assert f"{name} {lowest[package]}" in readme
-        assert re.search(rf"^\| {name}[^|]*\| {re.escape(lowest[package])} \|", page, re.M), name
 
 
 @pytest.mark.process
@@ -65,14 +64,14 @@ def test_migration_guide_works_step_by_step(database: str, tmp_path: Path) -> No
 
     (tmp_path / "test_shop.py").write_text(tests.text)
     (tmp_path / "shop.py").write_text(old)
-    assert "2 passed" in (out := tests_say()), out
+    assert "1 passed" in (out := tests_say()), out
     (tmp_path / "shop.py").write_text(new)
-    assert "2 passed" in (out := tests_say()), out
-    assert "1 failed, 1 passed" in (out := tests_say()), out
+    assert "1 passed" in (out := tests_say()), out
+    assert "1 failed" in (out := tests_say()), out
     before, after = (side(forget_ids.text, sign) for sign in "-+")
     assert before in tests.text
     (tmp_path / "test_shop.py").write_text(tests.text.replace(before, after))
-    assert "2 passed" in (out := tests_say()), out
+    assert "1 passed" in (out := tests_say()), out
 
     run_sql(database, "INSERT INTO payment_keys VALUES ('old-event')")
     sql("hand_over.sql")

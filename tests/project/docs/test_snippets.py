@@ -13,18 +13,56 @@ from click.shell_completion import split_arg_string
 from harness.cli.main import harness as commands
 from tests.project.docs.pages import DOCS, PAGES, ROOT, blocks, name, run_tests
 from tests.rigs.forked import celery
+from tests.rigs.servers import run_sql
 
 #: Pages that have their own tests, and the generated page of signatures.
 NO_MODULE = (DOCS / "tutorial.md", DOCS / "howto" / "from-plain-celery.md", DOCS / "reference" / "api.md")
-#: The module from which the guides import the application's sessions.
-DATABASE_MODULE = """
+#: The module from which the guides import the application, as in the tutorial.
+SHOP = """
 import os
+from celery import Celery
 from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
+from harness import Harness
 
-engine = create_engine(os.environ["DATABASE_URL"])
-SessionLocal = sessionmaker(engine)
+SessionLocal = sessionmaker(create_engine(os.environ["DATABASE_URL"]))
+app = Celery("shop")
+harness = Harness(app, sessions=SessionLocal)
 """
+
+
+#: The model that the SQLAlchemy guide imports.
+MODELS = """
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+class Base(DeclarativeBase):
+    pass
+
+class Credit(Base):
+    __tablename__ = "credits"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    points: Mapped[int]
+"""
+#: Tests that are appended to a page's examples.
+TESTS = {
+    "sqlalchemy.md": """
+def test_duplicates_write_once():
+    Credit.metadata.create_all(engine)
+    for points, job in enumerate([credit, credit_in_flask, credit_async]):
+        for _ in range(2):
+            job.apply([points], task_id="order-1", throw=True)
+    with SessionLocal() as session:
+        assert sorted(credit.points for credit in session.query(Credit)) == [0, 1, 2]
+""",
+    "retries.md": """
+def test_gate_opens_with_the_account(harness_jobs, harness_session):
+    harness_session.execute(text("CREATE TABLE accounts AS SELECT 7 AS id, false AS open"))
+    harness_jobs.run(credit, job_id="order-1", account=7, points=50)
+    assert not harness_jobs.can_replay(job_id="order-1")
+    harness_session.execute(text("UPDATE accounts SET open = true"))
+    assert harness_jobs.can_replay(job_id="order-1")
+""",
+}
 
 
 def python(page: Path) -> str:
@@ -42,9 +80,14 @@ WITH_PYTHON = [page for page in PAGES if page not in NO_MODULE and python(page)]
 @pytest.mark.parametrize("page", WITH_PYTHON, ids=name)
 def test_python_snippets_run(page: Path, database: str, redis_url: str, tmp_path: Path) -> None:
     """Run all of a page's Python blocks as one module."""
-    text = python(page)
-    (tmp_path / "test_page.py").write_text(text)
-    (tmp_path / "database.py").write_text(DATABASE_MODULE)
+    text = python(page) + TESTS.get(page.name, "")
+    (tmp_path / "models.py").write_text(MODELS)
+    # A worker gets the app from the page's module, so that it knows the page's jobs.
+    (tmp_path / "test_page.py").write_text(f"from shop import app\n{text}")
+    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "database.py").write_text("from shop import SessionLocal\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\nharness_app = test_page:app\n")
+    run_sql(database, "CREATE TABLE payments (account int, cents int)")
     compile(text, str(page), "exec")  # a SyntaxWarning is an error here
     has_tests = "\ndef test_" in text or "\nasync def test_" in text
     url = database.replace("postgresql://", "postgresql+psycopg2://")
