@@ -1,4 +1,4 @@
-"""Add the tables of unique jobs and limits.
+"""Add the tables of unique jobs and limits, and `take_limits`, which starts a job under all of its limits or none.
 
 Locks: none on existing tables.
 
@@ -15,6 +15,132 @@ branch_labels = None
 depends_on = None
 
 TIME = sa.DateTime(timezone=True)
+# `harness.store.limits.LimitKeys.take` describes the arguments and the result. The planner settings keep a plan that
+# was made for empty tables fit for full ones.
+TAKE = """
+CREATE FUNCTION {schema}.take_limits(
+    _service text, _consumer text, _job_id text, _task text, _tenant text, _worker text, _run bigint, _lease float8,
+    _queue text, _since timestamptz, _patience float8, _is_alone boolean, _is_frozen boolean,
+    _names text[], INOUT _slots integer[], _spacings float8[], _bursts integer[],
+    OUT _waits_for text, OUT _is_overtaken boolean, OUT _delay float8, OUT _debts float8[]
+) LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    _ text;
+    _key {schema}.limit_keys;
+    _override {schema}.limit_overrides;
+    _place timestamptz := coalesce(_since, 'infinity');
+    _now timestamptz;
+    _latest timestamptz;
+    _reserved integer;
+    _running integer;
+    _usable integer[] := _slots;
+    _held float8;
+    _wait float8;
+    _line text;
+    _has_reservation boolean := false;
+    _must_survive boolean := NOT _is_alone;
+BEGIN
+    FOREACH _line IN ARRAY _names LOOP
+        _ := pg_advisory_xact_lock(hashtextextended(_service || '/limit:' || _line, 0));
+    END LOOP;
+    _now := CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END;
+    _delay := 0;
+    FOR n IN 1..cardinality(_names) LOOP
+        SELECT * INTO _override FROM {schema}.limit_overrides WHERE service = _service AND name = _names[n];
+        IF FOUND THEN
+            _slots[n] := coalesce(_override.concurrency, _slots[n]);
+            _spacings[n] := coalesce(_override.spacing, _spacings[n]);
+            _bursts[n] := coalesce(_override.burst, _bursts[n]);
+        END IF;
+        SELECT * INTO _key FROM {schema}.limit_keys WHERE service = _service AND name = _names[n];
+        _reserved := 0;
+        IF _key.reserved_until > _now THEN
+            _has_reservation := _has_reservation OR _key.reserved_since = _place;
+            SELECT count(*) INTO _reserved FROM {schema}.inbox WHERE id = _key.reserved_for AND created_at < _place
+                AND available_at <= now() AND relay_error IS DISTINCT FROM 'paused';
+        END IF;
+        IF _slots[n] > 0 THEN
+            _usable[n] := _slots[n] - _reserved;
+            _line := 'limit:' || _names[n];
+            IF _waits_for IS NULL THEN
+                IF {is_behind} THEN
+                    _waits_for := _line;
+                ELSE
+                    SELECT count(*), max(arrived_at) INTO _running, _latest FROM {schema}.holders
+                    WHERE service = _service AND name = _line AND generation <> _run;
+                    IF _running >= _usable[n] THEN
+                        _waits_for := _line;
+                        _is_overtaken := _latest > _place;
+                    END IF;
+                END IF;
+            END IF;
+        END IF;
+        CONTINUE WHEN _waits_for IS NOT NULL;
+        -- A change of rate also applies to the starts that are still being paid off.
+        _held := greatest(date_part('epoch', _key.held_until - _now), 0);
+        _debts[n] := greatest(_held, date_part('epoch', _key.charged_at - _now)
+            + date_part('epoch', _key.paid_at - _key.charged_at) * _spacings[n] / _key.spacing);
+        _wait := _debts[n] - (_bursts[n] - 1) * _spacings[n];
+        _delay := greatest(_delay, _held, _wait);
+        _line := 'rate:' || _names[n];
+        IF greatest(_held, _wait + _reserved * _spacings[n]) > _patience THEN
+            _waits_for := _line;
+            _is_overtaken := _key.arrived_at > _place;
+        END IF;
+        -- Waiters that could start soon have been promised start times, so the line is worth a query only then.
+        IF _is_overtaken OR (_waits_for IS NULL AND (_key.promised_until > _now OR _is_frozen)) THEN
+            IF {is_behind} THEN
+                _waits_for := _line;
+                _is_overtaken := false;
+            END IF;
+        END IF;
+    END LOOP;
+    IF _waits_for IS NOT NULL THEN
+        _slots := _usable;
+        RETURN;
+    END IF;
+    FOR n IN 1..cardinality(_names) LOOP
+        IF _slots[n] > 0 THEN
+            INSERT INTO {schema}.holders
+                (generation, name, service, consumer, job_id, task, tenant, worker, capacity, expires_at, arrived_at)
+            VALUES (_run, 'limit:' || _names[n], _service, _consumer, _job_id, _task, _tenant, _worker, _slots[n],
+                clock_timestamp() + _lease * interval '1 s', coalesce(_since, now()))
+            ON CONFLICT (generation, name) DO UPDATE SET expires_at = excluded.expires_at;
+            _must_survive := true;
+        END IF;
+        IF _spacings[n] > 0 THEN
+            _wait := greatest(_debts[n], _delay) + _spacings[n];
+            _latest := _now + _wait * interval '1 s';
+            UPDATE {schema}.limit_keys
+            SET charged_at = _now, paid_at = _latest, spacing = _spacings[n], arrived_at = coalesce(_since, now())
+            WHERE service = _service AND name = _names[n];
+            IF NOT FOUND THEN
+                INSERT INTO {schema}.limit_keys (service, name, charged_at, paid_at, spacing, arrived_at)
+                VALUES (_service, _names[n], _now, _latest, _spacings[n], coalesce(_since, now()))
+                ON CONFLICT (service, name) DO UPDATE SET charged_at = _now, paid_at = _latest, spacing = _spacings[n];
+            END IF;
+            -- A crash may lose a charge that is paid off before the server can be back.
+            _must_survive := _must_survive OR _wait > 0.01;
+        END IF;
+    END LOOP;
+    IF NOT _must_survive THEN
+        _ := set_config('synchronous_commit', 'off', true);
+    END IF;
+    IF _has_reservation THEN
+        UPDATE {schema}.limit_keys SET reserved_until = NULL
+        WHERE service = _service AND name = ANY(_names) AND reserved_since = _since;
+    END IF;
+END $$
+"""
+# Waiters of another queue do not count, since that queue may have a backlog or no worker.
+IS_BEHIND = """EXISTS (
+    SELECT FROM (
+        SELECT queue FROM {schema}.inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ')
+            AND relay_error = 'waits for: ' || _line AND created_at < _place AND available_at <= now()
+        ORDER BY created_at LIMIT 100
+    ) earliest WHERE queue = _queue
+)"""
 
 
 def upgrade() -> None:
@@ -48,6 +174,8 @@ def upgrade() -> None:
         *(sa.Column(name, sa.Text) for name in ("service", "name")),
         *(sa.Column(name, TIME) for name in ("charged_at", "paid_at", "promised_until", "held_until")),
         sa.Column("spacing", sa.Double),
+        *(sa.Column(name, TIME) for name in ("arrived_at", "reserved_since", "reserved_until")),
+        sa.Column("reserved_for", sa.BigInteger),
         sa.PrimaryKeyConstraint("service", "name", name="limit_keys_pkey"),
         schema=schema,
     )
@@ -57,15 +185,18 @@ def upgrade() -> None:
         *(sa.Column(name, sa.Integer) for name in ("concurrency", "burst")),
         sa.Column("rate", sa.Text),
         sa.Column("since", TIME, nullable=False, server_default=now),
+        sa.Column("spacing", sa.Double),
         sa.PrimaryKeyConstraint("service", "name", name="limit_overrides_pkey"),
         schema=schema,
     )
     # These tables are often nearly empty, and truncating them would lock out the workers.
     for table in ("unique_jobs", "limit_keys"):
         op.execute(f'ALTER TABLE "{schema}".{table} SET (vacuum_truncate = false)')
+    op.execute(TAKE.format(schema=f'"{schema}"', is_behind=IS_BEHIND.format(schema=f'"{schema}"')))
 
 
 def downgrade() -> None:
     schema = op.get_context().version_table_schema
+    op.execute(f'DROP FUNCTION "{schema}".take_limits')
     for table in ("limit_overrides", "limit_keys", "merged_jobs", "unique_jobs"):
         op.drop_table(table, schema=schema)

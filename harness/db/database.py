@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from harness.core.failpoints import failpoint
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
-from harness.db.direct import read_timeouts
+from harness.db.direct import DirectSql, read_timeouts
 from harness.db.drivers import confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
 from harness.db.guard import Guard
@@ -131,23 +131,46 @@ class Database:
             DatabaseUnavailable: PostgreSQL is unreachable, cannot serve, or asks for the transaction to be repeated.
         """
         failpoint(f"before {name}", job_id)
-        try:
-            with self.engine.connect() as connection:
-                if self.test_connection is None and connection.dialect.default_isolation_level != OWN_ISOLATION:
-                    connection.execution_options(isolation_level=OWN_ISOLATION)  # part of BEGIN: no extra round trip
-                with (
-                    (StoreSession if name else Session)(connection, expire_on_commit=False) as session,
-                    session.begin(),
-                ):
-                    yield session
-                    failpoint(f"{name} written", job_id)
-        except PoolTimeout as error:
-            raise DatabaseUnavailable(str(error)) from error
-        except DBAPIError as error:
-            if is_unavailable(error) or sqlstate(error) in RETRYABLE_SQLSTATES:
-                raise DatabaseUnavailable(str(error.orig or error)) from error
-            raise
+        with _detect_outage(), self.engine.connect() as connection:
+            if self.test_connection is None and connection.dialect.default_isolation_level != OWN_ISOLATION:
+                connection.execution_options(isolation_level=OWN_ISOLATION)  # part of BEGIN: no extra round trip
+            with (StoreSession if name else Session)(connection, expire_on_commit=False) as session, session.begin():
+                yield session
+                failpoint(f"{name} written", job_id)
         failpoint(f"{name} committed", job_id)
+
+    @contextmanager
+    def autocommit(self, name: str, job_id: str = "") -> Iterator[DirectSql]:
+        """Like `begin`, for a transaction of one statement, which then takes one round trip instead of three."""
+        if (
+            self.test_connection is not None
+            or getattr(self.engine.dialect, "default_isolation_level", 0) != OWN_ISOLATION
+        ):
+            with self.begin(name, job_id) as session:
+                yield DirectSql.of(session)
+            return
+        failpoint(f"before {name}", job_id)
+        with _detect_outage(), self.engine.connect() as connection:
+            raw: Any = connection.connection.dbapi_connection
+            raw.autocommit = True
+            try:
+                yield DirectSql(raw, self.engine, lambda: StoreSession(connection))
+            finally:
+                if not is_lost(raw):
+                    raw.autocommit = False
+        failpoint(f"{name} committed", job_id)
+
+
+@contextmanager
+def _detect_outage() -> Iterator[None]:
+    try:
+        yield
+    except PoolTimeout as error:
+        raise DatabaseUnavailable(str(error)) from error
+    except DBAPIError as error:
+        if is_unavailable(error) or sqlstate(error) in RETRYABLE_SQLSTATES:
+            raise DatabaseUnavailable(str(error.orig or error)) from error
+        raise
 
 
 def call_reconnecting(operation: Callable[[], T]) -> T:

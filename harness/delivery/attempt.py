@@ -21,10 +21,10 @@ from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout, i
 from harness.db.transaction import Committed, JobTransaction, TransactionOptions
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.conflicts import evict_conflicting_row
-from harness.delivery.context import Call, Context, Failed, Held, Lost, NotOwner, Result, Rollback
+from harness.delivery.context import Call, Context, Failed, Held, Lost, NotOwner, Result
 from harness.delivery.leases import Lock, release
 from harness.delivery.protocol import check_age, settle_in, take_ownership
-from harness.delivery.steps import first_result
+from harness.delivery.steps import acquire_all, first_result
 from harness.delivery.types import CURRENT_ATTEMPT, LOCK_WAIT_SHARE, build_job
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
@@ -134,10 +134,7 @@ class FencedAttempt(Attempt):
         """Admit the job. What its options acquire is committed separately, so that other jobs see it at once."""
         if (refused := self.admit()) or not self.steps or self.call.eager:
             return refused
-        with self.context.begin("acquire") as session:
-            if refused := self.run_steps_at_admission(session):
-                raise Rollback
-        if refused is None:
+        if (refused := acquire_all(self.context, self.steps, self.arguments)) is None:
             self.run_steps_before_handler()
         return refused
 

@@ -22,15 +22,15 @@ LOCK_WAIT = 0.05
 _POLL = 0.002
 
 
-def take(context: Context, session: Session, name: str, capacity: int = 1) -> bool:
-    """Hold one of the `capacity` slots of a name from the session's commit until the run's outcome.
+def take(context: Context, session: Session, name: str) -> bool:
+    """Hold a name from the session's commit until the run's outcome.
 
-    Return False if all are taken, or if an earlier job is waiting for one. Raises MissingMigration.
+    Return False if it is taken, or if an earlier job is waiting for it. Raises MissingMigration.
     """
     sql, store = DirectSql.of(session), context.store
     store.holders.require(sql, context.delivery.arrival.task)
-    context.names[name] = capacity
-    return store.waiters.take(sql, context.holder, get_place(context, name), capacity)
+    context.names[name] = 1
+    return store.waiters.take(sql, context.holder, get_place(context, name))
 
 
 def get_place(context: Context, name: str) -> Place:
@@ -112,11 +112,11 @@ def release(context: Context, *, only: str | None = None, is_short: bool = False
     """
     store, service = context.store, context.delivery.arrival.service
     try:
-        with context.begin("release_leases") as session:
-            sql = DirectSql.of(session)
+        with context.database.autocommit("release_leases", context.delivery.key.job_id) as sql:
             if not store.holders.is_available(sql):
                 return
-            if names := store.waiters.release(sql, context.holder, only, {} if only else context.names):
+            names = store.waiters.release(sql, context.holder, only, {} if only else context.names)
+            if names:
                 # A short job ends before the next one has come through the broker, so keep one more on its way.
                 store.waiters.wake(sql, service, names, most=1, spare=int(is_short))
     except Exception as error:

@@ -1,12 +1,14 @@
 """The steps of a job with limits: take a slot of each and pay for its start, or wait in the inbox.
 
-A release wakes the next job that waits for a slot. Those that wait for a rate are given start times by `pace`, and the
-relay publishes each a little early, so that the broker's latency does not lower the rate.
+A release wakes the next job that waits for a slot. Those that wait for a rate are given start times by `pace`. Jobs
+start in the order of their arrival, except that one which a limit holds back lets others use its other limits. Once a
+later job has taken what it waits for, it reserves its next start in all of them.
 """
 
+import threading
 import time
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from sqlalchemy.orm import Session
@@ -21,16 +23,40 @@ from harness.delivery.context import Context, Result, Wait
 from harness.delivery.steps import OptionStep
 from harness.delivery.unique import BuildKey
 from harness.store.holders import RATE
-from harness.store.limits import SLOT, KeyState, LimitKeys, build_key_name
+from harness.store.limits import SLOT, Answer, Request, build_key_name
 from harness.store.store import Store
 
-#: Seconds: how far ahead waiting jobs get start times, how early each is published, and how long it may then wait in
-#: its worker.
-HORIZON, LEAD, MAX_SLEEP = 1.5, 0.1, 0.3
-#: Any job waits this many seconds in its worker, because going through the inbox would take longer.
-_NO_WAIT = 0.002
+#: Seconds: how far ahead waiting jobs get start times, and how early each is published to offset the broker's latency.
+HORIZON, LEAD = 1.5, 0.02
+#: Seconds after which a start time that no job has used, as after a cancellation, is given to the next waiter.
+PROMISE_TIMEOUT = 30.0
 #: The most jobs of one key that get a start time at once.
 MAX_SCHEDULED = 2000
+#: The longest sleep of a job that arrives before its start time, and the share of its time that a worker may sleep.
+MAX_SLEEP, SLEEP_SHARE = 0.3, 0.25
+#: Any job waits this many seconds in its worker, because going through the inbox would take longer.
+_NO_WAIT = 0.002
+
+
+class SleepBudget(threading.local):
+    """Bounds the time that one process or thread of the pool spends waiting for start times.
+
+    Delivery times vary, so a job can be early for the rate because the one before it was late. Sending it back would
+    waste its start.
+    """
+
+    _spent_until = 0.0
+
+    def get_remaining(self) -> float:
+        """Return the seconds that the next job may sleep."""
+        return max(MAX_SLEEP - max(self._spent_until - time.monotonic(), 0.0) * SLEEP_SHARE, _NO_WAIT)
+
+    def sleep(self, seconds: float) -> None:
+        self._spent_until = max(self._spent_until, time.monotonic()) + seconds / SLEEP_SHARE
+        time.sleep(seconds)
+
+
+_budget = SleepBudget()
 
 
 class LimitKey(NamedTuple):
@@ -48,16 +74,11 @@ class LimitKey(NamedTuple):
         return f"{RATE}:{self.name}"
 
 
-@dataclass
-class _Run:
-    """What a delivery's later hooks need to know."""
+class _Run(NamedTuple):
+    """A delivery's keys and the answer to its request."""
 
     keys: list[LimitKey]
-    #: The key for whose rate the job is about to be the first waiter without a start time.
-    unpaced: LimitKey | None = None
-    delay: float = 0.0
-    #: The spacing that was charged for each key, and the key's debt before that.
-    charges: dict[str, Meter] = field(default_factory=dict)
+    answer: Answer
 
 
 @dataclass(frozen=True, eq=False)
@@ -73,78 +94,75 @@ class LimitsStep(OptionStep):
                 yield LimitKey(limit, build_key_name(limit.name, key))
 
     def acquire(self, context: Context, arguments: Arguments, session: Session) -> Result | None:
-        run = context.notes[self] = _Run([*self.list_keys(arguments, context.delivery.arrival.tenant)])
-        store, sql, service = _get_keys(context), DirectSql.of(session), context.delivery.arrival.service
-        store.require(sql)
-        states = [store.read(sql, service, key.name) for key in run.keys]
-        allowances = [key.limit.allowance.overridden_by(it.override) for key, it in zip(run.keys, states, strict=True)]
-        for key, allowance in zip(run.keys, allowances, strict=True):
-            if allowance.concurrency and not leases.take(context, session, key.slot, allowance.concurrency):
-                return Wait(key.slot)
-        # Only a job that has waited before may have been published early. A flood of new ones must not hold workers.
-        patience = MAX_SLEEP if context.delivery.generation and _is_real(context) else _NO_WAIT
-        for key, state, allowance in zip(run.keys, states, allowances, strict=True):
-            delay = self._charge(context, sql, key, state, allowance, patience)
-            if delay is None:
-                has_backlog = store.has_earlier(sql, leases.get_place(context, key.rate), unscheduled=True)
-                run.unpaced = None if has_backlog else key
-                return Wait(key.rate)
-            run.delay = max(run.delay, delay)
-        return None
+        return self._take(context, arguments, DirectSql.of(session), is_alone=False)
 
-    def _charge(
-        self, context: Context, sql: DirectSql, key: LimitKey, state: KeyState, allowance: Allowance, patience: float
-    ) -> float | None:
-        """Pay for a start and return the seconds until it, or None if the job has to wait in the inbox."""
-        if (delay := state.meter.get_wait(allowance)) > patience:
+    def acquire_alone(self, context: Context, arguments: Arguments) -> Result | None:
+        with context.database.autocommit("acquire", context.delivery.key.job_id) as sql:
+            return self._take(context, arguments, sql, is_alone=True)
+
+    def _take(self, context: Context, arguments: Arguments, sql: DirectSql, *, is_alone: bool) -> Wait | None:
+        delivery, store, is_frozen = context.delivery, context.store, _is_frozen(context)
+        if not (keys := [*self.list_keys(arguments, delivery.arrival.tenant)]):
             return None
-        # Jobs that could start soon have been promised start times, so the line is worth a query only then.
-        may_have_line = state.meter.promised > 0 or not _is_real(context)
-        if may_have_line and context.store.limits.has_earlier(sql, leases.get_place(context, key.rate)):
-            return None
-        if allowance.spacing is not None:
-            meter = _get_keys(context).charge(sql, context.delivery.arrival.service, key.name, allowance.spacing)
-            delay, context.notes[self].charges[key.name] = meter.get_wait(allowance), meter
-        return delay if delay <= patience else None
+        store.limits.require(sql)
+        # Only a job that has waited before may have been published early. A flood of new ones must not hold workers.
+        patience = _budget.get_remaining() if delivery.generation and not is_frozen else _NO_WAIT
+        request = Request(delivery.arrival.message.queue, context.stored_at, patience, is_alone, is_frozen)
+        # If the answer is lost, the slots may be taken and must be released.
+        context.names |= {key.slot: key.limit.concurrency for key in keys if key.limit.concurrency}
+        answer = store.limits.take(sql, context.holder, {key.name: key.limit.allowance for key in keys}, request)
+        context.notes[self] = _Run(keys, answer)
+        for key, slots in zip(keys, answer.slots, strict=True):
+            if slots or key.limit.concurrency:
+                context.names[key.slot] = slots
+        return Wait(answer.waits_for) if answer.waits_for else None
 
     def before_handler(self, context: Context) -> None:
-        if (run := context.notes.get(self)) and run.delay:
-            time.sleep(run.delay)
+        if (run := context.notes.get(self)) and run.answer.delay:
+            _budget.sleep(run.answer.delay)
 
     def after_outcome(self, context: Context, outcome: Outcome) -> None:
         run: _Run | None = context.notes.get(self)
         if run is None or not isinstance(outcome, Deferred | Dead):
             return
-        store, service, failure = context.store, context.delivery.arrival.service, outcome.failure
-        if not _is_real(context) and (isinstance(outcome, Dead) or outcome.attempt):
-            _restore_charges(context, run.charges)
-        if held := [key for key in run.keys if key.limit.name in failure.holds]:
-            with context.begin("hold_limit") as session:
-                for key in held:
-                    store.limits.hold(DirectSql.of(session), service, key.name, min(failure.delay or 0.0, MAX_DELAY))
-        if run.unpaced is not None and _is_real(context):
-            with context.begin("pace") as session:
-                allowances = {run.unpaced.name: run.unpaced.limit.allowance}
-                if pace(session, store, service, allowances):
-                    store.waiters.notify(DirectSql.of(session), service)
+        if run.answer.waits_for:
+            _join_line(context, run)
+            return
+        if _is_frozen(context) and (isinstance(outcome, Dead) or outcome.attempt):
+            _restore_charges(context, run)
+        service, seconds = context.delivery.arrival.service, min(outcome.failure.delay or 0.0, MAX_DELAY)
+        for key in (key for key in run.keys if key.limit.name in outcome.failure.holds):
+            with context.database.autocommit("hold_limit", context.delivery.key.job_id) as sql:
+                context.store.limits.hold(sql, service, key.name, seconds)
 
 
-def _is_real(context: Context) -> bool:
-    """Return False under the pytest plugin, which moves the clock instead of waiting."""
-    return context.database.test_connection is None
+def _join_line(context: Context, run: _Run) -> None:
+    """Reserve the start of a job that was overtaken, and schedule it if it is next for a rate."""
+    store, delivery = context.store, context.delivery
+    if run.answer.is_overtaken:
+        with context.database.autocommit("reserve_limits", delivery.key.job_id) as sql:
+            store.limits.reserve(sql, delivery.key, [key.name for key in run.keys])
+    for key in (key for key in run.keys if key.rate == run.answer.waits_for and not _is_frozen(context)):
+        with context.begin("pace") as session:
+            sql, place = DirectSql.of(session), leases.get_place(context, key.rate)
+            is_next = not store.limits.has_unscheduled(sql, place, delivery.key)
+            if is_next and pace(session, store, place.service, {key.name: key.limit.allowance}):
+                store.waiters.notify(sql, place.service)
 
 
-def _get_keys(context: Context) -> LimitKeys:
-    return context.store.limits if _is_real(context) else context.store.limits.frozen
+def _is_frozen(context: Context) -> bool:
+    """Return True under the pytest plugin, which moves the clock instead of waiting."""
+    return context.database.test_connection is not None
 
 
-def _restore_charges(context: Context, charges: Mapping[str, Meter]) -> None:
-    """In a test's transaction, a failed job's rollback also undoes what it was charged."""
-    limits, service = _get_keys(context), context.delivery.arrival.service
+def _restore_charges(context: Context, run: _Run) -> None:
+    """Charge a failed job again if it ran in a test's transaction, where its rollback has undone that."""
+    store, service = context.store, context.delivery.arrival.service
     with context.begin("acquire") as session:
-        for name, before in charges.items():
-            if limits.read(DirectSql.of(session), service, name).meter.debt < before.debt + (before.spacing or 0.0) / 2:
-                limits.charge(DirectSql.of(session), service, name, before.spacing or 0.0)
+        states = store.limits.lock_states(session, service, [key.name for key in run.keys])
+        for key, debt in zip(run.keys, run.answer.debts, strict=True):
+            if spacing := key.limit.allowance.overridden_by(states[key.name].override).spacing:
+                store.limits.set_debt(session, service, key.name, debt + spacing, spacing)
 
 
 def find_allowances(names: Collection[str], limits: Mapping[str, Limit]) -> dict[str, Allowance | None]:
@@ -162,9 +180,15 @@ def pace(session: Session, store: Store, service: str, allowances: Mapping[str, 
     for name, state in store.limits.lock_states(session, service, allowances).items():
         allowance = (allowances[name] or _assume_allowance(state.meter)).overridden_by(state.override)
         if starts := state.meter.schedule(allowance, HORIZON, MAX_SCHEDULED):
-            delays = [max(start - LEAD, 0.0) for start in starts]
-            promised = state.meter.get_promised(allowance)
-            plans.append({"name": name, "delays": delays, "promised": promised, "spacing": allowance.spacing or 0.0})
+            plans.append(
+                {
+                    "name": name,
+                    "delays": [max(start - LEAD, 0.0) for start in starts],
+                    "spacing": allowance.spacing or 0.0,
+                    "promised": state.meter.get_promised(allowance),
+                    "most": allowance.tolerance + PROMISE_TIMEOUT,
+                }
+            )
     return store.limits.schedule(session, service, plans) if plans else 0
 
 

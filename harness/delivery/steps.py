@@ -1,18 +1,13 @@
 """`OptionStep`: what a job option adds to the executor."""
 
-from __future__ import annotations
-
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
 
 from sqlalchemy.orm import Session
 
 from harness.core.outcome import Outcome
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
-
-if TYPE_CHECKING:
-    from harness.delivery.context import Context, Result
+from harness.delivery.context import Context, Result, Rollback
 
 
 class OptionStep:
@@ -35,6 +30,10 @@ class OptionStep:
         """
         return None
 
+    def acquire_alone(self, context: Context, arguments: Arguments) -> Result | None:
+        """Acquire and commit, if no other step has to share the transaction. A step may have a cheaper way."""
+        return _acquire_together(context, [self], arguments)
+
     def before_handler(self, context: Context) -> None:
         """Act once everything is acquired and committed, just before the handler is called."""
 
@@ -44,6 +43,20 @@ class OptionStep:
 
     def after_outcome(self, context: Context, outcome: Outcome) -> None:
         """Act on a committed outcome, before the run's leases are released. An exception is only logged."""
+
+
+def acquire_all(context: Context, steps: Sequence[OptionStep], arguments: Arguments) -> Result | None:
+    """Commit what the steps acquire, apart from the job's transaction, so that other jobs see it at once."""
+    if len(steps) == 1:
+        return steps[0].acquire_alone(context, arguments)
+    return _acquire_together(context, steps, arguments)
+
+
+def _acquire_together(context: Context, steps: Sequence[OptionStep], arguments: Arguments) -> Result | None:
+    with context.begin("acquire") as session:
+        if refused := first_result(step.acquire(context, arguments, session) for step in steps):
+            raise Rollback
+    return refused
 
 
 def first_result(results: Iterable[Result | None]) -> Result | None:

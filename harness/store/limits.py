@@ -5,7 +5,7 @@ back wait for `rate:<name>`.
 """
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -16,7 +16,8 @@ from sqlalchemy.orm import Session
 from harness.core.limits import Allowance, Meter
 from harness.db.direct import DirectSql
 from harness.store import capabilities
-from harness.store.holders import RATE, build_name
+from harness.store.fence import Key
+from harness.store.holders import RATE, Holder, build_name
 from harness.store.tables import IS_WAITER, WAITS_FOR, Tables
 from harness.store.waiters import Place
 
@@ -26,8 +27,43 @@ SLOT = "limit"
 _UNSCHEDULED = "leased_until > now() + interval '1 minute'"
 
 
+class Request(NamedTuple):
+    """A job's request to start.
+
+    Attributes:
+        since: Its place in line, or None if it has just arrived.
+        patience: The seconds for which it may wait in its worker.
+        is_alone: The transaction writes nothing else, so it may commit asynchronously where that is safe.
+        is_frozen: Time stands still, as in a test's transaction.
+    """
+
+    queue: str
+    since: datetime | None
+    patience: float
+    is_alone: bool
+    is_frozen: bool
+
+
+class Answer(NamedTuple):
+    """The answer to a `Request`. Its lists are in the order of the keys.
+
+    Attributes:
+        slots: The number of slots, or 0. After a refusal, one that is reserved for another job does not count.
+        waits_for: The name of the slot or rate that refused it, or None if it may start.
+        is_overtaken: A job that arrived later has taken that slot or start.
+        delay: The seconds until its start.
+        debts: The seconds for which each rate was paid ahead before this start.
+    """
+
+    slots: list[int]
+    waits_for: str | None
+    is_overtaken: bool | None
+    delay: float
+    debts: list[float]
+
+
 class KeyState(NamedTuple):
-    """What decides whether a job of one key may start."""
+    """The override and the meter of one key."""
 
     override: Allowance | None
     meter: Meter
@@ -52,17 +88,17 @@ def _between(start: str, end: str) -> str:
     return f"extract(epoch FROM {end} - {start})::float8"
 
 
-def _seconds(column: str, clock: str = "now()") -> str:
-    return f"greatest({_between(clock, column)}, 0)"
+def _seconds(column: str) -> str:
+    return f"greatest({_between('now()', column)}, 0)"
 
 
-def _after(seconds: str, clock: str = "now()") -> str:
-    return f"{clock} + make_interval(secs => {seconds})"
+def _after(seconds: str) -> str:
+    return f"now() + make_interval(secs => {seconds})"
 
 
-def _select_state(clock: str = "now()") -> str:
-    debt, age = (f"coalesce({_between(*times)}, 0)" for times in ((clock, "k.paid_at"), ("k.charged_at", clock)))
-    promised, held = _seconds("k.promised_until", clock), _seconds("k.held_until", clock)
+def _select_state() -> str:
+    debt, age = (f"coalesce({_between(*times)}, 0)" for times in (("now()", "k.paid_at"), ("k.charged_at", "now()")))
+    promised, held = _seconds("k.promised_until"), _seconds("k.held_until")
     return f"o.concurrency, o.rate, o.burst, {debt}, k.spacing, {promised}, {held}, {age}"
 
 
@@ -71,18 +107,23 @@ def _build_state(values: Sequence[Any]) -> KeyState:
     return KeyState(Allowance(*numbers) if any(numbers) else None, Meter(*meter))
 
 
-class LimitKeys:
-    """Queries on `limit_keys` and `limit_overrides`. `frozen` is the same for a test, in which time stands still."""
+def _format_array(numbers: Iterable[float]) -> str:
+    """Return an array literal, which PostgreSQL reads faster than `ARRAY[…]`."""
+    return f"{{{','.join(map(str, numbers))}}}"
 
-    def __init__(self, tables: Tables, clock: str = "clock_timestamp()") -> None:
-        self._clock = clock
-        self.frozen: LimitKeys = self if clock == "now()" else LimitKeys(tables, "now()")
+
+class LimitKeys:
+    """Queries on `limit_keys` and `limit_overrides`."""
+
+    def __init__(self, tables: Tables) -> None:
         self.table, self.overrides_table = tables.limit_keys, tables.limit_overrides
         self._keys, self._overrides = tables.limit_keys.fullname, tables.limit_overrides.fullname
         self._inbox, self._holders = tables.inbox.fullname, tables.holders.fullname
-        self._read = f"""SELECT {_select_state(clock)} FROM (SELECT) one
-            LEFT JOIN {self._keys} k ON k.service = %(service)s AND k.name = %(name)s
-            LEFT JOIN {self._overrides} o ON o.service = %(service)s AND o.name = %(name)s"""
+        job = ("service", "consumer", "job_id", "task", "tenant", "worker", "generation", "lease")
+        arguments = ", ".join(
+            f"%({name})s" for name in (*job, *Request._fields, "names", "slots", "spacings", "bursts")
+        )
+        self._take = f"SELECT * FROM {self.table.schema}.take_limits({arguments})"
 
     def exists(self, session: Session | DirectSql) -> bool:
         """Return whether the schema has the tables and this role may read them."""
@@ -95,28 +136,46 @@ class LimitKeys:
 
     # Starting a job
 
-    def read(self, sql: DirectSql, service: str, name: str) -> KeyState:
-        """Return a key's state."""
-        return _build_state(sql.first_row(self._read, {"service": service, "name": name}))
+    def take(self, sql: DirectSql, holder: Holder, keys: Mapping[str, Allowance], request: Request) -> Answer:
+        """Take a slot of each key and charge its rate, or change nothing. `keys` are locked in their order."""
+        allowances = keys.values()
+        values = holder._asdict() | request._asdict()
+        values |= {
+            "names": [*keys],
+            "slots": _format_array(each.concurrency or 0 for each in allowances),
+            "spacings": _format_array(each.spacing or 0 for each in allowances),
+            "bursts": _format_array(each.burst or 1 for each in allowances),
+        }
+        return Answer(*sql.first_row(self._take, values))
 
-    def has_earlier(self, sql: DirectSql, place: Place, *, unscheduled: bool = False) -> bool:
-        """Return whether an earlier job waits for a rate or, with `unscheduled`, one that has no start time yet."""
+    def has_unscheduled(self, sql: DirectSql, place: Place, job: Key) -> bool:
+        """Return whether a job that is ahead of `job` waits for a rate and has no start time yet."""
         query = f"""SELECT 1 FROM {self._inbox} WHERE service = %(service)s AND {IS_WAITER}
             AND relay_error = '{WAITS_FOR}' || %(name)s AND created_at < coalesce(%(since)s::timestamptz, 'infinity')
-            AND {_UNSCHEDULED if unscheduled else "true"} ORDER BY created_at LIMIT 1"""
-        return sql.first_row(query, place._asdict()) is not None
+            AND job_id <> %(job_id)s AND {_UNSCHEDULED} ORDER BY created_at LIMIT 1"""
+        return sql.first_row(query, place._asdict() | job._asdict()) is not None
 
-    def charge(self, sql: DirectSql, service: str, name: str, spacing: float) -> Meter:
-        """Count a start and return the state before it. Roll back if the job may not start."""
-        clock = self._clock
-        paid = _after(f"{_between('k.charged_at', 'k.paid_at')} * %(spacing)s / k.spacing", "k.charged_at")
-        statement = f"""INSERT INTO {self._keys} AS k (service, name, charged_at, paid_at, spacing)
-            VALUES (%(service)s, %(name)s, {clock}, {_after("%(spacing)s", clock)}, %(spacing)s)
-            ON CONFLICT (service, name) DO UPDATE SET charged_at = {clock}, spacing = %(spacing)s,
-                paid_at = {_after("%(spacing)s", f"greatest({paid}, k.held_until, {clock})")}
-            RETURNING {_seconds("paid_at", clock)} - spacing, {_seconds("held_until", clock)}"""
-        before, held = sql.first_row(statement, {"service": service, "name": name, "spacing": spacing})
-        return Meter(before, spacing, held=held)
+    def set_debt(self, session: Session, service: str, name: str, debt: float, spacing: float) -> None:
+        """Record a start of a locked key, after which its rate is paid ahead for `debt` seconds."""
+        statement = f"""UPDATE {self._keys} SET charged_at = now(), paid_at = {_after(":debt")}, spacing = :spacing
+            WHERE service = :service AND name = :name"""
+        session.execute(text(statement), {"service": service, "name": name, "debt": debt, "spacing": spacing})
+
+    def reserve(self, sql: DirectSql, job: Key, names: Collection[str]) -> None:
+        """Make later jobs leave a slot and a start of each key for a waiting job, unless an earlier one has that.
+
+        This lasts for twice as long as the job has waited, so that it ends if the job cannot be delivered, and yet
+        comes to outlast any job that it waits for.
+        """
+        statement = f"""INSERT INTO {self._keys} AS k (service, name, reserved_for, reserved_since, reserved_until)
+            SELECT service, n, id, created_at, now() + greatest(2 * (now() - created_at), interval '5 s')
+            FROM {self._inbox}, unnest(%(names)s::text[]) n WHERE consumer = %(consumer)s AND job_id = %(job_id)s
+            ON CONFLICT (service, name) DO UPDATE SET reserved_for = excluded.reserved_for,
+                reserved_since = excluded.reserved_since, reserved_until = excluded.reserved_until
+            WHERE (k.reserved_until > now() AND k.reserved_since < excluded.reserved_since
+                AND (SELECT true FROM {self._inbox} WHERE id = k.reserved_for)) IS NOT TRUE
+            RETURNING 1"""
+        sql.first_row(statement, job._asdict() | {"names": [*names]})
 
     def hold(self, sql: DirectSql, service: str, name: str, seconds: float) -> None:
         """Let no job of a key start for `seconds`, unless it is held for longer already."""
@@ -142,12 +201,13 @@ class LimitKeys:
     def schedule(self, session: Session, service: str, plans: Sequence[Mapping[str, Any]]) -> int:
         """Give the oldest waiters of locked keys the times at which the relay publishes them, and return their number.
 
-        Each plan has a key's `name`, its `delays` in ascending order, the seconds `promised` so far and its `spacing`.
+        Each plan has a key's `name`, its `delays` in ascending order, its `spacing`, the seconds `promised` so far and
+        the `most` seconds that may be promised.
         """
         statement = f"""
             WITH plans AS MATERIALIZED (
                 SELECT * FROM json_to_recordset(CAST(:plans AS json))
-                    AS p (name text, delays float8[], promised float8, spacing float8)
+                    AS p (name text, delays float8[], promised float8, spacing float8, most float8)
             ), chosen AS MATERIALIZED (
                 SELECT p.name, w.id, p.delays[row_number() OVER (PARTITION BY p.name ORDER BY w.created_at, w.id)]
                     AS delay
@@ -160,7 +220,7 @@ class LimitKeys:
                 UPDATE {self._inbox} i SET leased_until = {_after("c.delay")} FROM chosen c
                 WHERE i.id = c.id AND i.id = ANY(ARRAY(SELECT id FROM chosen))
             ), promised AS (
-                UPDATE {self._keys} k SET promised_until = {_after("p.promised + c.jobs * p.spacing")}
+                UPDATE {self._keys} k SET promised_until = {_after("least(p.promised + c.jobs * p.spacing, p.most)")}
                 FROM plans p JOIN (SELECT name, count(*) AS jobs FROM chosen GROUP BY name) c USING (name)
                 WHERE k.service = :service AND k.name = p.name
             ) SELECT count(*) FROM chosen"""
@@ -179,11 +239,12 @@ class LimitKeys:
         self, session: Session, service: str, name: str, numbers: Allowance, actor: str, reason: str
     ) -> None:
         """Replace a key's override."""
-        statement = f"""INSERT INTO {self._overrides} (service, name, concurrency, rate, burst, actor, reason)
-            VALUES (:service, :name, :concurrency, :rate, :burst, :actor, :reason)
+        statement = f"""INSERT INTO {self._overrides} (service, name, concurrency, rate, spacing, burst, actor, reason)
+            VALUES (:service, :name, :concurrency, :rate, :spacing, :burst, :actor, :reason)
             ON CONFLICT (service, name) DO UPDATE SET concurrency = excluded.concurrency, rate = excluded.rate,
-                burst = excluded.burst, actor = excluded.actor, reason = excluded.reason, since = now()"""
-        values = {"service": service, "name": name, "actor": actor, "reason": reason}
+                spacing = excluded.spacing, burst = excluded.burst, actor = excluded.actor, reason = excluded.reason,
+                since = now()"""
+        values = {"service": service, "name": name, "spacing": numbers.spacing, "actor": actor, "reason": reason}
         session.execute(text(statement), values | asdict(numbers))
 
     def reset(self, session: Session, service: str, name: str) -> bool:
@@ -238,7 +299,7 @@ class LimitKeys:
         statement = f"""WITH idle AS (
                 DELETE FROM {self._keys} WHERE ctid = ANY(ARRAY(
                     SELECT ctid FROM {self._keys} WHERE service = :service
-                      AND coalesce(greatest(paid_at, promised_until, held_until) < now(), true)
+                      AND coalesce(greatest(paid_at, promised_until, held_until, reserved_until) < now(), true)
                     LIMIT :limit FOR UPDATE SKIP LOCKED
                 )) RETURNING 1
             ) SELECT count(*) FROM idle"""

@@ -300,6 +300,7 @@ def holders(metadata: MetaData) -> Table:
         Column("capacity", Integer, nullable=False),
         time_column("acquired_at"),
         Column("expires_at", DateTime(timezone=True), nullable=False),
+        Column("arrived_at", DateTime(timezone=True)),
         PrimaryKeyConstraint("generation", "name"),
     )
     Index("holders_name_idx", table.c.service, table.c.name)
@@ -354,13 +355,15 @@ def merged_jobs(metadata: MetaData) -> Table:
 
 
 def limit_keys(metadata: MetaData) -> Table:
-    """The rate and the hold of each key of a limit."""
+    """The rate, the hold and the reservation of each key of a limit."""
     return Table(
         "limit_keys",
         metadata,
         *(Column(name, Text) for name in ("service", "name")),
         *(Column(name, DateTime(timezone=True)) for name in ("charged_at", "paid_at", "promised_until", "held_until")),
         Column("spacing", Double),
+        *(Column(name, DateTime(timezone=True)) for name in ("arrived_at", "reserved_since", "reserved_until")),
+        Column("reserved_for", BigInteger),
         PrimaryKeyConstraint("service", "name"),
     )
 
@@ -374,6 +377,7 @@ def limit_overrides(metadata: MetaData) -> Table:
         *(Column(name, Integer) for name in ("concurrency", "burst")),
         Column("rate", Text),
         time_column("since"),
+        Column("spacing", Double),
         PrimaryKeyConstraint("service", "name"),
     )
 

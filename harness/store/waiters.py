@@ -42,7 +42,7 @@ class Waiters:
 
     def __init__(self, inbox: Table, holders: Holders, channel: str) -> None:
         self._inbox, self._holders, self._channel = inbox.fullname, holders.table.fullname, channel
-        self._leases = holders
+        self._leases, self._schema = holders, inbox.schema
         self._fresh = f"nextval('{inbox.schema}.{inbox.info['generation'].name}')"
         self._earlier = f"""SELECT 1 FROM {self._inbox}
             WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
@@ -76,10 +76,10 @@ class Waiters:
         """Make the relays poll when this transaction commits."""
         sql.first_row(f"SELECT pg_notify('{self._channel}', %(service)s)::text", {"service": service})
 
-    def take(self, sql: DirectSql, holder: Holder, place: Place, capacity: int) -> bool:
-        """Hold a name unless it is full or an earlier job waits for it. Keeps its advisory lock until the commit."""
+    def take(self, sql: DirectSql, holder: Holder, place: Place) -> bool:
+        """Hold a name unless it is taken or an earlier job waits for it. Keeps its advisory lock until the commit."""
         insert = self._leases.build_insert_if_room(f"({self._earlier}) IS NULL")
-        values = holder._asdict() | place._asdict() | {"capacity": capacity, "lock": get_name_lock(*place[:2])}
+        values = holder._asdict() | place._asdict() | {"capacity": 1, "lock": get_name_lock(*place[:2])}
         return sql.first_row(f"SELECT pg_advisory_xact_lock(%(lock)s); {insert}", values) is not None
 
     def release(self, sql: DirectSql, holder: Holder, only: str | None, asked: Mapping[str, int]) -> dict[str, int]:
@@ -87,15 +87,8 @@ class Waiters:
 
         The commit is asynchronous: a release that a crash undoes expires instead.
         """
-        statement = f"""WITH released AS (
-                DELETE FROM {self._holders} WHERE generation = %(generation)s AND name = coalesce(%(only)s, name)
-                RETURNING name, capacity
-            ) SELECT json_object_agg(name, capacity), set_config('synchronous_commit', 'off', true)
-            FROM (SELECT * FROM released UNION ALL SELECT * FROM unnest(%(names)s::text[], %(sizes)s::int[])) n WHERE (
-                SELECT true FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || n.name
-                ORDER BY created_at LIMIT 1
-            )"""
-        values = holder._asdict() | {"only": only, "names": [*asked], "sizes": [*asked.values()]}
+        statement = f"SELECT {self._schema}.release_leases(%(service)s, %(run)s, %(only)s, %(asked)s)"
+        values = {"service": holder.service, "run": holder.generation, "only": only, "asked": json.dumps(asked)}
         return dict(sql.first_row(statement, values)[0] or {})
 
     def has_earlier(self, sql: DirectSql, place: Place) -> bool:

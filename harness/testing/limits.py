@@ -10,7 +10,6 @@ from harness.core.errors import UsageError
 from harness.core.limits import Allowance, Limit
 from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
 from harness.core.validation import Arguments
-from harness.db.direct import DirectSql
 from harness.delivery import leases
 from harness.delivery.context import Context, Wait
 from harness.delivery.limits import LimitsStep, find_allowances
@@ -33,18 +32,21 @@ def find_next_start(
     heads: dict[str, Key] = {}
     for job_id, consumer, reason in session.execute(line.where(*mine, t.c.relay_error.like(f"{WAITS_FOR}{RATE}:%"))):
         heads.setdefault(reason.removeprefix(WAITS_FOR), Key(job_id, consumer))
-    for name, allowance in find_allowances(heads, limits).items():
-        state = store.limits.frozen.read(DirectSql.of(session), service, name)
-        starts.append(
-            (heads[f"{RATE}:{name}"], state.meter.get_wait((allowance or Allowance()).overridden_by(state.override)))
-        )
+    allowances, keys = find_allowances(heads, limits), store.limits.table
+    for name, state in store.limits.lock_states(session, service, allowances).items():
+        head = heads[f"{RATE}:{name}"]
+        wait = state.meter.get_wait((allowances[name] or Allowance()).overridden_by(state.override))
+        for_other = keys.join(t, (t.c.id == keys.c.reserved_for) & (t.c.job_id != head.job_id))
+        reserved = select(func.extract("epoch", keys.c.reserved_until - func.now())).select_from(for_other)
+        seconds_left = session.scalar(reserved.where(keys.c.service == service, keys.c.name == name))
+        starts.append((head, max(wait, float(seconds_left or 0))))
     return min(starts, key=lambda start: start[1], default=None)
 
 
 def advance(session: Session, store: Store, service: str, duration: float) -> None:
-    """Backdate the service's rates, holds and unique jobs by `duration` seconds."""
-    for table in (store.limits.table, store.unique.table) if store.limits.exists(session) else ():
-        times = [column for column in table.c if isinstance(column.type, DateTime) and column.name != "sent_at"]
+    """Backdate the service's rates, holds, slots and unique jobs by `duration` seconds."""
+    for table in (store.limits.table, store.unique.table, store.holders.table) if store.limits.exists(session) else ():
+        times = [it for it in table.c if isinstance(it.type, DateTime) and it.name not in ("sent_at", "expires_at")]
         values = {column.name: column - seconds(duration) for column in times}
         session.execute(update(table).where(table.c.service == service).values(values))
 
