@@ -39,6 +39,80 @@ BEGIN
 END $$
 """
 
+# `harness.store.runs` describes these two. Without `_fence_wait`, the caller has claimed the fence itself.
+START = """
+CREATE FUNCTION {schema}.start_run(
+    _service text, _consumer text, _task text, _job_id text, _digest bytea, _ordering_key text, _sequence bigint,
+    _tenant text, _priority integer, _correlation_id text, _body bytea, _content_type text, _content_encoding text,
+    _headers bytea, _properties bytea, _queue text, _run bigint, _worker text, _lease float8, _margin float8,
+    _fence_wait text, _remember float8
+) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    _ text;
+    _expiry timestamptz;
+BEGIN
+    IF _fence_wait IS NOT NULL THEN
+        _ := set_config('lock_timeout', _fence_wait, true);
+        _ := set_config('client_connection_check_interval', '2000', true);
+        INSERT INTO {schema}.processed_jobs (job_id, consumer, state, digest, remember)
+        VALUES (_job_id, _consumer, 'claimed', _digest, _remember) ON CONFLICT (job_id, consumer) DO NOTHING;
+        IF NOT FOUND THEN
+            RETURN false;
+        END IF;
+    END IF;
+    _expiry := clock_timestamp() + _lease * interval '1 s';
+    INSERT INTO {schema}.inbox (
+        service, consumer, task, job_id, digest, ordering_key, sequence, tenant, priority, correlation_id, body,
+        content_type, content_encoding, headers, properties, queue, generation, deliveries, available_at, leased_until
+    ) VALUES (
+        _service, _consumer, _task, _job_id, _digest, _ordering_key, _sequence, _tenant, _priority, _correlation_id,
+        _body, _content_type, _content_encoding, _headers, _properties, _queue, _run, 1,
+        _expiry + _margin * interval '1 s', _expiry + _margin * interval '1 s'
+    ) ON CONFLICT (consumer, job_id) DO NOTHING;
+    IF NOT FOUND THEN
+        IF _fence_wait IS NOT NULL THEN
+            EXECUTE 'DELETE FROM {schema}.processed_jobs WHERE job_id = $1 AND consumer = $2' USING _job_id, _consumer;
+        END IF;
+        RETURN false;
+    END IF;
+    INSERT INTO {schema}.holders
+        (generation, name, service, consumer, job_id, task, tenant, worker, capacity, expires_at)
+    VALUES (_run, 'run', _service, _consumer, _job_id, _task, _tenant, _worker, 1, _expiry);
+    RETURN true;
+END $$
+"""
+# As in `claim_job`, the planner settings and the ordered range keep a plan for empty tables fit for full ones.
+FINISH = """
+CREATE FUNCTION {schema}.finish_run(
+    _job_id text, _consumer text, _run bigint, _result bytea, _keeps_row boolean, _skips_replay boolean
+) RETURNS TABLE (_letter_id bigint, _released jsonb)
+LANGUAGE plpgsql SET enable_seqscan = off SET enable_sort = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    _row bigint;
+BEGIN
+    PERFORM FROM {schema}.processed_jobs WHERE job_id = _job_id AND consumer = _consumer AND state = 'claimed'
+    FOR NO KEY UPDATE;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    SELECT id, letter_id INTO _row, _letter_id FROM {schema}.inbox WHERE generation = _run AND id = (
+        SELECT id FROM {schema}.inbox WHERE consumer = _consumer AND job_id BETWEEN _job_id AND _job_id
+        ORDER BY job_id LIMIT 1
+    ) FOR UPDATE;
+    IF NOT FOUND OR (_skips_replay AND _letter_id IS NOT NULL) THEN
+        RETURN;
+    END IF;
+    UPDATE {schema}.processed_jobs SET state = 'done', processed_at = now(), result = _result
+    WHERE job_id = _job_id AND consumer = _consumer;
+    IF NOT _keeps_row THEN
+        DELETE FROM {schema}.inbox WHERE id = _row;
+    END IF;
+    WITH released AS (DELETE FROM {schema}.holders WHERE generation = _run RETURNING name, capacity)
+    SELECT jsonb_object_agg(name, capacity) INTO _released FROM released WHERE name <> 'run';
+    RETURN NEXT;
+END $$
+"""
+
 
 def upgrade() -> None:
     schema = op.get_context().version_table_schema
@@ -76,12 +150,14 @@ def upgrade() -> None:
         schema=schema,
         postgresql_where=sa.text("starts_with(relay_error, 'waits for: ')"),
     )
-    op.execute(RELEASE.format(schema=f'"{schema}"'))
+    for function in (RELEASE, START, FINISH):
+        op.execute(function.format(schema=f'"{schema}"'))
 
 
 def downgrade() -> None:
     schema = op.get_context().version_table_schema
-    op.execute(f'DROP FUNCTION "{schema}".release_leases')
+    for function in ("release_leases", "start_run", "finish_run"):
+        op.execute(f'DROP FUNCTION "{schema}".{function}')
     op.drop_index("inbox_waiters_idx", schema=schema)
     for table in ("once_fences", "holders"):
         op.drop_table(table, schema=schema)

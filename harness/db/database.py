@@ -17,7 +17,7 @@ from harness.core.failpoints import failpoint
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
 from harness.db.direct import DirectSql, read_timeouts
-from harness.db.drivers import confirmed_commit, is_lost
+from harness.db.drivers import confirm_replication, confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
 from harness.db.guard import Guard
 from harness.db.session import StoreSession
@@ -150,13 +150,17 @@ class Database:
                 yield DirectSql.of(session)
             return
         failpoint(f"before {name}", job_id)
+        failpoint(f"{name} written", job_id)  # the last moment at which nothing is committed
         with _detect_outage(), self.engine.connect() as connection:
             raw: Any = connection.connection.dbapi_connection
             raw.autocommit = True
             try:
-                yield DirectSql(raw, self.engine, lambda: StoreSession(connection))
+                with confirm_replication(raw):
+                    yield DirectSql(raw, self.engine, lambda: StoreSession(connection))
             finally:
-                if not is_lost(raw):
+                if is_lost(raw):
+                    connection.invalidate()
+                else:
                     raw.autocommit = False
         failpoint(f"{name} committed", job_id)
 

@@ -81,15 +81,23 @@ def confirmed_commit(connection: Any, guard: Guard, send: Callable[[list[str]], 
             "The transaction failed or was rolled back just before its COMMIT, so nothing was committed. Look for a "
             f"before_commit listener that catches a database error.{guard.describe_error()}"
         )
-    try:
-        notices = _collect_notices(unwrap(connection), lambda: send(closing))
-    except Exception as error:
-        guard.note_error(error)
-        raise
+    with confirm_replication(connection):
+        try:
+            send(closing)
+        except Exception as error:
+            guard.note_error(error)
+            raise
+    guard.note_commit()
+
+
+@contextmanager
+def confirm_replication(connection: Any) -> Iterator[None]:
+    """Close the connection and raise DatabaseUnavailable if a commit in the block stops waiting for a standby."""
+    with _collect_notices(unwrap(connection)) as notices:
+        yield
     if notices and any(_UNREPLICATED.search(notice) for notice in notices):
         connection.close()
         raise DatabaseUnavailable("COMMIT was interrupted before a synchronous standby confirmed it")
-    guard.note_commit()
 
 
 @contextmanager
@@ -118,15 +126,16 @@ def guard_driver(connection: Any, guard: Guard) -> Iterator[None]:
         attributes.update({"commit": before} if before else {})
 
 
-def _collect_notices(driver: Any, send: Callable[[], object]) -> list[str]:
+@contextmanager
+def _collect_notices(driver: Any) -> Iterator[list[str]]:
     notices: list[str] = []
     if hasattr(driver, "notices"):
         own, driver.notices = driver.notices, notices
         try:
-            send()
+            yield notices
         finally:
             driver.notices = own
-        return notices
+        return
 
     def collect(*args: Any) -> None:
         notices.append(getattr(args[-1], "message_primary", None) or str(args[-1]))
@@ -134,10 +143,9 @@ def _collect_notices(driver: Any, send: Callable[[], object]) -> list[str]:
     kind = "log_listener" if is_asyncpg(driver) else "notice_handler"
     getattr(driver, f"add_{kind}")(collect)
     try:
-        send()
+        yield notices
     finally:
         getattr(driver, f"remove_{kind}")(collect)
-    return notices
 
 
 def read_notifications(connection: Any) -> list[str]:

@@ -38,10 +38,11 @@ class ClaimedAttempt(Attempt):
         """Commit the claim, or return why the job cannot start."""
         refused = None
         try:
-            with self.context.begin("claim") as session:
-                if refused := self.write_claim(session):
-                    raise Rollback
-                self._claim_sent = True
+            if self._claim_sent or not self.claim_at_once():
+                with self.context.begin("claim") as session:
+                    if refused := self.write_claim(session):
+                        raise Rollback
+                    self._claim_sent = True
         except DBAPIError as error:
             if is_lock_timeout(error):
                 raise
@@ -50,6 +51,10 @@ class ClaimedAttempt(Attempt):
             self.run_steps_before_handler()
         self.is_claimed, self._admitted = refused is None, time.perf_counter()
         return refused
+
+    def claim_at_once(self) -> bool:
+        """Commit the claim in one round trip, if the job is new and has nothing to wait for."""
+        return False
 
     def write_claim(self, session: Session) -> Result | None:
         context, sql = self.context, DirectSql.of(session)

@@ -25,7 +25,7 @@ from harness.delivery.conflicts import utc_now
 from harness.delivery.context import Call, Context, Failed, Held, NotOwner, Result, Rollback
 from harness.delivery.outage import hold_during_outage
 from harness.delivery.poison import build_crash_failure
-from harness.delivery.protocol import take_claim
+from harness.delivery.protocol import may_be_late, take_claim
 from harness.delivery.renewal import Renewer
 from harness.delivery.types import CURRENT_ATTEMPT, JobSpec, build_job
 from harness.delivery.verdict import write_decision
@@ -33,6 +33,7 @@ from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
 from harness.store.holders import CLAIM_MARGIN
 from harness.store.once import get_scope
+from harness.store.runs import NewFence
 
 log = logging.getLogger("harness")
 
@@ -61,6 +62,16 @@ class NonAtomicAttempt(ClaimedAttempt):
                 return refused
             self.execute()
         return self._ended or self.confirm()
+
+    def claim_at_once(self) -> bool:
+        context, delivery, limits = self.context, self.context.delivery, self.context.limits
+        if self.lock or self.steps or delivery.relayed or delivery.ordered is not None or may_be_late(context):
+            return False
+        with context.database.autocommit("claim", self.key.job_id) as sql:
+            context.store.holders.require(sql, "atomic=False")
+            self._claim_sent = True
+            fence = NewFence(limits.fence_wait_ms, limits.remember)
+            return context.store.runs.start(sql, delivery.arrival, context.holder, fence)
 
     def write_claim(self, session: Session) -> Result | None:
         self.context.store.holders.require(session, "atomic=False")
@@ -106,12 +117,24 @@ class NonAtomicAttempt(ClaimedAttempt):
     def _commit_done(self) -> Result:
         context, refused = self.context, None
         kept = self.call.keep(self.result) if self.call.keep else None
+        if self._finish_at_once(kept):
+            return self.complete(self._returned_at)
         with context.begin("done") as session:
             if refused := self._write_done(session, kept):
                 raise Rollback
         if isinstance(refused, Failed):
             return replace(refused, claim=context.claim)
         return refused or self.complete(self._returned_at)
+
+    def _finish_at_once(self, result: bytes | None) -> bool:
+        """Complete the job in one round trip, unless something else has to commit with it."""
+        if self.steps:
+            return False
+        context, keep_row = self.context, self.context.delivery.has_callbacks
+        with context.database.autocommit("done", self.key.job_id) as sql:
+            done = context.store.runs.finish(sql, self.key, context.claim, result, keep_row=keep_row, skip_replay=True)
+        context.names |= done.released if done else {}
+        return done is not None
 
     def _write_done(self, session: Session, result: bytes | None) -> Result | None:
         context, sql = self.context, DirectSql.of(session)

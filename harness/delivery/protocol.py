@@ -69,6 +69,13 @@ def take_claim(context: Context, session: Session, state: FenceState, claim: int
     return Held(row)
 
 
+def may_be_late(context: Context) -> bool:
+    """Return whether a producer's message has an expiry or appears to be old, so that `check_age` may fail it."""
+    expires, sent_at = context.delivery.expires, context.delivery.sent_at
+    is_old = sent_at is not None and time.time() - sent_at.timestamp() > context.limits.too_old / 2
+    return is_old or expires is not None
+
+
 def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed | None:
     """Fail a job that has expired, or is so old that the fence of an earlier run may have been pruned.
 
@@ -82,7 +89,7 @@ def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed 
     if row is not None:
         late = (row.created_at - sent_at).total_seconds() > too_old  # time spent in the inbox does not count
     else:
-        late = time.time() - sent_at.timestamp() > too_old / 2 and -seconds_until(sql.get_session(), sent_at) > too_old
+        late = may_be_late(context) and -seconds_until(sql.get_session(), sent_at) > too_old
     if not late:
         return None
     text = f"sent at {sent_at.isoformat()}: its fence may have been pruned, so it may already have run"

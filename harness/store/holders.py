@@ -23,13 +23,15 @@ LOCK = "lock"
 RATE = "rate"
 #: Seconds after its lease at which a running job's inbox row becomes due, even if no relay expires leases.
 CLAIM_MARGIN = 600.0
+#: The functions of revision 0030, which every role that runs jobs with leases must be allowed to call.
+LEASE_FUNCTIONS = ("start_run", "finish_run", "release_leases")
 _MAX_KEY_BYTES = 400
 _COLUMNS = "generation, name, service, consumer, job_id, task, tenant, worker, capacity, expires_at"
 #: The end of a lease that starts now.
-EXPIRY = "clock_timestamp() + make_interval(secs => CAST(%(lease)s AS float8))"
+_EXPIRY = "clock_timestamp() + make_interval(secs => CAST(%(lease)s AS float8))"
 _VALUES = (
     "CAST(%(generation)s AS bigint), %(name)s, %(service)s, %(consumer)s, %(job_id)s, %(task)s, %(tenant)s, "
-    f"%(worker)s, CAST(%(capacity)s AS int), {EXPIRY}"
+    f"%(worker)s, CAST(%(capacity)s AS int), {_EXPIRY}"
 )
 
 
@@ -60,20 +62,22 @@ class Holders:
     def __init__(self, table: Table, inbox: Table) -> None:
         self.table, self._inbox = table, inbox.fullname
         #: Inserts one row. Its parameters are a `Holder`'s fields, `name` and `capacity`.
-        self.insert = f"INSERT INTO {table.fullname} ({_COLUMNS}) SELECT {_VALUES}"
+        self._insert = f"INSERT INTO {table.fullname} ({_COLUMNS}) SELECT {_VALUES}"
 
     def is_available(self, sql: Session | DirectSql) -> bool:
         """Return whether the table exists and this role may use it."""
         return capabilities.has(sql, self.table, "SELECT, INSERT, UPDATE, DELETE", per_job=True)
 
     def require(self, sql: Session | DirectSql, feature: str) -> None:
-        """Raise MissingMigration unless `is_available`."""
+        """Raise MissingMigration unless `is_available` and this role may call the functions."""
         capabilities.require(sql, self.table, "SELECT, INSERT, UPDATE, DELETE", feature=feature)
+        for name in LEASE_FUNCTIONS:
+            capabilities.require(sql, f"{self.table.schema}.{name}()", "EXECUTE", feature=feature)
 
     def add(self, sql: DirectSql, holder: Holder, name: str = RUN, capacity: int = 1) -> None:
         """Hold a name without counting its holders. It is `RUN`, or the caller has exclusive access to it."""
         values = holder._asdict() | {"name": name, "capacity": capacity}
-        sql.first_row(f"{self.insert} ON CONFLICT DO NOTHING RETURNING 1", values)
+        sql.first_row(f"{self._insert} ON CONFLICT DO NOTHING RETURNING 1", values)
 
     def add_if_room(self, sql: DirectSql, holder: Holder, name: str, capacity: int) -> bool:
         """Hold a name unless `capacity` other runs do. The caller must have the name's advisory lock."""
@@ -84,7 +88,7 @@ class Holders:
         """Return the statement of `add_if_room`, with a further condition."""
         others = f"""SELECT count(*) FROM {self.table.fullname}
             WHERE service = %(service)s AND name = %(name)s AND generation <> %(generation)s"""
-        return f"""{self.insert} WHERE {condition} AND ({others}) < %(capacity)s
+        return f"""{self._insert} WHERE {condition} AND ({others}) < %(capacity)s
             ON CONFLICT (generation, name) DO UPDATE SET expires_at = excluded.expires_at RETURNING 1"""
 
     def is_held(self, sql: DirectSql, holder: Holder, name: str) -> bool:
@@ -109,12 +113,12 @@ class Holders:
         """Extend the leases of these runs, and postpone the inbox rows of those that have a claim. Never blocks."""
         margin = f"interval '{CLAIM_MARGIN} s'"
         statement = f"""WITH renewed AS (
-                UPDATE {self.table.fullname} SET expires_at = {EXPIRY} WHERE ctid = ANY(ARRAY(
+                UPDATE {self.table.fullname} SET expires_at = {_EXPIRY} WHERE ctid = ANY(ARRAY(
                     SELECT ctid FROM {self.table.fullname} WHERE generation = ANY(%(generations)s::bigint[])
                     FOR UPDATE SKIP LOCKED
                 )) RETURNING generation, name, consumer, job_id
             ), postponed AS (
-                UPDATE {self._inbox} SET available_at = {EXPIRY} + {margin}, leased_until = {EXPIRY} + {margin},
+                UPDATE {self._inbox} SET available_at = {_EXPIRY} + {margin}, leased_until = {_EXPIRY} + {margin},
                     dispatches = 0, relay_error = NULL
                 WHERE id = ANY(ARRAY({self._claimed_rows("renewed", "SKIP LOCKED")}))
             ) SELECT 1"""

@@ -28,6 +28,7 @@ from harness.core.errors import HarnessError
 from harness.db.database import OWN_ISOLATION, Database
 from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
 from harness.deprecated.names import with_old_arguments
+from harness.store.holders import LEASE_FUNCTIONS
 from harness.store.revisions import VERSION_TABLE, newest_revision, revisions, scripts
 from harness.store.tables import check_schema_name, tables_of
 
@@ -147,6 +148,8 @@ def grants(schema: str, role: str, *, expire_messages: bool = False) -> list[str
     if expire_messages:
         statements.append(f"GRANT DELETE ON {tables.audit_messages.fullname} TO {to}")
     statements.append(f"GRANT USAGE ON SEQUENCE {schema}.{tables.inbox.info['generation'].name} TO {to}")
+    functions = ", ".join(f"{schema}.{name}" for name in ("claim_job", *LEASE_FUNCTIONS, "take_limits"))
+    statements.append(f"GRANT EXECUTE ON FUNCTION {functions} TO {to}")
     statements.append(f"GRANT SELECT ON ALL SEQUENCES IN SCHEMA {schema} TO {to}")
     statements.append(f"GRANT SELECT ON {schema}.{VERSION_TABLE} TO {to}")
     return statements

@@ -54,7 +54,7 @@ class Store:
         self.inbox = Inbox(tables.inbox, tables.processed_jobs, self.order, self.key_locks, self.pauses)
         self.holders = Holders(tables.holders, tables.inbox)
         self.waiters = Waiters(tables.inbox, self.holders, self.wake.channel)
-        self.runs = Runs(tables.processed_jobs, tables.inbox, self.holders)
+        self.runs = Runs(schema)
         self.once = OnceFences(tables)
         self.waiting = WaitingJobs(tables)
         self.unique = UniqueJobs(tables)
