@@ -5,7 +5,8 @@ delivers notifications at least once, with a stable key.
 
 Subjects are `cause:ID` (open dead letters), `surfaced:ID` (no longer replayed automatically), `blocked` (ordering
 keys), `inbox` (an old job), `stuck` (unpublishable messages), `retrying:TASK`, `queue:NAME` (a slow queue),
-`silent:ROLE` (a missing process), `audit` (a broken chain) and `alerting` (this loop fails).
+`silent:ROLE` (a missing process), `older` (an older release), `audit` (a broken chain) and
+`alerting` (this loop fails).
 """
 
 import logging
@@ -39,6 +40,7 @@ from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Delivery
 from harness.store.causes import Cause, State
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, parse_receiver_name
 from harness.store.outbox import WITH_OUTBOX
+from harness.store.releases import UPGRADE_ORDER, find_outdated
 from harness.store.tables import ALL_TENANTS, tables_of
 from harness.store.waiting import Wait
 from harness.watch.audit_seals import verify
@@ -147,7 +149,8 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
         if thorough:
             found += [*_inbox_alerts(session, harness), *_heartbeat_alerts(session, harness)]
             found += [*_stuck_alerts(session, harness), *_retry_alerts(session, harness), *(slow or ())]
-            kinds |= {"inbox", "silent", "stuck", "retrying"} | (set() if slow is None else {"queue"})
+            found += _release_alerts(session, harness)
+            kinds |= {"older", "inbox", "silent", "stuck", "retrying"} | (set() if slow is None else {"queue"})
         reconcile(session, harness, found, kinds)
     return True
 
@@ -263,6 +266,7 @@ _RESOLVED = {
     "retrying": "Few of its jobs are waiting for a retry. The others have succeeded, or are dead letters.",
     "queue": "The queue has caught up, or is paused.",
     "silent": "The process is running again.",
+    "older": "Every worker and relay enforces them.",
     "audit": "The seals match again.",
 }
 
@@ -440,6 +444,21 @@ def _heartbeat_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             f"{settings.service}: no {role} is running{f' for {name}' if name else ''}",
             f"{means[role]}\nSee {_format_pointer(settings, '/system', 'celery -A yourapp harness check')}",
             1,
+            _url(settings, "/system"),
+        )
+
+
+def _release_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
+    """Alert on workers and relays of a release that ignores options which this app uses."""
+    settings = harness.settings
+    is_affected = any(spec.unique or spec.limits for spec in harness.jobs().values())
+    if is_affected and (outdated := find_outdated(session, settings.schema_name, settings.service)):
+        yield Alert(
+            "older",
+            "urgent",
+            f"{settings.service}: an older release ignores unique= and limits=",
+            f"It runs as {', '.join(outdated[:5])}.\nWhat to do: {UPGRADE_ORDER}",
+            len(outdated),
             _url(settings, "/system"),
         )
 

@@ -163,7 +163,20 @@ METRICS = (
 )  # fmt: skip
 PARTS = tuple(dict.fromkeys(spec.part for spec in METRICS if spec.part))
 #: The prefixes of alert subjects.
-KINDS = ("cause", "causes", "surfaced", "blocked", "inbox", "stuck", "retrying", "queue", "silent", "audit", "alerting")
+KINDS = (
+    "cause",
+    "causes",
+    "surfaced",
+    "blocked",
+    "inbox",
+    "stuck",
+    "retrying",
+    "queue",
+    "silent",
+    "older",
+    "audit",
+    "alerting",
+)
 
 
 @dataclass
