@@ -17,6 +17,7 @@ from harness.core.text import bounded
 from harness.db.direct import DirectSql
 from harness.delivery.types import JobSpec
 from harness.store.audit import Action
+from harness.store.holders import is_shortened
 from harness.store.limits import SLOT, Override, build_key_name
 from harness.store.store import Store
 
@@ -107,7 +108,7 @@ class Limiting(Collaborator):
         if name is not None and not (found := [each for each in found if each.name == name]):
             raise self._no_such_limit(name)
         for limit in found if key is not None else ():
-            stored = build_key_name(limit.name, key).partition(":")[2]
+            stored = _get_stored_name(limit.name, key).partition(":")[2]
             limit.keys[:] = [each for each in limit.keys if each.key == stored]
         return found
 
@@ -126,7 +127,7 @@ class Limiting(Collaborator):
             allowance = _check_override(limit, key, numbers)
             if not (reason := bounded(reason.strip(), 1000)):
                 raise ReasonMissing("A reason is required to override a limit.")
-            stored = build_key_name(name, key)
+            stored = _get_stored_name(name, key)
             self.store.limits.set_override(session, self.service, stored, numbers, self.actor, reason)
             self._apply(session, stored, allowance)
             details = {"limit": name, "key": key, "allowance": str(numbers)}
@@ -138,7 +139,7 @@ class Limiting(Collaborator):
     def reset(self, name: str, key: str | None, reason: str | None = None, *, then: Then = noop) -> Allowance:
         """Remove a key's override and end its hold. Return the limit's own numbers. Raises NothingToReset."""
         with self.scope.begin_with(self.store.limits, Permission.steer) as session:
-            limit, stored = self.harness.limits().get(name), build_key_name(name, key)
+            limit, stored = self.harness.limits().get(name), _get_stored_name(name, key)
             if not self.store.limits.reset(session, self.service, stored):
                 raise NothingToReset(f"Limit {stored!r} has no override and no hold.")
             allowance = limit.allowance if limit else Allowance()
@@ -156,6 +157,12 @@ class Limiting(Collaborator):
         return NoSuchLimit(
             f"This app has no limit {name!r}. It has {', '.join(sorted(self.harness.limits())) or 'none'}."
         )
+
+
+def _get_stored_name(limit: str, key: str | None) -> str:
+    """Accept a key as its jobs build it, or as it is listed, which for a long one ends in its hash."""
+    listed = f"{limit}:{key}"
+    return listed if key is not None and is_shortened(listed) else build_key_name(limit, key)
 
 
 def _check_override(limit: Limit, key: str | None, numbers: Allowance) -> Allowance:

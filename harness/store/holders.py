@@ -5,6 +5,7 @@ its row exists. Only `expire` acts on `expires_at`, so that its caller can let w
 """
 
 import hashlib
+import string
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
@@ -46,6 +47,12 @@ class Holder(NamedTuple):
     tenant: str | None
     worker: str
     lease: float
+
+
+def is_shortened(key: str) -> bool:
+    """Return whether a key is in the form that `build_name` gives to a long one."""
+    stored, _, digest = key.rpartition("#")
+    return len(digest) == 32 and set(digest) <= set(string.hexdigits) and bounded(stored, _MAX_KEY_BYTES) == stored
 
 
 def build_name(kind: str, key: str) -> str:

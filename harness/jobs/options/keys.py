@@ -35,7 +35,7 @@ def build_key_function(key: Any, signature: Signature, job: str, option: str) ->
 def build_tenant_key(key: Any, signature: Signature, job: str, option: str) -> BuildKey:
     """Like `build_key_function`, for a key that may also use `tenant` and whose errors are never retried."""
     parameters = [*signature.sent.parameters]
-    build = _compile(key, [*dict.fromkeys((*parameters, "tenant"))], job, option)
+    build = _compile(key, [*dict.fromkeys((*parameters, "tenant"))], job, option, _StableFormatter())
 
     def build_key(arguments: Arguments, tenant: str | None) -> str | None:
         try:
@@ -59,7 +59,24 @@ def _list_strings(arguments: Arguments) -> str:
     return " ".join(value for value in (*arguments[0], *arguments[1].values()) if isinstance(value, str))
 
 
-def _compile(key: Any, known: list[str], job: str, option: str) -> Callable[[dict[str, Any]], str | None]:
+class _StableFormatter(Formatter):
+    """Formats equal sets and dictionaries alike. The order of a set of strings differs between processes."""
+
+    def convert_field(self, value: Any, conversion: str | None) -> Any:
+        return super().convert_field(_sort(value), conversion)
+
+
+def _sort(value: Any) -> Any:
+    if isinstance(value, set | frozenset):
+        return sorted(map(_sort, value), key=repr)
+    if type(value) is dict:
+        return {name: _sort(value[name]) for name in sorted(value, key=repr)}
+    return type(value)(map(_sort, value)) if type(value) in (list, tuple) else value
+
+
+def _compile(
+    key: Any, known: list[str], job: str, option: str, formatter: Formatter | None = None
+) -> Callable[[dict[str, Any]], str | None]:
     try:
         needed = list_parameters(key)
     except (TypeError, ValueError):
@@ -74,8 +91,10 @@ def _compile(key: Any, known: list[str], job: str, option: str) -> Callable[[dic
         accepted = {one.name for one in _get_named(key)}
 
     def build(arguments: dict[str, Any]) -> str | None:
+        if formatter and isinstance(key, str):
+            return formatter.vformat(key, (), arguments)
         name = function(**{key: value for key, value in arguments.items() if accepted is None or key in accepted})
-        return None if name is None else str(name)
+        return None if name is None else str(_sort(name) if formatter else name)
 
     return build
 

@@ -73,6 +73,14 @@ def test_override_lets_waiting_jobs_start_and_is_audited(shell, harness_jobs, ha
     assert audited.all() == [("limit_overridden", "upgraded"), ("limit_reset", None)]
 
 
+@pytest.mark.parametrize("org", ["é" * 500, "a\x00b"], ids=["long", "unprintable"])
+def test_override_accepts_a_key_as_it_is_listed(shell, harness_jobs, org):
+    with harness_jobs.running(shell.build, org):
+        [listed] = shell.json("limits", "list", "builds")[0]["keys"]
+        shell("limits", "set", "builds", listed["key"], "--concurrency", 2, "--reason", "upgraded")
+        assert harness_jobs.run(shell.build, org) == Completed()
+
+
 def test_faster_rate_applies_to_jobs_that_are_waiting(shell, harness_jobs):
     for _ in range(3):
         shell.call.delay()
