@@ -153,7 +153,7 @@ def upgrade() -> None:
         sa.Column("screened", sa.Boolean, nullable=False, server_default=false),
         sa.Column("registered_at", TIME, nullable=False, server_default=now),
         sa.Column("first_at", TIME, server_default=now),
-        sa.Column("turn_at", TIME),
+        *(sa.Column(name, TIME) for name in ("turn_at", "expires_at")),
         sa.PrimaryKeyConstraint("consumer", "job_id", name="unique_jobs_pkey"),
         schema=schema,
     )

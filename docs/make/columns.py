@@ -192,6 +192,7 @@ _OF_TABLE = {
         "screened": "Whether a worker has received it.",
         "registered_at": "When its key was recorded. `debounce` counts from here.",
         "first_at": "The same for the first job that was merged into it. `max_wait` counts from here.",
+        "expires_at": "The latest expiry of the job and those merged into it. Null if one of them has none.",
         "turn_at": "When it would have started if no newer job had replaced it.",
     },
     "merged_jobs": {

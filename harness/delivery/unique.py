@@ -6,7 +6,7 @@ round, the key has had its turn, and a little later the next delivery starts at 
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
@@ -80,14 +80,16 @@ class UniqueStep(OptionStep):
             if not isinstance(held, Held):
                 result = NotOwner()
                 raise Rollback
+            _extend_expiry(context, session)
             if held.checkpoint is None and (result := check_age(context, DirectSql.of(session), held.row)):
                 raise Rollback  # an expired job must not displace another
             screening = _Screening(self.unique, context, session, name, held.row)
-            result = screening.decide()
+            if (result := screening.decide()) is None:
+                _extend_expiry(context, session)
         if isinstance(result, NotOwner):
             self._note_turn(context, name)
         elif result is None and not delivery.relayed:
-            context.delivery = delivery.after_count(screening.row.generation)
+            context.delivery = context.delivery.after_count(screening.row.generation)
         return result
 
     def _note_turn(self, context: Context, name: str) -> None:
@@ -112,6 +114,13 @@ class UniqueStep(OptionStep):
                 context.store.unique.forget(session, context.delivery.key)
 
 
+def _extend_expiry(context: Context, session: Session) -> None:
+    """Keep a job from expiring before all those that it stands in for."""
+    if (own := context.delivery.expires) is not None:
+        expires = context.store.unique.get_expiry(session, context.delivery.key, own)
+        context.delivery = replace(context.delivery, expires=expires)
+
+
 class _Screening:
     """Decides, in a transaction that holds a job's fence, whether the job is merged, waits or may start."""
 
@@ -126,7 +135,8 @@ class _Screening:
     def decide(self) -> Outcome | None:
         jobs, session = self.store.unique, self.session
         lock_key(session, self.service, self.name)
-        is_new = jobs.register(session, self.service, build_send(self.key, self.name, self._sent_at))
+        send = build_send(self.key, self.name, self._sent_at)._replace(expires_at=self.context.delivery.expires)
+        is_new = jobs.register(session, self.service, send)
         running = jobs.find_running(session, self.service, self.name, self.context.claim)
         if running not in (None, self.key.job_id) and is_new and self._may_skip():
             jobs.skip(session, self.key, str(running))

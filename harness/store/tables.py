@@ -331,7 +331,7 @@ def unique_jobs(metadata: MetaData) -> Table:
         Column("screened", Boolean, nullable=False, server_default=text("false")),
         time_column("registered_at"),
         Column("first_at", DateTime(timezone=True), server_default=text("now()")),
-        Column("turn_at", DateTime(timezone=True)),
+        *(Column(name, DateTime(timezone=True)) for name in ("turn_at", "expires_at")),
         PrimaryKeyConstraint("consumer", "job_id"),
     )
     Index("unique_jobs_name_idx", table.c.service, table.c.name)

@@ -36,6 +36,7 @@ class Send(NamedTuple):
     name: str
     sent_at: datetime | None
     tiebreak: str
+    expires_at: datetime | None = None
 
 
 class Group(NamedTuple):
@@ -103,8 +104,8 @@ class UniqueJobs:
         sent_at = _SENT_AT.format(":sent_at") if send.sent_at else f"coalesce(({latest}), '-infinity')"
         statement = f"""
             WITH before AS (SELECT screened FROM {self._jobs} WHERE consumer = :consumer AND job_id = :job_id)
-            INSERT INTO {self._jobs} (consumer, job_id, service, name, sent_at, tiebreak, screened)
-            VALUES (:consumer, :job_id, :service, :name, {sent_at}, :tiebreak, true)
+            INSERT INTO {self._jobs} (consumer, job_id, service, name, sent_at, tiebreak, screened, expires_at)
+            VALUES (:consumer, :job_id, :service, :name, {sent_at}, :tiebreak, true, :expires_at)
             ON CONFLICT (consumer, job_id) DO UPDATE SET name = excluded.name, screened = true
             RETURNING (SELECT screened FROM before)"""
         return not session.scalar(text(statement), send._asdict() | {"service": service})
@@ -172,6 +173,12 @@ class UniqueJobs:
         statement = f"DELETE FROM {self._jobs} WHERE consumer = :consumer AND job_id = :job_id"
         session.execute(text(statement), key._asdict())
 
+    def get_expiry(self, session: Session, key: Key, own: datetime) -> datetime | None:
+        """Return the latest expiry of a job and those merged into it, or None if one of them has none."""
+        query = f"SELECT expires_at FROM {self._jobs} WHERE consumer = :consumer AND job_id = :job_id"
+        row = session.execute(text(query), key._asdict()).first()
+        return own if row is None else row.expires_at and max(own, row.expires_at)
+
     def find_running(self, session: Session, service: str, name: str, claim: int) -> str | None:
         """Return the ID of the job that holds the key, unless that is the run `claim`."""
         query = f"SELECT job_id FROM {self._holders} WHERE service = :service AND name = :name AND generation <> :claim"
@@ -209,8 +216,8 @@ class UniqueJobs:
     def merge(self, session: Session, survivor: Key, job_ids: Sequence[str]) -> None:
         """End locked jobs in favour of `survivor`.
 
-        It takes over their oldest arrival time and the most attempts and lost deliveries, and loses its checkpoint:
-        the work before that may not have seen what the merged jobs were sent for.
+        It takes over their oldest arrival time, their latest expiry and the most attempts and lost deliveries. It loses
+        its checkpoint: the work before that may not have seen what the merged jobs were sent for.
         """
         statement = f"""
             WITH {self._end_jobs()}, totals AS (
@@ -222,7 +229,10 @@ class UniqueJobs:
                 UPDATE {self._fences} SET result = NULL WHERE consumer = :consumer AND job_id = :survivor
             ), waited AS (
                 UPDATE {self._jobs} SET first_at = least(first_at, (SELECT min(first_at) FROM unregistered)),
-                    turn_at = least(turn_at, (SELECT min(turn_at) FROM unregistered))
+                    turn_at = least(turn_at, (SELECT min(turn_at) FROM unregistered)),
+                    expires_at = (SELECT CASE WHEN count(at) = count(*) THEN max(at) END FROM (
+                        SELECT expires_at FROM unregistered UNION ALL SELECT {self._jobs}.expires_at
+                    ) AS expiries (at))
                 WHERE consumer = :consumer AND job_id = :survivor
             )
             UPDATE {self._inbox} i SET created_at = least(i.created_at, t.created_at),
@@ -245,7 +255,7 @@ class UniqueJobs:
                 DELETE FROM {self._inbox} {chosen} RETURNING service, consumer, job_id, task, tenant, created_at,
                     attempts, failures, deliveries, dispatches
             ), unregistered AS (
-                DELETE FROM {self._jobs} {chosen} RETURNING first_at, turn_at
+                DELETE FROM {self._jobs} {chosen} RETURNING first_at, turn_at, expires_at
             ), fenced AS (
                 UPDATE {self._fences} SET state = 'done', processed_at = now(), result = NULL {chosen}
             ), recorded AS (

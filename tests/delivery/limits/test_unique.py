@@ -192,3 +192,28 @@ def test_callbacks_sent_by_name_leave_a_dead_letter(define, harness, harness_job
     harness.app.send_task("index", (1,), link=index.si(2))
     harness_jobs.drain()
     assert "cannot have callbacks" in harness_jobs.assert_dead(index).error_message
+
+
+@pytest.mark.parametrize(("first_expires", "runs"), [(None, [(1, 2)]), (3600, [(1, 2)]), (60, [])])
+def test_survivor_expires_only_after_all_its_jobs(define, harness_jobs, harness_session, first_expires, runs):
+    index = define(on_expired="drop")
+    with harness_jobs.running(index, 1):
+        index.apply_async((1, 1), expires=first_expires)
+        index.apply_async((1, 2), expires=60)
+        harness_jobs.drain()
+    # The plugin's clock does not affect expiry, so the times are moved by hand.
+    harness_session.execute(text("UPDATE core.unique_jobs SET expires_at = expires_at - interval '2 minutes'"))
+    expired = r"""regexp_replace(convert_from(headers, 'UTF8'), '"expires":"\d+', '"expires":"2000')"""
+    harness_session.connection().exec_driver_sql(f"UPDATE core.inbox SET headers = convert_to({expired}, 'UTF8')")
+    harness_jobs.drain()
+    assert index.runs == runs
+
+
+@pytest.mark.parametrize("key", ["{ids} {options}", lambda ids, options: (ids, options)], ids=["template", "function"])
+def test_order_of_a_set_or_dictionary_does_not_change_the_key(harness, harness_jobs, key):
+    @harness.job(name="sync", shared=False, unique=key)
+    def sync(ids: set[int], options: dict[str, int]) -> None: ...
+
+    sync.delay([0, 8], {"a": 1, "b": 2})
+    sync.delay([8, 0], {"b": 2, "a": 1})
+    assert len(harness_jobs.drain()) == 1
