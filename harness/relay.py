@@ -116,7 +116,7 @@ class Relay:
                 self.repair_order()
                 self.reaper.step()
                 if self.prefilter is not None:
-                    self.prefilter.step(has_rates=self.reaper.has_rates)
+                    self.prefilter.step(has_lines=self.reaper.has_lines)
                 found = self.step()
                 failures = 0
             except Exception as error:

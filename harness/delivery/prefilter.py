@@ -1,4 +1,4 @@
-"""The relay's part in unique jobs and limits: keep jobs that could only wait out of the broker, and pace rates.
+"""The relay's part in unique jobs and limits: keep waiting jobs out of the broker, pace rates and keep lines moving.
 
 Workers decide again, so a row that is published anyway only costs time.
 """
@@ -21,10 +21,11 @@ from harness.core.validation import Arguments
 from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.errors import is_lock_timeout
-from harness.delivery.limits import LimitsStep, find_allowances, pace
+from harness.delivery.limits import LimitKey, LimitsStep, find_allowances, pace
 from harness.delivery.types import JobSpec
 from harness.delivery.unique import UniqueStep, build_send, merge_waiting
 from harness.store.inbox import InboxRow
+from harness.store.limits import LINES, SLOT
 from harness.store.locks import try_lock
 from harness.store.releases import UPGRADE_ORDER, find_outdated
 from harness.store.store import Store
@@ -35,6 +36,9 @@ log = logging.getLogger("harness")
 PACE_EVERY, PACE_NAMES = 0.5, 2000
 #: Seconds between checks for workers and relays of older releases.
 CHECK_EVERY = 30.0
+#: The fewest seconds between reviews of the lines, the largest share of the relay's time that they take, and the most
+#: lines that one reads and waiters that it wakes.
+REVIEW_EVERY, REVIEW_SHARE, REVIEW_NAMES, REVIEW_ROWS = 2.0, 0.02, 200, 5000
 #: Milliseconds for which the relay waits for a lock here.
 LOCK_WAIT_MS = 250
 
@@ -72,10 +76,15 @@ class Prefilter:
         self.database, self.store, self._load_specs, self.read = database, store, load_specs, read
         self.service = service
         self._next_pass, self._next_check, self._last_name = 0.0, 0.0, ""
+        self._next_review, self._last_reviewed = 0.0, ""
+
+    @cached_property
+    def all_specs(self) -> Mapping[str, JobSpec]:
+        return self._load_specs()
 
     @cached_property
     def specs(self) -> dict[str, JobSpec]:
-        return {task: spec for task, spec in self._load_specs().items() if spec.unique or spec.limits}
+        return {task: spec for task, spec in self.all_specs.items() if spec.unique or spec.limits}
 
     @cached_property
     def limits(self) -> dict[str, Limit]:
@@ -99,9 +108,12 @@ class Prefilter:
         if row.generation or row.dispatches > 1 or row.sequence is not None or row.consumer != spec.consumer:
             return None
         with suppress(Exception):
-            content = self.read(row)
-            return _Job(row, spec, content._replace(arguments=spec.signature.validate(*content.arguments)))
+            return self._read_job(row, spec)
         return None
+
+    def _read_job(self, row: InboxRow, spec: JobSpec) -> _Job:
+        content = self.read(row)
+        return _Job(row, spec, content._replace(arguments=spec.signature.validate(*content.arguments)))
 
     def _merge(self, jobs: Sequence[_Job], diverted: set[tuple[str, str]]) -> None:
         store, names = self.store, dict[str, str]()
@@ -143,12 +155,12 @@ class Prefilter:
             parked = store.waiters.park_unsent(DirectSql.of(session), places) if places else set()
         diverted.update(row.key for row, _ in wanted if row.id in parked)
 
-    def step(self, *, has_rates: bool) -> None:
-        """Give start times to the jobs that wait for a rate, if a pass is due. Raises DatabaseUnavailable.
+    def step(self, *, has_lines: bool) -> None:
+        """Pace the rates and review the lines, if that is due. Raises DatabaseUnavailable.
 
-        `has_rates` says that some do, which matters if their limits are defined in modules that the relay lacks.
+        `has_lines` says that jobs wait for a limit, which may have been removed or be unknown to the relay.
         """
-        if not (has_rates or self.specs) or (now := time.monotonic()) < self._next_pass:
+        if not (has_lines or self.specs) or (now := time.monotonic()) < self._next_pass:
             return
         self._next_pass, store = now + PACE_EVERY, self.store
         with self.database.begin("pace") as session:
@@ -161,6 +173,36 @@ class Prefilter:
             self._last_name = next(reversed(names)) if len(names) == PACE_NAMES else ""
             if allowances := find_allowances(names, self.limits):
                 pace(session, store, self.service, allowances)
+        if names and now >= self._next_review:
+            self._next_review = now + REVIEW_EVERY
+            if self.review() < REVIEW_ROWS:
+                self._next_review = max(self._next_review, now + (time.monotonic() - now) / REVIEW_SHARE)
+
+    def review(self) -> int:
+        """Wake the waiters that no release would reach in time, in the next range of lines. Return their number."""
+        waiters, service, woken = self.store.waiters, self.service, 0
+        with self.database.begin("review_lines") as session:
+            sql = DirectSql.of(session)
+            names = waiters.list_names(sql, service, self._last_reviewed, REVIEW_NAMES)
+            self._last_reviewed = next(reversed(names)) if len(names) == REVIEW_NAMES else ""
+            lines = [name for name in names if name.startswith(LINES)]
+            for name, row_id in waiters.find_heads(sql, service, lines).items():
+                if woken < REVIEW_ROWS and (row := self.store.inbox.get(session, row_id)) and self._has_left(row, name):
+                    woken += waiters.dismiss(sql, service, name, row.task, REVIEW_ROWS - woken)
+            slots = {name: names[name] for name in lines if name.startswith(f"{SLOT}:")}
+            for name in slots:  # without a holder, only the definition has the capacity
+                limit = self.limits.get(name.split(":")[1])
+                slots[name] = max(slots[name], (limit and limit.concurrency) or 0)
+            if slots and self.store.pauses.exists(session):
+                woken += waiters.unblock(sql, service, slots, self.store.pauses, REVIEW_ROWS)
+        return woken
+
+    def _has_left(self, row: InboxRow, name: str) -> bool:
+        """Return whether a deploy has removed the limit that a job waits for, or changed its key."""
+        with suppress(Exception):
+            job = self._read_job(row, self.all_specs[row.task])
+            return all(name not in (key.slot, key.rate) for key in _list_keys(job))
+        return False
 
     def _warn_of_older_releases(self, session: Session) -> None:
         if outdated := find_outdated(session, self.store.schema, self.service):
@@ -175,12 +217,17 @@ def _get_unique_name(job: _Job) -> Iterator[str]:
                 yield name
 
 
+def _list_keys(job: _Job) -> Iterator[LimitKey]:
+    for step in job.spec.steps:
+        if isinstance(step, LimitsStep):
+            yield from step.list_keys(job.content.arguments, job.row.tenant)
+
+
 def _list_rooms(job: _Job) -> dict[str, float]:
     """Map the names that a job may have to wait for to the number of jobs that could start within about a second."""
     rooms: dict[str, float] = {}
     with suppress(Exception):
-        step = next(step for step in job.spec.steps if isinstance(step, LimitsStep))
-        for key in step.list_keys(job.content.arguments, job.row.tenant):
+        for key in _list_keys(job):
             allowance = key.limit.allowance
             rooms[key.slot] = allowance.concurrency or math.inf
             rooms[key.rate] = (allowance.burst or 1) + 1 / allowance.spacing if allowance.spacing else math.inf

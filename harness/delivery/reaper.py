@@ -5,7 +5,7 @@ import time
 from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.delivery.renewal import RENEWALS
-from harness.store.holders import RATE
+from harness.store.limits import LINES
 from harness.store.store import Store
 
 #: Seconds between passes.
@@ -31,8 +31,8 @@ class Reaper:
         self._last_name, self._next_pass, self._expire_from = "", 0.0, 0.0
         self._created = time.monotonic()
         self._last_pass: float | None = None
-        #: Whether the last pass saw jobs that wait for a rate.
-        self.has_rates = False
+        #: Whether the last pass saw jobs that wait for a limit.
+        self.has_lines = False
 
     def step(self) -> None:
         """Make a pass if one is due. Raises DatabaseUnavailable."""
@@ -59,6 +59,6 @@ class Reaper:
         """Wake the waiters of the next names that have room."""
         names = self.store.waiters.list_names(sql, self.service, self._last_name, BATCH)
         self._last_name = next(reversed(names)) if len(names) == BATCH else ""
-        self.has_rates = any(name.startswith(f"{RATE}:") for name in names)
+        self.has_lines = any(name.startswith(LINES) for name in names)
         if names:
             self.store.waiters.wake(sql, self.service, names, most=BATCH)

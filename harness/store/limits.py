@@ -23,6 +23,8 @@ from harness.store.waiters import Place
 
 #: The kind of the names of concurrency slots.
 SLOT = "limit"
+#: The prefixes of the names that jobs wait for because of a limit.
+LINES = (f"{SLOT}:", f"{RATE}:")
 #: Matches the waiters that have not been given a start time. Their rows are set aside for far longer.
 _UNSCHEDULED = "leased_until > now() + interval '1 minute'"
 

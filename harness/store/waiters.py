@@ -5,7 +5,7 @@ A waiter's row is set aside like one that waits for its turn: `relay_error` says
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import NamedTuple
 
@@ -15,6 +15,7 @@ from harness.db.direct import DirectSql
 from harness.store.fence import Key
 from harness.store.holders import LOCK, RATE, Holder, Holders
 from harness.store.locks import get_lock_number
+from harness.store.pauses import Pauses
 from harness.store.tables import IS_WAITER, WAITS_FOR
 
 #: Seconds (±25%) after which a waiter that was never woken checks again.
@@ -103,27 +104,74 @@ class Waiters:
             most: The maximum number to wake for each name.
             spare: How many more to wake than there is room for.
         """
+        chosen = f"""SELECT oldest.id FROM names CROSS JOIN LATERAL (
+                SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || names.name
+                ORDER BY created_at LIMIT names.room + %(spare)s FOR UPDATE SKIP LOCKED
+            ) oldest WHERE names.room > 0"""
         # A job that is one transaction holds its `lock=` as an advisory lock, without a row.
         statement = f"""WITH names AS MATERIALIZED (
-                SELECT name, least(%(most)s, capacity - (
-                    SELECT count(*) FROM {self._holders} h WHERE h.service = %(service)s AND h.name = n.name
-                )) AS room
+                SELECT name, greatest(least(%(most)s, capacity - ({self._count_holders("n.name")})), 0) AS room
                 FROM unnest(%(names)s::text[], %(capacities)s::int[], %(locks)s::bigint[]) AS n (name, capacity, lock)
                 WHERE NOT starts_with(name, '{RATE}:')
                   AND (NOT starts_with(name, '{LOCK}:') OR pg_try_advisory_xact_lock_shared(lock))
-            ), woken AS (
-                UPDATE {self._inbox} SET available_at = now(), leased_until = NULL, relay_error = NULL
-                WHERE id = ANY(ARRAY(
-                    SELECT oldest.id FROM names CROSS JOIN LATERAL (
-                        SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || names.name
-                        ORDER BY created_at LIMIT names.room + %(spare)s FOR UPDATE SKIP LOCKED
-                    ) oldest WHERE names.room > 0
-                )) RETURNING 1
-            )
+            ), woken AS ({self._wake_rows(chosen)})
             SELECT count(*), CASE WHEN count(*) > 0 THEN pg_notify('{self._channel}', %(service)s)::text END
             FROM woken"""
         values = {"service": service, "most": most, "spare": spare, "names": [*names], "capacities": [*names.values()]}
         return int(sql.first_row(statement, values | {"locks": [get_name_lock(service, name) for name in names]})[0])
+
+    def find_heads(self, sql: DirectSql, service: str, names: Collection[str]) -> dict[str, int]:
+        """Return the inbox ID of the oldest waiter of each name."""
+        query = f"""SELECT json_object_agg(name, id) FROM unnest(%(names)s::text[]) name CROSS JOIN LATERAL (
+            SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || name
+            ORDER BY created_at LIMIT 1
+        ) head"""
+        return dict(sql.first_row(query, {"service": service, "names": [*names]})[0] or {})
+
+    def dismiss(self, sql: DirectSql, service: str, name: str, task: str, limit: int) -> int:
+        """Wake up to `limit` jobs of a task that no longer need the name they wait for. Return their number."""
+        chosen = f"""SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
+            AND task = %(task)s ORDER BY created_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED"""
+        values = {"service": service, "name": name, "task": task, "limit": limit}
+        return int(sql.first_row(f"WITH woken AS ({self._wake_rows(chosen)}) SELECT count(*) FROM woken", values)[0])
+
+    def unblock(self, sql: DirectSql, service: str, names: Mapping[str, int], pauses: Pauses, limit: int) -> int:
+        """Get free slots to the waiters that can use them, and return the number woken. This reads whole lines.
+
+        A release wakes the oldest waiter, whose queue may have a backlog or no worker. So this wakes the oldest of the
+        other queues, and up to `limit` paused waiters, which the relay then sets aside. `names` has the capacities.
+        """
+        chosen = f"""SELECT id FROM {self._inbox} WHERE id = ANY(ARRAY(
+                (SELECT id FROM line WHERE is_paused LIMIT %(limit)s)
+                UNION ALL
+                SELECT id FROM (
+                    SELECT id, room,
+                        queue <> first_value(queue) OVER (PARTITION BY name ORDER BY created_at) AS is_other,
+                        row_number() OVER (PARTITION BY name, queue ORDER BY created_at) AS place
+                    FROM line WHERE NOT is_paused AND name IN (
+                        SELECT name FROM line GROUP BY name HAVING min(hashtext(queue)) < max(hashtext(queue))
+                    )
+                ) ranked WHERE is_other AND place <= room
+            )) AND {IS_WAITER} FOR UPDATE SKIP LOCKED"""
+        statement = f"""WITH pauses AS MATERIALIZED ({pauses.of_service("%(service)s")}), free AS MATERIALIZED (
+                SELECT name, capacity - ({self._count_holders("n.name")}) AS room
+                FROM unnest(%(names)s::text[], %(capacities)s::int[]) AS n (name, capacity)
+            ), line AS MATERIALIZED (
+                SELECT name, room, w.* FROM free CROSS JOIN LATERAL (
+                    SELECT id, queue, created_at,
+                        EXISTS (SELECT FROM pauses p WHERE p.rate IS NULL AND {pauses.match("p", "i")}) AS is_paused
+                    FROM {self._inbox} i WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || name OFFSET 0
+                ) w WHERE room > 0
+            ), woken AS ({self._wake_rows(chosen)}) SELECT count(*) FROM woken"""
+        values = {"service": service, "names": [*names], "capacities": [*names.values()], "limit": limit}
+        return int(sql.first_row(f"SET LOCAL jit = off; {statement}", values)[0])
+
+    def _count_holders(self, name: str) -> str:
+        return f"SELECT count(*) FROM {self._holders} h WHERE h.service = %(service)s AND h.name = {name}"
+
+    def _wake_rows(self, chosen: str) -> str:
+        return f"""UPDATE {self._inbox} SET available_at = now(), leased_until = NULL, relay_error = NULL
+            WHERE id = ANY(ARRAY({chosen})) RETURNING 1"""
 
     def list_names(self, sql: DirectSql, service: str, after: str, limit: int) -> dict[str, int]:
         """Return up to `limit` names after `after` that have waiters, in order, with one index probe for each.

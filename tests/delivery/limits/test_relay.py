@@ -1,15 +1,18 @@
 """The relay merges unique jobs, keeps the jobs of a full limit out of the broker, and paces rates."""
 
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 from sqlalchemy import text
 
 from harness import Limit
+from harness.core.limits import Allowance
 from harness.core.outcome import Events
 from harness.relay import Relay, Sent
 from harness.store.fence import Key
+from harness.store.holders import Holder
+from harness.store.limits import Request
+from harness.store.pauses import What
 from harness.worker.prefilter import build_prefilter
 
 
@@ -32,6 +35,14 @@ class Line:
         while self.relay.step():
             pass
         return job_ids
+
+    def review(self):
+        """Return the rows that are published after a review of the lines."""
+        self.published = []
+        self.relay.prefilter.review()
+        self.relay.cursor.progress.rewind()
+        self.send([])
+        return self.published
 
     def read(self, query):
         with self.harness.database.begin() as session:
@@ -78,8 +89,8 @@ def test_waiting_jobs_get_start_times_at_the_rate(harness, line, knows_the_job):
     line.read(f"""INSERT INTO core.limit_keys (service, name, charged_at, paid_at, spacing)
         VALUES ('{harness.settings.service}', 'api', now(), now(), 0.25) RETURNING 1""")
     if not knows_the_job:
-        line.relay.prefilter.specs = {"work": replace(work.spec, limits=())}
-    line.relay.prefilter.step(has_rates=True)
+        line.relay.prefilter.all_specs = line.relay.prefilter.specs = {}
+    line.relay.prefilter.step(has_lines=True)
     scheduled = "core.inbox WHERE relay_error IS NOT NULL AND leased_until < now() + interval '1 minute'"
     times = line.read(f"SELECT leased_until FROM {scheduled} ORDER BY 1")
     assert len(times) == 7
@@ -100,3 +111,40 @@ def test_survivor_waits_for_stored_jobs_that_no_relay_has_read(harness, line):
     assert may_have_more()
     line.read("UPDATE core.unique_jobs SET turn_at = now() - interval '1 minute' RETURNING 1")
     assert not may_have_more()
+
+
+@pytest.mark.parametrize("numbers", [{"concurrency": 1}, {"rate": "1/h"}], ids=["slots", "rate"])
+@pytest.mark.parametrize("new_key", [None, "org-{key}", "{key}"], ids=["removed", "other key", "same key"])
+def test_waiters_leave_a_line_that_a_deploy_has_made_obsolete(harness, line, numbers, new_key):
+    work = define(harness, limits=[Limit("builds", key="{key}", **numbers)])
+    line.send([work.s("a") for _ in range(30)])
+    waiting = 30 - len(line.published)
+
+    @harness.job(name="next", shared=False, limits=[Limit("builds", key=new_key, **numbers)] if new_key else [])
+    def deployed(key: str) -> None: ...
+
+    line.relay.prefilter.all_specs = {"work": deployed.spec}
+    assert len(line.review()) == (0 if new_key == "{key}" else waiting)
+
+
+def test_free_slot_goes_to_another_queue_if_the_first_does_not_move(harness, line):
+    work = define(harness, limits=[Limit("builds", concurrency=1)])
+    line.send([work.s("a").set(queue="unattended") for _ in range(300)])
+    other, _ = line.send([work.s("a").set(queue="idle")]) + line.send([work.s("a").set(queue="idle")])
+    assert [row.job_id for row in line.review()] == [other]
+    request = Request("idle", line.published[0].created_at, 0.0, is_alone=True, is_frozen=False)
+    holder = Holder(1, harness.settings.service, work.spec.consumer, other, "work", None, "worker", 30.0)
+    with harness.database.autocommit("acquire") as sql:
+        assert harness.store.limits.take(sql, holder, {"builds": Allowance(1)}, request).waits_for is None
+    line.send([work.s("a").set(queue="third")])
+    assert line.review() == []
+
+
+def test_paused_waiters_leave_the_line(harness, line):
+    work = define(harness, limits=[Limit("builds", concurrency=1)])
+    line.send([work.s("a").set(tenant="acme") for _ in range(300)])
+    other = line.send([work.s("a").set(tenant="globex")])
+    with harness.database.begin() as session:
+        harness.store.pauses.put(session, harness.settings.service, What.tenant, "acme", reason="x", actor="ann")
+    assert line.review() == []
+    assert line.read("SELECT job_id FROM core.inbox WHERE relay_error = 'waits for: limit:builds'") == other
