@@ -125,7 +125,7 @@ BROKER ?= rabbitmq
 order: $(READY) ## Verify the order of 20,000 jobs under failures [BROKER=redis]
 	$(BIN)/python -m tests.campaigns.order --broker $(BROKER) $(if $(SEED),--seed $(SEED))
 
-limits: $(READY) ## Measure unique jobs and limits under faults on both brokers (20 min) [SHORT=1]
+limits: $(READY) ## Measure unique jobs and limits under faults on both brokers (10 min) [SHORT=1]
 	$(BIN)/python -m tests.campaigns.limits $(if $(SHORT),--short) $(if $(SEED),--seed $(SEED))
 
 sources: $(READY) ## Test every kind of source under kills and disconnects (10 min)

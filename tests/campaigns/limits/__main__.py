@@ -8,6 +8,7 @@ import random
 import shutil
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -39,8 +40,10 @@ def measure(servers: Servers, broker: str, folder: Path, options: argparse.Names
     }
     try:
         for part in options.only or PARTS:
+            began = time.monotonic()
             cluster.start()
             yield from parts[part]()
+            print(f"  ({part}: {time.monotonic() - began:.0f} s)", flush=True)
     finally:
         cluster.close()
         servers.discard(postgres)

@@ -23,6 +23,8 @@ OPTIONS = {
     "index": {"unique": "doc:{key}"},
     "tick": {"unique": Unique("{key}", while_running="skip")},
     "build": {"limits": [Limit("builds", key="{key}", concurrency=SLOTS)]},
+    "deploy": {"limits": [Limit("deploys", concurrency=1)]},
+    "ship": {"limits": [Limit("builds", key="{key}", concurrency=SLOTS), Limit("deploys", concurrency=1)]},
     "call": {"limits": [Limit("calls", key="{key}", rate=f"{RATE}/s")]},
     "sync": {
         "limits": [

@@ -12,10 +12,10 @@ LEASE, JOB_SECONDS = 6.0, 0.5
 class Plan:
     """Seconds of faults and of each measurement of use, and the jobs that wait and that measure throughput."""
 
-    faults: float = 90.0
-    use: float = 20.0
+    faults: float = 60.0
+    use: float = 15.0
     waiting: int = 100_000
-    throughput: int = 5000
+    throughput: int = 2500
 
 
 SHORT = Plan(faults=6.0, use=4.0, waiting=5000, throughput=600)

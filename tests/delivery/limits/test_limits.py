@@ -1,10 +1,14 @@
 """Limits on both kinds of job, through the pytest plugin."""
 
+from contextlib import ExitStack
+from types import SimpleNamespace
+
 import pytest
 import tenacity
 
 from harness import Limit, Policy, RetryLater
 from harness.core.outcome import Completed, Dead
+from harness.delivery import limits
 
 BUILDS = Limit("builds", key="{org}", concurrency=2)
 API = Limit("api", key="{org}", rate="6/m", burst=2)
@@ -46,6 +50,61 @@ def test_job_takes_all_its_limits_or_none(define, harness_jobs):
         assert harness_jobs.run(only_first, "acme") == Completed()
     assert harness_jobs.advance(3599) == []
     assert len(harness_jobs.advance(1)) == 1
+
+
+@pytest.fixture
+def overtaken(define, harness_jobs):
+    """Let a job that needs two limits lose the second to a later job while it waits for the first."""
+    first, last = Limit("a", concurrency=1), Limit("z", concurrency=1)
+    both, only_first, only_last = define(first, last), define(first, name="first"), define(last, name="last")
+    with ExitStack() as later:
+        with harness_jobs.running(only_first, "acme"):
+            job_id = both.delay("acme").id
+            harness_jobs.advance(10)
+            later.enter_context(harness_jobs.running(only_last, "acme"))
+        harness_jobs.advance(0)
+        yield SimpleNamespace(job_id=job_id, only_first=only_first, end_later_job=later.close)
+
+
+def test_overtaken_job_starts_before_later_jobs_of_its_other_limit(overtaken, harness_jobs):
+    overtaken.only_first.delay("acme")
+    assert harness_jobs.advance(1) == []
+    overtaken.end_later_job()
+    assert [ran.task for ran in harness_jobs.advance(0)] == ["build", "first"]
+
+
+def test_reservation_lasts_twice_as_long_as_the_job_has_waited(overtaken, harness_jobs):
+    harness_jobs.advance(21)
+    assert harness_jobs.run(overtaken.only_first, "acme") == Completed()
+
+
+def test_reservation_ends_when_its_job_is_cancelled(overtaken, harness, harness_jobs):
+    harness.cancel(overtaken.job_id)
+    assert harness_jobs.run(overtaken.only_first, "acme") == Completed()
+
+
+def test_job_that_needs_two_busy_rates_starts(define, harness_jobs):
+    first, last = Limit("a", rate="1/10s"), Limit("z", rate="1/10s")
+    both, streams = define(first, last), (define(first, name="first"), define(last, name="last"))
+    for step in range(12):
+        streams[step % 2].delay("acme")
+        if step == 1:
+            both.delay("acme")
+        harness_jobs.advance(5)
+    assert both.runs
+
+
+def test_paced_jobs_sleep_for_a_bounded_share_of_the_time(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)
+    monkeypatch.setattr(limits, "time", clock)
+    budget, slept = limits.SleepBudget(), 0.0
+    while clock.now < 100:
+        if budget.get_remaining() >= 0.1:
+            budget.sleep(0.1)
+            slept += 0.1
+        clock.sleep(0.01)
+    assert slept == pytest.approx(100 * limits.SLEEP_SHARE, abs=1)
 
 
 def test_rate_permits_a_burst_and_then_spaces_starts_in_order(define, harness_jobs):

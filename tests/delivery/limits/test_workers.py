@@ -136,6 +136,24 @@ def test_slot_outlasts_its_lease_and_a_backlog_holds_up_no_other_key(cluster):
     cluster.wait_until_idle()
 
 
+def test_job_that_needs_two_busy_limits_is_overtaken_once(cluster):
+    start_held(cluster, "build", "both", SLOTS)
+    cluster.enqueue("ship", key="both")
+    until(lambda: cluster.count(WAITING), 60)
+    start_held(cluster, "deploy", "later")
+    cluster.open_gate("both")
+    until(lambda: cluster.count("core.limit_keys WHERE reserved_for IS NOT NULL") == 2, 60)
+    cluster.state.sql("UPDATE core.limit_keys SET reserved_until = reserved_until + interval '1 hour'")
+    cluster.close_gate("endless")
+    cluster.enqueue("build", SLOTS + 1, key="both", gate="endless")
+    cluster.enqueue("deploy", key="later", gate="endless")
+    until(lambda: len(cluster.runs("both")) == 2 * SLOTS - 1, 60, "later jobs take the slots that are not reserved")
+    cluster.open_gate("later")
+    until(lambda: cluster.count("runs WHERE kind = 'ship'"), 60)
+    cluster.open_gate("endless")
+    cluster.wait_until_idle()
+
+
 def test_rate_spaces_a_backlog(cluster):
     [(sent,)] = cluster.state.sql("SELECT clock_timestamp()")
     cluster.enqueue("call", 8, key="paced")
