@@ -27,6 +27,9 @@ theme:
 extra:
   generator: false
 
+extra_css:
+  - stylesheets/tables.css
+
 plugins:
   - search
 

@@ -85,14 +85,15 @@ def anchors(file: Path) -> set[str]:
 
 @pytest.mark.parametrize("file", ALL, ids=name)
 def test_links_resolve(file: Path) -> None:
-    """Build outputs and files that Git ignores are not valid targets."""
+    """A page of the site may link only to other files of the site."""
     wrong = []
     for link in _LINK.findall(_CODE.sub("", file.read_text(encoding="utf-8"))):
         path, _, anchor = link.partition("#")
         if re.match(r"[a-z]+:", link):
             continue
         target = (file.parent / path).resolve() if path else file
-        if not target.exists() or (anchor and anchor not in anchors(target)):
+        leaves_site = file.is_relative_to(DOCS) and not target.is_relative_to(DOCS)
+        if not target.exists() or leaves_site or (anchor and anchor not in anchors(target)):
             wrong.append(link)
     assert wrong == []
 

@@ -71,7 +71,7 @@ def python(page: Path) -> str:
 
 #: The changelog is excluded, because it mentions removed names.
 ALL_PAGES = [*sorted({*ROOT.glob("*.md")} - {ROOT / "CHANGELOG.md"}), ROOT / "tests" / "README.md", *PAGES]
-FOLDERS = "harness|tests|docs|examples|benchmarks|alembic|\\.ci|\\.github"
+FOLDERS = "harness|tests|docs|examples|benchmarks|deploy/(?!secrets)\\w+|alembic|\\.ci|\\.github"
 #: Attributes of the `harness` instance in examples. Any other dotted name must be importable.
 OF_THE_OBJECT = ("database", "events")
 WITH_PYTHON = [page for page in PAGES if page not in NO_MODULE and python(page)]
