@@ -1,13 +1,12 @@
 """Index the inbox by queue as well, so that the relay serves queues in turn, and by ID within one due time.
 
-Locks: inbox SHARE, which blocks its writers while CREATE INDEX reads it.
+Locks: inbox SHARE if it is small and idle. Otherwise none: the index is built concurrently.
 
 Earlier releases work with it unchanged. They use `inbox_lanes_idx`, which therefore stays.
 """
 
-import sqlalchemy as sa
-
 from alembic import op
+from harness.store.index_builds import create_index
 
 revision = "0029"
 down_revision = "0028"
@@ -25,9 +24,7 @@ EXPRESSIONS = (
 
 
 def upgrade() -> None:
-    schema = op.get_context().version_table_schema
-    columns = ["service", *map(sa.text, EXPRESSIONS)]
-    op.create_index("inbox_routes_idx", "inbox", columns, schema=schema, if_not_exists=True)
+    create_index("inbox_routes_idx", "inbox", f"(service, {', '.join(EXPRESSIONS)})")
 
 
 def downgrade() -> None:

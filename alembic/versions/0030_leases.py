@@ -1,6 +1,6 @@
 """Add leases, an index of the jobs that wait for one, and the fences of `once()`.
 
-Locks: inbox SHARE, which blocks its writers while the index is built.
+Locks: inbox SHARE if it is small and idle. Otherwise none: the index is built concurrently.
 
 Earlier releases work with it unchanged.
 """
@@ -8,11 +8,14 @@ Earlier releases work with it unchanged.
 import sqlalchemy as sa
 
 from alembic import op
+from harness.store.index_builds import create_index
 
 revision = "0030"
 down_revision = "0029"
 branch_labels = None
 depends_on = None
+
+WAITERS = "(service, relay_error, created_at) WHERE starts_with(relay_error, 'waits for: ')"
 
 # Returns the capacity of each released or asked name that has waiters. A release that a crash undoes expires instead.
 RELEASE = """
@@ -115,6 +118,7 @@ END $$
 
 
 def upgrade() -> None:
+    create_index("inbox_waiters_idx", "inbox", WAITERS)
     schema = op.get_context().version_table_schema
     now = sa.text("now()")
     op.create_table(
@@ -142,13 +146,6 @@ def upgrade() -> None:
         sa.Column("created_at", sa.DateTime(timezone=True), nullable=False, server_default=now),
         sa.PrimaryKeyConstraint("service", "job_id", "consumer", "name", name="once_fences_pkey"),
         schema=schema,
-    )
-    op.create_index(
-        "inbox_waiters_idx",
-        "inbox",
-        ["service", "relay_error", "created_at"],
-        schema=schema,
-        postgresql_where=sa.text("starts_with(relay_error, 'waits for: ')"),
     )
     for function in (RELEASE, START, FINISH):
         op.execute(function.format(schema=f'"{schema}"'))

@@ -1,6 +1,6 @@
 """Index waiting jobs by what they wait for, and count outcomes per task.
 
-Locks: inbox SHARE, which blocks its writers while the index is built.
+Locks: inbox SHARE if it is small and idle. Otherwise none: the index is built concurrently.
 
 Earlier releases work with it unchanged.
 """
@@ -8,6 +8,7 @@ Earlier releases work with it unchanged.
 import sqlalchemy as sa
 
 from alembic import op
+from harness.store.index_builds import create_index
 
 revision = "0032"
 down_revision = "0031"
@@ -15,8 +16,7 @@ branch_labels = None
 depends_on = None
 
 # Jobs that are due when they are enqueued never enter this index.
-INDEX = """
-CREATE INDEX IF NOT EXISTS inbox_parked_idx ON "{schema}".inbox (
+PARKED = """(
     service,
     (CASE
         WHEN relay_error IN ('waits for its turn', 'held by a transaction that is still open') THEN 'turn'
@@ -27,11 +27,11 @@ CREATE INDEX IF NOT EXISTS inbox_parked_idx ON "{schema}".inbox (
         WHEN attempts > 0 OR failures <> '[]' THEN 'attempt'
         ELSE 'time' END),
     available_at, id, hashtext(task), hashtext(queue), hashtext(tenant), hashtext(correlation_id)
-) WHERE relay_error IS NOT NULL OR (leased_until IS NULL AND available_at - created_at > interval '1 s')
-"""
+) WHERE relay_error IS NOT NULL OR (leased_until IS NULL AND available_at - created_at > interval '1 s')"""
 
 
 def upgrade() -> None:
+    create_index("inbox_parked_idx", "inbox", PARKED)
     schema = op.get_context().version_table_schema
     op.create_table(
         "task_counts",
@@ -43,7 +43,6 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("service", "slot", "task", name="task_counts_pkey"),
         schema=schema,
     )
-    op.execute(INDEX.format(schema=schema))
 
 
 def downgrade() -> None:

@@ -44,6 +44,8 @@ class Seconds(click.FloatRange):
 @click.option("--sql", is_flag=True, help="Print the SQL for psql instead of running it.")
 @click.option("--from", "since", metavar="REVISION", help="With --sql: the starting revision, or 'base' for no tables. "
               "Read from the database by default.")  # fmt: skip
+@click.option("--concurrently", is_flag=True, help="With --sql: index the inbox without blocking its writers. The "
+              "script must then not run inside a transaction.")  # fmt: skip
 @click.option("--grants", "role", metavar="ROLE", help="Print the GRANT statements for a role that is not the owner.")
 @click.option("--down", metavar="REVISION", help="Downgrade to this revision; 'base' drops every table.")
 @click.option("--yes", is_flag=True, help="Confirm that --down may drop data.")
@@ -58,6 +60,7 @@ def migrate(
     check: bool,
     sql: bool,
     since: str | None,
+    concurrently: bool,
     role: str | None,
     down: str | None,
     yes: bool,
@@ -76,12 +79,14 @@ def migrate(
         raise click.UsageError("--grants needs the name of a role.")
     if since is not None and not sql:
         raise click.UsageError("--from requires --sql.")
+    if concurrently and not sql:
+        raise click.UsageError("--concurrently requires --sql. Without it, a large or busy inbox is indexed that way.")
     tables = _Tables(current_harness(), LockTimeouts(lock_timeout=lock_timeout, tries=tries), as_json)
     if role is not None:
         expires = current_harness().settings.audit_messages_ttl is not None
         click.echo("\n".join(f"{statement};" for statement in grants(tables.schema, role, expire_messages=expires)))
     elif sql:
-        tables.write_sql(since)
+        tables.write_sql(since, concurrently=concurrently)
     elif check:
         ctx.exit(tables.check())
     else:
@@ -114,13 +119,14 @@ class _Tables:
         facts = {"schema": self.schema, "before": before, "current": current, "status": status}
         write_json(facts | {"newest": newest_revision(), "oldest": OLDEST})
 
-    def write_sql(self, since: str | None) -> None:
+    def write_sql(self, since: str | None, *, concurrently: bool) -> None:
         """Print the migration SQL. With `since`, no connection is needed."""
         start = self.revision() if since is None else None if since == "base" else since
         try:
-            click.echo(migrations.migration_sql(self.schema, start, timeouts=self.timeouts), nl=False)
+            script = migrations.migration_sql(self.schema, start, timeouts=self.timeouts, concurrently=concurrently)
         except CommandError as error:
             fail(f"There is no migration path from {start} to {newest_revision()}: {error}.")
+        click.echo(script, nl=False)
 
     def check(self) -> int:
         """Report the schema's status and return the exit code."""

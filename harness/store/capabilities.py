@@ -38,7 +38,9 @@ _ALL_GRANTED = (
 )
 _RELATION = (
     "SELECT EXISTS (SELECT FROM (SELECT to_regclass(%(name)s)::oid) AS found (oid) "
-    f"WHERE oid IS NOT NULL AND {_ALL_GRANTED.format('has_table_privilege', '')})"
+    f"WHERE oid IS NOT NULL AND {_ALL_GRANTED.format('has_table_privilege', '')} "
+    # An index exists from the start of a concurrent build, and after an interrupted one, but no query can use it.
+    "AND NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = found.oid AND NOT indisvalid))"
 )
 _COLUMN = (
     "SELECT EXISTS (SELECT FROM (SELECT attrelid, attnum FROM pg_attribute WHERE attrelid = to_regclass(%(name)s) "

@@ -26,9 +26,10 @@ from sqlalchemy.exc import DBAPIError
 from alembic import command
 from harness.core.errors import HarnessError
 from harness.db.database import OWN_ISOLATION, Database
-from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
+from harness.db.errors import RETRYABLE_SQLSTATES, is_lock_timeout, sqlstate
 from harness.deprecated.names import with_old_arguments
 from harness.store.holders import LEASE_FUNCTIONS
+from harness.store.index_builds import NewIndex, build_concurrently
 from harness.store.revisions import VERSION_TABLE, newest_revision, revisions, scripts
 from harness.store.tables import check_schema_name, tables_of
 
@@ -56,6 +57,11 @@ class LockTimeouts:
     def lock_timeout_ms(self) -> int:
         return max(1, round(self.lock_timeout * 1000))
 
+    @property
+    def build_wait(self) -> float:
+        """The wait of a concurrent index build for an open transaction. It blocks nobody, and is not repeated."""
+        return self.tries * max(self.turn, self.lock_timeout)
+
 
 _DEFAULT_TIMEOUTS = LockTimeouts()
 
@@ -74,8 +80,9 @@ def upgrade(
     script = _script(config)
     target = known.index(newest_revision() if revision == "head" else script.get_revision(revision).revision)
 
-    def step(number: int, connection: Connection) -> None:
+    def step(number: int, connection: Connection, watch: _BlockerMonitor) -> None:
         if _position(script, known, connection, schema) < number:
+            config.attributes["build_concurrently"] = partial(_build_index, engine, timeouts, watch)
             _upgrade(_bound(config, connection), script, known[number])
 
     with _engine(url) as engine:
@@ -96,7 +103,7 @@ def downgrade(
     config = _config(schema)
     with _engine(url) as engine:
         what = f"The downgrade to {revision} of schema {schema!r}"
-        _run(engine, what, timeouts, lambda connection: command.downgrade(_bound(config, connection), revision))
+        _run(engine, what, timeouts, lambda connection, _: command.downgrade(_bound(config, connection), revision))
 
 
 def current_revision(url: str | Database, schema: str = "core") -> str | None:
@@ -107,10 +114,16 @@ def current_revision(url: str | Database, schema: str = "core") -> str | None:
 
 @with_old_arguments(patience="timeouts")
 def migration_sql(
-    schema: str = "core", since: str | None = None, revision: str = "head", timeouts: LockTimeouts = _DEFAULT_TIMEOUTS
+    schema: str = "core",
+    since: str | None = None,
+    revision: str = "head",
+    timeouts: LockTimeouts = _DEFAULT_TIMEOUTS,
+    *,
+    concurrently: bool = False,
 ) -> str:
     """Return the SQL script that upgrades a schema from revision `since`, or from scratch if that is None.
 
+    With `concurrently`, it indexes the inbox without blocking its writers, and cannot run inside a transaction.
     Raises CommandError for an unknown revision.
     """
     written = io.StringIO()
@@ -118,6 +131,7 @@ def migration_sql(
     config.output_buffer = written
     config.attributes["lock_timeout"] = timeouts.lock_timeout_ms
     config.attributes["from_base"] = since is None
+    config.attributes["concurrently"] = concurrently
     if since is not None:
         _script(config).get_revision(since)
     command.upgrade(config, f"{since or 'base'}:{revision}", sql=True)
@@ -180,33 +194,55 @@ class MigrationBlocked(HarnessError):
     """A migration was rolled back because the sessions in `blockers` held a lock for too long."""
 
     @with_old_arguments(patience="timeouts")
-    def __init__(self, what: str, timeouts: LockTimeouts, blockers: list[Blocker]) -> None:
+    def __init__(self, what: str, timeouts: LockTimeouts, blockers: list[Blocker], *, problem: str = "") -> None:
+        problem = problem or f"it could not acquire a lock in {timeouts.tries} tries."
         who = "".join(f"\n  {blocker}" for blocker in blockers) or "\n  no visible session"
         pids = ", ".join(f"pg_terminate_backend({blocker.pid})" for blocker in blockers)
         ending = f", or terminate it, which rolls its transaction back: SELECT {pids}" if pids else ""
         super().__init__(
-            f"{what} was rolled back: it could not acquire a lock in {timeouts.tries} tries. Blocked by:{who}\n"
+            f"{what} was rolled back: {problem} Blocked by:{who}\n"
             f"Migrate again after the blocking session has finished its transaction{ending}."
         )
         self.blockers = blockers
 
 
-def _run(engine: Engine, what: str, timeouts: LockTimeouts, migrate: Callable[[Connection], None]) -> None:
+def _build_index(engine: Engine, timeouts: LockTimeouts, watch: "_BlockerMonitor", index: NewIndex) -> None:
+    try:
+        build_concurrently(engine, index, timeouts.build_wait, watch.pids.append)
+    except DBAPIError as error:
+        if not is_lock_timeout(error):
+            raise
+        problem = f"building it waited {timeouts.build_wait:g} s for an open transaction. More --tries wait longer."
+        what = f"The migration that adds {index.name}"
+        raise MigrationBlocked(what, timeouts, watch.blockers, problem=problem) from error
+
+
+def _run(
+    engine: Engine, what: str, timeouts: LockTimeouts, migrate: Callable[[Connection, "_BlockerMonitor"], None]
+) -> None:
     """Run `migrate` in a transaction, retrying after lock timeouts. Raises MigrationBlocked."""
+
+    def begin(connection: Connection) -> None:
+        connection.rollback()
+        watch.pids = [connection.execute(text("SELECT pg_backend_pid()")).scalar_one()]
+        _lock_migrations(connection, timeouts)
 
     def attempt() -> None:
         # Override the default isolation level, so that a concurrent deploy's migrations are visible.
-        with engine.execution_options(isolation_level=OWN_ISOLATION).begin() as connection:
-            watch.pid = connection.execute(text("SELECT pg_backend_pid()")).scalar_one()
-            _lock_migrations(connection, timeouts)
-            migrate(connection)
+        with engine.execution_options(isolation_level=OWN_ISOLATION).connect() as connection:
+            tenacity.Retrying(retry=on_lock_error, stop=tenacity.stop_after_delay(timeouts.turn), reraise=True)(
+                begin, connection
+            )
+            migrate(connection, watch)
+            connection.commit()
 
     def log_attempt(state: tenacity.RetryCallState) -> None:
         number, blockers = state.attempt_number, "; ".join(map(str, watch.blockers))
         log.warning("%s: try %d of %d: could not acquire a lock: %s", what, number, timeouts.tries, blockers)
 
+    on_lock_error = tenacity.retry_if_exception(_is_lock_error)
     retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception(_is_lock_error),
+        retry=on_lock_error,
         wait=tenacity.wait_random_exponential(multiplier=timeouts.pause, max=timeouts.longest_pause),
         stop=tenacity.stop_after_attempt(timeouts.tries),
         before_sleep=log_attempt,
@@ -223,13 +259,15 @@ def _run(engine: Engine, what: str, timeouts: LockTimeouts, migrate: Callable[[C
 
 #: The advisory lock that serializes concurrent migrations. Every release must use the same number.
 _LOCK = 7_061_995_114
+#: Seconds for which one transaction waits for that lock. Its holder's index build waits for that transaction in turn.
+_TURN_STEP = 1.0
 
 
 def _lock_migrations(connection: Connection, timeouts: LockTimeouts) -> None:
-    """Wait for any concurrent migration to finish, then set this transaction's lock timeout."""
+    """Wait briefly for any concurrent migration to finish, then set this transaction's lock timeout."""
     set_local = text("SELECT set_config(:name, :value, true)")
     connection.execute(set_local, {"name": "application_name", "value": "harness migrate"})
-    connection.execute(set_local, {"name": "lock_timeout", "value": str(round(timeouts.turn * 1000))})
+    connection.execute(set_local, {"name": "lock_timeout", "value": str(round(min(timeouts.turn, _TURN_STEP) * 1000))})
     connection.execute(text("SELECT pg_advisory_xact_lock(:lock)"), {"lock": _LOCK})
     connection.execute(set_local, {"name": "lock_timeout", "value": str(timeouts.lock_timeout_ms)})
 
@@ -247,10 +285,10 @@ _MIN_INTERVAL, _MAX_INTERVAL = 0.01, 0.2
 
 
 class _BlockerMonitor:
-    """Poll for the sessions that block `pid` on a second connection, since they are unknown after the timeout."""
+    """Poll for the sessions that block `pids` on a second connection, since they are unknown after the timeout."""
 
     def __init__(self, engine: Engine, lock_timeout: float) -> None:
-        self.pid = 0
+        self.pids: list[int] = []
         self._interval = min(max(lock_timeout / 10, _MIN_INTERVAL), _MAX_INTERVAL)
         self.blockers: list[Blocker] = []
         self._engine = engine
@@ -268,12 +306,13 @@ class _BlockerMonitor:
     def _run(self) -> None:
         query = text(
             "SELECT pid, nullif(application_name, ''), usename, state, xact_start, query_start FROM pg_stat_activity"
-            " WHERE pid = ANY(pg_blocking_pids(:pid)) ORDER BY xact_start NULLS LAST, pid"
+            " WHERE pid IN (SELECT unnest(pg_blocking_pids(blocked)) FROM unnest(CAST(:pids AS integer[])) AS blocked)"
+            " ORDER BY xact_start NULLS LAST, pid"
         )
         while not self._stop.wait(self._interval):
             try:
                 with self._engine.connect() as connection:
-                    rows = connection.execute(query, {"pid": self.pid}).all()
+                    rows = connection.execute(query, {"pids": self.pids}).all()
             except DBAPIError:
                 continue  # the migration itself will report what is wrong with the database
             if rows:
