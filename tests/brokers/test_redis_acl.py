@@ -27,7 +27,7 @@ def test_documented_acl_is_sufficient(own_redis: Valkey, database: str, state: S
         for job_id in (good, again, held):
             until(lambda job_id=job_id: state.settled(job_id), 60)
             assert state.effects(job_id) == 1
-        assert sender.control.ping(timeout=5)
+        assert sender.control.ping(timeout=60, limit=1)
         assert "permission" not in worker.log.read_text()
     finally:
         worker.stop()

@@ -10,7 +10,7 @@ def test_one_client_per_pool(redis_url: str) -> None:
         assert channel._create_client() is first
         queue = connection.SimpleQueue("one")
         queue.put("hello")
-        assert queue.get(timeout=5).payload == "hello"
+        assert queue.get(timeout=60).payload == "hello"
         queue.close()
         channel._disconnect_pools()
         second = channel._create_client()

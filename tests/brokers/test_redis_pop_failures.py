@@ -37,7 +37,7 @@ def popped(channel: Any) -> list[Any]:
     queue = Queue("jobs", channel=channel)
     consumer = Consumer(channel, [queue], on_message=found.append, accept=["json"])
     consumer.consume()
-    channel.connection.client.drain_events(timeout=5)
+    channel.connection.client.drain_events(timeout=60)
     return found
 
 

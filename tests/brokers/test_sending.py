@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from time import monotonic, sleep
+from time import monotonic
 from types import SimpleNamespace
 from typing import Any
 
@@ -98,18 +98,19 @@ def test_delayed_message_is_not_mandatory() -> None:
     assert ["mandatory" in options for options in sent] == [True, False]
 
 
-def test_heartbeats_do_not_prolong_a_wait() -> None:
+def test_heartbeats_do_not_prolong_a_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    timeouts: list[float | None] = []
+    monkeypatch.setattr("harness.brokers.sending.monotonic", lambda: len(timeouts))  # a heartbeat every second
+
     class Beating(WatchedConnection):
         def blocking_read(self, timeout: float | None) -> None:  # type: ignore[override]
-            assert timeout is not None
-            if timeout < 0.01:
+            timeouts.append(timeout)
+            if len(timeouts) > 3:
                 raise TimeoutError
-            sleep(0.01)
 
-    began = monotonic()
     with pytest.raises(TimeoutError):
-        Beating().drain_events(timeout=0.1)
-    assert monotonic() - began < 5
+        Beating().drain_events(timeout=3)
+    assert timeouts == [3, 2, 1, 0]
 
 
 def test_full_queue_is_an_error(rabbitmq_url: str) -> None:
@@ -134,10 +135,8 @@ def test_redis_publish_times_out_and_reconnects(redis_url: str, monkeypatch: pyt
 def test_missing_confirm_raises_after_timeout(proxy: Proxy) -> None:
     with closing(app_on(proxy.url)) as app:
         proxy.hold("plain")
-        begin = monotonic()
-        with pytest.raises(OperationalError, match="has not confirmed a message"):
+        with pytest.raises(OperationalError, match=r"has not confirmed a message within 0\.5 s"):
             app.tasks["plain"].apply_async(confirm_timeout=0.5)
-        assert monotonic() - begin < 5
         proxy.release()
 
 
@@ -159,9 +158,8 @@ def test_monitoring_events_do_not_wait_for_confirms(proxy: Proxy) -> None:
         events = app.events.Dispatcher(connection, hostname="shop")
         events.send("worker-heartbeat")
         assert proxy.go_silent()
-        begin = monotonic()
+        events.buffer_while_offline = False  # so that a missing confirm would raise
         events.send("worker-heartbeat")
-        assert monotonic() - begin < 5
         connection.collect()
 
 

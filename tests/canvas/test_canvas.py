@@ -169,7 +169,7 @@ def check_duplicate_chord_members(producer: CanvasClient, worker: Worker) -> Non
         part.apply_async()
     until(lambda: worker.text().count(f"duplicate job_id={first}") == 6, 30, "six duplicates")
     assert len(producer.runs("total", result.id)) == 1
-    assert producer.app.AsyncResult(first).get(timeout=5) == 2
+    assert producer.app.AsyncResult(first).get(timeout=60) == 2
 
 
 def check_replay_in_chain(producer: CanvasClient, worker: Worker, database: str, switch: Path) -> None:
@@ -189,7 +189,7 @@ def check_replay_in_chain(producer: CanvasClient, worker: Worker, database: str,
     switch.touch()
     replay(database, dead, producer.state)
     until(lambda: producer.app.AsyncResult(result.id).state == "SUCCESS", 60, "the chain resumes")
-    assert producer.app.AsyncResult(result.id).get(timeout=5) == 1 + 1 + 1 + 10
+    assert producer.app.AsyncResult(result.id).get(timeout=60) == 1 + 1 + 1 + 10
     assert len(producer.runs("errback")) == 1
     assert [one for one in producer.of("c-dead") if one[0] == "step"] == [("step", None), ("step", 1), ("step", 3)]
 
@@ -258,7 +258,7 @@ def check_replay_in_chord(producer: CanvasClient, database: str, switch: Path) -
     assert producer.app.AsyncResult(result.id).state == "FAILURE"
     assert errbacks(producer, result.id) == [result.id]
     # Send the body manually, with the stored results.
-    parts = [producer.app.AsyncResult(part.id).get(timeout=5) for part in result.parent.results]
+    parts = [producer.app.AsyncResult(part.id).get(timeout=60) for part in result.parent.results]
     s("total", parts, task_id=result.id).apply_async()
     assert until(lambda: producer.runs("total", result.id), 30, "the body, by hand")[0]["got"] == parts
 

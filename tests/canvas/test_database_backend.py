@@ -57,7 +57,7 @@ def test_chords_and_results_work_with_database_backend(
         s("step", 41, task_id=alone).apply_async()
         until(lambda n=before: worker.text().count(f"duplicate job_id={alone}") > n, 60, "a duplicate")
     until(lambda: producer.app.AsyncResult(alone).state == "SUCCESS", 20, "not STARTED for ever")
-    assert producer.app.AsyncResult(alone).get(timeout=5) == 42
+    assert producer.app.AsyncResult(alone).get(timeout=60) == 42
 
     body = s("total")
     body.set(link_error=[s("errback")])

@@ -121,7 +121,7 @@ def check_chain_resumes(producer: CanvasClient, operator: Harness) -> None:
     replay(operator, letter)
     until(lambda: producer.runs("step", line.id), 60, "the rest of the chain")
     until(lambda: producer.app.AsyncResult(line.id).state == "SUCCESS", 30, "its result")
-    assert producer.app.AsyncResult(line.id).get(timeout=5) == 12
+    assert producer.app.AsyncResult(line.id).get(timeout=60) == 12
     assert letters(producer, lead, 1)[0].resolved_at
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-import time
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import event
@@ -17,15 +17,10 @@ from tests.rigs.dead_letters import Place
 from tests.rigs.publishing import row_by_row
 
 
-def relay(place: Place, seconds: float, service: str = "billing") -> None:
-    """Run a relay for the given number of seconds."""
-    stop = threading.Event()
-    made = Relay(place.database, place.store, service, row_by_row(lambda row: None), place.events, poll=0.01)
-    runs = threading.Thread(target=made.run, args=(stop,))
-    runs.start()
-    time.sleep(seconds)
-    stop.set()
-    runs.join()
+def relay(place: Place, service: str = "billing") -> None:
+    """Run a relay for five polls."""
+    stop = Mock(threading.Event, **{"is_set.side_effect": lambda: stop.wait.call_count >= 5})
+    Relay(place.database, place.store, service, row_by_row(lambda row: None), place.events).run(stop)
 
 
 def age(place: Place, seconds: int) -> None:
@@ -38,9 +33,9 @@ def test_missing_relay_is_reported(place: Place) -> None:
         assert (found["verdict"], found["what"][:24]) == ("broken", "No relay was ever seen, ")
         assert checked.report()["code"] == 1
 
-        relay(place, 0.5, service="another")
+        relay(place, service="another")
         assert checked.findings()["relay-seen"]["verdict"] == "broken"
-        relay(place, 0.5)
+        relay(place)
         assert checked.findings()["relay-seen"]["verdict"] == "ok"
 
         age(place, 300)
@@ -54,7 +49,8 @@ def test_missing_relay_is_reported(place: Place) -> None:
         assert "no worker of this service is running" in checked.findings()["relay-seen"]["what"]
 
 
-def test_relay_heartbeats_are_throttled(place: Place) -> None:
+def test_relay_heartbeats_are_throttled(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("harness.store.heartbeats.EVERY", 3600.0)
     written: list[str] = []
 
     @event.listens_for(place.database.engine, "before_cursor_execute")
@@ -62,16 +58,16 @@ def test_relay_heartbeats_are_throttled(place: Place) -> None:
         if "core.presence" in statement and statement.startswith("INSERT"):
             written.append(statement)
 
-    relay(place, 1.0)
+    relay(place)
     assert len(written) == 1
     assert place.one("SELECT count(*) FROM core.presence WHERE seen_at <= now()") == 1
 
 
 def test_heartbeat_failure_does_not_stop_the_relay(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("harness.store.heartbeats.EVERY", 0.1)
+    monkeypatch.setattr("harness.store.heartbeats.EVERY", 0.0)
     place.run("ALTER TABLE core.presence ADD CHECK (false)")
     place.wait("a")
-    relay(place, 0.5)
+    relay(place)
     assert place.one("SELECT dispatches FROM core.inbox") == 1
 
 

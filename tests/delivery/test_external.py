@@ -138,16 +138,17 @@ def test_claim_and_message_commit_before_handler_runs(db: Database) -> None:
     seen: list[Any] = []
 
     def inspect_claim(session: Session, job: Job) -> str:
-        seen.append((state(db), row(db).message, query_value(db, "SELECT available_at - now() FROM core.inbox")))
+        seen.append((state(db), row(db).message, query_value(db, "SELECT available_at FROM core.inbox")))
         seen.append(query_value(db, "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction'"))
         write_effect(session)
         return "answer"
 
+    before = query_value(db, "SELECT now()")
     assert run(db, CountingHandler(inspect_claim)) == Completed("answer")
-    (claimed, message, left), idle = seen
+    (claimed, message, expires), idle = seen
     assert claimed == ("claimed", 0, 1, 0)
     assert message == ARRIVAL.message
-    assert timedelta(seconds=25) < left <= timedelta(seconds=30)
+    assert before <= expires - timedelta(seconds=30) <= query_value(db, "SELECT now()")
     assert idle == 0, "no transaction is open during the external call"
     assert state(db) == ("done", 1, 0, 0)
     assert run(db, CountingHandler()) == Duplicate()

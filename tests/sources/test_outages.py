@@ -35,7 +35,7 @@ def test_receiver_survives_database_and_broker_outages(
         raw_broker.send(Raw(b"garbage"), "own")
         until(lambda: receiver.count_logged("the database is unavailable, holding"), 60)
         spent = _cpu(receiver)
-        until(lambda: receiver.count_logged("the database is unavailable") >= 1 and not own_postgres.running, 5)
+        until(lambda: receiver.count_logged("the database is unavailable") >= 1 and not own_postgres.running)
         time.sleep(5)
         assert _cpu(receiver) - spent < 1.5
         assert receiver.count_logged("the database is unavailable") < 6

@@ -138,10 +138,10 @@ def test_held_entry_is_not_reclaimed_and_requeueing_is_not_a_delivery(stream: St
     name = stream.client.xadd("orders", {"item": "tea"})
     slow = stream.receiver()
     stream.step(slow)
-    time.sleep(0.2)
     subscription: Any = slow.subscription
+    stream.client.xclaim("orders", GROUP, subscription.consumer, 0, [name], idle=3_600_000, justid=True)
     subscription.group.keep([held.handle.id for held in slow.held])
-    assert stream.step(stream.receiver(), min_idle=0.15) == []
+    assert stream.step(stream.receiver(), min_idle=1800) == []
     slow.requeue_all()
     [row] = stream.client.xpending_range("orders", GROUP, "-", "+", 10)
     assert (row["message_id"], row["times_delivered"]) == (name, 0)

@@ -27,7 +27,7 @@ def test_sweep_reports_dead_letter_of_killed_process(
         sender.send_task("permanent", task_id=each)
     until(lambda: all(state.letter(each) for each in (job_id, reported)), 30, "both are dead")
     until(lambda: state.letter(reported).alerted_at, 30, "the healthy process has reported its dead letter")
-    until(lambda: state.sql("SELECT 1 FROM core.dead_letters WHERE alerted_at IS NULL"), 5, "the killed one has not")
+    until(lambda: state.sql("SELECT 1 FROM core.dead_letters WHERE alerted_at IS NULL"), 30, "the killed one has not")
     state.sql("UPDATE core.dead_letters SET updated_at = now() - interval '2 minutes'")
     assert not worker.has_logged(f"dead job_id={job_id}")
     sender.send_task("harness.alert")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -72,11 +71,10 @@ def test_replacement_process_inherits_no_connections(
     until(lambda: (now := publisher(worker, database)) is not None and now != first, 60, "another relay")
     sender.control.pool_grow(1)
     until(lambda: len(parent(worker).children()) == 4, 60, "a process more")
-    time.sleep(0.5)
     own = sockets(parent(worker).pid)
     assert own
     for child in parent(worker).children():
-        assert sockets(child.pid) & own == set(), child
+        until(lambda child=child: not sockets(child.pid) & own, 60, f"{child} has closed the worker's sockets")
     sender.send_task("credit", task_id="last")
     until(lambda: state.settled("last"), 60)
     assert sockets(parent(worker).pid) == own, "and the worker has lost none of them"

@@ -4,6 +4,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
@@ -94,19 +95,21 @@ def test_soft_limit_at_or_above_hard_limit_is_ignored(
     until(lambda: worker.has_logged(" deferred job_id=of_the_job "), 20, "its first attempt is ended")
 
 
-def test_death_just_before_time_limit_counts_as_crash(sender: Celery, state: State, worker: Worker) -> None:
-    job_id = uuid4().hex
-    sender.send_task("kills_child", kwargs={"times": 1, "pause": 0.5}, task_id=job_id, time_limit=1)
-    running_query = (
-        "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE 'INSERT INTO ledger%'"
-    )
-    until(lambda: state.sql(running_query), 20, "the job is running")
+@pytest.mark.usefixtures("odd_jobs", "no_redelivery")
+def test_death_just_before_time_limit_counts_as_crash(
+    sender: Celery, state: State, start_worker: Callable[..., Worker], tmp_path: Path
+) -> None:
+    worker, job_id, gate = start_worker(concurrency=1, harness_relay="off"), uuid4().hex, tmp_path / "gate"
+    sender.send_task("gated", kwargs={"gate": str(gate)}, task_id=job_id, time_limit=5)
+    inspect = sender.control.inspect(timeout=60, limit=1)
+    [running] = until(lambda: gate.exists() and inspect.active().popitem()[1], 60, "the job is running")
     assert worker.process is not None
     os.kill(worker.process.pid, signal.SIGSTOP)
+    os.kill(running["worker_pid"], signal.SIGKILL)
     # When the parent resumes, the limit has passed and the child is dead. It checks the limit first.
-    time.sleep(1.5)
+    time.sleep(5.5)
     os.kill(worker.process.pid, signal.SIGCONT)
-    until(lambda: state.settled(job_id), 30, "the second attempt ends")
+    until(lambda: worker.has_logged(f" deferred job_id={job_id} "), 60, "the attempt is recorded")
     [line] = [line for line in worker.text().splitlines() if f" deferred job_id={job_id} " in line]
     assert "error_type=WorkerLostError" in line
 

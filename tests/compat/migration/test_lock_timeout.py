@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 import threading
-import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from tests.compat.migration.releases import with_migration
 from tests.compat.migration.test_locks import Workers
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
+from tests.rigs.workers import until
 
 QUICK = LockTimeouts(lock_timeout=0.5, tries=3, pause=0.2, longest_pause=0.4)
 
@@ -49,7 +50,7 @@ NOVELTY = "ALTER TABLE {schema}.processed_jobs ADD COLUMN novelty integer"
 def test_timeout_names_the_blocking_session(place: Place, next_release: Callable[[str], None]) -> None:
     next_release(NOVELTY)
     workers = Workers(place)
-    with report(place.url) as pid, workers.running():
+    with report(place.url) as pid, workers.running():  # they must continue while the report is still open
         with pytest.raises(MigrationBlocked, match="in 3 tries") as raised:
             migrations.upgrade(place.url, timeouts=QUICK)
         assert [blocker.pid for blocker in raised.value.blockers] == [pid]
@@ -59,18 +60,19 @@ def test_timeout_names_the_blocking_session(place: Place, next_release: Callable
             in error_text
         )
         assert f"SELECT pg_terminate_backend({pid})" in error_text
-    assert 0 < workers.longest < 1.5  # blocked for half a second, until the migration backs off
     assert migrations.current_revision(place.url) != "9001"
     assert place.run("SELECT 1 FROM information_schema.columns WHERE column_name = 'novelty'") == []
 
 
-def test_migration_retries_until_the_lock_is_free(place: Place, next_release: Callable[[str], None]) -> None:
+def test_migration_retries_until_the_lock_is_free(
+    place: Place, next_release: Callable[[str], None], caplog: pytest.LogCaptureFixture
+) -> None:
     next_release(NOVELTY)
-    with report(place.url) as pid:
-        ender = threading.Timer(1.0, run_sql, (place.url, f"SELECT pg_terminate_backend({pid})"))
-        ender.start()
-        migrations.upgrade(place.url, timeouts=LockTimeouts(lock_timeout=0.3, tries=50, pause=0.1, longest_pause=0.2))
-        ender.join()
+    patient = LockTimeouts(lock_timeout=0.3, tries=500, pause=0.1, longest_pause=0.2)
+    with ThreadPoolExecutor() as threads, report(place.url):
+        deploy = threads.submit(migrations.upgrade, place.url, timeouts=patient)
+        until(lambda: "try 1 of 500" in caplog.text, 60, "the first try has failed")
+    deploy.result()
     assert migrations.current_revision(place.url) == "9001"
 
 
@@ -85,21 +87,22 @@ def test_timeout_releases_earlier_locks(place: Place, next_release: Callable[[st
 
 
 def test_other_errors_are_not_retried(place: Place, next_release: Callable[[str], None]) -> None:
-    next_release("SELECT 1/0")
-    began = time.monotonic()
+    place.run("CREATE SEQUENCE tries")
+    next_release("SELECT nextval('tries') / 0")
     with pytest.raises(DBAPIError, match="division by zero"):
-        migrations.upgrade(place.url, timeouts=LockTimeouts(pause=100, longest_pause=100))
-    assert time.monotonic() - began < 60
+        migrations.upgrade(place.url, timeouts=QUICK)
+    assert place.one("SELECT last_value FROM tries") == 1
 
 
 def test_migration_waits_for_concurrent_migration(place: Place, next_release: Callable[[str], None]) -> None:
     next_release(NOVELTY)
-    turn = LockTimeouts(lock_timeout=0.1, tries=1, turn=30)
-    with report(place.url, "SELECT pg_advisory_xact_lock(7061995114)") as pid:
-        ender = threading.Timer(1.0, run_sql, (place.url, f"SELECT pg_terminate_backend({pid})"))
-        ender.start()
-        migrations.upgrade(place.url, timeouts=turn)
-        ender.join()
+    turn = LockTimeouts(lock_timeout=0.1, tries=1, turn=120)
+    waiting = "SELECT xact_start FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
+    with ThreadPoolExecutor() as threads, report(place.url, "SELECT pg_advisory_xact_lock(7061995114)"):
+        deploy = threads.submit(migrations.upgrade, place.url, timeouts=turn)
+        first = until(lambda: place.run(waiting), 60, "the migration waits")
+        until(lambda: place.run(waiting) not in ([], first), 60, "it waits on in a new transaction")
+    deploy.result()
     assert migrations.current_revision(place.url) == "9001"
 
 

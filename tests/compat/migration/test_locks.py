@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.util
 import re
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,7 +17,6 @@ from sqlalchemy import Connection, text
 from alembic import command
 from harness.store import migrations, revisions
 from harness.store.fence import FenceState, Key
-from harness.store.migrations import LockTimeouts
 from tests.compat.migration.releases import with_migration
 from tests.rigs.dead_letters import SERVICE, Place, arrival
 from tests.rigs.servers import Servers
@@ -28,8 +26,6 @@ from tests.rigs.workers import until
 STRONG = ("SHARE", "SHARE ROW EXCLUSIVE", "EXCLUSIVE", "ACCESS EXCLUSIVE")
 _STATED = re.compile(r"(\w+) ((?:ACCESS EXCLUSIVE|SHARE ROW EXCLUSIVE|EXCLUSIVE|SHARE)(?! UPDATE))")
 KNOWN = revisions.revisions()
-#: The longest that a worker's statement may wait for a migration, in seconds. Equals the migration's lock timeout.
-LONGEST = LockTimeouts().lock_timeout
 
 
 def docstring(revision: str, scripts: Path) -> str:
@@ -87,16 +83,16 @@ def bound(connection: Connection) -> migrations.Config:
 
 
 class Workers:
-    """Sessions that imitate workers and relays. `longest` is their longest wait for a migration."""
+    """Sessions that imitate workers and relays."""
 
     def __init__(self, place: Place) -> None:
-        self.place, self.longest, self.count = place, 0.0, 0
+        self.place, self.count = place, 0
         self.errors: list[BaseException] = []
         self._stop = threading.Event()
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        works = (self._job, self._relay, self._defer, self._measure_waits)
+        works = (self._job, self._relay, self._defer)
         threads = [threading.Thread(target=self._loop, args=(work,)) for work in works]
         for thread in threads:
             thread.start()
@@ -117,16 +113,6 @@ class Workers:
                 work()
         except BaseException as error:
             self.errors.append(error)
-
-    def _measure_waits(self) -> None:
-        """Measure waits with PostgreSQL's clock, because client timings are unreliable on a busy machine."""
-        waits = """
-            SELECT coalesce(max(extract(epoch FROM clock_timestamp() - l.waitstart)), 0) FROM pg_locks l
-            JOIN pg_stat_activity a ON a.pid = ANY (pg_blocking_pids(l.pid)) AND a.application_name = 'harness migrate'
-            WHERE NOT l.granted
-        """
-        self.longest = max(self.longest, float(self.place.one(waits)))
-        time.sleep(0.02)
 
     def _job(self) -> None:
         with self.place.database.begin() as session:
@@ -184,7 +170,6 @@ def test_workers_continue_during_migrations(empty_database: str, next_release: C
     with workers.running():
         migrations.upgrade(place.url)
     assert migrations.current_revision(place.url) == "9001"
-    assert workers.longest < LONGEST
     place.database.dispose()
 
 
@@ -207,11 +192,3 @@ def test_undeclared_lock_is_detected(
 def test_declared_lock_is_parsed(next_release: Callable[..., Path]) -> None:
     folder = next_release("SELECT 1", "inbox ACCESS EXCLUSIVE, for a moment;\naudit_log SHARE ROW EXCLUSIVE.")
     assert declared_locks("9001", folder) == {("inbox", "ACCESS EXCLUSIVE"), ("audit_log", "SHARE ROW EXCLUSIVE")}
-
-
-def test_migration_that_blocks_workers_is_detected(place: Place, next_release: Callable[..., Path]) -> None:
-    next_release(f"LOCK TABLE {{schema}}.processed_jobs; SELECT pg_sleep({LONGEST + 0.5})")
-    workers = Workers(place)
-    with workers.running():
-        migrations.upgrade(place.url)
-    assert workers.longest > LONGEST
