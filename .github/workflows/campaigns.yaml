@@ -17,12 +17,14 @@ jobs:
       fail-fast: false
       matrix:
         target:
+          - cancel-race
           - celery-suite
           - compat-release
           - crash-sweep
           - failover
           - failures
           - fuzz
+          - limits
           - model
           - order
           - races
