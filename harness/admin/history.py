@@ -155,12 +155,17 @@ def waiting(
     session: Session,
     store: Store,
     service: str,
-    which: JobFilter,
+    which: JobFilter | None = None,
     *,
-    limit: int | None = None,
+    limit: int | None = 50,
     after: PageCursor | None = None,
+    messages: bool = False,
+    **fields: Any,
 ) -> list[dict[str, Any]]:
-    """Return the matching inbox and outbox rows, explained."""
+    """Return the matching inbox and outbox rows, explained. `fields` and `messages` are the deprecated call."""
+    if which is None:
+        rows = store.inbox.overview(session, service, limit=limit, after=after, messages=messages, **fields)
+        return explain_waits(session, store, service, fields.get("tenants", ALL_TENANTS), rows)
     rows = store.waiting.find(session, service, which, limit=limit, after=after)
     return explain_waits(session, store, service, which.tenants, rows)
 

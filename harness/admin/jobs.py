@@ -89,7 +89,8 @@ class JobReader(Collaborator):
         """Return a job's visible histories, and its inbox row and newest dead letter by consumer."""
         self.scope.require(Permission.view)
         found = histories(session, self.store, self.service, job_id, self.scope.tenants)
-        rows = waiting(session, self.store, self.service, JobFilter(job_ids=(job_id,), tenants=self.scope.tenants))
+        which = JobFilter(job_ids=(job_id,), tenants=self.scope.tenants)
+        rows = waiting(session, self.store, self.service, which, limit=None)
         waits, dead = {row["consumer"]: row for row in rows}, self.scope.summaries(session, Filter(job_id=job_id))
         if not self.scope.sees_all_levels:
             # Every row of the job must be visible. A fence alone has no level.

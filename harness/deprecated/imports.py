@@ -63,7 +63,7 @@ RELOCATED = {
         "DeadLetters": "harness.store.dead_letters:DeadLetters",
         "Fence": "harness.store.fence:Fence",
         "FenceState": "harness.store.fence:FenceState",
-        "Inbox": "harness.store.inbox:Inbox",
+        "Inbox": "harness.store.deprecated:InboxWithOldMethods",
         "InboxRow": "harness.store.inbox:InboxRow",
         "Key": "harness.store.fence:Key",
         "Letter": "harness.store.dead_letters:DeadLetter",

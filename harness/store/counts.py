@@ -6,6 +6,7 @@ from typing import Any
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
+from harness.store.deprecated import waits as waits
 from harness.store.ordering import HELD_BY_TRANSACTION, MAX_COUNTED, WAITS_ITS_TURN
 from harness.store.outbox import WITH_OUTBOX
 from harness.store.tables import IS_WAITER, tables_of

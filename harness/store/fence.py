@@ -137,6 +137,10 @@ class Fence:
         both = (False, True)
         self._sql = {(relayed, remembers): self._take(relayed, remembers) for relayed in both for remembers in both}
 
+    def has(self, session: Session, column: str) -> bool:
+        """Deprecated. Use `capabilities.has`."""
+        return column in self.table.c and capabilities.has(session, self.table.c[column])
+
     def _take(self, relayed: bool, remembers: bool) -> str:
         """Build the statement for `take`. It names the `remember` column only if the job needs it."""
         column, value, change = "", "", ""

@@ -13,11 +13,11 @@ from harness.store.causes import Causes
 from harness.store.claim import ClaimFunction
 from harness.store.console import Requests, Tokens
 from harness.store.dead_letters import DeadLetters
+from harness.store.deprecated import InboxWithOldMethods
 from harness.store.enqueue import Conflicts, Enqueueing
 from harness.store.fence import Fence
 from harness.store.heartbeats import Heartbeats
 from harness.store.holders import Holders
-from harness.store.inbox import Inbox
 from harness.store.key_locks import KeyLocks
 from harness.store.limits import LimitKeys
 from harness.store.maintenance import Maintenance
@@ -51,7 +51,7 @@ class Store:
         self.order = Order(tables.inbox, tables.dead_letters, tables.order_places, tables.processed_jobs)
         self.wake = Wake(self.order, schema)
         self.pauses = Pauses(tables.pauses, tables.inbox)
-        self.inbox = Inbox(tables.inbox, tables.processed_jobs, self.order, self.key_locks, self.pauses)
+        self.inbox = InboxWithOldMethods(tables.inbox, tables.processed_jobs, self.order, self.key_locks, self.pauses)
         self.holders = Holders(tables.holders, tables.inbox)
         self.waiters = Waiters(tables.inbox, self.holders, self.wake.channel)
         self.runs = Runs(schema)

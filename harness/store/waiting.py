@@ -173,14 +173,14 @@ class WaitingJobs:
         page = self._page(session, which, False)
         return list(session.scalars(text(page), _values(service, which) | {"limit": limit}))
 
-    def count(self, session: Session, service: str, tenants: Tenants) -> dict[str, WaitCount]:
+    def count(self, session: Session, service: str, tenants: Tenants, limit: int | None = None) -> dict[str, WaitCount]:
         """Count the rows of each kind that has any."""
         which = JobFilter(tuple(Wait), tenants=tenants)
         query = f"""
             SELECT kind, least(count(*), :limit), extract(epoch FROM now() - min(created_at))::float8,
                 extract(epoch FROM min(at) - now())::float8, extract(epoch FROM now() - min(at))::float8
             FROM ({self._arms(session, which, False, ", created_at", ordered=False)}) job GROUP BY kind"""
-        rows = session.execute(text(query), _values(service, which) | {"limit": MAX_COUNTED})
+        rows = session.execute(text(query), _values(service, which) | {"limit": limit or MAX_COUNTED})
         return {row.kind: WaitCount(*row) for row in rows}
 
     def count_by_task(self, session: Session, service: str, kind: Wait, tenants: Tenants) -> Sequence[Row[Any]]:

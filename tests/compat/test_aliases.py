@@ -15,17 +15,20 @@ from celery import Celery
 from kombu import Queue
 
 from harness import Harness, Received
+from harness.admin import history
 from harness.checks.run import CHECKS
 from harness.core.errors import ConfigError
 from harness.core.outcome import Deferred, JobDead
 from harness.deprecated import imports, names
 from harness.dev.process import spawn
 from harness.observe import log_event, send_to_sentry
-from harness.store import migrations
+from harness.store import counts, migrations
+from harness.store.tables import ALL_TENANTS
 from harness.testing import Reason, failpoints
 from tests.checks.rig import checked_app
 from tests.cli.conftest import Shell
 from tests.compat.surface import get_members
+from tests.rigs.dead_letters import SERVICE
 from tests.rigs.servers import run_sql
 
 DAY = 86_400
@@ -244,3 +247,21 @@ def test_old_check_names_match_the_findings_text(database, redis_url):
             "ack-emulation",
         ):
             assert verdicts(doctor, names.CHECKS[old][0], old).count("accepted") == 1, old
+
+
+def test_replaced_store_queries_still_work(place):
+    inbox = place.store.inbox
+    for job_id in ("soon", "later"):
+        place.wait(job_id)
+    with place.database.begin() as session:
+        [moved] = inbox.reschedule(session, SERVICE, 3600, job_ids=["later"], task="pay")
+        assert moved.job_id == "later"
+        first, second = inbox.overview(session, SERVICE, messages=True)
+        assert (first["job_id"], second["job_id"], second["available_at"]) == ("soon", "later", moved.available_at)
+        [rest] = inbox.overview(session, SERVICE, after=first["cursor"])
+        assert (rest["job_id"], "message" in rest) == ("later", False)
+        [explained] = history.waiting(session, place.store, SERVICE, kind="time", tenants=ALL_TENANTS)
+        assert (explained["job_id"], explained["waits_for"]) == ("later", None)
+        kinds = {row.kind: row.jobs for row in counts.waits(session, "core", SERVICE, ALL_TENANTS)}
+        assert kinds == {"relay": 1, "time": 1}
+        assert [place.store.fence.has(session, column) for column in ("remember", "other")] == [True, False]

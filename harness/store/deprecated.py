@@ -1,0 +1,60 @@
+"""Queries that release 0.2.0 offered on `harness.store`, and that `store.waiting` has replaced."""
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any
+
+from sqlalchemy import Row
+from sqlalchemy.orm import Session
+
+from harness.store.inbox import Inbox
+from harness.store.tables import ALL_TENANTS, PageCursor, Tenants, tables_of
+from harness.store.waiting import JobFilter, Wait, WaitCount, WaitingJobs
+
+
+def build_filter(*, job_id: str | None = None, kind: str | None = None, **fields: Any) -> JobFilter:
+    """Translate the keyword arguments that `JobFilter` has replaced."""
+    kinds = () if kind is None else (Wait(kind),)
+    return JobFilter(kinds, job_ids=None if job_id is None else (job_id,), **fields)
+
+
+def waits(session: Session, schema: str, service: str, tenants: Tenants) -> list[WaitCount]:
+    """Deprecated. Use `store.waiting.count`."""
+    return list(WaitingJobs(tables_of(schema)).count(session, service, tenants, limit=100_000).values())
+
+
+class InboxWithOldMethods(Inbox):
+    """`Inbox`, with the methods that have moved to `WaitingJobs`."""
+
+    def overview(
+        self,
+        session: Session,
+        service: str,
+        *,
+        limit: int | None = 50,
+        after: PageCursor | None = None,
+        messages: bool = False,
+        **which: Any,
+    ) -> list[dict[str, Any]]:
+        """Deprecated. Use `store.waiting.find`."""
+        rows = self._jobs.find(session, service, build_filter(**which), limit=limit, after=after)
+        omitted = () if messages else ("message", "cursor", "correlation_id")
+        return [{name: value for name, value in row.items() if name not in omitted} for row in rows]
+
+    def reschedule(
+        self,
+        session: Session,
+        service: str,
+        until: datetime | float = 0.0,
+        *,
+        job_ids: Sequence[str] | None = None,
+        task: str | None = None,
+        tenants: Tenants = ALL_TENANTS,
+    ) -> list[Row[Any]]:
+        """Deprecated. Use `store.waiting.reschedule`."""
+        which = JobFilter(job_ids=None if job_ids is None else tuple(job_ids), task=task, tenants=tenants)
+        return self._jobs.reschedule(session, service, which, until)
+
+    @property
+    def _jobs(self) -> WaitingJobs:
+        return WaitingJobs(tables_of(str(self.table.schema)))
