@@ -110,6 +110,25 @@ def test_new_name_is_never_an_option_on_plain_class(read_new, caplog):
     assert "It belongs to Plain" in caplog.text
 
 
+def test_new_name_that_the_handler_reads_stays_its_own(define, caplog):
+    """Taken for the option, this constant key would merge all imports into one."""
+    harness = define().harness
+
+    @harness.job(bind=True, shared=False, unique="email")
+    def import_users(task, file: str):
+        return task.unique
+
+    class ImportOrders(JobTask):
+        unique = "number"
+
+        def run(self, file: str):
+            return self.unique
+
+    for job in (import_users, harness.app.register_task(ImportOrders())):
+        assert job.spec.unique is None
+        assert f"unique={job.unique!r} is treated as the application's attribute" in caplog.text
+
+
 def test_new_name_that_a_job_class_reads_stays_its_own(read_new, caplog):
     class Auditing(JobTask):
         def before_start(self, *args):

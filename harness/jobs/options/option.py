@@ -139,7 +139,7 @@ class NewOption(Option):
                 self._warn_ignored(cls, value, f"To use the job option, pass {self.expected}.")
             return UNSET
         owner = next((one for one in owners if one in plain and not _is_method(one, self.name)), None)
-        owner = owner or next((one for one in cls.__mro__[1:] if _reads_attribute(one, self.name)), None)
+        owner = owner or next((one for one in cls.__mro__ if _reads_attribute(one, self.name)), None)
         if owner is not None and not _is_harness_object(value):
             advice = f"It belongs to {owner.__name__}. To use the job option, rename that class's attribute."
             self._warn_ignored(cls, value, advice)
@@ -185,11 +185,11 @@ def _list_methods(owner: type) -> Iterator[CodeType]:
 
 
 def _reads_attribute(owner: type, name: str) -> bool:
-    """Return whether a method of `owner` has `self.name` or `getattr(self, "name")`."""
+    """Return whether a method of `owner` has `self.name` or `getattr(self, "name")`, whatever it calls `self`."""
     for code in _list_methods(owner):
         for load, use in pairwise(dis.get_instructions(code) if name in (*code.co_names, *code.co_consts) else ()):
             loaded = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval
-            is_self = load.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and loaded == "self"
+            is_self = load.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and (loaded,) == code.co_varnames[:1]
             if is_self and use.opname in ("LOAD_ATTR", "LOAD_CONST") and use.argval == name:
                 return True
     return False
