@@ -1,7 +1,8 @@
 """Measure the CPU time that observation adds to tracked tasks: `python -m benchmarks.observation`.
 
 Each workload runs through Celery's tracer in two processes, one of them observed. SQLite and a socket pair stand in for
-servers, so the tasks never wait and the ratios are upper bounds.
+servers, so the tasks never wait and the ratios are upper bounds. A busy process pays the first ratio for
+one run of a task per second, and the second for the others.
 """
 
 import copy
@@ -16,7 +17,7 @@ from celery.app.trace import build_tracer
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from harness.tracking.observer import RUNS_PER_SECOND, Observer
+from harness.tracking.observer import BURST, Observer
 from harness.tracking.profile import Collector
 
 ROUNDS = 3
@@ -53,15 +54,15 @@ def compute() -> None:
 
 
 def copy_deeply() -> None:
-    """The worst case: `deepcopy` calls `id()` for every object, which is an audit event."""
+    """Call `id()` for every object, which an audit hook would slow down."""
     copy.deepcopy(DOCUMENT)
 
 
 WORKLOADS: tuple[Callable[[], None], ...] = (commit_rows, exchange_messages, compute, copy_deeply)
 
 
-def measure(observed: bool) -> list[float]:
-    """Return the CPU seconds of each workload's fastest run."""
+def measure(observed: bool) -> list[tuple[float, float]]:
+    """Return the CPU seconds of each workload's fastest run, among the sampled ones and among the others."""
     Base.metadata.create_all(engine)
     app = Celery("observation")
     tasks = [app.task(workload) for workload in WORKLOADS]
@@ -69,11 +70,11 @@ def measure(observed: bool) -> list[float]:
     fastest = []
     for task in tasks:
         trace, seconds = build_tracer(task.name, task, app=app), []
-        for number in range(RUNS_PER_SECOND):
+        for number in range(2 * BURST):
             started = time.process_time()
             assert trace(str(number), (), {}, {"id": str(number)}).info is None
             seconds.append(time.process_time() - started)
-        fastest.append(min(seconds))
+        fastest.append((min(seconds[:BURST]), min(seconds[BURST:])))
     del observer  # it observes for as long as it is alive
     return fastest
 
@@ -82,8 +83,9 @@ def main() -> None:
     with get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         rounds = pool.map(measure, [False, True] * ROUNDS, chunksize=1)
     for workload, seconds in zip(WORKLOADS, zip(*rounds, strict=True), strict=True):
-        plain, observed = min(seconds[::2]), min(seconds[1::2])
-        print(f"{workload.__name__:<18} {plain * 1000:6.2f} ms without observation, {observed / plain:.2f}x with it")
+        plain = min(map(min, seconds[::2]))
+        sampled, other = (min(each) / plain for each in zip(*seconds[1::2], strict=True))
+        print(f"{workload.__name__:<18} {plain * 1000:6.2f} ms alone, {sampled:.2f}x if sampled, {other:.2f}x if not")
 
 
 if __name__ == "__main__":

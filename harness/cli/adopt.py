@@ -80,7 +80,7 @@ def _load(harness: Runtime) -> tuple[dict[str, Profile], list[str]]:
         return {}, ["PostgreSQL is unavailable, so this report is based on the source alone."]
     if profiles is None:
         return {}, [with_app("Nothing is observed until the tables are up to date: celery -A yourapp harness migrate")]
-    return profiles, []
+    return profiles, [] if harness.settings.track_observe else ["No runs are observed: harness_track_observe is off."]
 
 
 def _print_report(report: TaskReport) -> None:
@@ -102,7 +102,7 @@ def _print_report(report: TaskReport) -> None:
 
 
 def _describe(profile: Profile) -> list[str]:
-    runs = profile.runs
+    runs = max(profile.runs, 1)  # a busy worker may drop the counts of a long profile
     lines = [
         f"{pluralize(runs, 'run')}, {profile.seconds / runs:,.2f} s on average, {profile.max_seconds:,.2f} s at most",
         f"commits per run: {profile.commits / runs:,.1f} on average, {profile.max_commits:,} at most",

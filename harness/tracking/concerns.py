@@ -45,6 +45,8 @@ REAL_COMMITS = {
 }
 #: A second run would repeat these despite `once()`, or skip them without a trace.
 IRREVERSIBLE = ("network", "subprocess", "send", "on_commit")
+#: These may hide such an effect from both the observer and the source.
+UNSEEN = ("unobserved", "concurrency", "dynamic_call", "no_source")
 
 BLIND_SPOTS = (
     "Branches that no observed run took, in libraries and signal receivers. Busy tasks are sampled.",

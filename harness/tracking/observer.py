@@ -3,20 +3,20 @@
 import functools
 import sys
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable
+from importlib import import_module
 from typing import Any
 
 from celery import signals, states
 from sqlalchemy import URL, Connection, Engine, event
 
-from harness.tracking.effects import observe_effects
+from harness.tracking.effects import Wrappers
 from harness.tracking.observation import OBSERVED, Observation
 from harness.tracking.profile import Collector
 from harness.tracking.source import get_function, get_version
 
-#: Maximum number of runs of one task that a process observes in one second.
-RUNS_PER_SECOND = 20
+#: A process observes this many consecutive runs of a task, and after that one in each interval of seconds.
+BURST, INTERVAL = 20, 1.0
 
 
 class Observer:
@@ -25,7 +25,9 @@ class Observer:
     def __init__(self, tasks: Iterable[Any], collector: Collector) -> None:
         self.collector = collector
         self._functions = {task.name: get_function(task) for task in tasks}
-        self._second, self._observed = 0, Counter[str]()
+        self._wrappers = Wrappers()
+        #: For each task, when its next observation would be due at the average rate.
+        self._due = dict.fromkeys(self._functions, 0.0)
         signals.task_prerun.connect(self._start)
         signals.task_postrun.connect(self._finish)
         signals.before_task_publish.connect(_on_publish)
@@ -34,22 +36,21 @@ class Observer:
                 event.listen(Engine, name, listener)
 
     def _start(self, task: Any, **_: Any) -> None:
+        due, now = self._due.get(task.name), time.monotonic()
         # A task that is called with apply() counts towards its caller.
-        if task.name not in self._functions or task.request.is_eager:
+        if due is None or due - now >= BURST * INTERVAL or task.request.is_eager:
             return
-        if (second := int(time.monotonic())) != self._second:
-            self._second, self._observed = second, Counter()
-        self._observed[task.name] += 1
-        if self._observed[task.name] <= RUNS_PER_SECOND:
-            observe_effects()
-            _observe_django()
-            function = self._functions[task.name]
-            names = (function.__module__ or "", function.__code__.co_name) if function else ()
-            OBSERVED.set(Observation(task.request, *names))
+        self._due[task.name] = max(due, now) + INTERVAL
+        _observe_django()
+        self._wrappers.acquire()
+        function = self._functions[task.name]
+        names = (function.__module__ or "", function.__code__.co_name) if function else ()
+        OBSERVED.set(Observation(task.request, *names))
 
     def _finish(self, task: Any, state: str | None = None, **_: Any) -> None:
         if (observation := OBSERVED.get()) is not None and observation.request is task.request:
             OBSERVED.set(None)
+            self._wrappers.release()
             profile = observation.finish(failed=state not in (states.SUCCESS, states.IGNORED))
             profile.retries = int(state == states.RETRY)
             profile.ignored = int(state == states.IGNORED)
@@ -97,47 +98,20 @@ def _on_failed_statement() -> None:
         observation.had_error = True
 
 
-def _on_commit_callback(connection: object) -> None:
-    if (observation := OBSERVED.get()) is not None and (origin := observation.find_origin()) is not None:
-        observation.add_effect("on_commit", origin)
-
-
 _ENGINE_LISTENERS: dict[str, Callable[..., None]] = {
     "after_cursor_execute": _on_execute,
     "commit": _on_commit,
     "rollback": _on_rollback,
     "handle_error": _on_error,
 }
-#: Django has no signals for these methods of a connection.
-_DJANGO_LISTENERS = {"commit": _on_commit, "rollback": _on_rollback, "on_commit": _on_commit_callback}
 
 
 def _observe_django() -> None:
     """Observe this thread's Django connections, and those opened later, if the application uses Django."""
     if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
-        _patch_django()
         for connection in sys.modules["django.db"].connections.all():
             _add_wrapper(connection)
-
-
-@functools.cache
-def _patch_django() -> None:
-    from django.db.backends.base.base import BaseDatabaseWrapper  # Django is optional
-    from django.db.backends.signals import connection_created
-
-    connection_created.connect(_add_wrapper)
-    for name, listener in _DJANGO_LISTENERS.items():
-        setattr(BaseDatabaseWrapper, name, _notify_after(getattr(BaseDatabaseWrapper, name), listener))
-
-
-def _notify_after(method: Callable[..., Any], listener: Callable[[object], None]) -> Callable[..., Any]:
-    @functools.wraps(method)
-    def observed(connection: object, /, *args: Any, **kwargs: Any) -> Any:
-        result = method(connection, *args, **kwargs)
-        listener(connection)
-        return result
-
-    return observed
+        import_module("django.db.backends.signals").connection_created.connect(_add_wrapper)
 
 
 def _add_wrapper(connection: Any, **_: Any) -> None:

@@ -10,7 +10,7 @@ from typing import Any, Literal
 from celery import Task
 
 from harness.runtime import Runtime
-from harness.tracking.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, REAL_COMMITS
+from harness.tracking.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, REAL_COMMITS, UNSEEN
 from harness.tracking.definition import TaskDefinition
 from harness.tracking.profile import MAX_NAMES, Profile, Trait
 from harness.tracking.source import Hint, find_function, find_hints, get_version, locate
@@ -78,10 +78,12 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
     function = definition.function
     writers = filter(None, map(find_function, observed.functions))
     hints = find_hints(function, list(definition.list_wrappers()), writers) if function else []
-    is_current = observed.version.partition(":")[0] == get_version(function).partition(":")[0]
+    is_current = bool(function) and observed.version.partition(":")[0] == get_version(function).partition(":")[0]
     details = definition.find_blockers()
     kinds = {hint.kind for hint in hints} | observed.effects.keys() | details.keys()
     kinds |= _find_indications(definition, observed, kinds, alias or "default")
+    if not is_current:
+        kinds.add("unobserved")
     has_evidence = is_current and observed.writing_runs > 0
     if profile and not kinds.isdisjoint(("write", "commit")) and not has_evidence:
         kinds.add("no_evidence")
@@ -90,7 +92,7 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         kinds.add("no_database")
     concerns = {kind: f"{text} {details.get(kind, '')}".strip() for kind, text in texts.items() if kind in kinds}
     level: Level = "tracked" if kinds & BLOCKERS.keys() else "job" if has_evidence and not concerns else "non_atomic"
-    options = {} if level == "tracked" else _choose_options(definition, profile, kinds, level)
+    options = {} if level == "tracked" else _choose_options(definition, kinds, level)
     location = locate(function, function.__code__.co_firstlineno) if function else None
     return TaskReport(
         task=task.name,
@@ -130,14 +132,12 @@ def _find_indications(definition: TaskDefinition, observed: Profile, kinds: set[
     return {kind for kind, present in indications.items() if present}
 
 
-def _choose_options(
-    definition: TaskDefinition, profile: Profile | None, kinds: set[str], level: Level
-) -> dict[str, str]:
+def _choose_options(definition: TaskDefinition, kinds: set[str], level: Level) -> dict[str, str]:
     """Return the options under which a job runs, retries and expires when the plain task would."""
     task, options = definition.task, {}
     if level == "non_atomic":
         options["atomic"] = "False"
-        may_do_harm = profile is None or not kinds.isdisjoint(IRREVERSIBLE)
+        may_do_harm = not kinds.isdisjoint(IRREVERSIBLE + UNSEEN)
         if "at_most_once" in kinds or (may_do_harm and not task.acks_late):
             options["effects"] = '"external"'
     options["retry"] = "()"  # self.retry() and autoretry_for still apply

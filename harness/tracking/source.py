@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
-from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from celery import Task
@@ -108,8 +108,14 @@ def get_version(function: FunctionType | None) -> str:
     """Return `checksum:line`, which changes when a function is edited or moved."""
     if function is None:
         return ""
-    code = function.__code__
-    return f"{zlib.crc32(code.co_code + ascii(code.co_names).encode()):08x}:{code.co_firstlineno}"
+    return f"{_compute_checksum(function.__code__):08x}:{function.__code__.co_firstlineno}"
+
+
+def _compute_checksum(code: CodeType) -> int:
+    """Cover a function's code, its strings, such as SQL, and the functions inside it."""
+    strings = [value for value in code.co_consts if isinstance(value, str)]
+    inner = [_compute_checksum(value) for value in code.co_consts if isinstance(value, CodeType)]
+    return zlib.crc32(code.co_code + ascii([code.co_names, strings, inner]).encode())
 
 
 def find_function(name: str) -> FunctionType | None:

@@ -282,8 +282,7 @@ def test_one_transaction_is_recommended_on_evidence():
 @pytest.mark.parametrize(
     ("changes", "concern"),
     [
-        ({"writing_runs": 0}, "no_evidence"),  # as in the profiles of earlier releases
-        ({"version": "edited:1"}, "no_evidence"),
+        ({"writing_runs": 0}, "no_evidence"),
         ({"effects": {"file": ["tasks.py:1"]}}, "file"),
         ({"functions": [f"{__name__}:deletes"]}, "file"),
         ({"databases": ["django:other"]}, "other_connection"),
@@ -295,6 +294,25 @@ def test_doubt_keeps_the_commits(changes, concern):
     report = build_report(app.tasks["debit"], observed("debit", **changes))
     assert (report.status, report.level, list(report.concerns)) == ("review", "non_atomic", [concern])
     assert report.options == {"atomic": "False", "retry": "()"}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"version": ""},  # earlier releases did not observe network calls
+        {"version": "edited:1"},
+        {"effects": {"concurrency": ["tasks.py:1"]}},
+        {"functions": [f"{__name__}:looks_up"]},
+    ],
+)
+def test_task_whose_effects_may_be_unseen_is_not_rerun(changes):
+    report = build_report(app.tasks["debit"], observed("debit", **changes))
+    assert report.options == {"atomic": "False", "effects": '"external"', "retry": "()"}
+
+
+@pytest.mark.parametrize("template", ["lambda db: db.execute({!r})", "lambda db: db.run(lambda: db.execute({!r}))"])
+def test_editing_a_statement_discards_the_evidence(template):
+    assert len({source.get_version(eval(template.format(sql))) for sql in ("SELECT 1", "VACUUM", "VACUUM")}) == 2
 
 
 def test_one_transaction_needs_the_harness_on_djangos_connection():

@@ -81,6 +81,17 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         assert shop.command("adopt", "missing").returncode == 3
 
 
+def test_observation_can_be_turned_off(redis_url, database, tmp_path):
+    with Shop(redis_url, database, tmp_path) as shop:
+        worker = shop.start("solo", harness_track_observe=False)
+        shop.send("declined", "write", "raise")
+        assert shop.dead_letter("declined").error_type == "ValueError"
+        worker.terminate()
+        until(lambda: not worker.alive, 60)
+        assert shop.state.sql("SELECT FROM core.task_profiles") == []
+        assert "harness_track_observe is off" in shop.command("adopt", "early").stdout
+
+
 def follow(reports):
     """Return the application's source with every suggested change applied."""
     source = SOURCE
