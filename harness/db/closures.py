@@ -1,31 +1,40 @@
-"""Let an after-commit callback see the variables that it would have seen at the handler's own commit.
+"""Let an after-commit callback see the state that it would have seen at the handler's own commit.
 
-In a job it runs later, when the loop around `on_commit(lambda: pay.delay(n))` has moved on. A variable that was
-assigned since gets its earlier value back during the call. An object that was overwritten in place cannot, so that
-fails the job.
+In a job it runs later, when the loop around `on_commit(lambda: pay.delay(n))` has moved on. Variables, attributes and
+dictionary items that were assigned since get their earlier values back during the call. Additions to a collection stay,
+because a callback may have been registered once for all of them. Any other change to a collection fails the job.
 """
 
 import dis
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from itertools import islice
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-#: Bounds on the work for each callback: references to follow, and items of a collection to compare.
-_MAX_DEPTH, _MAX_ITEMS = 4, 100
+from harness.core.failure import is_application_file
+
+#: Bounds on the work for each callback: the objects to visit, and the items of a collection to record.
+_MAX_OBJECTS = _MAX_ITEMS = 100
 #: A callback that uses one of these drains a buffer, which the handler is expected to change.
 _DRAINS = frozenset(("clear", "pop", "popleft", "popitem", "remove", "discard"))
 _LIBRARIES = ("celery.", "kombu.", "django.db.backends.", "sqlalchemy.", "harness.", "logging")
-_EMPTY = object()
+_SCALARS = frozenset((str, int, float, bool, bytes, type(None), ModuleType))
+_MISSING = object()
+
+#: The name of an object, for messages, and the object.
+_Reference = tuple[str, Any]
 
 
-class _Usage(NamedTuple):
-    """The attributes that a function reads and does not assign, and the variables of its closure that it assigns."""
+class _Change(NamedTuple):
+    """A value that the handler has replaced. `place` is a dictionary, a closure's cell or an object with slots."""
 
-    attributes: frozenset[str] = frozenset()
-    assigned: frozenset[str] = frozenset()
+    place: Any
+    key: Any
+    old: object
+    new: object
 
 
 class Snapshot:
@@ -33,103 +42,150 @@ class Snapshot:
 
     def __init__(self, callback: Callable[..., object], where: str = "") -> None:
         self.callback, self.where = callback, where
-        self._cells: dict[int, tuple[CellType, object]] = {}
-        self._changed: list[tuple[CellType, object]] = []
-        #: Names, and functions that return whether that object is intact.
-        self._checks: list[tuple[str, Callable[[], bool]]] = []
-        self._assigned: set[int] = set()
-        self._visited: set[int] = set()
+        self._values: list[tuple[Any, dict[Any, object]]] = []
+        #: The name, length and first items of each collection.
+        self._collections: list[tuple[str, Any, int, list[Any]]] = []
+        self._changes: list[_Change] = []
+        #: The names that the callback and its helpers use, by the instruction that uses them.
+        self._names: dict[str, set[str]] = {}
+        self._has_models = False
 
     def take(self) -> None:
         """Record the state now, when a plain task would run the callback."""
-        self._visit("the callback", self.callback, _Usage(), _MAX_DEPTH)
+        # Functions come first, because their code shows which parts of the other objects matter.
+        pending: deque[_Reference] = deque([("the callback", self.callback)])
+        visited: dict[int, object] = {}
+        self._names["LOAD_ATTR"] = {"__call__"}
+        while pending and len(visited) < _MAX_OBJECTS:
+            name, value = pending.popleft()
+            if id(value) not in visited:
+                visited[id(value)] = value
+                for found in self._record(name, value):
+                    kind = type(found[1])  # not isinstance(), which would evaluate a lazy proxy
+                    if kind in (FunctionType, MethodType, partial):
+                        pending.appendleft(found)
+                    elif kind not in _SCALARS and not issubclass(kind, type):
+                        pending.append(found)
 
     def settle(self) -> str | None:
-        """Find what the handler has changed since. Return the name of an object that it has overwritten, if any."""
-        cells = (cell for key, cell in self._cells.items() if key not in self._assigned)
-        self._changed = [(cell, value) for cell, value in cells if _read(cell) is not value]
-        return next((name for name, is_intact in self._checks if not is_intact()), None)
+        """Find what the handler has changed since. Return the name of a collection that cannot be restored, if any."""
+        for place, values in self._values:
+            changes = (_Change(place, key, old, _read(place, key)) for key, old in values.items())
+            self._changes += filter(_needs_restoring, changes)
+        self._values = []
+        return next((name for name, *sample in self._collections if not _has_only_grown(*sample)), None)
 
     def __call__(self, *args: Any) -> object:
-        current = [(cell, _read(cell)) for cell, _ in self._changed]
-        _assign(self._changed)
-        try:
+        # What an earlier callback has assigned stays.
+        changes = [change for change in self._changes if _read(change.place, change.key) is change.new]
+        with _restore(changes), _keep_saves_current(changes if self._has_models else []):
             return self.callback(*args)
-        finally:
-            _assign(current)
 
-    def _visit(self, name: str, value: Any, usage: _Usage, depth: int) -> None:
-        kind = type(value)  # not isinstance(), which would evaluate a lazy proxy
-        if depth == 0 or id(value) in self._visited or kind in (str, int, bytes, ModuleType) or issubclass(kind, type):
-            return
-        self._visited.add(id(value))
-        for inner in self._find_references(name, value, usage):
-            self._visit(*inner, depth - 1)
-
-    def _find_references(self, name: str, value: Any, usage: _Usage) -> Iterator[tuple[str, object, _Usage]]:
+    def _record(self, name: str, value: Any) -> Iterator[_Reference]:
+        """Record the state of one object, and yield the objects that it refers to."""
         kind = type(value)
         if kind is FunctionType:
-            usage = _find_usage(value)
-            for variable, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-                if variable in usage.assigned:
-                    self._assigned.add(id(cell))
-                elif (contents := _read(cell)) is not _EMPTY:
-                    self._cells[id(cell)] = cell, contents
-                    yield variable, contents, usage
-            yield from (("a default argument", default, usage) for default in value.__defaults__ or ())
+            yield from self._record_function(value)
         elif kind is MethodType:
-            yield from ((name, value.__func__, usage), ("self", value.__self__, _find_usage(value.__func__)))
+            yield from (("self", value.__self__), (name, value.__func__))
         elif issubclass(kind, partial):
-            usage = _find_usage(value.func)
-            yield from (("an argument", each, usage) for each in (value.func, *value.args, *value.keywords.values()))
-        elif kind in (list, set, dict):
-            sample = list(islice(value.items() if kind is dict else value, _MAX_ITEMS))
-            if not usage.attributes & _DRAINS:
-                self._checks.append((name, partial(_has_only_grown, value, len(value), sample)))
-            yield from ((name, item, usage) for item in sample[:1] if type(item) is FunctionType)
-        elif not kind.__module__.startswith(_LIBRARIES):
-            yield from self._watch_attributes(name, value, usage)
-
-    def _watch_attributes(self, name: str, value: Any, usage: _Usage) -> Iterator[tuple[str, object, _Usage]]:
-        try:
-            attributes = object.__getattribute__(value, "__dict__")
-        except AttributeError:
+            yield from (("an argument", each) for each in (value.func, *value.args, *value.keywords.values()))
+        elif kind.__module__.startswith(_LIBRARIES):
             return
-        used = set(usage.attributes)
-        if "pk" in used and "_state" in attributes:  # a Django model
-            used.add(value._meta.pk.attname)
-        for key in used & attributes.keys():
-            self._checks.append((f"{name}.{key}", partial(_is_unchanged, attributes, key, attributes[key])))
-            yield f"{name}.{key}", attributes[key], usage
+        elif issubclass(kind, (list, set, dict, tuple, deque)):
+            yield from self._record_collection(name, value)
+        else:
+            yield from self._record_attributes(name, value)
+
+    def _record_function(self, function: FunctionType) -> Iterator[_Reference]:
+        own = self._read_code(function)
+        for variable, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            contents = _read(cell, "cell_contents")
+            if contents is not _MISSING and variable not in self._names.get("STORE_DEREF", ()):
+                self._values.append((cell, {"cell_contents": contents}))
+                yield variable, contents
+        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
+        yield from (("a default argument", default) for default in defaults)
+        yield from _find_helpers(function.__globals__.get(name) for name in own.get("LOAD_GLOBAL", ()))
+
+    def _read_code(self, function: FunctionType) -> dict[str, frozenset[str]]:
+        own = _find_names(function.__code__)
+        for instruction, names in own.items():
+            self._names.setdefault(instruction, set()).update(names)
+        return own
+
+    def _record_collection(self, name: str, value: Any) -> Iterator[_Reference]:
+        is_dict = isinstance(value, dict)
+        sample = list(islice(dict.items(value) if is_dict else value, _MAX_ITEMS))
+        if not self._names["LOAD_ATTR"] & _DRAINS:
+            is_restorable = is_dict and len(sample) == len(value)
+            if is_restorable:
+                self._values.append((value, dict(sample)))
+            pairs = [(key, _MISSING) for key, _ in sample] if is_restorable else sample
+            self._collections.append((name, value, len(value), pairs))
+        yield from ((name, item[1] if is_dict else item) for item in sample)
+
+    def _record_attributes(self, name: str, value: Any) -> Iterator[_Reference]:
+        kind, used = type(value), self._names["LOAD_ATTR"]
+        members: dict[str, Any] = {}
+        while new := used - members.keys():
+            members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
+            for _, method in _find_helpers(members[key] for key in new):
+                self._read_code(method)
+        used = used - self._names.get("STORE_ATTR", set())
+        attributes: Any = _read(value, "__dict__")
+        attributes = attributes if type(attributes) is dict else {}
+        if "_state" in attributes and hasattr(kind, "_meta"):
+            attributes = self._record_model(attributes)
+        else:
+            self._values.append((attributes, {key: attributes[key] for key in used & attributes.keys()}))
+        slots = {key: _read(value, key) for key in used if type(members[key]) is MemberDescriptorType}
+        self._values.append((value, slots))
+        yield from ((f"{name}.{key}", inner) for key, inner in (attributes | slots).items() if key in used)
+
+    def _record_model(self, attributes: dict[str, Any]) -> dict[str, Any]:
+        """Record all fields of a Django model, which a template or serializer may read. Add its related objects."""
+        state = attributes["_state"]
+        if state.adding:  # the callback is waiting for its primary key
+            return {}
+        self._has_models = True
+        self._values += [(attributes, dict(attributes)), (vars(state), {"fields_cache": dict(state.fields_cache)})]
+        return {**attributes, **state.fields_cache}
 
 
-def _find_usage(function: Any) -> _Usage:
-    function = function.__func__ if type(function) is MethodType else function
-    return _read_code(function.__code__) if type(function) is FunctionType else _Usage()
+def _find_helpers(candidates: Iterable[Any]) -> Iterator[_Reference]:
+    """Yield the functions and property getters that belong to the application."""
+    for candidate in candidates:
+        function = candidate.fget if type(candidate) is property else candidate
+        if type(function) is FunctionType and is_application_file(function.__code__.co_filename):
+            yield function.__name__, function
 
 
-@lru_cache(maxsize=256)
-def _read_code(code: CodeType) -> _Usage:
-    names: dict[str, set[str]] = {}
+@lru_cache(maxsize=1024)
+def _find_names(code: CodeType) -> dict[str, frozenset[str]]:
+    """Return the names in a function and those nested in it, by the instruction that uses them."""
+    names: dict[str, frozenset[str]] = {}
     for instruction in dis.get_instructions(code):
-        if isinstance(instruction.argval, str):
-            names.setdefault(instruction.opname, set()).add(instruction.argval)
-    inner = [_read_code(constant) for constant in code.co_consts if isinstance(constant, CodeType)]
-    read = frozenset(names.get("LOAD_ATTR", ())).union(names.get("LOAD_METHOD", ()), *(u.attributes for u in inner))
-    assigned = frozenset(names.get("STORE_DEREF", ())).union(*(usage.assigned for usage in inner))
-    return _Usage(read - names.get("STORE_ATTR", set()), assigned)
+        kind, value = instruction.opname.replace("LOAD_METHOD", "LOAD_ATTR"), instruction.argval
+        is_name = kind in ("LOAD_ATTR", "STORE_ATTR", "LOAD_GLOBAL", "STORE_DEREF")
+        found = _find_names(value) if isinstance(value, CodeType) else {kind: frozenset([value])} if is_name else {}
+        names |= {key: names.get(key, frozenset()) | more for key, more in found.items()}
+    return names
+
+
+def _needs_restoring(change: _Change) -> bool:
+    if change.key == "fields_cache":  # `old` is a copy
+        return not _equal(change.old, change.new)
+    return change.new is not change.old and (change.new is not _MISSING or change.key == "cell_contents")
 
 
 def _has_only_grown(collection: Any, length: int, sample: list[Any]) -> bool:
+    """Compare a collection with its sample. A dictionary's values are `_MISSING` if they can be restored."""
     if len(collection) < length:
         return False
-    if type(collection) is dict:
-        return all(key in collection and _equal(collection[key], value) for key, value in sample)
-    return collection.issuperset(sample) if type(collection) is set else all(map(_equal, collection, sample))
-
-
-def _is_unchanged(attributes: dict[str, Any], key: str, value: object) -> bool:
-    return _equal(attributes.get(key, value), value)
+    if isinstance(collection, dict):
+        return all(key in collection and (old is _MISSING or _equal(collection[key], old)) for key, old in sample)
+    return collection.issuperset(sample) if isinstance(collection, set) else all(map(_equal, collection, sample))
 
 
 def _equal(first: object, second: object) -> bool:
@@ -138,16 +194,52 @@ def _equal(first: object, second: object) -> bool:
     return False
 
 
-def _read(cell: CellType) -> object:
+@contextmanager
+def _restore(changes: list[_Change]) -> Iterator[None]:
+    for change in changes:
+        _write(change.place, change.key, change.old)
     try:
-        return cell.cell_contents
-    except ValueError:
-        return _EMPTY
+        yield
+    finally:
+        _redo(changes)
 
 
-def _assign(values: list[tuple[CellType, object]]) -> None:
-    for cell, value in values:
-        if value is _EMPTY:
-            del cell.cell_contents
-        else:
-            cell.cell_contents = value
+def _redo(changes: Iterable[_Change]) -> None:
+    """Repeat the handler's changes, except where the callback has assigned a value of its own."""
+    for change in changes:
+        if _read(change.place, change.key) is change.old:
+            _write(change.place, change.key, change.new)
+
+
+@contextmanager
+def _keep_saves_current(changes: list[_Change]) -> Iterator[None]:
+    """Keep a callback that saves a Django model from overwriting the job's later writes with the restored values."""
+    if not changes:
+        yield
+        return
+    from django.db.models.signals import pre_save
+
+    def redo(instance: Any, **_: Any) -> None:
+        _redo(each for each in changes if each.place is vars(instance) or each.place is vars(instance._state))
+
+    pre_save.connect(redo)
+    try:
+        yield
+    finally:
+        pre_save.disconnect(redo)
+
+
+def _read(place: Any, key: Any) -> object:
+    try:
+        return dict.get(place, key, _MISSING) if issubclass(type(place), dict) else object.__getattribute__(place, key)
+    except (AttributeError, ValueError):  # an empty slot or cell
+        return _MISSING
+
+
+def _write(place: Any, key: Any, value: object) -> None:
+    if issubclass(type(place), dict):
+        dict.__setitem__(place, key, value)
+    elif value is _MISSING:
+        object.__delattr__(place, key)
+    else:
+        object.__setattr__(place, key, value)
