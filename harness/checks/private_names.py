@@ -22,6 +22,7 @@ PRIVATE_NAMES = {
     "sqlalchemy.engine.base": {"_execution_options": "isolation of jobs that share a transaction"},
     "sqlalchemy.engine.default": {"_on_connect_isolation_level": "writes through an engine in autocommit mode"},
     "sqlalchemy.orm.session": {"_connections": "detection of changes that a task abandons"},
+    "asyncpg.connection": {"_check_open": "detection of statements after a rollback"},
     "django.db.backends.base.base": {"_commit": "the job's COMMIT", "run_on_commit": "on_commit callbacks"},
     "django.db.backends.utils": {"execute_wrappers": "the checks of a job's statements"},
     "django.db.transaction": dict.fromkeys(("atomic_blocks", "needs_rollback"), "detection of a rolled-back job"),

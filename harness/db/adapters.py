@@ -11,7 +11,7 @@ from harness.db.app_sessions import AppSessions, SessionSource
 from harness.db.bypass import watch_for_bypass
 from harness.db.database import Database
 from harness.db.engine_adapter import EngineTransaction
-from harness.db.sessions_adapter import SessionsTransaction
+from harness.db.sessions_adapter import SessionsTransaction, intercept_checkouts
 from harness.db.transaction import JobTransaction, TransactionOptions
 
 
@@ -42,6 +42,17 @@ class Adapters:
                 if not self.url:
                     raise
         return Database(self.url, pool_size=pool_size)
+
+    def prepare_process(self) -> None:
+        """Set up a new pool process, before a plain task can open a connection that jobs would then use."""
+        if self.django_alias is not None:
+            from django.db import connections
+
+            from harness.db.django_connection import allow_batching
+
+            allow_batching(connections[self.django_alias])
+        elif self.sessions is not None and (engine := self.sessions.drop_inherited()) is not None:
+            intercept_checkouts(engine)
 
     def create_transaction(
         self, database: Database, options: TransactionOptions, *, is_async: bool = False

@@ -51,12 +51,17 @@ class AppSessions:
         #: The process and engine for which `drop_inherited` has run.
         self._own_engine: tuple[int, Engine] | None = None
 
-    def drop_inherited(self) -> None:
-        """Give a new pool process its own pool. Doing so at its first job would strand what plain tasks had opened."""
+    def drop_inherited(self) -> Engine | None:
+        """Give a new pool process its own pool, and return the engine if it is known already.
+
+        Doing so at its first job would strand the connections that plain tasks had opened.
+        """
         with suppress(ConfigError):  # it is bound later
             if (source := _inspect(self._value)) is not None:
                 source.bind.engine.dispose(close=False)
                 self._own_engine = os.getpid(), source.bind.engine
+                return source.bind.engine
+        return None
 
     def resolve(self) -> SessionSource:
         """Return the current session source. Raises ConfigError if the setting does not lead to a usable engine."""

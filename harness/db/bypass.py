@@ -1,25 +1,31 @@
 """Detect a handler's SQLAlchemy and Django statements that bypass its job's transaction."""
 
 import sys
+import threading
 from collections.abc import Callable
-from contextvars import ContextVar, copy_context
-from functools import cache, partial
+from contextvars import Context, ContextVar, copy_context
+from functools import cache, partial, wraps
 from typing import Any
 
 from sqlalchemy import Dialect, Pool, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from harness.db.cursors import DRIVER_CALL, CursorOwner, get_text
+from harness.db.cursors import CursorOwner, describe_call, get_text
 from harness.db.drivers import unwrap
 from harness.db.guard import ISOLATION
-from harness.db.other_connection import OtherConnection
+from harness.db.other_connection import MANY, THREAD_WRITE, OtherConnection
 from harness.db.session import StoreSession, WorkSession
 from harness.db.statements import inspect_sql
 from harness.db.transaction import CURRENT, JobTransaction
 
 _SQLALCHEMY = "another SQLAlchemy connection"
-#: The methods of a Django cursor that do not pass through its execute wrappers, and what stands for their SQL.
-_CURSOR_METHODS = {"callproc": DRIVER_CALL, "copy_from": "COPY FROM", "copy_expert": None, "copy": None}
+#: The methods of a Django cursor that do not pass through its execute wrappers. Each maps to its SQL and parameters.
+_CURSOR_METHODS: dict[str, Callable[..., tuple[Any, Any]]] = {
+    "callproc": describe_call,
+    "copy_from": lambda file, table, *_, **__: (f"COPY {table} FROM STDIN", None),
+    "copy_expert": lambda sql, *_, **__: (sql, None),
+    "copy": lambda statement, params=None, **_: (statement, params),
+}
 #: A statement is being sent by `_check_sqlalchemy` itself.
 _forwarding: ContextVar[bool] = ContextVar("harness_forwarding", default=False)
 
@@ -27,6 +33,7 @@ _forwarding: ContextVar[bool] = ContextVar("harness_forwarding", default=False)
 def watch_for_bypass() -> None:
     """Install the listeners for this thread. They do nothing outside a handler."""
     _watch_sqlalchemy()
+    _watch_threads()
     django = sys.modules.get("django.db")
     if django is not None and sys.modules["django.conf"].settings.configured:
         _watch_new_django_connections()
@@ -45,6 +52,18 @@ def _watch_sqlalchemy() -> None:
 
 
 @cache
+def _watch_threads() -> None:
+    start = threading.Thread.start
+
+    @wraps(start)
+    def start_in_job(thread: threading.Thread) -> None:
+        vars(thread)["harness_context"] = copy_context() if _get_running() else _find_thread_context()
+        start(thread)
+
+    threading.Thread.start = start_in_job  # type: ignore[method-assign,assignment]
+
+
+@cache
 def _watch_new_django_connections() -> None:
     from django.db.backends.signals import connection_created
 
@@ -55,7 +74,7 @@ def _watch_django(connection: Any, **_: Any) -> None:
     if _check_django not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, _check_django)  # execute_wrapper() removes the last one
         for name in ("make_cursor", "make_debug_cursor"):
-            vars(connection)[name] = partial(_make_django_cursor, connection, getattr(connection, name))
+            vars(connection)[name] = partial(_make_django_cursor, getattr(connection, name))
 
 
 def _get_running() -> JobTransaction | None:
@@ -63,6 +82,13 @@ def _get_running() -> JobTransaction | None:
     if transaction is None or ((fork := transaction.inspector.fork) is not None and fork.is_over):
         return None
     return transaction if transaction.guard.active else None
+
+
+def _find_thread_context() -> Context | None:
+    """Return the context of the running handler that has started this thread, unless the thread has left its job."""
+    context: Context | None = vars(threading.current_thread()).get("harness_context")
+    transaction = context and context[CURRENT]
+    return context if transaction and transaction.is_joinable and CURRENT not in copy_context() else None
 
 
 def _note_session(session: Session, _: SessionTransaction) -> None:
@@ -89,13 +115,16 @@ def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | 
         if (level := connection.get_execution_options().get("isolation_level")) not in (None, transaction.isolation):
             transaction.reject(f"asked for isolation_level={level!r}. {ISOLATION}", fatal=True)
         return None
+    thread = None if transaction or isinstance(raw, CursorOwner) else _find_thread_context()
+    transaction = thread[CURRENT] if thread else transaction
     if transaction is None or connection.engine is transaction.database.engine:
         getattr(pooled, "__dict__", {}).pop("commit", None)  # its writes are intended
         if transaction is None and not isinstance(raw, CursorOwner):
             _check_thread(sql, None)
         return None
-    other = OtherConnection(transaction, raw, _SQLALCHEMY, is_postgres=context.dialect.name == "postgresql")
-    other.send(sql, partial(_forward, context.dialect, method, cursor, sql, *rest))
+    other = OtherConnection(transaction, raw, _SQLALCHEMY, context.dialect.name == "postgresql", thread_context=thread)
+    parameters = rest[0] if method == "do_execute" else MANY if method == "do_executemany" else None
+    other.send(sql, parameters, partial(_forward, context.dialect, method, cursor, sql, *rest))
     return True
 
 
@@ -125,15 +154,21 @@ def _commit(transaction: JobTransaction, raw: Any) -> None:
 
 
 def _check_django(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
-    return _send_django(context["connection"], sql, partial(execute, sql, params, many, context))
+    transaction, connection = _get_running(), context["connection"]
+    if transaction is not None and connection.connection is unwrap(transaction.raw):
+        return execute(sql, params, many, context)  # the job's own wrapper follows
+    return _send_django(connection, sql, MANY if many else params, partial(execute, sql, params, many, context))
 
 
-def _send_django(connection: Any, sql: Any, execute: Callable[[], Any]) -> Any:
+def _send_django(connection: Any, sql: Any, parameters: Any, execute: Callable[[], Any]) -> Any:
     transaction = _get_running()
-    if transaction is None:
+    thread = None if transaction else _find_thread_context()
+    if (transaction := thread[CURRENT] if thread else transaction) is None:
         _check_thread(sql, connection.connection)
-    if transaction is None or connection.connection is unwrap(transaction.raw):
         return execute()
+    text = get_text(sql, connection.connection)
+    if connection.connection is unwrap(transaction.raw):
+        return transaction.send(text, parameters, execute)
     mirror = connection.settings_dict.get("TEST", {}).get("MIRROR")
     other = OtherConnection(
         transaction,
@@ -142,33 +177,37 @@ def _send_django(connection: Any, sql: Any, execute: Callable[[], Any]) -> Any:
         + (" in a forked process" if transaction.inspector.is_inherited else ""),
         is_postgres=connection.vendor == "postgresql",
         is_replica=mirror is not None and mirror == transaction.django_alias,
+        thread_context=thread,
     )
     with connection.wrap_database_errors:
-        return other.send(get_text(sql, connection.connection), execute)
+        return other.send(text, parameters, execute)
 
 
-def _make_django_cursor(connection: Any, make: Callable[[Any], Any], cursor: Any) -> Any:
-    wrapped, transaction = make(cursor), _get_running()
-    if transaction is not None and connection.connection is not unwrap(transaction.raw):
-        for name, sql in _CURSOR_METHODS.items():
-            if hasattr(cursor, name):
-                vars(wrapped)[name] = partial(_call_django_cursor, connection, getattr(wrapped, name), sql)
+def _make_django_cursor(make: Callable[[Any], Any], cursor: Any) -> Any:
+    wrapped = make(cursor)
+    if _get_running() is not None:
+        kind: Any = type(wrapped)
+        wrapped.__class__ = _guard_django_cursor_class(kind)
     return wrapped
 
 
-def _call_django_cursor(connection: Any, method: Callable[..., Any], sql: str | None, *args: Any, **kwargs: Any) -> Any:
-    query = sql or next(iter(args), None) or kwargs.get("sql") or kwargs.get("statement") or ""
-    return _send_django(connection, query, partial(method, *args, **kwargs))
+@cache
+def _guard_django_cursor_class(base: Any) -> Any:
+    def get_method(name: str, cursor: Any) -> Callable[..., Any]:
+        method = partial(getattr(base, name), cursor) if hasattr(base, name) else cursor.__getattr__(name)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return _send_django(cursor.db, *_CURSOR_METHODS[name](*args, **kwargs), partial(method, *args, **kwargs))
+
+        return call
+
+    return type(base.__name__, (base,), {name: property(partial(get_method, name)) for name in _CURSOR_METHODS})
 
 
 def _check_thread(query: Any, connection: Any) -> None:
-    """Log a write from another thread. It does not fail the job, because the thread may be unrelated to it."""
+    """Log a write from a thread that predates the job, and so may be unrelated to it."""
     transaction = JobTransaction.in_main_thread
     if transaction is None or not transaction.is_joinable or CURRENT in copy_context():
         return
     if inspect_sql(get_text(query, connection)).writes:
-        transaction.report(
-            "wrote from another thread, outside the job's transaction, so a retry would repeat the write. Write in the "
-            "handler's thread, use job.outside_transaction() in the other one, or pass atomic=False.",
-            fatal=False,
-        )
+        transaction.report(THREAD_WRITE, fatal=False)

@@ -9,9 +9,6 @@ from harness.db import batching
 from harness.db.drivers import Status, get_status, unwrap
 from harness.db.guard import Guard
 
-#: Stands for a driver's method that sends no SQL text, and may write.
-DRIVER_CALL = "SELECT function()"
-
 
 class CursorOwner:
     """Base class of connections whose statements pass a `Guard`."""
@@ -70,6 +67,12 @@ def get_text(query: Any, connection: Any) -> str:
     return query.decode(errors="replace") if isinstance(query, bytes) else str(query.as_string(unwrap(connection)))
 
 
+def describe_call(procname: str, params: Any = None, kparams: Any = None) -> tuple[str, Any]:
+    """Return the SQL and parameters that `cursor.callproc()` sends."""
+    marks = [f"{name} => %({name})s" for name in params] if isinstance(params, dict) else ["%s"] * len(params or ())
+    return f"SELECT * FROM {procname}({', '.join(marks)})", params
+
+
 @cache
 def guard_cursor_class(base: Any) -> Any:
     """Return a guarded subclass of a psycopg2 cursor class. psycopg2's C functions do not accept proxies."""
@@ -99,7 +102,7 @@ def guard_cursor_class(base: Any) -> Any:
             return self.connection.send("COPY TO STDOUT", None, partial(super().copy_to, *args, **kwargs))
 
         def callproc(self, *args: Any, **kwargs: Any) -> Any:
-            return self.connection.send(DRIVER_CALL, None, partial(super().callproc, *args, **kwargs))
+            return self.connection.send(*describe_call(*args, **kwargs), partial(super().callproc, *args, **kwargs))
 
     return GuardedCursor
 
@@ -127,7 +130,9 @@ class CursorProxy:
 
     def _send(self, method: str, query: Any, *args: Any, **kwargs: Any) -> Any:
         execute = partial(getattr(self._wrapped, method), query, *args, **kwargs)
-        return self.connection.send(get_text(query, self.connection), args[0] if args else None, execute)
+        return self.connection.send(
+            get_text(query, self.connection), args[0] if args else kwargs.get("params"), execute
+        )
 
     def execute(self, query: Any, *args: Any, **kwargs: Any) -> Self:
         self._send("execute", query, *args, **kwargs)

@@ -13,25 +13,22 @@ from django.db import transaction as django_transaction
 from psycopg2.extensions import cursor as PgCursor
 
 from harness.core.errors import TransactionRefused
-from harness.db import batching
 from harness.db.closures import Snapshot
 from harness.db.cursors import get_text
 from harness.db.database import Database
 from harness.db.django_connection import MARKED, DjangoConnection, allow_batching
+from harness.db.django_outside import OutsideConnection
 from harness.db.drivers import Status, get_status
-from harness.db.errors import is_lock_timeout
 from harness.db.explain import explain_abort
 from harness.db.guard import Phase, rejection
 from harness.db.local_settings import Scope, Settings, find_changes
-from harness.db.session_state import ClosedSettings
-from harness.db.statements import Traits, inspect_sql, mentions
+from harness.db.session_state import TenantSettings
+from harness.db.statements import Traits, inspect_sql
 from harness.db.transaction import JobTransaction, T, TransactionOptions, find_caller
 
 log = logging.getLogger("harness")
 
 _OVERRIDDEN = frozenset(("close", "close_if_unusable_or_obsolete", "commit", "on_commit"))
-#: How long a statement outside the job waits for a table in which the job holds locks. It may be waiting for the job.
-OUTSIDE_LOCK_TIMEOUT = "5s"
 #: The transaction that the running code has asked to stay out of.
 _OUTSIDE: ContextVar[JobTransaction | None] = ContextVar("harness_outside", default=None)
 
@@ -63,8 +60,7 @@ class DjangoTransaction(JobTransaction):
     The handler's own outermost blocks are what would be transactions in a plain task.
     """
 
-    #: The connection that serves the job's alias in `outside()`.
-    _outside: Any = None
+    _outside: OutsideConnection | None = None
     #: The number of `on_commit` callbacks that preceded the handler.
     _settled = 0
 
@@ -73,7 +69,7 @@ class DjangoTransaction(JobTransaction):
         self.django_alias = alias
         #: The callbacks of the handler's current outermost block.
         self._in_block: list[Snapshot] = []
-        self._closed_settings = ClosedSettings()
+        self._tenant_settings = TenantSettings()
 
     def _connect(self) -> DjangoConnection:
         cleanup = self._cleanup = ExitStack()
@@ -151,7 +147,7 @@ class DjangoTransaction(JobTransaction):
                 self.guard.fail(rejection("commit"))
             self.temp_tables.note_commit()
         elif name == "close" or self.wrapper.settings_dict["CONN_MAX_AGE"] == 0:
-            self._closed_settings.note_close()
+            self._tenant_settings.note_close()
         return None  # the connection stays open until the job ends
 
     def _on_commit(self, register: Callable[..., None], func: Any, robust: bool = False) -> None:
@@ -159,7 +155,7 @@ class DjangoTransaction(JobTransaction):
             register(func)  # raises
             return
         if self.guard.read_only:  # no commit follows job.commit()
-            func()
+            (partial(_run_robustly, func) if robust else func)()
             return
         snapshot, context = Snapshot(func, find_caller()), copy_context()
         if self._is_in_block:
@@ -186,24 +182,27 @@ class DjangoTransaction(JobTransaction):
         if not self.guard.active:
             return execute(sql, params, many, context)
         text = get_text(sql, self.raw)
-        traits = inspect_sql(text)
-        self.raw.check(text)
-        if traits.writes and _OUTSIDE.get() is self and not self._nested:
+        if _OUTSIDE.get() is self and inspect_sql(text).writes:
             self.reject(
                 "wrote through the job's own connection in job.outside_transaction(). Enter that block in the "
                 "synchronous function that writes, before it opens a cursor.",
                 fatal=True,
             )
-        if name := self._closed_settings.find_leftover(text, traits, params, self.raw.run):
+        self._hold(context["cursor"].cursor, text)
+        return self.send(text, None if many else params, partial(execute, sql, params, many, context))
+
+    def send(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+        traits = inspect_sql(sql)
+        self.raw.check(sql)
+        if name := self._tenant_settings.find_leftover(sql, traits, parameters, self.raw.run):
             self.reject(
                 f"closed its connection after setting {name}, and went on. A job keeps its connection, so the setting "
                 "still applies. RESET it or set it again, or pass atomic=False.",
                 fatal=True,
             )
-        ends_here = self._apply_settings(text, traits, params)
-        self._hold(context["cursor"].cursor, traits)
+        ends_here = self._apply_settings(sql, traits, parameters)
         try:
-            return execute(sql, params, many, context)
+            return execute()
         except DjangoError as error:
             if error.__cause__ is not None:
                 self.guard.note_error(error.__cause__)
@@ -211,6 +210,10 @@ class DjangoTransaction(JobTransaction):
         finally:
             if ends_here:
                 self._settings.end(self._scope, commit=True)
+
+    def _before_statement(self, sql: str, traits: Traits) -> None:
+        self._tenant_settings.note(sql, traits, None)  # such as those of `harness_on_begin`
+        super()._before_statement(sql, traits)
 
     def _apply_settings(self, sql: str, traits: Traits, parameters: Any) -> bool:
         """Apply and track settings for a statement. Return whether its local ones end with it.
@@ -223,13 +226,13 @@ class DjangoTransaction(JobTransaction):
         ends_here = traits.sets_local and not self._is_in_block and not traits.only_sets
         is_scoped = ends_here or (self._is_in_block and traits.sets_local)
         for name, local in find_changes(sql, traits, parameters) if is_scoped or self._settings.in_use else ():
-            if (local and is_scoped) or self._settings.is_tracked(name):
+            if (local and is_scoped and (name or self._is_in_block)) or self._settings.is_tracked(name):
                 self._settings.track(self._scope, name, local=local and is_scoped)
         return ends_here
 
-    def _hold(self, cursor: Any, traits: Traits) -> None:
+    def _hold(self, cursor: Any, sql: str) -> None:
         """Let the cursor of `QuerySet.iterator()` outlive a checkpoint, as it outlives ordinary commits."""
-        if getattr(cursor, "name", None) and not (traits.locks or self._is_in_block):
+        if getattr(cursor, "name", None) and not (inspect_sql(sql).locks or self._is_in_block):
             setattr(cursor, "withhold" if isinstance(cursor, PgCursor) else "_withhold", True)
 
     @contextmanager
@@ -238,47 +241,14 @@ class DjangoTransaction(JobTransaction):
             yield
             return
         if self._outside is None:
-            self._outside = connections.create_connection(self.django_alias)
-            self._outside.execute_wrappers.append(self._execute_outside)
-            self._outside.inc_thread_sharing()  # an async handler has a thread of its own
-            self._cleanup.callback(self._outside.close)
-        previous, token = connections[self.django_alias], _OUTSIDE.set(self)
-        connections[self.django_alias] = self._outside
+            self._outside = OutsideConnection(self, self.wrapper, self._tenant_settings.seen)
+            self._cleanup.callback(self._outside.wrapper.close)
+        token = _OUTSIDE.set(self)
         try:
-            yield
+            with self._outside.serve():
+                yield
         finally:
-            connections[self.django_alias] = previous
             _OUTSIDE.reset(token)
-
-    def _execute_outside(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
-        """Send a statement of `outside()`, with two exceptions for the tables that the job has written.
-
-        A read runs on the job's connection, which sees both sets of writes. A write has a lock timeout, because
-        PostgreSQL would not recognise its wait for the job as a deadlock.
-        """
-        text = get_text(sql, self._outside.connection)
-        traits = inspect_sql(text)
-        if not (traits.writes or traits.locks):
-            written = self.inspector.find_written_tables() if not self._outside.in_atomic_block else None
-            if traits.is_query and any(mentions(text, table) for table in written or ()):
-                context["cursor"].cursor.close()
-                context["cursor"].cursor = self.wrapper.create_cursor()
-            return execute(sql, params, many, context)
-        locks = self.inspector.read_locks()
-        if not any(mentions(text, table) for table in locks.written | locks.row_locked):
-            return execute(sql, params, many, context)
-        try:
-            with django_transaction.atomic(self.django_alias, savepoint=False):
-                batching.run(self._outside.connection, f"SET LOCAL lock_timeout = '{OUTSIDE_LOCK_TIMEOUT}'")
-                return execute(sql, params, many, context)
-        except DjangoError as error:
-            if is_lock_timeout(error) and "nowait" not in traits.code:
-                self.reject(
-                    "waited in job.outside_transaction() for a row in a table that the job has changed or locked. "
-                    "Write each row either inside or outside the job's transaction, or pass atomic=False.",
-                    fatal=True,
-                )
-            raise
 
     def leave_to_parent(self) -> None:
         super().leave_to_parent()
@@ -300,14 +270,19 @@ class DjangoTransaction(JobTransaction):
     def _verify(self) -> None:
         if self.wrapper.needs_rollback:
             raise self._explain_mark()
+        if self._outside is not None and self._outside.unconfirmed:
+            raise TransactionRefused(
+                "An atomic() block in job.outside_transaction() was rolled back after it had changed rows of the job's "
+                "own transaction, which cannot be undone separately. Move it out of that block, or pass atomic=False."
+            )
         if self.wrapper.atomic_blocks[-1:] != [self.raw.atomic]:
             raise TransactionRefused("The handler returned without leaving an atomic() block that it had entered.")
         for _, callback, _ in self.wrapper.run_on_commit[self._settled :]:
             if (snapshot := getattr(callback, "harness_snapshot", None)) and (changed := snapshot.settle()):
                 self.report(
-                    f"registered an on_commit callback that uses {changed}, and changed that afterwards. In a job the "
-                    "callback runs at the end, and would see the new contents. Pass it the value or a copy, as in "
-                    "partial(function, order.id), or pass atomic=False.",
+                    f"registered an on_commit callback that uses {changed}, and changed its items afterwards. In a "
+                    "job the callback runs at the end, and would see the new contents. Pass it a copy, as in "
+                    "partial(function, list(ids)), or pass atomic=False.",
                     fatal=True,
                     where=snapshot.where,
                 )
@@ -321,6 +296,8 @@ class DjangoTransaction(JobTransaction):
     def explain(self, error: BaseException) -> BaseException:
         if isinstance(error, django_transaction.TransactionManagementError) and self.wrapper.needs_rollback:
             return explain_abort(self.guard, is_writable=self._is_writable)
+        if isinstance(error, django_transaction.TransactionManagementError) and "block is active" in str(error):
+            return TransactionRefused(rejection("call rollback() or set_autocommit()"))
         return super().explain(error)
 
     @property

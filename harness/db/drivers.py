@@ -4,18 +4,21 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import IntEnum
+from functools import cache
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from psycopg2.extensions import connection as PgConnection
 
 from harness.core.errors import TransactionRefused
 from harness.db.errors import CommitRolledBack, DatabaseUnavailable
-from harness.db.guard import Guard
+from harness.db.guard import ENDED, Guard, Phase
 
 #: The warning "canceling wait for synchronous replication" in the server's languages. It has no SQLSTATE of its own.
 _UNREPLICATED = re.compile(
     r"s[yi]n[ck]h?r\w+ repli|r[eé]pli\w+ s[yiíì]n[ck]h?r|синхрон\w+ репл|同期レプリ|同步复制|동기식 복제", re.IGNORECASE
 )
+_asyncpg_checks: "WeakKeyDictionary[Any, Any]" = WeakKeyDictionary()
 
 
 class Status(IntEnum):
@@ -52,6 +55,12 @@ def get_descriptor(connection: Any) -> int:
     """Return the file descriptor of an open connection's socket."""
     driver = unwrap(connection)
     return int((driver._transport.get_extra_info("socket") if is_asyncpg(driver) else driver).fileno())
+
+
+def get_backend_pid(connection: Any) -> int:
+    """Return the ID of the server's process as the driver knows it. A pooler makes it up."""
+    driver = unwrap(connection)
+    return int(driver.get_server_pid() if is_asyncpg(driver) else driver.info.backend_pid)
 
 
 def is_lost(connection: Any) -> bool:
@@ -107,6 +116,10 @@ def guard_driver(connection: Any, guard: Guard) -> Iterator[None]:
     The tripwire stops only the first COMMIT. A handler that rolled back and went on could commit again.
     """
     driver = unwrap(connection)
+    if is_asyncpg(driver):
+        with _guard_asyncpg(driver, guard):
+            yield
+        return
     attributes = {} if driver is connection else getattr(driver, "__dict__", {})
     commit, before = getattr(driver, "commit", None), attributes.get("commit")
 
@@ -124,6 +137,38 @@ def guard_driver(connection: Any, guard: Guard) -> Iterator[None]:
     finally:
         del attributes["commit"]
         attributes.update({"commit": before} if before else {})
+
+
+@contextmanager
+def _guard_asyncpg(driver: Any, guard: Guard) -> Iterator[None]:
+    """Reject statements once the job's transaction has ended, because asyncpg would commit each of them."""
+    was_open = driver.is_in_transaction()
+
+    def check() -> None:
+        nonlocal was_open
+        if driver.is_in_transaction():
+            was_open = True
+        elif was_open and guard.phase is Phase.HANDLER and guard.tripwire.is_set:
+            guard.fail(ENDED + guard.describe_error())
+
+    base: Any = type(driver)
+    before = _asyncpg_checks.get(driver)
+    driver.__class__, _asyncpg_checks[driver] = base if before else _get_guarded_class(base), check
+    try:
+        yield
+    finally:
+        driver.__class__, _asyncpg_checks[driver] = base, before
+
+
+@cache
+def _get_guarded_class(base: Any) -> Any:
+    """Return a subclass that checks before each operation. An asyncpg connection has no instance attributes."""
+
+    def check_open(driver: Any) -> None:
+        base._check_open(driver)
+        _asyncpg_checks[driver]()
+
+    return type(base.__name__, (base,), {"__slots__": (), "_check_open": check_open})
 
 
 @contextmanager

@@ -1,24 +1,16 @@
 """Keep a process that a handler forks off the job's connection."""
 
 import mmap
-from dataclasses import dataclass, field
-
-from harness.db.probes import Locks
 
 _MAX_MESSAGE_BYTES = 2_000
 
 
-@dataclass(slots=True)
 class Fork:
-    """What a job and its forked children know of each other.
+    """The memory that a job shares with its forked children."""
 
-    Attributes:
-        locks: The locks of its transaction at the time of the fork.
-    """
-
-    locks: Locks = field(default_factory=Locks)
-    #: Shared by all of them. The first byte is set when the job has ended, and the rest is a child's violation.
-    _memory: mmap.mmap = field(default_factory=lambda: mmap.mmap(-1, _MAX_MESSAGE_BYTES))
+    def __init__(self) -> None:
+        #: The first byte is set when the job has ended, and the rest is a child's violation.
+        self._memory = mmap.mmap(-1, _MAX_MESSAGE_BYTES)
 
     @property
     def is_over(self) -> bool:

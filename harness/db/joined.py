@@ -16,7 +16,6 @@ from typing import Any
 
 from harness.core.errors import UsageError
 from harness.db.borrowed import BorrowedConnection, new_savepoint_name
-from harness.db.cursors import DRIVER_CALL
 from harness.db.drivers import Status, get_status
 from harness.db.guard import rejection
 from harness.db.local_settings import Scope, Settings, find_changes
@@ -132,7 +131,7 @@ class JoinedConnection(BorrowedConnection):
     def __getattr__(self, name: str) -> Any:
         value = super().__getattr__(name)
         if name == "lobject":
-            return lambda *args, **kwargs: self.send(DRIVER_CALL, None, lambda: value(*args, **kwargs))
+            return lambda *args, **kwargs: self.send("SELECT lo_open()", None, lambda: value(*args, **kwargs))
         return self._run_block if name == "transaction" else value
 
     @contextmanager

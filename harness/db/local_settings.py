@@ -11,7 +11,7 @@ from typing import Any
 
 from harness.core.errors import TransactionRefused
 from harness.db.probes import Run
-from harness.db.statements import Effect, Traits
+from harness.db.statements import Traits
 
 _SET = re.compile(
     r"(?:^|;)(?:\s|/\*.*?\*/|--[^\n]*\n)*(?:RE)?SET\s+(?:(?P<local>LOCAL)\s+|SESSION\s+(?!AUTHORIZATION))?+"
@@ -23,8 +23,8 @@ _SET_CONFIG = re.compile(r"\bset_config\s*\(", re.IGNORECASE)
 _TOKEN = re.compile(r"'[^']*'|%\(\w+\)s|[(),]")
 #: A literal or a placeholder, possibly in parentheses or with a cast.
 _VALUE = re.compile(
-    r"(?:\s|\(|cast\b)*(?:E?'(?P<literal>[^']*)'|(?P<word>true|false)\b|%\((?P<named>\w+)\)s|\$(?P<numbered>\d+)|%s)"
-    r"(?:\s|\)|(?:::|as\s)\s*\w+)*",
+    r"(?:\s|\(|cast\b)*(?:E?'(?P<literal>[^']*)'|(?P<word>true|false|\d)\b|%\((?P<named>\w+)\)s|\$(?P<numbered>\d+)|%s)"
+    r"(?:[\s()\d]|(?:::|as\s)\s*\w++)*+",
     re.IGNORECASE,
 )
 _ALIASES = {
@@ -67,12 +67,15 @@ class Settings:
             return
         self.read()
         values = self._initial | (scope.committed | scope.uncommitted | scope.local if scope else {})
-        if calls := [f"set_config({_quote(name)}, {_quote(value.text)}, true)" for name, value in values.items()]:
-            self._run(f"SELECT {', '.join(calls)}")
+        apply_locally(self._run, {name: value.text for name, value in values.items()})
         self._applied = scope
 
     def track(self, scope: Scope, name: str, *, local: bool) -> None:
         """Record that `scope`, whose settings are applied, is about to change one."""
+        if not name:
+            raise TransactionRefused(
+                "In a job, pass the name to set_config() as a string literal or a parameter, or pass atomic=False."
+            )
         if name == "all":
             for known in self._initial:
                 self.track(scope, known, local=False)
@@ -114,19 +117,28 @@ class Settings:
 
     def read(self) -> None:
         """Read the values that were set last."""
-        if unread := self._unread:
-            row = self._run(f"SELECT {', '.join(f'current_setting({_quote(name)}, true)' for name in unread)}")[0]
-            for value, text in zip(unread.values(), row, strict=True):
-                value.text = text or ""
-            self._unread = {}
+        for name, text in read_values(self._run, list(self._unread)).items():
+            self._unread.pop(name).text = text
+
+
+def read_values(run: Run, names: list[str]) -> dict[str, str]:
+    """Return the current values of settings. That of an unknown one is empty."""
+    row = run(f"SELECT {', '.join(f'current_setting({_quote(name)}, true)' for name in names)}")[0] if names else ()
+    return {name: text or "" for name, text in zip(names, row, strict=True)}
+
+
+def apply_locally(run: Run, values: dict[str, str]) -> None:
+    """Change settings until the transaction ends."""
+    if calls := [f"set_config({_quote(name)}, {_quote(text)}, true)" for name, text in values.items()]:
+        run(f"SELECT {', '.join(calls)}")
 
 
 def find_changes(sql: str, traits: Traits, parameters: Any) -> Iterator[tuple[str, bool]]:
     """Yield the name of each setting that `sql` changes, and whether the change is local.
 
-    Raises TransactionRefused if either depends on an expression.
+    The name is empty if it depends on an expression. A change counts as local only if its text or parameters say so.
     """
-    if not (traits.sets_local or traits.effect is Effect.changes_session):
+    if not traits.may_set:
         return
     for match in _SET.finditer(sql):
         name = " ".join(match["name"].replace('"', "").lower().split())
@@ -153,14 +165,12 @@ def _find_arguments(sql: str, start: int) -> list[tuple[int, int]]:
 def _evaluate(sql: str, span: tuple[int, int], parameters: Any) -> Any:
     if match := _VALUE.fullmatch(sql, *span):
         if match["literal"] is not None or match["word"]:
-            return match["literal"] or match["word"]
+            return match["literal"] or match["word"] or ""
         if match["named"] and isinstance(parameters, Mapping):
             return parameters[match["named"]]
         if parameters and not isinstance(parameters, Mapping):
             return parameters[int(match["numbered"]) - 1 if match["numbered"] else sql.count("%s", 0, span[0])]
-    raise TransactionRefused(
-        "In a job, pass the first and last arguments of set_config() as literals or parameters, or pass atomic=False."
-    )
+    return ""
 
 
 def _quote(value: str) -> str:

@@ -1,28 +1,41 @@
 """Check what a handler does on a connection other than its job's, by asking both servers."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextlib import closing, contextmanager, suppress
+from contextvars import Context, ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from harness.db import batching, probes
+from harness.db.cursors import get_text
 from harness.db.drivers import Status, get_status, unwrap
-from harness.db.probes import Locks
+from harness.db.errors import LOCK_NOT_AVAILABLE
+from harness.db.probes import Locks, Outcome
+from harness.db.session_state import ForeignLocks
 from harness.db.statements import inspect_sql, mentions
-from harness.db.transaction import JobTransaction, T
+from harness.db.transaction import EARLY_UNLOCK, JobTransaction, T, find_caller
 
-_STALE_READS_ALLOWED: ContextVar[JobTransaction | None] = ContextVar("harness_stale_reads", default=None)
+STALE_READS_ALLOWED: ContextVar[bool] = ContextVar("harness_stale_reads", default=False)
+#: How often a statement's outcomes have to differ, because concurrent commits may change either.
+_REHEARSALS = 3
+_CONNECTED = (Status.IDLE, Status.BUSY, Status.OPEN, Status.FAILED)
+#: Stands for the parameters of `executemany()`, which cannot be rehearsed.
+MANY = object()
+THREAD_WRITE = (
+    "wrote from another thread, outside the job's transaction, so a retry would repeat the write. Write in the "
+    "handler's thread, use job.outside_transaction() in the other one, or pass atomic=False."
+)
 
 
 @contextmanager
-def allow_stale_reads(transaction: JobTransaction | None) -> Iterator[None]:
-    """Let the block read, through other connections, tables that `transaction` has written."""
-    token = _STALE_READS_ALLOWED.set(transaction)
+def allow_stale_reads() -> Iterator[None]:
+    """Let the block read, through other connections, what the job has written."""
+    token = STALE_READS_ALLOWED.set(True)
     try:
         yield
     finally:
-        _STALE_READS_ALLOWED.reset(token)
+        STALE_READS_ALLOWED.reset(token)
 
 
 @dataclass(slots=True)
@@ -32,6 +45,7 @@ class OtherConnection:
     Attributes:
         name: Describes it in messages.
         is_replica: The application has declared it a copy of the job's database.
+        thread_context: If it belongs to a thread that the handler has started, the handler's context at that time.
     """
 
     transaction: JobTransaction
@@ -39,17 +53,43 @@ class OtherConnection:
     name: str
     is_postgres: bool = True
     is_replica: bool = False
+    thread_context: Context | None = None
 
-    def send(self, sql: str, execute: Callable[[], T]) -> T:
+    def send(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         """Call `execute` to send `sql`. Raises TransactionRefused for a write or a stale read, before it commits."""
         traits = inspect_sql(sql)
+        if self.thread_context is not None:
+            return self._send_in_thread(sql, parameters, execute)
         if traits.writes:
             self._reject_write()
         elif traits.releases_lock:
             self._check_unlock()
         elif traits.is_query and self._can_ask:
-            return self._send_query(sql, execute)
+            result = self._send_query(sql, parameters, execute)
+            if traits.takes_advisory_lock and self._is_job_database():
+                self._note_advisory_lock(until_close="advisory_lock" in traits.code)
+            return result
         return execute()
+
+    def depends_on_job(self, sql: str, parameters: Any, *, uses_written_table: bool = True) -> bool:
+        """Return whether `sql` would block or give another result here than in the job's transaction.
+
+        PostgreSQL is asked on both connections. Where that is impossible, the answer is `uses_written_table`.
+        """
+        traits, text = inspect_sql(sql), None
+        with suppress(Exception), closing(batching.open_cursor(self.raw)) as cursor:  # asyncio drivers cannot
+            text = get_text(cursor.mogrify(sql, parameters), self.raw)
+        if text is None or "advisory" in traits.code:  # a rollback would not release the lock
+            return uses_written_table
+        changes_rows = traits.writes or traits.locks
+        for _ in range(_REHEARSALS):
+            here = probes.rehearse(self._run, text, changes_rows=changes_rows)
+            if not (uses_written_table or here.error):
+                return False
+            in_job = self.transaction.inspector.rehearse(text, changes_rows=changes_rows)
+            if in_job is not None and (not _misses_rows(here, in_job) if changes_rows else _is_same(here, in_job)):
+                return False
+        return True
 
     def check_commit(self) -> None:
         """Raise TransactionRefused if the open transaction has written."""
@@ -62,11 +102,30 @@ class OtherConnection:
             return self.is_postgres and get_status(self.raw) in (Status.IDLE, Status.OPEN)
         return False
 
-    def _send_query(self, sql: str, execute: Callable[[], T]) -> T:
+    def _send_in_thread(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+        """Let a thread work in transactions of its own, as long as it does not need the job's uncommitted writes."""
+        traits, transaction = inspect_sql(sql), self.transaction
+        if traits.writes:
+            self._reject_write()
+        if not (transaction.strict and self._can_ask and (written := transaction.inspector.find_written_tables())):
+            return execute()
+        if parameters is MANY or not traits.touches_rows:
+            return self._send_query(sql, parameters, execute) if traits.is_query else execute()
+        is_written = any(mentions(sql, table) for table in written)
+        if self._is_job_database() and self.depends_on_job(sql, parameters, uses_written_table=is_written):
+            transaction.reject(
+                "used rows in another thread that the job has written. That thread's connection cannot see them, or "
+                "would wait for them. Use them in the handler's thread, or pass atomic=False.",
+                fatal=True,
+            )
+        return execute()
+
+    def _send_query(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         server, inspector = self._identify(), self.transaction.inspector
         if server is None or not (self.is_replica or server.database == inspector.identify().database):
             return execute()
-        unseen = frozenset() if _STALE_READS_ALLOWED.get() is self.transaction else inspector.find_written_tables()
+        is_allowed = STALE_READS_ALLOWED.get() or (self.thread_context and self.thread_context.get(STALE_READS_ALLOWED))
+        unseen = frozenset() if is_allowed else inspector.find_written_tables()
         may_be_stale = unseen is None or bool(unseen)
         if server.is_standby and not may_be_stale:
             return execute()
@@ -75,17 +134,27 @@ class OtherConnection:
         with self._in_transaction(is_open):
             result = execute()
             after = self._read_locks(always=may_be_stale)
-            if after.written - before.written:
+            if wrote := after.written - before.written:
                 self._reject_write()
             overlap = after.read if unseen is None else after.read & unseen
-            if stale := [table for table in overlap if table not in before.read or mentions(sql, table)]:
+            if self.thread_context is not None:  # its own uncommitted writes would make the results differ too
+                overlap -= after.written
+            stale = [table for table in overlap if table not in before.read or mentions(sql, table)]
+            is_fatal = bool(stale) and self.transaction.strict and self._is_job_database()
+            if stale and (wrote or not is_fatal or self.depends_on_job(sql, parameters)):
                 self.transaction.reject(
                     f"read {min(stale)} through {self.name} after writing to it. That connection cannot see the job's "
                     "uncommitted writes. Read through the job's connection, accept stale data with "
                     "job.allow_stale_reads(), or pass atomic=False.",
-                    fatal=self.transaction.strict and self._is_job_database(),
+                    fatal=is_fatal,
                 )
         return result
+
+    def _note_advisory_lock(self, *, until_close: bool) -> None:
+        if get_status(self.raw) == Status.OPEN or until_close:
+            is_held = partial(_has_status, self.raw, _CONNECTED if until_close else (Status.OPEN,))
+            if probes.read_advisory_locks(self._run):
+                self.transaction.foreign_locks.add(find_caller(), is_held)
 
     @contextmanager
     def _in_transaction(self, is_open: bool) -> Iterator[None]:
@@ -115,6 +184,9 @@ class OtherConnection:
         return self.is_replica or (server is not None and server.follows(self.transaction.inspector.identify()))
 
     def _reject_write(self) -> None:
+        if self.thread_context is not None:
+            self.transaction.report(THREAD_WRITE, fatal=False)
+            return
         self.transaction.reject(
             f"wrote through {self.name}, outside the job's transaction, so a retry would repeat the write. Use the "
             'connection given as Harness(app, sessions=...) or database="django" (an asyncio engine needs an async def '
@@ -125,19 +197,33 @@ class OtherConnection:
     def _check_unlock(self) -> None:
         # Nothing is raised here: in a `finally` block that would replace the handler's own exception.
         if self.transaction.has_uncommitted_writes():
-            self.transaction.report(
-                f"released an advisory lock on {self.name} before its writes were committed, so the next holder cannot "
-                "see them. Use lock=, take the lock on the job's connection, or pass atomic=False.",
-                fatal=True,
-            )
+            self.transaction.report(EARLY_UNLOCK.format(self.name), fatal=True)
+        self.transaction.foreign_locks = ForeignLocks()
 
     def _run(self, sql: str) -> list[Any]:
         cursor = batching.open_cursor(self.raw)
         try:
             cursor.execute(sql)
+            while batching.is_psycopg(self.raw) and cursor.nextset():
+                pass
             return list(cursor.fetchall()) if cursor.description else []
         finally:
             cursor.close()
+
+
+def _is_same(here: Outcome, in_job: Outcome) -> bool:
+    return here == in_job and not here.error
+
+
+def _misses_rows(here: Outcome, in_job: Outcome) -> bool:
+    """Return whether a write lacks rows of the job, or waits for them. It may also use rows that the job cannot."""
+    if in_job.error:
+        return here.error == LOCK_NOT_AVAILABLE != in_job.error
+    return bool(here.error) or here.rows < in_job.rows
+
+
+def _has_status(raw: Any, expected: tuple[Status, ...]) -> bool:
+    return get_status(raw) in expected
 
 
 def _is_supported(driver: Any) -> bool:

@@ -3,6 +3,7 @@
 Reading `pg_locks` briefly blocks the server's lock manager, so a job that uses one session at a time never needs to.
 """
 
+import secrets
 from collections.abc import Callable
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -25,6 +26,18 @@ _SERVER = (
     "SELECT current_database()::text, pg_is_in_recovery(), extract(epoch FROM pg_postmaster_start_time())::text, "
     "has_function_privilege('pg_control_system()', 'EXECUTE')"
 )
+#: One message, so that no statement of another thread can come between the savepoint and its rollback.
+_REHEARSAL = """DO $do_{tag}$ DECLARE outcome text; BEGIN
+    BEGIN
+        SET LOCAL lock_timeout = '5ms';
+        EXECUTE $sql_{tag}${sql}$sql_{tag}$ {collect};
+        outcome := '/' || outcome;
+        RAISE SQLSTATE 'HX000';
+    EXCEPTION WHEN SQLSTATE 'HX000' THEN NULL; WHEN OTHERS THEN outcome := SQLSTATE || '/0';
+    END;
+    PERFORM set_config('harness.outcome', outcome, true);
+END $do_{tag}$; SELECT current_setting('harness.outcome')"""
+_DIGEST = "SELECT coalesce(sum(hashtextextended(ROW(q.*)::text, 0)), 0) FROM ({}\n) q"
 _servers: "WeakKeyDictionary[Any, Server]" = WeakKeyDictionary()
 
 
@@ -59,6 +72,18 @@ class Server(NamedTuple):
         return self.is_same(primary) or (self.is_standby and same_cluster and self.database == primary.database)
 
 
+class Outcome(NamedTuple):
+    """The result of a rehearsal.
+
+    Attributes:
+        error: The SQLSTATE, if the statement failed.
+        rows: How many rows it has changed or locked, or else a digest of those that it has read.
+    """
+
+    error: str
+    rows: int
+
+
 def read_locks(run: Run, pid: int | None = None) -> Locks:
     """Return the locks of the open transaction, or of that of the server process `pid`."""
     rows = run(_LOCKS.format("pg_backend_pid()" if pid is None else int(pid)))
@@ -74,6 +99,16 @@ def read_locks(run: Run, pid: int | None = None) -> Locks:
 def has_transaction_id(run: Run) -> bool:
     """Return whether the open transaction has written or locked a row. This is much cheaper than `read_locks`."""
     return bool(run("SELECT pg_current_xact_id_if_assigned() IS NOT NULL")[0][0])
+
+
+def rehearse(run: Run, sql: str, *, changes_rows: bool) -> Outcome:
+    """Run `sql` and undo it. Neither an error nor a lock holds up the transaction."""
+    if changes_rows:
+        collect = "; GET DIAGNOSTICS outcome = ROW_COUNT; SET CONSTRAINTS ALL IMMEDIATE"
+    else:
+        sql, collect = _DIGEST.format(sql.rstrip("; \n")), "INTO outcome"
+    error, rows = run(_REHEARSAL.format(tag=secrets.token_hex(8), sql=sql, collect=collect))[0][0].split("/")
+    return Outcome(error, int(rows))
 
 
 def identify(run: Run) -> Server:

@@ -1,18 +1,20 @@
 """Locks, temporary tables and settings that a task expects to end with its own commit or connection."""
 
 import re
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from harness.core.errors import TransactionRefused
 from harness.db.local_settings import find_changes
 from harness.db.probes import Run, read_advisory_locks
 from harness.db.statements import Traits, mentions
 
 _ON_COMMIT = re.compile(
-    r'\bTEMP(?:ORARY)?\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?([\w."]+)[^;]*\bON\s+COMMIT\s+(?:DELETE|DROP)\b',
+    r'\bTEMP(?:ORARY)?\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?([\w."]+)[^;]*\bON\s+COMMIT\s+(DELETE|DROP)\b',
     re.IGNORECASE,
+)
+_SETTING_AND_DEFAULT = (
+    "SELECT current_setting($n${0}$n$, true), (SELECT reset_val FROM pg_settings WHERE name = $n${0}$n$)"
 )
 _EMPTIES = re.compile(r"\s*(?:truncate|drop|delete\s+from\s+\S*\s*;?\s*$)")
 
@@ -43,51 +45,98 @@ class KeptLocks:
             run(f"SELECT pg_try_advisory_xact_lock{call}, pg_advisory_unlock{call}")
 
 
-@dataclass(slots=True)
-class TempTables:
-    """Temporary tables with an `ON COMMIT` action. The catalogs do not record it, so it is read from the statement."""
+class ForeignLocks:
+    """Advisory locks on other connections, which end with a transaction or a connection that is not the job's."""
 
-    _names: set[str] = field(default_factory=set)
-    #: Those that a plain task's commit would have emptied, and that the handler has not used since.
-    _emptied: set[str] = field(default_factory=set)
+    def __init__(self) -> None:
+        #: For the line that took each lock, a function that returns whether it is still held.
+        self._held: dict[str, Callable[[], bool]] = {}
+        #: Those under which the handler has written since the last commit.
+        self._guarding: dict[str, Callable[[], bool]] = {}
+
+    def add(self, where: str, is_held: Callable[[], bool]) -> None:
+        self._held[where] = is_held
+
+    def note_write(self) -> None:
+        if self._held:
+            self._held = {where: is_held for where, is_held in self._held.items() if is_held()}
+            self._guarding |= self._held
+
+    def find_released(self) -> str | None:
+        """Return the line that took a lock which has ended before the commit of the writes that it guarded."""
+        guarding, self._guarding = self._guarding, {}
+        return next((where for where, is_held in guarding.items() if not is_held()), None) if guarding else None
+
+
+class TempTables:
+    """Temporary tables with an `ON COMMIT` action. The catalogs do not record it, so it is read from the statement.
+
+    A table that is filled outside Django's `atomic()` is useless to a plain task, so it is meant to last for the job.
+    """
+
+    def __init__(self) -> None:
+        self._names: set[str] = set()
+        #: Those that a plain task's commit would have emptied, and that the handler has not used since.
+        self._emptied: set[str] = set()
 
     def note_commit(self) -> None:
         """Record that the handler has ended what it takes for a transaction."""
         self._emptied |= self._names
 
-    def find_leftover(self, sql: str, traits: Traits, run: Run) -> str | None:
+    def is_concerned(self, traits: Traits) -> bool:
+        return bool(self._names) or "commit" in traits.code
+
+    def find_leftover(self, sql: str, traits: Traits, run: Run, *, in_block: bool) -> str | None:
         """Return a table that `sql` uses, and that still has rows of an earlier transaction of the handler."""
+        creates, empties = traits.code.lstrip().startswith("create"), _EMPTIES.match(traits.code)
+        for name in [name for name in self._names if mentions(sql, name.replace('"', ""))]:
+            if name in self._emptied and not (creates and "if not exists" in traits.code):
+                self._emptied.remove(name)
+                exists = not empties and run(f"SELECT to_regclass($n${name}$n$) IS NOT NULL")[0][0]
+                if exists and run(f"SELECT EXISTS (SELECT FROM {name})")[0][0]:
+                    return name
+            if traits.writes and not (in_block or creates or empties):
+                self._names.remove(name)
         if "commit" in traits.code:
-            self._names.update(_ON_COMMIT.findall(sql))
-        for name in [name for name in self._emptied if mentions(sql, name.replace('"', ""))]:
-            if traits.code.lstrip().startswith("create") and "if not exists" in traits.code:
-                continue
-            self._emptied.remove(name)
-            exists = not _EMPTIES.match(traits.code) and run(f"SELECT to_regclass($n${name}$n$) IS NOT NULL")[0][0]
-            if exists and run(f"SELECT EXISTS (SELECT FROM {name})")[0][0]:
-                return name
+            found = _ON_COMMIT.findall(sql)
+            self._names.update(name for name, action in found if in_block or action.lower() == "delete")
         return None
 
 
-@dataclass(slots=True)
-class ClosedSettings:
-    """Roles and custom settings, such as a tenant, that a plain task would have lost by closing Django's connection."""
+class TenantSettings:
+    """The settings of a Django connection that may select a tenant: the role, the search path and custom ones.
 
-    _names: set[str] = field(default_factory=set)
-    _closed: set[str] = field(default_factory=set)
+    Attributes:
+        seen: The names of those that may differ from a new connection's.
+    """
+
+    def __init__(self) -> None:
+        self.seen = {"role", "search_path"}
+        #: Those that the handler has set for the session, after and before it last closed the connection.
+        self._names: set[str] = set()
+        self._closed: set[str] = set()
+
+    def note(self, sql: str, traits: Traits, parameters: Any) -> set[str]:
+        """Record a statement, and return the settings that it changes for the session."""
+        if not traits.may_set:
+            return set()
+        changes = list(find_changes(sql, traits, parameters))
+        self.seen.update(name for name, _ in changes if "." in name)
+        return {name for name, local in changes if name and not local}
 
     def note_close(self) -> None:
         self._closed, self._names = self._closed | self._names, set()
 
     def find_leftover(self, sql: str, traits: Traits, parameters: Any, run: Run) -> str | None:
         """Return a setting from before a close that still applies to `sql`."""
-        changed: set[str] = set()
-        with suppress(TransactionRefused):  # a computed name
-            changed = {name for name, local in find_changes(sql, traits, parameters) if not local}
-        self._names |= {name for name in changed if "." in name or name == "role"}
+        changed = self.note(sql, traits, parameters)
+        if not (changed or self._closed):
+            return None
+        self._names |= changed & self.seen
         self._closed = set() if "all" in changed else self._closed - changed
         while self._closed and not changed and (traits.is_query or traits.writes):
             name = self._closed.pop()
-            if run(f"SELECT current_setting($n${name}$n$, true)")[0][0] not in (None, "", "none"):
+            value, default = run(_SETTING_AND_DEFAULT.format(name))[0]
+            if value not in (None, "", "none", default):
                 return name
         return None

@@ -64,7 +64,7 @@ class SessionsTransaction(JobTransaction):
         cleanup = self._cleanup = ExitStack()
         cleanup.enter_context(self.source.context())
         self._set_scoped_session_aside(cleanup)
-        _intercept_checkouts(self.engine)
+        intercept_checkouts(self.engine)
         root = self._borrow(cleanup)
         self.state = JoinState(self, root)
         cleanup.callback(self._end_joined)
@@ -290,12 +290,13 @@ class SessionsTransaction(JobTransaction):
         super()._keep_locks()
 
 
-def _intercept_checkouts(engine: Engine) -> None:
+def intercept_checkouts(engine: Engine) -> None:
+    """Have the engine's pool return the job's connection inside a job. Idempotent."""
     pool = engine.pool
     if "connect" not in vars(pool):  # no pool event can replace the connection that is checked out
         vars(pool)["connect"] = partial(_check_out, pool)
-        if not event.contains(engine, "engine_disposed", _intercept_checkouts):  # which creates a new pool
-            event.listen(engine, "engine_disposed", _intercept_checkouts)
+        if not event.contains(engine, "engine_disposed", intercept_checkouts):  # which creates a new pool
+            event.listen(engine, "engine_disposed", intercept_checkouts)
             if engine.dialect.driver == "psycopg2":
                 event.listen(engine, "do_connect", _allow_batching)
 

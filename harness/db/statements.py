@@ -36,6 +36,20 @@ class Traits(NamedTuple):
         return "pg_advisory_unlock" in self.code
 
     @property
+    def takes_advisory_lock(self) -> bool:
+        return self.locks and "advisory" in self.code
+
+    @property
+    def touches_rows(self) -> bool:
+        """Whether it inserts, changes or locks rows."""
+        return (self.writes or self.locks) and "advisory" not in self.code and bool(_TOUCHES_ROWS.match(self.code))
+
+    @property
+    def may_set(self) -> bool:
+        """Whether it may change a setting."""
+        return self.sets_local or self.effect is Effect.changes_session
+
+    @property
     def sets_isolation(self) -> bool:
         return "isolation level" in self.code
 
@@ -74,11 +88,12 @@ _WRITES = re.compile(
     _FLAGS,
 )
 _QUERY = re.compile(r"[\s(]*(?:select|with|values|table|execute|explain)\b")
+_TOUCHES_ROWS = re.compile(r"[\s(]*(?:select|with|insert|update|delete|merge)\b")
 _LOCKS = re.compile(rf"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|{_START}lock\b|advisory_(?:xact_)?lock")
 #: `set_config(name, value, true)` is SET LOCAL.
 _LOCAL_CONFIG = re.compile(r"set_config\s*\((?:[^()]|\([^()]*\))*,\s*(?:true|'t(?:rue)?'|'on')\s*\)", _FLAGS)
 _SETS_LOCAL = re.compile(rf"{_START}SET\s+LOCAL\b|\bset_config\b", _FLAGS)
-_ONLY_SETS = re.compile(r"\s*(?:set\s|select\s+(?:pg_catalog\.)?set_config\b)")
+_ONLY_SETS = re.compile(r"\s*(?:set\s|select\s+(?:\* from )?(?:pg_catalog\.)?set_config\b)")
 _CALL = re.compile(r"\w\(")
 _MAX_CACHED_LENGTH = 4096
 

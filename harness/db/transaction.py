@@ -31,7 +31,7 @@ from harness.db.explain import explain, explain_abort
 from harness.db.guard import ENDED, Guard, Phase
 from harness.db.inspector import Inspector
 from harness.db.session import WorkSession
-from harness.db.session_state import KeptLocks, TempTables
+from harness.db.session_state import ForeignLocks, KeptLocks, TempTables
 from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
 
@@ -42,6 +42,10 @@ T = TypeVar("T")
 CURRENT: ContextVar["JobTransaction | None"] = ContextVar("harness_transaction", default=None)
 #: The largest timeout that PostgreSQL accepts.
 MAX_TIMEOUT_MS = 2**31 - 1
+EARLY_UNLOCK = (
+    "released an advisory lock on {} before its writes were committed, so the next holder cannot see them. Use lock=, "
+    "take the lock on the job's connection, or pass atomic=False."
+)
 _warned: set[str] = set()
 
 
@@ -136,6 +140,7 @@ class JobTransaction(ABC):
         self.guard = Guard(Tripwire(new_savepoint_name()) if may_nest else Tripwire())
         self.inspector = Inspector(self.guard, database)
         self.kept_locks, self.temp_tables = KeptLocks(), TempTables()
+        self.foreign_locks = ForeignLocks()
         self.after_commit: list[Callable[[], object]] = []
         #: The variables of the queued `after_commit` listeners.
         self.closures: list[Snapshot] = []
@@ -249,8 +254,12 @@ class JobTransaction(ABC):
                 raise explained from error
             raise
         finally:
-            self.guard.leave_handler()
+            self._leave_handler()
             CURRENT.reset(token)
+
+    def _leave_handler(self) -> None:
+        with self.inspector.lock:
+            self.guard.leave_handler()
 
     def call_shared(self, handler: Callable[[Session, Any], T], job: Any) -> T:
         """Like `call`, for one of several jobs in this transaction. The job gets a session of its own."""
@@ -315,7 +324,8 @@ class JobTransaction(ABC):
         self.finish()
         self._settle(implicit=False)
         self._verify()
-        self.guard.leave_handler()
+        self._leave_handler()
+        self.inspector.forget_writes()
         self.finishing = False
 
     def resume(self, *, read_only: bool = False) -> None:
@@ -446,6 +456,11 @@ class JobTransaction(ABC):
         with self.guard.configuring():
             hook(self.session)
 
+    def send(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+        """Call `execute`, which sends the handler's `sql` on the job's connection through a cursor of Django."""
+        result: T = self.raw.send(sql, parameters, execute)
+        return result
+
     def outside(self) -> AbstractContextManager[object]:
         """Return a context manager that keeps the block's statements off the job's connection."""
         return nullcontext()
@@ -490,6 +505,8 @@ class JobTransaction(ABC):
     def _verify(self) -> None:
         """Raise TransactionRefused unless a COMMIT would keep everything that the handler wrote."""
         guard = self.guard
+        if where := self.foreign_locks.find_released():
+            self.report(EARLY_UNLOCK.format("another connection"), fatal=True, where=where)
         if guard.violation is not None:
             raise guard.violation
         if self.inspector.fork is not None and (violation := self.inspector.fork.read_violation()):
@@ -543,16 +560,23 @@ class JobTransaction(ABC):
         if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
             tripwire.is_due = True  # an external job's transaction begins here
             self._set_tripwire()
-        if not self.inspector.can_ask:
+        if traits.writes:
+            self.foreign_locks.note_write()
+        if not (traits.releases_lock or self.temp_tables.is_concerned(traits)) or not self.inspector.can_ask:
             return
         if traits.releases_lock and self.has_uncommitted_writes():
             self._keep_locks()
-        if table := self.temp_tables.find_leftover(sql, traits, self.raw.run):
+        if table := self.temp_tables.find_leftover(sql, traits, self.raw.run, in_block=self._is_in_block):
             self.reject(
                 f"used the temporary table {table} again, which still has its rows: its ON COMMIT action waits for the "
                 "job's commit. TRUNCATE it first, or pass atomic=False.",
                 fatal=True,
             )
+
+    @property
+    def _is_in_block(self) -> bool:
+        """Whether the handler is in what a plain task would commit as one transaction."""
+        return True
 
     def _keep_locks(self) -> None:
         self.kept_locks.keep(self.raw.run)

@@ -26,7 +26,7 @@ from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.engine_adapter import EngineTransaction
 from harness.db.other_connection import allow_stale_reads
-from harness.db.transaction import CURRENT, MAX_TIMEOUT_MS, JobTransaction, TransactionOptions, outside_transaction
+from harness.db.transaction import MAX_TIMEOUT_MS, JobTransaction, TransactionOptions, outside_transaction
 from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
 from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint
@@ -267,11 +267,11 @@ class Job:
         return outside_transaction()
 
     def allow_stale_reads(self) -> AbstractContextManager[None]:
-        """Return a context manager in which a replica or second connection may read tables that the job has written.
+        """Return a context manager in which a replica or second connection may miss the job's writes.
 
-        Such a read does not see the job's writes. Writes and sent tasks remain part of the job's transaction.
+        Writes and sent tasks remain part of the job's transaction.
         """
-        return allow_stale_reads(CURRENT.get())
+        return allow_stale_reads()
 
     def _get_attempt(self, method: str) -> RunningAttempt:
         attempt = CURRENT_ATTEMPT.get()

@@ -195,8 +195,7 @@ def _pool_process_starts(sender: Any = None, **_: Any) -> None:
 
 def _fit_connections(harness: Runtime) -> None:
     """Let a pool process keep a second connection only while it is in use."""
-    if harness.adapters.sessions is not None:
-        harness.adapters.sessions.drop_inherited()
+    harness.adapters.prepare_process()
     if _uses_app_connections(harness):
         IdleCloser(harness.database, keep=0)
     elif any(job.steps for job in harness.jobs().values()):  # they run transactions beside the job's

@@ -71,7 +71,13 @@ async def commits_driver_in_loop(db, job):
 
 @twice()
 async def rolls_back_driver(db, job):
-    await settle(get_driver().execute("ROLLBACK; BEGIN") if DRIVER == "asyncpg" else get_driver().rollback())
+    await settle(get_driver().execute("ROLLBACK") if DRIVER == "asyncpg" else get_driver().rollback())
+    await on_driver(insert(job, "unfenced"))
+
+
+@twice()
+async def restarts_transaction(db, job):
+    await on_driver("ROLLBACK; BEGIN")
     await on_driver(insert(job, "unfenced"))
 
 
@@ -137,6 +143,13 @@ async def unlocks_elsewhere(db, job):
         other.execute(select(func.pg_advisory_lock(9)))
         await db.sql(insert(job, "a"))
         other.execute(select(func.pg_advisory_unlock(9)))
+
+
+@once()
+async def closes_lock_elsewhere(db, job):
+    with connect_again().connect() as other:
+        other.execute(select(func.pg_advisory_lock(10)))
+        await db.sql(insert(job, "a"))
 
 
 @once(defer_commits=True)
@@ -291,12 +304,6 @@ if KIND == "django":
             await db.add("a")
 
     @once()
-    async def overwrites_callback_data(db, job):
-        row = Row.objects.create(job_id=job.id, note="a")
-        db.on_commit(lambda: print(row.pk))
-        row.delete()
-
-    @once()
     async def drains_buffer_after_commit(db, job):
         pending = {}
 
@@ -351,13 +358,6 @@ if KIND == "django":
         raise Permanent("failed")
 
     @once()
-    async def updates_own_row_outside(db, job):
-        outside(f"{insert(job, 'before')} RETURNING 1")
-        Row.objects.filter(job_id=job.id).update(note="inside")
-        with job.outside_transaction():
-            Row.objects.filter(job_id=job.id).update(note="outside")
-
-    @once()
     async def updates_state(db, job):
         backend = current_task.backend
         backend.store_result = lambda task_id, meta, state, **_: Row.objects.create(job_id=task_id, note=state)
@@ -400,6 +400,19 @@ if KIND == "django":
     async def reads_in_fork(db, job):
         await db.add("a")
         in_child(Row.objects.count)
+
+    @once()
+    async def reads_in_earlier_fork(db, job):
+        waits, signals = os.pipe()
+        if (pid := os.fork()) == 0:
+            try:
+                os.read(waits, 1)
+                Row.objects.count()
+            finally:
+                os._exit(0)
+        await db.add("a")
+        os.write(signals, b"x")
+        os.waitpid(pid, 0)
 
     class Tracker:
         """Follows transactions by patching `Atomic`, as cacheops does."""

@@ -76,6 +76,7 @@ ENFORCED = [
     ("swallows_rejected_commit", ALL, [], "has ended while the handler ran"),
     ("commits_driver_in_loop", set(ALL) - {"async-asyncpg"}, [], "may not commit|has ended while"),
     ("rolls_back_driver", ALL, [], "has ended while the handler ran"),
+    ("restarts_transaction", ALL, [], "has ended while the handler ran"),
     ("external_ends_early", ALL, [], NO_COMMIT),
     ("external_sets_isolation", ALL, ["serializable"], None),
     ("makes_job_read_only", ALL, [], "permanent.*read-only.*atomic=False"),
@@ -86,6 +87,7 @@ ENFORCED = [
     ("calls_function_after_commit", ALL, [], None),
     ("keeps_lock", ALL, ["a", "free False", "free true"], None),
     ("unlocks_elsewhere", ALL, [], "released an advisory lock on another"),
+    ("closes_lock_elsewhere", ALL, [], "released an advisory lock on another"),
     ("reuses_temporary_table", ALL, [], "temporary table batch.*TRUNCATE"),
     ("calls_function_elsewhere", STRICT, [], r"enforced.py:\d+ wrote through another"),
     ("writes_by_raw_cursor_elsewhere", STRICT, [], "wrote through another"),
@@ -100,7 +102,6 @@ ENFORCED = [
     ("gathers_row_locks", ASYNC, ["10"], None),
     ("gathers_open_sessions", ASYNC, ["10"], None),
     ("is_durable", DJANGO, [], "permanent.*durable=True.*atomic=False"),
-    ("overwrites_callback_data", DJANGO, [], r".py:\d+ registered an on_commit callback that uses row.id"),
     ("drains_buffer_after_commit", DJANGO, ["b"], None),
     ("has_robust_callback", DJANGO, ["next"], None),
     ("wraps_statements", DJANGO, ["a", "after ''"] * 3, None),
@@ -108,12 +109,12 @@ ENFORCED = [
     ("sets_tenant_again_after_close", DJANGO, ["acme", "globex"], None),
     ("iterates_with_locks", DJANGO, ["a", "A"], None),
     ("reports_progress", DJANGO, ["saw 1"], "failed"),
-    ("updates_own_row_outside", DJANGO[:1], ["before"], "waited in job.outside_transaction"),
     ("updates_state", DJANGO, ["PROGRESS"], "failed"),
     ("calls_procedure_on_other_alias", DJANGO, [], "wrote through Django's 'other' connection"),
     ("forks", DJANGO, ["a", "child in job: 0"], None),
     ("writes_in_fork", DJANGO, [], "wrote through Django's 'default' connection in a forked process"),
     ("reads_in_fork", DJANGO, [], "read public.ledger through Django's 'default' connection in a forked process"),
+    ("reads_in_earlier_fork", DJANGO, [], "read public.ledger through .* in a forked process"),
 ]
 POOLED = ("own-psycopg2", "django-psycopg", "factory-psycopg2", "async-psycopg")
 SCHEMA = """

@@ -226,6 +226,17 @@ def rolls_back_a_setting_after_a_helper(shop):
     show_tenant(shop)
 
 
+def uses_other_rows_in_a_thread(shop):
+    def work():
+        with shop.Session.begin() as session:
+            shop.seen.append(session.scalar(text("SELECT count(*) FROM notes WHERE text = :text"), {"text": "b"}))
+            session.add(Note(text="b"))
+
+    writes(shop)
+    with ThreadPoolExecutor() as threads:
+        threads.submit(work).result()
+
+
 @pytest.mark.parametrize(
     "body",
     [
@@ -245,6 +256,7 @@ def rolls_back_a_setting_after_a_helper(shop):
         commits_in_a_psycopg_block,
         sets_a_local_tenant_with_bound_arguments,
         rolls_back_a_setting_after_a_helper,
+        uses_other_rows_in_a_thread,
     ],
 )
 def test_job_matches_plain_function(make_shop, body):
@@ -309,7 +321,22 @@ def test_threads_that_share_the_job_cannot_both_lock_rows(make_shop):
         make_shop().apply(body)
 
 
-def test_read_of_a_standby_fails_only_for_a_table_that_the_job_has_written(servers):
+@pytest.mark.parametrize("statement", ["SELECT count(*) FROM notes", "UPDATE notes SET text = 'b'"])
+def test_thread_cannot_silently_miss_the_rows_of_the_job(make_shop, statement):
+    def work(shop):
+        with shop.Session.begin() as session:
+            session.execute(text(statement))
+
+    def body(shop):
+        writes(shop)
+        with ThreadPoolExecutor() as threads:
+            threads.submit(work, shop)
+
+    with pytest.raises(TransactionRefused, match=r"cannot see.*atomic=False"):
+        make_shop().apply(body)
+
+
+def test_read_of_a_standby_fails_only_for_rows_that_the_job_has_written(servers):
     primary, standby = servers.own_postgres(), servers.own_postgres()
     url = make_url(Databases(primary.url).make()).set(drivername="postgresql+psycopg2")
     run_sql(url.set(drivername="postgresql").render_as_string(False), f"{SCHEMA}; CREATE TABLE rates (n int)")
@@ -327,9 +354,10 @@ def test_read_of_a_standby_fails_only_for_a_table_that_the_job_has_written(serve
 
     try:
         shop.apply(partial(write_and_read, "rates"))
+        shop.apply(partial(write_and_read, "notes WHERE text = 'b'"))
         with pytest.raises(TransactionRefused, match=r"read public\.notes.*allow_stale_reads"):
             shop.apply(partial(write_and_read, "notes"))
-        assert shop.take_notes() == ["a"]
+        assert shop.take_notes() == ["a", "a"]
     finally:
         replica.dispose(), shop.engine.dispose(), shop.harness.close()
         servers.discard(primary), servers.discard(standby)

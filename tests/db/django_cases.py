@@ -1,0 +1,349 @@
+"""Run Django code as a plain function and as a job, and print what each left behind. `ADAPTER` selects the driver."""
+
+import io
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from functools import partial
+from types import SimpleNamespace
+
+from harness import Job
+from tests.db.backends import DRIVER, Row, harness
+
+from django.db import IntegrityError, connection, connections  # isort: skip
+from django.db.transaction import atomic, on_commit, set_autocommit  # isort: skip
+
+SCHEMA = """
+CREATE TABLE ledger (id serial PRIMARY KEY, job_id text, task text, note text);
+CREATE TABLE log (entry int REFERENCES ledger INITIALLY DEFERRED, note text);
+CREATE SCHEMA acme;
+CREATE TABLE acme.log (LIKE log)
+"""
+CASES = {}
+seen = []
+
+
+def case(function):
+    CASES[function.__name__] = function
+    return function
+
+
+def sql(statement, *parameters, using="default"):
+    with connections[using].cursor() as cursor:
+        cursor.execute(statement, parameters or None)
+        return cursor.fetchall() if cursor.description else None
+
+
+def notes(using="default", **conditions):
+    return sorted(Row.objects.using(using).filter(**conditions).values_list("note", flat=True))
+
+
+def in_threads(function, items):
+    def run(item):
+        try:
+            return function(item)
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(4) as threads:
+        return list(threads.map(run, items))
+
+
+# Callbacks
+
+
+def notify(row):
+    seen.append(f"{row.pk is not None} {row.note}")
+
+
+def mark_sent(row):
+    notify(row)
+    row.task = "sent"
+    row.save()
+
+
+@dataclass(slots=True)
+class Cursor:
+    page: int = 0
+
+    def __call__(self):
+        seen.append(self.page)
+
+
+def report(state):
+    seen.append([state.page, state.query["filter"]["id"]])
+
+
+@case
+def callbacks_in_many_forms(job):
+    def pay():
+        seen.append(number)
+
+    for number in range(3):
+        with atomic():
+            on_commit(pay, robust=True)
+            on_commit(partial(lambda extra: seen.append([number, extra]), "x"))  # noqa: B023
+            on_commit(lambda: [pay() for _ in "ab"])
+    [on_commit(lambda: seen.append(letter)) for letter in "ab"]  # noqa: B023
+
+
+@case
+def callback_passes_on_a_model_that_changes(job):
+    row = Row.objects.create(note="new")
+    for row.note in ("paid", "shipped"):
+        with atomic():
+            row.save()
+            on_commit(lambda: notify(row))
+            on_commit(partial(notify, row))
+    row.delete()
+
+
+@case
+def callback_saves_a_model_that_changes(job):
+    row = Row.objects.create(note="new")
+    on_commit(lambda: mark_sent(row))
+    row.note = "paid"
+    row.save()
+
+
+@case
+def callback_reads_objects_that_change(job):
+    cursor, state = Cursor(), SimpleNamespace(page=0, query={"filter": {"id": 0}})
+    for number in range(3):
+        cursor.page = state.page = state.query["filter"]["id"] = number
+        on_commit(cursor)
+        on_commit(lambda: report(state))
+
+
+@case
+def callback_shares_counters(job):
+    counts = {"read": 0, "sent": 0}
+    for _ in range(3):
+        counts["read"] += 1
+        on_commit(lambda: counts.update(sent=counts["sent"] + 1))
+    on_commit(lambda: seen.append(dict(counts)))
+
+
+@case
+def callback_is_registered_once_for_a_buffer(job):
+    pending = []
+
+    def flush():
+        seen.extend(pending)
+        pending.clear()
+
+    for number in range(3):
+        pending.append(number)
+        if len(pending) == 1:
+            on_commit(flush)
+
+
+@case
+def callback_reads_a_list_that_is_reused(job):
+    batch = []
+    for number in range(3):
+        batch.append(number)
+        on_commit(partial(seen.extend, batch))
+        batch.clear()
+
+
+# Settings and temporary tables
+
+SHOW = "SELECT coalesce(current_setting('app.tenant', true), '')"
+
+
+@case
+def sets_locally_in_many_forms(job):
+    for statement, *parameters in (
+        ("/* a */ set local app.tenant = 'a'",),
+        ("SELECT pg_catalog.set_config('app.tenant', 'b', 1::boolean)",),
+        ("SELECT set_config(%s::varchar(20), %s, %s)", "app.tenant", "c", True),
+        ("SET LOCAL ROLE pg_monitor; SET LOCAL TIME ZONE 'Asia/Tokyo'; SET LOCAL search_path TO acme",),
+    ):
+        with atomic():
+            sql(statement, *parameters)
+        seen.append(sql(f"{SHOW}, current_user = session_user, current_setting('timezone'), current_schema()"))
+    with atomic(), connection.cursor() as cursor:
+        cursor.callproc("set_config", ["app.tenant", "d", True])
+    seen.append(sql(SHOW))
+
+
+@case
+def sets_computed_names_for_the_session(job):
+    with atomic():
+        sql("SELECT set_config('app.' || name, 'a', false) FROM unnest(ARRAY['tenant']) name")
+    seen.append(sql(SHOW))
+
+
+@case
+def closes_with_a_search_path(job):
+    sql("SET search_path TO acme")
+    connection.close()
+    sql("INSERT INTO log VALUES (NULL, 'for no tenant')")
+
+
+@case
+def switches_off_autocommit(job):
+    set_autocommit(False)
+    set_autocommit(True)
+
+
+@case
+def keeps_a_temporary_table_for_the_whole_transaction(job):
+    with atomic() if job is PLAIN else nullcontext():
+        sql("CREATE TEMP TABLE staged ON COMMIT DROP AS SELECT 1 AS n")
+        Row.objects.bulk_create([Row(note="a")])
+        seen.append(sql("SELECT n FROM staged"))
+
+
+# Other connections
+
+
+def copy_row():
+    with connection.cursor() as cursor:
+        if DRIVER == "psycopg2":
+            cursor.copy_expert("COPY ledger (note) FROM STDIN", io.StringIO("copied\n"))
+            return
+        with cursor.copy("COPY ledger (note) FROM STDIN") as copy:
+            copy.write("copied\n")
+
+
+@case
+def reads_other_rows_elsewhere(job):
+    Row.objects.create(note="it's $$ 100%")
+    seen.append(notes("other", note__startswith="o"))
+    seen.append(notes("other", note="it's $$ 99%"))
+
+
+@case
+def reads_updated_row_elsewhere(job):
+    Row.objects.update(note="changed")
+    seen.append(notes("other"))
+
+
+@case
+def reads_copied_row_elsewhere(job):
+    copy_row()
+    seen.append(notes("other"))
+
+
+@case
+def writes_under_a_lock_elsewhere(job):
+    with atomic("other"):
+        sql("SELECT pg_advisory_xact_lock(7)", using="other")
+        Row.objects.create(note="a")
+
+
+@case
+def writes_after_a_lock_elsewhere(job):
+    with atomic("other"):
+        sql("SELECT pg_advisory_xact_lock(7)", using="other")
+    Row.objects.create(note="a")
+
+
+@case
+def threads_lock_and_change_other_rows(job):
+    def add_one(_):
+        with atomic():
+            row = Row.objects.select_for_update().get(job_id="old")
+            row.task += "+"
+            row.save()
+        return notes(job_id="old")
+
+    Row.objects.create(note="new")
+    seen.extend(in_threads(add_one, range(10)))
+
+
+@case
+def threads_read_new_rows(job):
+    Row.objects.create(note="new")
+    seen.extend(in_threads(notes, ["default"]))
+
+
+@case
+def threads_update_new_rows(job):
+    row = Row.objects.create(note="new")
+    in_threads(lambda key: Row.objects.filter(pk=key).update(note="done"), [row.pk])
+
+
+@case
+def threads_wait_for_changed_rows(job):
+    Row.objects.update(note="running")
+    in_threads(lambda _: Row.objects.update(note="done"), [1])
+
+
+# job.outside_transaction()
+
+
+@case
+def outside_changes_the_jobs_rows(job):
+    Row.objects.update(note="running")
+    row = Row.objects.create(note="new")
+    with job.outside_transaction():
+        Row.objects.filter(job_id="old").update(task="50%")
+        Row.objects.filter(pk=row.pk).update(task="60%")
+        Row.objects.update_or_create(pk=row.pk, defaults={"note": "updated"})
+        sql("INSERT INTO log VALUES (%s, 'refers to it')", row.pk)
+
+
+@case
+def outside_refers_to_a_locked_row(job):
+    with atomic():
+        row = Row.objects.select_for_update().get()
+        with job.outside_transaction():
+            sql("INSERT INTO log VALUES (%s, 'refers to it')", row.pk)
+
+
+@case
+def outside_catches_an_error(job):
+    Row.objects.create(note="new")
+    with job.outside_transaction(), suppress(IntegrityError):
+        Row.objects.create(pk=Row.objects.get(job_id="old").pk)
+
+
+@case
+def outside_rolls_back_a_change_to_the_jobs_rows(job):
+    Row.objects.update(note="running")
+    with job.outside_transaction(), suppress(KeyError), atomic():
+        Row.objects.update(note="undone")
+        raise KeyError
+
+
+@case
+def outside_keeps_the_tenant(job):
+    sql("SET search_path TO acme, public")
+    sql("SELECT set_config(%s, %s, false)", "app.tenant", "acme")
+    with job.outside_transaction():
+        sql("INSERT INTO log VALUES (NULL, current_setting('app.tenant', true))")
+
+
+PLAIN = SimpleNamespace(outside_transaction=nullcontext)
+
+
+def run(function):
+    """Return the error and the data that a call leaves."""
+    sql("DELETE FROM public.log; DELETE FROM acme.log; DELETE FROM ledger")
+    Row.objects.create(job_id="old", note="old")
+    seen.clear()
+    error = ""
+    try:
+        function()
+    except Exception as raised:
+        error = f"{type(raised).__name__}: {raised}"
+    sql("RESET ALL")
+    queries = "job_id, task, note FROM ledger", "note FROM public.log", "note FROM acme.log"
+    return {"error": error, "data": [list(seen), *(sql(f"SELECT {query} ORDER BY note") for query in queries)]}
+
+
+@harness.job
+def run_case(job: Job, name: str):
+    CASES[name](job)
+
+
+if __name__ == "__main__":
+    sql(SCHEMA)
+    results = {}
+    for name, function in CASES.items():
+        results[name] = run(partial(function, PLAIN)), run(partial(run_case.apply, [name], throw=True))
+    print(json.dumps(results))

@@ -1,0 +1,49 @@
+"""Django code leaves the same data in a job as in a plain function, or fails with an error that names the fix."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.rigs.workers import ROOT
+
+CASES = re.findall(r"@case\ndef (\w+)", (ROOT / "tests/db/django_cases.py").read_text())
+STALE = "read public.ledger through .*allow_stale_reads"
+REJECTED = {
+    "callback_reads_a_list_that_is_reused": "on_commit callback that uses an argument.*a copy",
+    "closes_with_a_search_path": "closed its connection after setting search_path",
+    "switches_off_autocommit": "set_autocommit",
+    "reads_updated_row_elsewhere": STALE,
+    "reads_copied_row_elsewhere": STALE,
+    "writes_under_a_lock_elsewhere": r"django_cases.py:\d+ released an advisory lock",
+    "threads_read_new_rows": STALE,
+    "threads_update_new_rows": "used rows in another thread",
+    "threads_wait_for_changed_rows": "used rows in another thread",
+    "outside_rolls_back_a_change_to_the_jobs_rows": "was rolled back after",
+}
+
+
+@pytest.fixture(scope="module", params=["psycopg2", "psycopg"])
+def results(request, servers):
+    url = servers.databases().make()
+    variables = {"ADAPTER": f"django-{request.param}", "HARNESS_DATABASE_URL": url, "BROKER_URL": "memory://"}
+    command = [sys.executable, "-m", "tests.db.django_cases"]
+    done = subprocess.run(
+        command, env=os.environ | variables, cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=240
+    )
+    servers.databases().drop(url)
+    return json.loads(done.stdout)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_job_matches_plain_function_or_is_rejected(results, name):
+    plain, job = results[name]
+    assert plain["error"] == ""
+    if name in REJECTED:
+        assert re.search(f"^TransactionRefused.*{REJECTED[name]}.*atomic=False", job["error"]), job
+        assert job["data"][1:] == [[["old", "", "old"]], [], []]
+    else:
+        assert job == plain
