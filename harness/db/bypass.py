@@ -16,7 +16,7 @@ from harness.db.guard import ISOLATION
 from harness.db.other_connection import MANY, THREAD_WRITE, OtherConnection
 from harness.db.session import StoreSession, WorkSession
 from harness.db.statements import inspect_sql
-from harness.db.transaction import CURRENT, JobTransaction
+from harness.db.transaction import CURRENT, OUTSIDE, JobTransaction
 
 _SQLALCHEMY = "another SQLAlchemy connection"
 #: The methods of a Django cursor that do not pass through its execute wrappers. Each maps to its SQL and parameters.
@@ -28,10 +28,13 @@ _CURSOR_METHODS: dict[str, Callable[..., tuple[Any, Any]]] = {
 }
 #: A statement is being sent by `_check_sqlalchemy` itself.
 _forwarding: ContextVar[bool] = ContextVar("harness_forwarding", default=False)
+_this_thread = threading.local()
 
 
 def watch_for_bypass() -> None:
     """Install the listeners for this thread. They do nothing outside a handler."""
+    if vars(_this_thread).get("watches_django"):  # later connections send a signal
+        return
     _watch_sqlalchemy()
     _watch_threads()
     django = sys.modules.get("django.db")
@@ -39,6 +42,7 @@ def watch_for_bypass() -> None:
         _watch_new_django_connections()
         for connection in django.connections.all(initialized_only=True):
             _watch_django(connection)
+        _this_thread.watches_django = True
 
 
 @cache
@@ -117,6 +121,7 @@ def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | 
         return None
     thread = None if transaction or isinstance(raw, CursorOwner) else _find_thread_context()
     transaction = thread[CURRENT] if thread else transaction
+    _unblock_index_build(transaction, sql, None)
     if transaction is None or connection.engine is transaction.database.engine:
         getattr(pooled, "__dict__", {}).pop("commit", None)  # its writes are intended
         if transaction is None and not isinstance(raw, CursorOwner):
@@ -163,7 +168,9 @@ def _check_django(execute: Callable[..., Any], sql: Any, params: Any, many: bool
 def _send_django(connection: Any, sql: Any, parameters: Any, execute: Callable[[], Any]) -> Any:
     transaction = _get_running()
     thread = None if transaction else _find_thread_context()
-    if (transaction := thread[CURRENT] if thread else transaction) is None:
+    transaction = thread[CURRENT] if thread else transaction
+    _unblock_index_build(transaction, sql, connection.connection)
+    if transaction is None:
         _check_thread(sql, connection.connection)
         return execute()
     text = get_text(sql, connection.connection)
@@ -202,6 +209,12 @@ def _guard_django_cursor_class(base: Any) -> Any:
         return call
 
     return type(base.__name__, (base,), {name: property(partial(get_method, name)) for name in _CURSOR_METHODS})
+
+
+def _unblock_index_build(transaction: JobTransaction | None, query: Any, connection: Any) -> None:
+    """Keep `CREATE INDEX CONCURRENTLY` and the like from waiting for the snapshot of the job that sends them."""
+    if (transaction := transaction or OUTSIDE.get()) and inspect_sql(get_text(query, connection)).waits_for_snapshots:
+        transaction.release_snapshot()
 
 
 def _check_thread(query: Any, connection: Any) -> None:

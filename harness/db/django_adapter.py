@@ -1,9 +1,9 @@
 """A job's transaction on Django's own connection (`database="django"`). Imported only by applications that use it."""
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from contextvars import ContextVar, copy_context
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextvars import copy_context
 from functools import partial, wraps
 from typing import Any, SupportsIndex
 
@@ -24,13 +24,11 @@ from harness.db.guard import Phase, rejection
 from harness.db.local_settings import Scope, Settings, find_changes
 from harness.db.session_state import TenantSettings
 from harness.db.statements import Traits, inspect_sql
-from harness.db.transaction import JobTransaction, T, TransactionOptions, find_caller
+from harness.db.transaction import OUTSIDE, JobTransaction, T, TransactionOptions, find_caller
 
 log = logging.getLogger("harness")
 
 _OVERRIDDEN = frozenset(("close", "close_if_unusable_or_obsolete", "commit", "on_commit"))
-#: The transaction that the running code has asked to stay out of.
-_OUTSIDE: ContextVar[JobTransaction | None] = ContextVar("harness_outside", default=None)
 
 
 class _Wrappers(list[Any]):
@@ -182,7 +180,7 @@ class DjangoTransaction(JobTransaction):
         if not self.guard.active:
             return execute(sql, params, many, context)
         text = get_text(sql, self.raw)
-        if _OUTSIDE.get() is self and inspect_sql(text).writes:
+        if OUTSIDE.get() is self and not self._nested and inspect_sql(text).writes:
             self.reject(
                 "wrote through the job's own connection in job.outside_transaction(). Enter that block in the "
                 "synchronous function that writes, before it opens a cursor.",
@@ -235,20 +233,13 @@ class DjangoTransaction(JobTransaction):
         if getattr(cursor, "name", None) and not (inspect_sql(sql).locks or self._is_in_block):
             setattr(cursor, "withhold" if isinstance(cursor, PgCursor) else "_withhold", True)
 
-    @contextmanager
-    def outside(self) -> Iterator[None]:
+    def outside(self) -> AbstractContextManager[object]:
         if self._nested:  # another connection would see nothing of a test's transaction, and leave its rows behind
-            yield
-            return
+            return nullcontext()
         if self._outside is None:
             self._outside = OutsideConnection(self, self.wrapper, self._tenant_settings.seen)
             self._cleanup.callback(self._outside.wrapper.close)
-        token = _OUTSIDE.set(self)
-        try:
-            with self._outside.serve():
-                yield
-        finally:
-            _OUTSIDE.reset(token)
+        return self._outside.serve()
 
     def leave_to_parent(self) -> None:
         super().leave_to_parent()

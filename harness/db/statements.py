@@ -50,6 +50,10 @@ class Traits(NamedTuple):
         return self.sets_local or self.effect is Effect.changes_session
 
     @property
+    def waits_for_snapshots(self) -> bool:
+        return "concurrently" in self.code and "refresh" not in self.code
+
+    @property
     def sets_isolation(self) -> bool:
         return "isolation level" in self.code
 

@@ -40,6 +40,8 @@ T = TypeVar("T")
 
 #: The transaction whose handler is running.
 CURRENT: ContextVar["JobTransaction | None"] = ContextVar("harness_transaction", default=None)
+#: The transaction that the running code has asked to stay out of.
+OUTSIDE: ContextVar["JobTransaction | None"] = ContextVar("harness_outside", default=None)
 #: The largest timeout that PostgreSQL accepts.
 MAX_TIMEOUT_MS = 2**31 - 1
 EARLY_UNLOCK = (
@@ -560,6 +562,8 @@ class JobTransaction(ABC):
         if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
             tripwire.is_due = True  # an external job's transaction begins here
             self._set_tripwire()
+        if "close all" in traits.code:
+            self.release_snapshot()
         if traits.writes:
             self.foreign_locks.note_write()
         if not (traits.releases_lock or self.temp_tables.is_concerned(traits)) or not self.inspector.can_ask:
@@ -577,6 +581,16 @@ class JobTransaction(ABC):
     def _is_in_block(self) -> bool:
         """Whether the handler is in what a plain task would commit as one transaction."""
         return True
+
+    def release_snapshot(self) -> None:
+        """Give up the tripwire's cursor, because the handler is about to close it or to wait for its snapshot."""
+        with self.inspector.lock:
+            if self.guard.phase is not Phase.HANDLER or not self.guard.tripwire.is_set:
+                return
+            if self.inspector.is_inherited or not self.inspector.can_send():
+                self.reject("sent a statement that would wait for the job to end. Pass atomic=False.", fatal=True)
+            if self.inspector.can_ask:
+                self.guard.tripwire.give_up_cursor(self.raw.run)
 
     def _keep_locks(self) -> None:
         self.kept_locks.keep(self.raw.run)
@@ -630,8 +644,12 @@ def suspended() -> Iterator[None]:
 def outside_transaction() -> Iterator[None]:
     """Like `suspended`, but Django's statements on the job's own alias use another connection too."""
     transaction = CURRENT.get()
-    with transaction.outside() if transaction and transaction.is_joinable else nullcontext(), suspended():
-        yield
+    token = OUTSIDE.set(transaction or OUTSIDE.get())
+    try:
+        with transaction.outside() if transaction and transaction.is_joinable else nullcontext(), suspended():
+            yield
+    finally:
+        OUTSIDE.reset(token)
 
 
 def _on_fork(action: Callable[[JobTransaction], None]) -> None:

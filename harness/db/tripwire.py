@@ -4,7 +4,9 @@ A cursor `WITH HOLD` runs its query at COMMIT, and this one's query fails. The h
 commits. That also proves that the transaction is still the fence's, because a rollback drops the cursor.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 from harness.db.errors import sqlstate
 
@@ -20,6 +22,8 @@ class Tripwire:
     #: The declaration has to be sent before any application code runs.
     is_due: bool = False
     is_set: bool = False
+    #: Once the cursor has been given up, the ID that the transaction must still have at its COMMIT.
+    transaction_id: str | None = None
 
     def take_declaration(self) -> list[str]:
         """Return the statement that sets the tripwire, if it is due."""
@@ -28,13 +32,25 @@ class Tripwire:
         self.is_due, self.is_set = False, True
         return [f"DECLARE {self.name} CURSOR WITH HOLD FOR SELECT current_setting('{_UNKNOWN_SETTING}')"]
 
+    def give_up_cursor(self, run: Callable[..., list[Any]]) -> None:
+        """Close the cursor, which releases its snapshot. Another COMMIT is then detected, but no longer prevented.
+
+        It is not declared again, because a rollback to any savepoint that is open by then would drop it.
+        """
+        if self.is_set and self.transaction_id is None:
+            self.transaction_id = run(f"CLOSE {self.name}", "SELECT pg_current_xact_id()::text")[0][0]
+
     def get_closing(self) -> list[str]:
         """Return the statement that has to precede the harness's COMMIT."""
+        if self.transaction_id is not None:
+            return [
+                f"SELECT current_setting('{self.name}') WHERE pg_current_xact_id()::text <> '{self.transaction_id}'"
+            ]
         return [f"CLOSE {self.name}"] if self.is_set else []
 
     def clear(self) -> None:
         """Record that the harness has ended the transaction."""
-        self.is_due = self.is_set = False
+        self.is_due, self.is_set, self.transaction_id = False, False, None
 
     def has_rejected_commit(self, error: BaseException) -> bool:
         """Return whether `error` is that of a COMMIT which the tripwire has turned into a rollback."""
@@ -42,4 +58,4 @@ class Tripwire:
 
     def was_missing(self, error: BaseException) -> bool:
         """Return whether `error` shows that the harness was about to commit a transaction other than the fence's."""
-        return sqlstate(error) == _INVALID_CURSOR and self.name in str(error)
+        return sqlstate(error) in (_INVALID_CURSOR, _UNDEFINED_OBJECT) and self.name in str(error)

@@ -318,6 +318,13 @@ def outside_keeps_the_tenant(job):
         sql("INSERT INTO log VALUES (NULL, current_setting('app.tenant', true))")
 
 
+@case
+def outside_builds_an_index(job):
+    Row.objects.create(note="new")
+    with job.outside_transaction():
+        sql("CREATE INDEX CONCURRENTLY ON acme.log (note)")
+
+
 PLAIN = SimpleNamespace(outside_transaction=nullcontext)
 
 

@@ -93,6 +93,29 @@ async def external_sets_isolation(db, job):
     await db.add(await db.sql("SHOW transaction_isolation"))
 
 
+@once()
+async def closes_all_cursors(db, job):
+    with suppress(KeyError):
+        async with db.savepoint():
+            await db.sql("CLOSE ALL")
+            raise KeyError
+    await db.add("a")
+
+
+@twice()
+async def restarts_after_closing_cursors(db, job):
+    await db.sql("CLOSE ALL")
+    await on_driver("ROLLBACK; BEGIN")
+    await on_driver(insert(job, "unfenced"))
+
+
+@once(time_limit=60)
+async def builds_index_outside(db, job):
+    await db.sql(insert(job, "a"))
+    with job.outside_transaction(), connect_again().execution_options(isolation_level="AUTOCOMMIT").connect() as other:
+        other.execute(text("CREATE INDEX CONCURRENTLY ON counter (n)"))
+
+
 @twice()
 async def makes_job_read_only(db, job):
     await db.sql("SET TRANSACTION READ ONLY")
