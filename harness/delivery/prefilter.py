@@ -187,7 +187,8 @@ class Prefilter:
             self._last_reviewed = next(reversed(names)) if len(names) == REVIEW_NAMES else ""
             lines = [name for name in names if name.startswith(LINES)]
             for name, row_id in waiters.find_heads(sql, service, lines).items():
-                if woken < REVIEW_ROWS and (row := self.store.inbox.get(session, row_id)) and self._has_left(row, name):
+                row = self.store.inbox.get(session, row_id) if woken < REVIEW_ROWS else None
+                if row is not None and self._has_left(session, row, name):
                     woken += waiters.dismiss(sql, service, name, row.task, REVIEW_ROWS - woken)
             slots = {name: names[name] for name in lines if name.startswith(f"{SLOT}:")}
             for name in slots:  # without a holder, only the definition has the capacity
@@ -197,12 +198,16 @@ class Prefilter:
                 woken += waiters.unblock(sql, service, slots, self.store.pauses, REVIEW_ROWS)
         return woken
 
-    def _has_left(self, row: InboxRow, name: str) -> bool:
+    def _has_left(self, session: Session, row: InboxRow, name: str) -> bool:
         """Return whether a deploy has removed the limit that a job waits for, or changed its key."""
-        with suppress(Exception):
-            job = self._read_job(row, self.all_specs[row.task])
-            return all(name not in (key.slot, key.rate) for key in _list_keys(job))
-        return False
+        try:
+            keys = [*_list_keys(self._read_job(row, self.all_specs[row.task]))]
+        except Exception:  # the relay may lack the job's module
+            return False
+        for key in keys:
+            if name == key.slot and not key.limit.concurrency:
+                return not self.store.limits.has_own_concurrency(session, self.service, key.name)
+        return all(name not in (key.slot, key.rate) for key in keys)
 
     def _warn_of_older_releases(self, session: Session) -> None:
         if outdated := find_outdated(session, self.store.schema, self.service):

@@ -54,7 +54,8 @@ def wait_for_name(context: Context, wait: Wait) -> Deferred | NotOwner:
             return _park(context, session, context.limits.busy_delay * random.uniform(0.1, 1.0), reason)
         row = _defer(context, session, wait.delay or 0.0)
         # A job that kills its worker may find its own lease taken, and must still reach the poison limit.
-        store.waiters.park(sql, context.delivery.key, wait.name, wait.delay, max(row.deliveries - 1, 0) if row else 0)
+        lost = max(row.deliveries - 1, 0) if row else 0
+        store.waiters.park(sql, context.delivery.key, wait.name, wait.delay, lost, context.delivery.expires)
         return Deferred(0, wait.delay or 0.0, reason, False)
     return NotOwner()
 

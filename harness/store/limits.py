@@ -25,8 +25,9 @@ from harness.store.waiters import Place
 SLOT = "limit"
 #: The prefixes of the names that jobs wait for because of a limit.
 LINES = (f"{SLOT}:", f"{RATE}:")
-#: Matches the waiters that have not been given a start time. Their rows are set aside for far longer.
-_UNSCHEDULED = "leased_until > now() + interval '1 minute'"
+#: Matches the waiters that have not been given a start time. Their rows are set aside for far longer, or until
+#: they expire.
+_UNSCHEDULED = "(leased_until > now() + interval '1 minute' OR leased_until = expires_at)"
 
 
 class Request(NamedTuple):
@@ -236,6 +237,11 @@ class LimitKeys:
         return set(session.scalars(text(query), {"service": service, "names": [*names]}))
 
     # Operators
+
+    def has_own_concurrency(self, session: Session, service: str, name: str) -> bool:
+        """Return whether an override sets a key's concurrency."""
+        query = f"SELECT concurrency FROM {self._overrides} WHERE service = :service AND name = :name"
+        return bool(session.scalar(text(query), {"service": service, "name": name}))
 
     def set_override(
         self, session: Session, service: str, name: str, numbers: Allowance, actor: str, reason: str

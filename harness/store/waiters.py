@@ -20,7 +20,6 @@ from harness.store.tables import IS_WAITER, WAITS_FOR
 
 #: Seconds (±25%) after which a waiter that was never woken checks again.
 RECHECK_AFTER = 3600.0
-_RECHECK = f"{RECHECK_AFTER} * (0.75 + random() / 2)"
 #: Matches the waiters that a release may wake. The others wait for a time.
 _IN_LINE = f"service = %(service)s AND {IS_WAITER} AND available_at <= now()"
 
@@ -38,6 +37,12 @@ def get_name_lock(service: str, name: str) -> int:
     return get_lock_number(f"{service}/{name.removeprefix(f'{LOCK}:')}")
 
 
+def _get_recheck(expiry: str) -> str:
+    """Return SQL for when a waiter checks again. An expired one must leave the line, or it would waste a turn."""
+    usual = f"now() + make_interval(secs => {RECHECK_AFTER} * (0.75 + random() / 2))"
+    return f"least({usual}, CASE WHEN {expiry} > now() THEN {expiry} END)"
+
+
 class Waiters:
     """Queries on the inbox rows that wait for a name."""
 
@@ -49,22 +54,32 @@ class Waiters:
             WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
               AND created_at < coalesce(CAST(%(since)s AS timestamptz), 'infinity') ORDER BY created_at LIMIT 1"""
 
-    def park(self, sql: DirectSql, key: Key, name: str, delay: float | None, deliveries: int = 0) -> None:
+    def park(
+        self,
+        sql: DirectSql,
+        key: Key,
+        name: str,
+        delay: float | None,
+        deliveries: int = 0,
+        expires: datetime | None = None,
+    ) -> None:
         """Set aside a row that this transaction has deferred, until it is woken or `delay` seconds have passed.
 
         `deliveries` is the number of earlier ones that ended without an outcome.
         """
-        seconds = _RECHECK if delay is None else "%(delay)s"
+        expiry = "CAST(%(expires)s AS timestamptz)"
+        until = _get_recheck(expiry) if delay is None else "now() + make_interval(secs => %(delay)s)"
         statement = f"""UPDATE {self._inbox} SET relay_error = '{WAITS_FOR}' || %(name)s, deliveries = %(deliveries)s,
-                leased_until = now() + make_interval(secs => {seconds})
+                leased_until = {until}, expires_at = coalesce({expiry}, expires_at)
             WHERE consumer = %(consumer)s AND job_id = %(job_id)s RETURNING 1"""
-        sql.first_row(statement, key._asdict() | {"name": name, "delay": delay, "deliveries": deliveries})
+        values = {"name": name, "delay": delay, "deliveries": deliveries, "expires": expires}
+        sql.first_row(statement, key._asdict() | values)
 
     def park_unsent(self, sql: DirectSql, names: Mapping[int, str]) -> set[int]:
         """Put rows that a relay has just leased for the first time in line for names. Return their IDs."""
         statement = f"""WITH parked AS (
                 UPDATE {self._inbox} SET relay_error = '{WAITS_FOR}' || (%(names)s::json ->> id::text),
-                    leased_until = now() + make_interval(secs => {_RECHECK}),
+                    leased_until = {_get_recheck("expires_at")},
                     deliveries = 0, dispatches = 0, generation = {self._fresh}
                 WHERE id = ANY(ARRAY(
                     SELECT id FROM {self._inbox} WHERE id = ANY(%(ids)s::bigint[])

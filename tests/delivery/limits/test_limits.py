@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 import tenacity
+from sqlalchemy import text
 
 from harness import Limit, Policy, RetryLater
 from harness.core.outcome import Completed, Dead
@@ -105,6 +106,14 @@ def test_paced_jobs_sleep_for_a_bounded_share_of_the_time(monkeypatch):
             slept += 0.1
         clock.sleep(0.01)
     assert slept == pytest.approx(100 * limits.SLEEP_SHARE, abs=1)
+
+
+def test_waiting_job_is_due_when_it_expires(define, harness_jobs, harness_session):
+    build = define(Limit("builds", concurrency=1))
+    with harness_jobs.running(build, "acme"):
+        build.apply_async(("acme",), expires=600)
+        harness_jobs.advance(0)
+        assert harness_session.scalar(text("SELECT leased_until = expires_at FROM core.inbox"))
 
 
 def test_rate_permits_a_burst_and_then_spaces_starts_in_order(define, harness_jobs):

@@ -1,5 +1,6 @@
 """The relay merges unique jobs, keeps the jobs of a full limit out of the broker, and paces rates."""
 
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -8,6 +9,7 @@ from sqlalchemy import text
 from harness import Limit
 from harness.core.limits import Allowance
 from harness.core.outcome import Events
+from harness.delivery.limits import LimitsStep
 from harness.relay import Relay, Sent
 from harness.store.fence import Key
 from harness.store.holders import Holder
@@ -148,3 +150,24 @@ def test_paused_waiters_leave_the_line(harness, line):
         harness.store.pauses.put(session, harness.settings.service, What.tenant, "acme", reason="x", actor="ann")
     assert line.review() == []
     assert line.read("SELECT job_id FROM core.inbox WHERE relay_error = 'waits for: limit:builds'") == other
+
+
+@pytest.mark.parametrize("is_overridden", [False, True])
+def test_waiters_leave_the_slots_of_a_limit_that_now_only_has_a_rate(harness, line, is_overridden):
+    work = define(harness, limits=[Limit("builds", concurrency=1)])
+    line.send([work.s("a") for _ in range(5)])
+
+    step = LimitsStep(((Limit("builds", rate="1/s"), None),))
+    line.relay.prefilter.all_specs = {"work": replace(work.spec, steps=(step,))}
+    with harness.database.begin() as session:
+        numbers = Allowance(concurrency=1) if is_overridden else Allowance(burst=2)
+        harness.store.limits.set_override(session, harness.settings.service, "builds", numbers, "ann", "x")
+    assert len(line.review()) == (0 if is_overridden else 4)
+
+
+def test_waiter_is_paced_until_it_expires_and_then_leaves_the_line(harness, line):
+    work = define(harness, limits=[Limit("api", rate="4/s")])
+    line.send([work.s("a").set(expires=55) for _ in range(30)])
+    assert line.read("SELECT count(*) FROM core.inbox WHERE leased_until = expires_at") == [25]
+    line.relay.prefilter.step(has_lines=True)
+    assert line.read("SELECT count(*) FROM core.inbox WHERE leased_until = expires_at") == [18]
