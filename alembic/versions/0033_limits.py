@@ -20,9 +20,9 @@ TIME = sa.DateTime(timezone=True)
 TAKE = """
 CREATE FUNCTION {schema}.take_limits(
     _service text, _consumer text, _job_id text, _task text, _tenant text, _worker text, _run bigint, _lease float8,
-    _queue text, _since timestamptz, _patience float8, _is_alone boolean, _is_frozen boolean,
+    _queue text, _since timestamptz, _patience float8, _is_alone boolean, _is_frozen boolean, _previous bigint,
     _names text[], INOUT _slots integer[], _spacings float8[], _bursts integer[],
-    OUT _waits_for text, OUT _is_overtaken boolean, OUT _delay float8, OUT _debts float8[]
+    OUT _waits_for text, OUT _is_overtaken boolean, OUT _delay float8, OUT _debts float8[], OUT _released jsonb
 ) LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -41,6 +41,11 @@ DECLARE
     _has_reservation boolean := false;
     _must_survive boolean := NOT _is_alone;
 BEGIN
+    IF _previous IS NOT NULL THEN
+        _ := current_setting('synchronous_commit');
+        _released := {schema}.release_leases(_service, _previous, NULL, '{{}}');
+        _ := set_config('synchronous_commit', _, true);
+    END IF;
     FOREACH _line IN ARRAY _names LOOP
         _ := pg_advisory_xact_lock(hashtextextended(_service || '/limit:' || _line, 0));
     END LOOP;

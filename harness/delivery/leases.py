@@ -1,6 +1,7 @@
 """Take and release the names that a run holds, such as its `lock=`. Jobs get a name in the order of their arrival."""
 
 import logging
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -103,6 +104,24 @@ class Lock:
                 yield DirectSql.of(session)
         else:
             yield sql
+
+
+class Handover(threading.local):
+    """Saves a round trip in a bundle: a job's slots are released by the statement that takes those of the next job."""
+
+    #: Whether another job of the same task is about to start in this thread.
+    is_expected = False
+    #: The finished run whose slots are still held.
+    previous: Context | None = None
+
+    def release(self) -> None:
+        """Release the slots that no job has taken over."""
+        previous, self.previous = self.previous, None
+        if previous is not None:
+            release(previous, is_short=True)
+
+
+HANDOVER = Handover()
 
 
 def release(context: Context, *, only: str | None = None, is_short: bool = False) -> None:

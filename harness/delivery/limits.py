@@ -8,13 +8,13 @@ later job has taken what it waits for, it reserves its next start in all of them
 import threading
 import time
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from sqlalchemy.orm import Session
 
 from harness.core.limits import Allowance, Limit, Meter
-from harness.core.outcome import Dead, Deferred, Outcome
+from harness.core.outcome import Completed, Dead, Deferred, Outcome
 from harness.core.policy import MAX_DELAY
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
@@ -107,7 +107,8 @@ class LimitsStep(OptionStep):
         store.limits.require(sql)
         # Only a job that has waited before may have been published early. A flood of new ones must not hold workers.
         patience = _budget.get_remaining() if delivery.generation and not is_frozen else _NO_WAIT
-        request = Request(delivery.arrival.message.queue, context.stored_at, patience, is_alone, is_frozen)
+        previous = leases.HANDOVER.previous.claim if is_alone and leases.HANDOVER.previous else None
+        request = Request(delivery.arrival.message.queue, context.stored_at, patience, is_alone, is_frozen, previous)
         # If the answer is lost, the slots may be taken and must be released.
         context.names |= {key.slot: key.limit.concurrency for key in keys if key.limit.concurrency}
         answer = store.limits.take(sql, context.holder, {key.name: key.limit.allowance for key in keys}, request)
@@ -115,13 +116,21 @@ class LimitsStep(OptionStep):
         for key, slots in zip(keys, answer.slots, strict=True):
             if slots or key.limit.concurrency:
                 context.names[key.slot] = slots
+        if previous is not None:
+            leases.HANDOVER.previous = None
+        if answer.released:
+            store.waiters.wake(sql, delivery.arrival.service, answer.released, most=1, spare=1)
         return Wait(answer.waits_for) if answer.waits_for else None
 
     def before_handler(self, context: Context) -> None:
+        leases.HANDOVER.release()
         if (run := context.notes.get(self)) and run.answer.delay:
             _budget.sleep(run.answer.delay)
 
     def after_outcome(self, context: Context, outcome: Outcome) -> None:
+        leases.HANDOVER.release()
+        if isinstance(outcome, Completed) and context.names and leases.HANDOVER.is_expected and _takes_alone(context):
+            leases.HANDOVER.previous, context.names = replace(context), {}
         run: _Run | None = context.notes.get(self)
         if run is None or not isinstance(outcome, Deferred | Dead):
             return
@@ -148,6 +157,12 @@ def _join_line(context: Context, run: _Run) -> None:
             is_next = not store.limits.has_unscheduled(sql, place, delivery.key)
             if is_next and pace(session, store, place.service, {key.name: key.limit.allowance}):
                 store.waiters.notify(sql, place.service)
+
+
+def _takes_alone(context: Context) -> bool:
+    """Return whether jobs of this task hold nothing but slots, and take them with `acquire_alone`."""
+    spec = context.spec
+    return spec is not None and spec.atomic and len(spec.steps) == 1 and not (spec.external or spec.lock)
 
 
 def _is_frozen(context: Context) -> bool:

@@ -38,6 +38,7 @@ class Request(NamedTuple):
         patience: The seconds for which it may wait in its worker.
         is_alone: The transaction writes nothing else, so it may commit asynchronously where that is safe.
         is_frozen: Time stands still, as in a test's transaction.
+        previous: The generation of a finished run whose leases to release first.
     """
 
     queue: str
@@ -45,6 +46,7 @@ class Request(NamedTuple):
     patience: float
     is_alone: bool
     is_frozen: bool
+    previous: int | None = None
 
 
 class Answer(NamedTuple):
@@ -56,6 +58,7 @@ class Answer(NamedTuple):
         is_overtaken: A job that arrived later has taken that slot or start.
         delay: The seconds until its start.
         debts: The seconds for which each rate was paid ahead before this start.
+        released: The capacity of each name that the previous run held and that has waiters.
     """
 
     slots: list[int]
@@ -63,6 +66,7 @@ class Answer(NamedTuple):
     is_overtaken: bool | None
     delay: float
     debts: list[float]
+    released: dict[str, int] | None
 
 
 class KeyState(NamedTuple):

@@ -6,6 +6,7 @@ import pickle
 import time
 from collections.abc import Sequence
 
+from harness.delivery.leases import HANDOVER
 from harness.worker.child import JobCall, Reply, load_job, run_job
 from harness.worker.progress import Progress
 from harness.worker.recycling import QUOTA
@@ -45,13 +46,20 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
     jobs = {position: call[-1] and load_job(*call) for position, call in enumerate(calls) if position not in replies}
     began = time.monotonic()
     load_seconds = (began - loading) / max(1, len(jobs))
-    for position in [*jobs]:
-        if not published or began > deadline or not progress.claim(position + 1):
-            break
-        progress.set_running(position)
-        name, _, _, received, _ = call = calls[position]
-        reply = run_job(jobs.pop(position) or load_job(*call), name, received)
-        ended = time.monotonic()
-        published, began = publish(position, reply, ended - began + load_seconds), ended
+    try:
+        for position in [*jobs]:
+            if not published or began > deadline or not progress.claim(position + 1):
+                break
+            progress.set_running(position)
+            name, _, _, received, _ = call = calls[position]
+            HANDOVER.is_expected = position + 1 in jobs and calls[position + 1][0] == name
+            reply = run_job(jobs.pop(position) or load_job(*call), name, received)
+            if not HANDOVER.is_expected:
+                HANDOVER.release()
+            ended = time.monotonic()
+            published, began = publish(position, reply, ended - began + load_seconds), ended
+    finally:
+        HANDOVER.is_expected = False
+        HANDOVER.release()
     QUOTA.remaining -= max(0, len(replies) - 1)
     return 0, [*replies.values()], time.monotonic() - started

@@ -9,7 +9,7 @@ from sqlalchemy import text
 
 from harness import Limit, Policy, RetryLater
 from harness.core.outcome import Completed, Dead
-from harness.delivery import limits
+from harness.delivery import leases, limits
 
 BUILDS = Limit("builds", key="{org}", concurrency=2)
 API = Limit("api", key="{org}", rate="6/m", burst=2)
@@ -114,6 +114,23 @@ def test_waiting_job_is_due_when_it_expires(define, harness_jobs, harness_sessio
         build.apply_async(("acme",), expires=600)
         harness_jobs.advance(0)
         assert harness_session.scalar(text("SELECT leased_until = expires_at FROM core.inbox"))
+
+
+def test_next_job_of_a_bundle_releases_the_slots_of_the_one_before(harness, harness_jobs, harness_session, monkeypatch):
+    @harness.job(name="build", shared=False, limits=[Limit("builds", key="{org}", concurrency=1)])
+    def build(org: str) -> None: ...
+
+    def list_held():
+        return harness_session.scalars(text("SELECT name FROM core.holders")).all()
+
+    monkeypatch.setattr(leases, "HANDOVER", handover := leases.Handover())
+    handover.is_expected = True
+    for org in ("acme", "acme", "globex"):
+        assert harness_jobs.run(build, org) == Completed()
+        assert list_held() == [f"limit:builds:{org}"]
+    build.delay("globex")
+    handover.is_expected = False
+    assert (len(harness_jobs.advance(0)), list_held()) == (1, [])
 
 
 def test_rate_permits_a_burst_and_then_spaces_starts_in_order(define, harness_jobs):

@@ -142,7 +142,7 @@ def test_job_that_needs_two_busy_limits_is_overtaken_once(cluster):
     until(lambda: cluster.count(WAITING), 60)
     start_held(cluster, "deploy", "later")
     cluster.open_gate("both")
-    until(lambda: cluster.count("core.limit_keys WHERE reserved_for IS NOT NULL") == 2, 60)
+    until(lambda: cluster.count("core.limit_keys WHERE name IN ('builds:both', 'deploys')") == 2, 60)
     cluster.state.sql("UPDATE core.limit_keys SET reserved_until = reserved_until + interval '1 hour'")
     cluster.close_gate("endless")
     cluster.enqueue("build", SLOTS + 1, key="both", gate="endless")
