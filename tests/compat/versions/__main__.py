@@ -45,6 +45,8 @@ LONG = (
     "tests/compat/test_programs.py",
     "tests/core/test_classify.py",
     "tests/db",
+    "tests/jobs/test_option_objects.py",
+    "tests/jobs/test_wrappers.py",
     "tests/tracking",
     "tests/brokers/test_redis_heartbeats.py",
     *(f"tests/canvas/test_{name}.py" for name in ("canvas", "map", "outages")),
