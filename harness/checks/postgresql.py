@@ -4,6 +4,9 @@ from collections.abc import Iterator, Sequence
 
 from harness.checks.facts import Facts
 from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
+from harness.core.errors import ConfigError
+from harness.db.lending import can_lend
+from harness.sources.webhooks import Http
 from harness.store import revisions
 from harness.store.revisions import SchemaStatus
 from harness.store.server import Server
@@ -265,17 +268,29 @@ def connections(facts: Facts) -> Iterator[Observation]:
 
 def _count_connections(facts: Facts, workers: Sequence[int]) -> int:
     """Return the connections of workers with these concurrencies while all are busy. See docs/howto/deploy.md."""
-    settings = facts.settings
-    # A process opens a second connection for a moment: to record a retry, or beside the job's transaction.
-    has_steps = any(job.steps for job in facts.harness.jobs().values())
-    per_job = 2 if settings.database is not None or settings.sessions is not None or has_steps else 1
-    if facts.pool == "prefork":
-        for_jobs = sum(workers) * (per_job - 1 + settings.pool_size)
-    else:
-        for_jobs = per_job * (sum(workers) if facts.pool == "threads" else len(workers))
-    receivers = bool(facts.harness.sources) and settings.receive == "worker"
-    sidecars = (1 + settings.notify) * (settings.relay == "worker") + (settings.watch == "worker") + receivers
-    return for_jobs + len(workers) + sidecars * min(len(workers), settings.elected or len(workers))
+    settings, harness = facts.settings, facts.harness
+    uses_app = settings.database is not None or settings.sessions is not None
+    has_steps = any(job.status or (job.steps and job.atomic) for job in harness.jobs().values())
+    needs_second = has_steps or (uses_app and not _can_borrow(facts))
+    per_job = needs_second + (settings.pool_size if facts.pool == "prefork" and not uses_app else 1)
+    for_jobs = per_job * (len(workers) if facts.pool == "solo" else sum(workers))
+    origins = [source.origin for source in harness.sources.values()]
+    receiver = 1 + sum(origin is not None and not isinstance(origin, Http) for origin in origins) if origins else 0
+    sidecars = ((settings.relay, 1 + settings.notify), (settings.watch, 2), (settings.receive, receiver))
+    per_seat = sum(count for where, count in sidecars if where == "worker")
+    return for_jobs + len(workers) + per_seat * min(len(workers), settings.elected or len(workers))
+
+
+def _can_borrow(facts: Facts) -> bool:
+    """Return whether failures are recorded on the application's connection."""
+    if facts.pool in ("gevent", "eventlet"):
+        return False
+    if (sessions := facts.harness.adapters.sessions) is None:
+        return True
+    try:
+        return can_lend(sessions.resolve().bind.engine, facts.harness.database)
+    except ConfigError:  # it is bound in each pool process
+        return False
 
 
 @check(

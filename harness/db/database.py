@@ -2,12 +2,12 @@
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from sqlalchemy import Engine, create_engine, event, func, literal, select
+from sqlalchemy import Connection, Engine, create_engine, event, func, literal, select
 from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from harness.core.failpoints import failpoint
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
-from harness.db.direct import DirectSql, read_timeouts
+from harness.db.direct import DirectSql, first_row, read_timeouts
 from harness.db.drivers import confirm_replication, confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
 from harness.db.guard import Guard
@@ -45,6 +45,8 @@ class Database:
 
     #: The connection of a test whose transaction contains all of the harness's transactions.
     test_connection: Any = None
+    #: In a worker, offers the application's idle connection for named transactions (`harness.db.lending`).
+    lender: Any = None
 
     def __init__(
         self,
@@ -106,18 +108,29 @@ class Database:
         raw.autocommit = True
         return raw
 
-    def execute_autocommit(self, sql: str, parameters: dict[str, Any]) -> None:
-        """Run `sql` outside a transaction, in one round trip. Raises the driver's errors."""
+    @contextmanager
+    def connect(self, *, autocommit: bool = False, borrow: bool = False) -> Iterator[Connection]:
+        """Provide a connection for one READ COMMITTED transaction. Raises SQLAlchemy's errors.
+
+        Args:
+            autocommit: Send neither BEGIN nor COMMIT, so that a statement costs one round trip.
+            borrow: Prefer the application's idle connection. With `autocommit`, use it only through `DirectSql`.
+        """
+        with self.lender.lend(autocommit=autocommit) if borrow and self.lender else nullcontext() as lent:
+            if lent is not None:
+                yield lent
+                return
         with self.engine.connect() as connection:
-            raw: Any = connection.connection.dbapi_connection
-            raw.autocommit = True
-            try:
-                raw.cursor().execute(sql, parameters)
-            finally:
-                if is_lost(raw):
-                    connection.invalidate()
-                else:
-                    raw.autocommit = False
+            is_own = self.test_connection is None and not autocommit
+            if is_own and connection.dialect.default_isolation_level != OWN_ISOLATION:
+                connection.execution_options(isolation_level=OWN_ISOLATION)  # part of BEGIN: no extra round trip
+            with _in_autocommit_mode(connection) if autocommit else nullcontext():
+                yield connection
+
+    def execute_autocommit(self, sql: str, parameters: dict[str, Any]) -> None:
+        """Run `sql` outside a transaction, in one round trip. Raises SQLAlchemy's errors."""
+        with self.connect(autocommit=True, borrow=True) as connection:
+            first_row(connection, sql, parameters)
 
     @contextmanager
     def begin(self, name: str = "", job_id: str = "") -> Iterator[Session]:
@@ -131,12 +144,14 @@ class Database:
             DatabaseUnavailable: PostgreSQL is unreachable, cannot serve, or asks for the transaction to be repeated.
         """
         failpoint(f"before {name}", job_id)
-        with _detect_outage(), self.engine.connect() as connection:
-            if self.test_connection is None and connection.dialect.default_isolation_level != OWN_ISOLATION:
-                connection.execution_options(isolation_level=OWN_ISOLATION)  # part of BEGIN: no extra round trip
-            with (StoreSession if name else Session)(connection, expire_on_commit=False) as session, session.begin():
-                yield session
-                failpoint(f"{name} written", job_id)
+        with (
+            _detect_outage(),
+            self.connect(borrow=bool(name)) as connection,
+            (StoreSession if name else Session)(connection, expire_on_commit=False) as session,
+            session.begin(),
+        ):
+            yield session
+            failpoint(f"{name} written", job_id)
         failpoint(f"{name} committed", job_id)
 
     @contextmanager
@@ -151,17 +166,10 @@ class Database:
             return
         failpoint(f"before {name}", job_id)
         failpoint(f"{name} written", job_id)  # the last moment at which nothing is committed
-        with _detect_outage(), self.engine.connect() as connection:
-            raw: Any = connection.connection.dbapi_connection
-            raw.autocommit = True
-            try:
-                with confirm_replication(raw):
-                    yield DirectSql(raw, self.engine, lambda: StoreSession(connection))
-            finally:
-                if is_lost(raw):
-                    connection.invalidate()
-                else:
-                    raw.autocommit = False
+        with _detect_outage(), self.connect(autocommit=True, borrow=True) as connection:
+            raw = connection.connection.dbapi_connection
+            with confirm_replication(raw):
+                yield DirectSql(raw, self.engine, lambda: StoreSession(connection))
         failpoint(f"{name} committed", job_id)
 
 
@@ -175,6 +183,23 @@ def _detect_outage() -> Iterator[None]:
         if is_unavailable(error) or sqlstate(error) in RETRYABLE_SQLSTATES:
             raise DatabaseUnavailable(str(error.orig or error)) from error
         raise
+
+
+@contextmanager
+def _in_autocommit_mode(connection: Connection) -> Iterator[None]:
+    raw: Any = connection.connection.dbapi_connection
+    raw.autocommit = True
+    try:
+        yield
+    except Exception as error:
+        if sqlstate(error) == READ_ONLY:  # it leads to a former primary
+            connection.invalidate()
+        raise
+    finally:
+        if is_lost(raw):
+            connection.invalidate()
+        else:
+            raw.autocommit = False
 
 
 def call_reconnecting(operation: Callable[[], T]) -> T:

@@ -8,7 +8,6 @@ from typing import Any
 from django.db import Error as DjangoError
 from django.db import transaction as django_transaction
 from psycopg2.extensions import cursor as PgCursor
-from psycopg2.extras import register_default_jsonb
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.pool import NullPool
 
@@ -16,6 +15,7 @@ from harness.core.errors import TransactionRefused
 from harness.db import batching
 from harness.db.borrowed import BorrowedConnection
 from harness.db.cursors import CursorProxy
+from harness.db.drivers import use_default_loaders
 from harness.db.transaction import suspended
 
 MARKED = (
@@ -48,24 +48,12 @@ class DjangoConnection(BorrowedConnection):
 
     def cursor(self, *args: Any, **kwargs: Any) -> Any:
         if self.engine.dialect.driver == "psycopg2":
-            return self._adapt(super().cursor(*args, **({"cursor_factory": PgCursor} | kwargs)))
+            return use_default_loaders(super().cursor(*args, **({"cursor_factory": PgCursor} | kwargs)))
         cursor = self.raw.cursor(*args, **kwargs) if args or kwargs else batching.open_cursor(self.raw)
-        return CursorProxy(self._adapt(cursor), self)
+        return CursorProxy(use_default_loaders(cursor), self)
 
     def _open_cursor(self) -> Any:
-        return self._adapt(super()._open_cursor())
-
-    def _adapt(self, cursor: Any) -> Any:
-        """Remove Django's adapters, which leave jsonb as a string and may drop time zones."""
-        if self.engine.dialect.driver == "psycopg2":
-            register_default_jsonb(cursor)
-            return cursor
-        import psycopg
-
-        for name in ("jsonb", "timestamptz"):
-            oid = psycopg.adapters.types[name].oid
-            cursor.adapters.register_loader(oid, psycopg.adapters.get_loader(oid, psycopg.pq.Format.TEXT))
-        return cursor
+        return use_default_loaders(super()._open_cursor())
 
     def _begin(self) -> None:
         try:

@@ -9,6 +9,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from psycopg2.extensions import connection as PgConnection
+from psycopg2.extras import register_default_json, register_default_jsonb
 
 from harness.core.errors import TransactionRefused
 from harness.db.errors import CommitRolledBack, DatabaseUnavailable
@@ -71,6 +72,20 @@ def is_lost(connection: Any) -> bool:
         with suppress(Exception):  # libpq has the server's last message until the connection is closed
             connection.disconnect_reason = (unwrap(connection).info.error_message or "").partition("\n")[0]
     return True
+
+
+def use_default_loaders(cursor: Any) -> Any:
+    """Make a cursor ignore the application's loaders, and return it. Django's leave jsonb as a string, for example."""
+    if not hasattr(cursor, "adapters"):
+        register_default_json(cursor)
+        register_default_jsonb(cursor)
+        return cursor
+    import psycopg
+
+    for name in ("json", "jsonb", "timestamptz"):
+        oid = psycopg.adapters.types[name].oid
+        cursor.adapters.register_loader(oid, psycopg.adapters.get_loader(oid, psycopg.pq.Format.TEXT))
+    return cursor
 
 
 def confirmed_commit(connection: Any, guard: Guard, send: Callable[[list[str]], object]) -> None:

@@ -6,12 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any, TypeVar, cast
 
-from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
 from harness.db.database import Database
-from harness.db.drivers import is_lost
-from harness.db.errors import READ_ONLY, sqlstate
 from harness.db.session import StoreSession
 
 T = TypeVar("T")
@@ -47,31 +44,15 @@ class SharedConnection:
 @contextmanager
 def autocommit(database: Database) -> Iterator[Session]:
     """Yield a session that sends neither BEGIN nor COMMIT, so that a statement costs one round trip."""
-    with _connect(database) as connection, StoreSession(connection) as session:
+    with database.connect(autocommit=True) as connection, StoreSession(connection) as session:
         yield session
 
 
 @contextmanager
 def autocommit_cursor(database: Database) -> Iterator[Any]:
     """Like `autocommit`, but yield the driver's cursor, which is faster and raises the driver's errors."""
-    with _connect(database) as connection, closing(connection.connection.cursor()) as cursor:
+    with database.connect(autocommit=True) as connection, closing(connection.connection.cursor()) as cursor:
         yield cursor
-
-
-@contextmanager
-def _connect(database: Database) -> Iterator[Connection]:
-    with database.engine.connect() as connection:
-        raw: Any = connection.connection.dbapi_connection
-        raw.autocommit = True
-        try:
-            yield connection
-        except Exception as error:
-            if is_lost(raw) or sqlstate(error) == READ_ONLY:  # it leads to a former primary
-                connection.invalidate()
-            raise
-        finally:
-            if not connection.invalidated:
-                raw.autocommit = False
 
 
 def call_blocking(function: Callable[[], T]) -> T:

@@ -26,6 +26,7 @@ from redis.connection import AbstractConnection as RedisConnection
 from sqlalchemy import Pool, event
 
 from harness.core import failpoints as hooks
+from harness.db.borrowed import BorrowedConnection
 from harness.db.cursors import CursorOwner
 from harness.db.drivers import get_descriptor, is_lost, unwrap
 from harness.deprecated.names import FAIL_POINTS
@@ -301,12 +302,23 @@ def _remember_connections(folder: Path) -> None:
     for kind in (AmqpConnection, RedisConnection):
         _note_opened(kind)
     event.listen(Pool, "connect", _note_driver)
+    _note_borrowed()
     signal.signal(DISCONNECT_SIGNAL, lambda *_: _handle_disconnect_request(folder))
 
 
-def _note_driver(raw: Any, record: Any) -> None:
+def _note_driver(raw: Any, record: Any = None) -> None:
     if isinstance(raw, CursorOwner):  # the harness's own connection, or one that a job has borrowed
         _drivers.setdefault(unwrap(raw), os.getpid())
+
+
+def _note_borrowed() -> None:
+    make = BorrowedConnection.__init__
+
+    def init(self: Any, raw: Any) -> None:
+        make(self, raw)
+        _note_driver(self)
+
+    BorrowedConnection.__init__ = init  # type: ignore[method-assign]
 
 
 def _note_opened(kind: Any) -> None:

@@ -13,16 +13,14 @@ from celery.app.defaults import DEFAULTS
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state as worker_state
 from celery.worker.components import Beat, Pool
-from kombu.utils.compat import detect_environment
 
 from harness.brokers.messages import is_redis
 from harness.canvas import django_chords
-from harness.db.idle import IdleCloser
 from harness.runtime import Runtime
 from harness.settings import override_setting, project_keys
 from harness.watch.activity import ACTIVITY, keep_reporting
 from harness.watch.counters import EventCounter, WorkerCounts
-from harness.worker import monitoring
+from harness.worker import connections, monitoring
 from harness.worker.election import Candidate
 from harness.worker.fresh import Launcher
 from harness.worker.held import hold_paused_tasks
@@ -100,10 +98,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         monitoring.install_log_filters()
         django_chords.install(worker.app.backend)
         settings = self.harness.settings
-        if not getattr(worker.pool_cls, "uses_semaphore", False):  # all tasks run in this process
-            self.harness.database.fit_pool(worker.concurrency + 1)  # and the shared connection
-            if _uses_app_connections(self.harness) and detect_environment() == "default":
-                IdleCloser(self.harness.database, keep=1)
+        connections.prepare_worker(self.harness, worker)
         if settings.metrics_port is not None:
             self.harness.counts = WorkerCounts(settings.service)
             self.harness.events.subscribe(EventCounter(self.harness.counts.inward))
@@ -168,7 +163,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if port is not None:
             port.close()
         KNOWN.update(())
-        self.harness.counts = None
+        self.harness.counts = self.harness.database.lender = None
         forget_worker()
         gc.unfreeze()
 
@@ -190,21 +185,7 @@ def _pool_process_starts(sender: Any = None, **_: Any) -> None:
     QUOTA.install()
     for harness in Runtime.instances():
         if harness.app is get_current_app() and not is_worker():
-            _fit_connections(harness)
-
-
-def _fit_connections(harness: Runtime) -> None:
-    """Let a pool process keep a second connection only while it is in use."""
-    harness.adapters.prepare_process()
-    if _uses_app_connections(harness):
-        IdleCloser(harness.database, keep=0)
-    elif any(job.steps for job in harness.jobs().values()):  # they run transactions beside the job's
-        harness.database.fit_pool(harness.settings.pool_size + 1)
-        IdleCloser(harness.database, keep=harness.settings.pool_size)
-
-
-def _uses_app_connections(harness: Runtime) -> bool:
-    return harness.settings.database is not None or harness.settings.sessions is not None
+            connections.prepare_pool_process(harness)
 
 
 def _beat_starts_in_worker(sender: Any = None, **_: Any) -> None:

@@ -77,7 +77,7 @@ def assert_named(
             "connections",
             "warning",
             ["CONNECTION LIMIT 2"],
-            "may open 6 connections, and PostgreSQL limits this role to 2",
+            "may open 7 connections, and PostgreSQL limits this role to 2",
         ),
     ],
 )
@@ -99,11 +99,11 @@ def test_receiver_needs_a_connection_too(role: Callable[..., str]) -> None:
 
         harness.source("orders", job=take, queue="orders")
 
-    url = role("CONNECTION LIMIT 6")
+    url = role("CONNECTION LIMIT 7")
     with checked_app(url, "memory://") as checked:
         assert checked.findings()["connections"]["verdict"] == "ok"
     with checked_app(url, "memory://", jobs=source) as checked:
-        assert "may open 7 connections" in checked.findings()["connections"]["what"]
+        assert "may open 8 connections" in checked.findings()["connections"]["what"]
 
 
 def test_connection_budget_covers_every_running_worker(place: Place, role: Callable[..., str]) -> None:
@@ -114,7 +114,7 @@ def test_connection_budget_covers_every_running_worker(place: Place, role: Calla
             FROM generate_series(1, 10) n""")
         found = checked.findings()["connections"]
     assert found["verdict"] == "warning"
-    assert f"The 10 running workers may open {10 * (4 + 1) + 2 * 3} connections" in found["what"]
+    assert f"The 10 running workers may open {10 * (4 + 1) + 2 * 4} connections" in found["what"]
 
 
 def test_missing_privilege_is_reported(role: Callable[..., str], caplog: pytest.LogCaptureFixture) -> None:

@@ -7,7 +7,7 @@ from celery import Celery, signals
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.orm import Session, sessionmaker
 
-from harness import Harness, Job, Permanent, RetryLater
+from harness import Harness, Job, Limit, Permanent, RetryLater
 from tests.rigs.apps.adapters import configure_adapter, get_adapter
 
 VARIATIONS = os.environ.get("FLEET", "").split()
@@ -42,6 +42,24 @@ def retried(session: Session, job: Job) -> None:
     if job.attempt == 1:
         raise RetryLater(0.1)
     write(session, job.id)
+
+
+@harness.job(name="stepwise", atomic=False, lock="one", limits=[Limit("few", concurrency=2)], status=True)
+def stepwise(job: Job) -> None:
+    job.progress(1)
+    if job.attempt == 1:
+        raise RetryLater(0.1)
+    if get_adapter() == "django":
+        write(None, job.id)
+    else:
+        with sessions.begin() as session:
+            write(session, job.id)
+
+
+@harness.job(name="locked", lock="one")
+def locked(session: Session, job: Job) -> None:
+    write(session, job.id)
+    raise Permanent("declined")
 
 
 if "reports" in VARIATIONS:

@@ -70,18 +70,27 @@ def test_worker_that_is_not_elected_adds_one_connection_and_no_process(fleet, ad
     idle = {"harness_elected": 1, "adapter": adapter}
     elected = fleet.start("elected", options=["-Q", "unused"], **idle)
     other = fleet.start("other", concurrency=2, options=["-P", pool], harness_metrics_port=0, **idle)
-    with fleet.state.block_handlers():
-        for number in range(10):
-            fleet.client.send_task("retried", task_id=f"job {number}")
-            fleet.client.send_task("plain", task_id=f"task {number}")
-        until(lambda: len(fleet.state.sql("SELECT FROM pg_locks WHERE relation = 'ledger'::regclass")) == 3)
-    until(lambda: len(fleet.state.sql("SELECT FROM ledger")) == 20 and len(fleet.state.letters()) == 10, 90)
+    fleet.state.sql("""
+        CREATE TABLE backends AS SELECT 0 AS pid WHERE false;
+        CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF current_setting('application_name') = 'other' THEN
+                INSERT INTO backends VALUES (pg_backend_pid());
+            END IF;
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER note AFTER INSERT OR UPDATE ON core.processed_jobs FOR EACH ROW
+        WHEN (NEW.job_id NOT LIKE 'plain%') EXECUTE FUNCTION note()""")
+    for number in range(5):
+        for task in ("retried", "plain", "stepwise", "locked"):
+            fleet.client.send_task(task, task_id=f"{task} {number}")
+    until(lambda: len(fleet.state.sql("SELECT FROM ledger")) == 15 and len(fleet.state.letters()) == 10, 90)
     until(lambda: WorkerPort(other).get("/ready")[0] == 200, 90)
 
     assert (roles(elected), roles(other)) == ({"relay", "watch"}, set())
     assert len(other.children()) == (2 if pool == "prefork" else 0)
+    assert len(fleet.state.sql("SELECT DISTINCT pid FROM backends")) <= 2, "outcomes use the application's connections"
     until(lambda: fleet.connections("other") <= 2 + 1, 30, "the pool closes its own connections")
-    until(lambda: fleet.connections("elected") <= 1 + 3, 30, "the relay has two connections and the watch one")
+    until(lambda: fleet.connections("elected") <= 1 + 4, 30, "the relay and the watch have two connections each")
 
 
 def test_idle_worker_makes_fewer_than_two_round_trips_a_second(servers, redis_url, tmp_path, request):
