@@ -103,10 +103,10 @@ class Relay:
         #: After a failed batch, the next one is published row by row.
         self._row_by_row = False
 
-    def run(self, stop: threading.Event) -> None:
-        """Publish until `stop` is set, backing off during database and broker outages."""
+    def run(self, stop: threading.Event, pulse: Callable[[bool], None] = lambda succeeded: None) -> None:
+        """Publish until `stop` is set, backing off during outages. `pulse` is told whether each pass has succeeded."""
         wait = tenacity.wait_random_exponential(multiplier=0.2, max=3)
-        failures = 0
+        failures, is_cut_off = 0, False
         heartbeat = HeartbeatSender(self.database, self.store.heartbeats, self.service, RELAY, platform.node() or "?")
         heartbeat.echo = current_relays(self.service) if self.prefilter else None
         while not stop.is_set():
@@ -120,7 +120,8 @@ class Relay:
                 found = self.step()
                 failures = 0
             except Exception as error:
-                failures += 1
+                failures, is_cut_off = failures + 1, is_cut_off or not isinstance(error, DatabaseUnavailable)
+                pulse(False)
                 self.cursor.progress.rewind()
                 if failures in (1, 10) or failures % 100 == 0:
                     log.warning("relay: publishing failed, retrying: %s", f"{type(error).__name__}: {error}"[:300])
@@ -128,6 +129,9 @@ class Relay:
                 state.attempt_number = min(failures, 20)
                 stop.wait(wait(state))
                 continue
+            # A pass that found nothing to publish does not show that the broker is back.
+            is_cut_off = is_cut_off and self._connect() is not None
+            pulse(not is_cut_off)
             if found < self.batch and not self.cursor.more:
                 self._pause(stop)
         if self.wake is not None:

@@ -5,7 +5,7 @@ import os
 import platform
 import signal
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from harness.core.text import masked
 from harness.runtime import Runtime
@@ -23,26 +23,28 @@ IDLE_WAIT, BATCH_WAIT = 0.5, 0.005
 GRACE = 5.0
 
 
-def run_receiver(harness: Runtime, names: Sequence[str] = ()) -> None:
+def run_receiver(harness: Runtime, names: Sequence[str] = (), pulse: Callable[[bool], None] = lambda _: None) -> None:
     """Receive in the foreground until SIGTERM or SIGINT."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     first, *others = subscriptions(harness, chosen_sources(harness, names))
-    threads = [threading.Thread(target=_run_in_thread, args=(harness, other, stop)) for other in others]
+    threads = [
+        threading.Thread(target=_run_in_thread, args=(Receiver(harness, other, pulse), stop)) for other in others
+    ]
     for thread in threads:
         thread.start()
     try:
-        Receiver(harness, first).run(stop)
+        Receiver(harness, first, pulse).run(stop)
     finally:
         stop.set()
         for thread in threads:
             thread.join()
 
 
-def _run_in_thread(harness: Runtime, subscription: Subscription, stop: threading.Event) -> None:
+def _run_in_thread(receiver: "Receiver", stop: threading.Event) -> None:
     try:
-        Receiver(harness, subscription).run(stop)
+        receiver.run(stop)
     finally:
         stop.set()  # exit rather than continue without one source
 
@@ -57,8 +59,10 @@ def subscriptions(harness: Runtime, sources: Sequence[Source]) -> list[Subscript
 class Receiver:
     """Ingest one subscription. Any number of receivers may run concurrently."""
 
-    def __init__(self, harness: Runtime, subscription: Subscription) -> None:
-        self.subscription = subscription
+    def __init__(
+        self, harness: Runtime, subscription: Subscription, pulse: Callable[[bool], None] = lambda _: None
+    ) -> None:
+        self.subscription, self._pulse = subscription, pulse
         self.intake = Intake(harness, subscription, worker_name(), harness.settings.receive_batch)
         self.heartbeats = ReceiverHeartbeats(harness)
 
@@ -73,6 +77,7 @@ class Receiver:
                 self.subscription.open()
                 self._serve(stop)
             except Exception as error:
+                self._pulse(False)
                 failures = 0 if self.subscription.ready else failures + 1
                 if should_log(failures):
                     text = masked(f"{type(error).__name__}: {error}")[:300]
@@ -92,6 +97,7 @@ class Receiver:
             known = ready
             self.heartbeats.send(source.name for source in ready)
             intake.settle()
+            self._pulse(True)
         subscription.end()
         intake.finish(GRACE)
 

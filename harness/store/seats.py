@@ -25,7 +25,7 @@ _SET_TIMEOUTS = text(
 
 
 class Standing(NamedTuple):
-    """What a worker reads every second.
+    """The pauses and seats, which a worker reads every second.
 
     Attributes:
         pauses: The kind, stored name and rate of each active pause.
@@ -78,10 +78,11 @@ class Seats:
         self.resign(session, holder)
         insert = f"""
             INSERT INTO {self._table.fullname} (service, run, status)
-            VALUES (:elected, :name, CAST(:status AS jsonb) || jsonb_build_object('backend', pg_backend_pid()))"""
+            VALUES (:elected, :name, CAST(:status AS jsonb) || jsonb_build_object('backend', pg_backend_pid()))
+            ON CONFLICT (service, run) DO UPDATE SET status = excluded.status, seen_at = now()"""
         for seat in seats:
             status = {"role": seat.role, "number": seat.number, "abilities": sorted(seat.abilities)}
-            status |= {"holder": holder, "worker": worker}
+            status |= {"holder": holder, "worker": worker, "failing": seat.is_failing}
             session.execute(text(insert), self._names | {"name": seat.name, "status": json.dumps(status)})
 
     def renew(self, session: Session, holder: str) -> None:
@@ -110,4 +111,4 @@ def _is_vacant(term_if_closed: float) -> str:
 
 
 def _load(status: dict[str, Any]) -> Seat:
-    return Seat(status["role"], status["number"], status["holder"], frozenset(status["abilities"]))
+    return Seat(status["role"], status["number"], status["holder"], frozenset(status["abilities"]), status["failing"])

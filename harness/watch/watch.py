@@ -42,13 +42,13 @@ CHORES = (
 )
 
 
-def run_watch(harness: Runtime, worker: str = "") -> None:
+def run_watch(harness: Runtime, worker: str = "", pulse: Callable[[], None] = lambda: None) -> None:
     """Run until SIGTERM or SIGINT. `worker` is the node name of its parent, if that is a worker."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     start_maintenance(harness, stop)
-    watch(harness, stop, name=worker)
+    watch(harness, stop, (Chore("pulse", 1.0, lambda _: pulse()), *CHORES), worker)
 
 
 def start_maintenance(harness: Runtime, stop: threading.Event) -> None:

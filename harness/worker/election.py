@@ -45,6 +45,8 @@ class Candidate:
         self._seats, self._roles = Seats(harness.store, harness.settings.service), get_roles(harness)
         self._size = harness.settings.elected
         self._held: set[Seat] = set()
+        #: The roles in which this worker's sidecars are failing, or recently were.
+        self.failing: Collection[str] = ()
         self._is_unopposed = self._size is None
         self._renew_at = self._claim_after = self._publish_at = 0.0
         self._read_at = time.monotonic()
@@ -60,7 +62,8 @@ class Candidate:
         with autocommit(self.harness.database) as session:
             standing = self._seats.read(session, self.id)
         now = time.monotonic()
-        if now - last_read_at > TERM / 2:
+        # A database that is always this slow must not postpone every claim.
+        if last_read_at == -math.inf or (now - last_read_at > TERM / 2 and last_read_at >= self._claim_after):
             self._claim_after = now + SETTLE
         self._read_at = now
         return standing
@@ -103,8 +106,8 @@ class Candidate:
         self._publish_at = time.monotonic() + PUBLISH_EVERY
 
     def _choose(self, taken: Collection[Seat]) -> set[Seat]:
-        seats = (choose_seat(role, self.id, own, taken, self._size or 0) for role, own in self._roles.items())
-        return {seat for seat in seats if seat is not None}
+        wanted = (Seat(role, 0, self.id, abilities, role in self.failing) for role, abilities in self._roles.items())
+        return {seat for each in wanted if (seat := choose_seat(each, taken, self._size or 0))}
 
     def _claim(self, is_starting: bool) -> None:
         with self.harness.database.begin("election") as session:

@@ -15,25 +15,28 @@ from typing import Any
 import click
 from celery import Celery
 from celery.app.utils import find_app
+from kombu.serialization import registry
 
 from harness.observe import get_sentry_client
 from harness.runtime import Runtime
 from harness.watch.counters import EventCounter, Pipe
+from harness.worker.health import Pulse
 from harness.worker.sidecars import prepare_child, remember_parent, run_sidecar
 
 log = logging.getLogger("harness")
 
 #: The exit code of a process that could not reproduce the worker's app.
 DIFFERENT_APP = 78
-#: The descriptor on which a sidecar sends its counts to the worker.
-_COUNTS = 3
+#: The descriptors on which a sidecar sends its counts and its pulses to the worker.
+_COUNTS, _PULSES = 3, 4
 
 
 @dataclass(frozen=True)
 class Launch:
-    """What a fresh process reads from its standard input. It includes passwords, so it is not on the command line."""
+    """The worker's state. It includes passwords, so a fresh process reads it from standard input, not its arguments."""
 
     app: str
+    argv: list[str]
     changes: dict[str, Any]
     description: dict[str, Any]
     worker: str
@@ -51,11 +54,12 @@ class Launcher:
         command = click.get_current_context(silent=True)
         self._app_option = command and command.find_root().params.get("app")
 
-    def spawn(self, role: str) -> int:
+    def spawn(self, role: str, pulses: Pipe) -> int:
         """Start a sidecar and return its process ID. Raises LookupError if the app is not importable, or OSError."""
         harness, worker = self.harness, self.worker
         launch = Launch(
             app=self._app_option if isinstance(self._app_option, str) else _locate(harness.app),
+            argv=sys.argv,
             changes={key: value for key, value in harness.app.conf.changes.copy().items() if _is_plain(value)},
             description=describe(harness),
             worker=worker.hostname,
@@ -71,6 +75,7 @@ class Launcher:
             descriptors = [(os.POSIX_SPAWN_DUP2, reader, 0)]
             if launch.is_counted:
                 descriptors.append((os.POSIX_SPAWN_DUP2, harness.counts.inward.writer, _COUNTS))
+            descriptors.append((os.POSIX_SPAWN_DUP2, pulses.writer, _PULSES))
             try:
                 pid = os.posix_spawn(sys.executable, command, environment, file_actions=descriptors)
             finally:
@@ -81,16 +86,27 @@ class Launcher:
 
 def describe(harness: Runtime) -> dict[str, Any]:
     """Return the facts about an app that a sidecar depends on, by the name under which a difference is logged."""
-    settings = harness.settings
-    values = {name: getattr(settings, name) for name in type(settings).model_fields}
+    settings, conf, engine = harness.settings, harness.app.conf, harness.database.engine
+    subscribers = [each for each in harness.events._subscribers if not isinstance(each, EventCounter)]
     return {
-        "settings": {name: value if _is_plain(value) else type(value).__name__ for name, value in values.items()},
-        "database": harness.database_url,
-        "broker": harness.app.conf.broker_write_url,
+        "settings": {name: _outline(getattr(settings, name)) for name in type(settings).model_fields},
+        "database": (harness.database_url, len(engine.dialect.dispatch.do_connect), len(engine.pool.dispatch.connect)),
+        "broker": _outline([conf.broker_write_url, conf.broker_use_ssl, conf.broker_transport_options]),
+        "serializers": sorted(registry.name_to_type),
         "tasks": sorted(harness.app.tasks),
         "sources": sorted(harness.sources),
+        "event subscribers": len(subscribers),
         "Sentry client": settings.sentry and get_sentry_client() is not None,
     }
+
+
+def _outline(value: Any) -> Any:
+    """Return a copy of `value` in which the names of their types stand for the parts that are not plain."""
+    if type(value) is dict:
+        return {str(key): _outline(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return [*map(_outline, value)]
+    return value if _is_plain(value) else type(value).__name__
 
 
 def _locate(app: Celery) -> str:
@@ -131,6 +147,8 @@ def main(role: str) -> int:
     launch = Launch(**pickle.load(sys.stdin.buffer))
     remember_parent(launch.parent)
     prepare_child()
+    os.set_inheritable(_PULSES, False)
+    sys.argv = launch.argv  # settings modules often ask whether they are in a worker
     try:
         harness = _load(launch)
     except (Exception, SystemExit) as error:
@@ -139,7 +157,7 @@ def main(role: str) -> int:
     if launch.is_counted:
         os.set_inheritable(_COUNTS, False)
         harness.events.subscribe(EventCounter(Pipe((-1, _COUNTS))))
-    return run_sidecar(harness, role, launch.worker)
+    return run_sidecar(harness, role, launch.worker, Pulse(Pipe((-1, _PULSES))))
 
 
 if __name__ == "__main__":

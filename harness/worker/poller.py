@@ -16,6 +16,8 @@ log = logging.getLogger("harness")
 
 #: Seconds without a successful poll after which PostgreSQL counts as unavailable.
 UNAVAILABLE_AFTER = 10.0
+#: Seconds after which a poll counts as an outage, which would also have held up the sidecars.
+SLOW_POLL = 3.0
 #: Seconds that a stopping worker waits to vacate its seats.
 RESIGN_TIMEOUT = 2.0
 
@@ -58,9 +60,13 @@ class Poller:
 
     def _run(self) -> None:
         while not self._stop.wait(EVERY):
+            began = time.monotonic()
             call_blocking(self._poll)
             try:
+                if self._failures or time.monotonic() - began > SLOW_POLL:
+                    self.supervisor.excuse()
                 self.supervisor.run_only(self.candidate.elected_roles)
+                self.candidate.failing = self.supervisor.failing_roles
             except Exception:
                 log.exception("Could not start or stop a sidecar; retrying.")
         with suppress(Exception):  # the seats expire

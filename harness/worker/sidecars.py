@@ -27,6 +27,7 @@ from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps
 from harness.watch.watch import run_watch
 from harness.worker.forwarder import Forwarder
+from harness.worker.health import Pulse
 from harness.worker.prefilter import build_prefilter
 from harness.worker.rejections import record_rejection
 
@@ -38,12 +39,12 @@ PR_SET_PDEATHSIG = 1
 CRASHED = 70
 
 
-def run_relay(harness: Runtime) -> None:
+def run_relay(harness: Runtime, pulse: Callable[[bool], None] = lambda succeeded: None) -> None:
     """Run the relay until SIGTERM or SIGINT."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
-    build_relay(harness).run(stop)
+    build_relay(harness).run(stop, pulse)
 
 
 def build_relay(harness: Runtime) -> Relay:
@@ -103,18 +104,15 @@ def _is_plain_task(harness: Runtime, catalog: Catalog, row: InboxRow) -> bool:
     return dead_letter is not None and dead_letter.reason == Reason.unknown_task
 
 
-# -- children of a worker ----------------------------------------------------------------------------------------------
-
-
-def run_sidecar(harness: Runtime, role: str, worker: str) -> int:
+def run_sidecar(harness: Runtime, role: str, worker: str, pulse: Pulse) -> int:
     """Run a sidecar of the node `worker` until SIGTERM, and return its exit code."""
-    mains: dict[str, Callable[[Runtime], None]] = {
+    mains: dict[str, Callable[..., None]] = {
         RELAY: run_relay,
         RECEIVER: run_receiver,
         WATCH: partial(run_watch, worker=worker),
     }
     try:
-        mains[role](harness)
+        mains[role](harness, pulse=pulse)
     except BaseException:
         log.exception("%s: exited with an error; the worker will restart it", role)
         return CRASHED

@@ -11,13 +11,19 @@ from functools import partial
 
 from harness.core import failpoints
 from harness.runtime import Runtime
+from harness.store.heartbeats import RECEIVER, RELAY, WATCH
+from harness.watch.counters import Pipe
 from harness.worker.fresh import Launcher
-from harness.worker.sidecars import CRASHED, run_sidecar, start_child
+from harness.worker.health import Pulse, SidecarHealth
+from harness.worker.sidecars import run_sidecar, start_child
 
 log = logging.getLogger("harness")
 
-#: Seconds between a sidecar's SIGTERM and its SIGKILL.
-GRACE = 5.0
+#: Seconds between a sidecar's SIGTERM and its SIGKILL when the worker stops, and otherwise. The latter outlasts the
+#: relay's broker timeouts, so that it can release the rows that it has leased.
+GRACE, LONG_GRACE = 5.0, 40.0
+#: Seconds without a successful pass after which a sidecar is failing. One chore of the watch may take minutes.
+TIMEOUTS = {RELAY: 8.0, RECEIVER: 60.0, WATCH: 600.0}
 
 
 class Supervisor:
@@ -28,58 +34,94 @@ class Supervisor:
         #: None if sidecars must be forked: to inherit a test's fail points, or because a fresh process has failed.
         self._launcher: Launcher | None = None if failpoints.watcher else launcher
         self._running: dict[str, int] = {}
+        timeouts = TIMEOUTS | {RELAY: TIMEOUTS[RELAY] + harness.settings.relay_poll}
+        self._health = {role: SidecarHealth(timeout) for role, timeout in timeouts.items()}
+        self._pulses = Pipe()
+        #: The roles in which the worker should make way for another, as of the last `run_only`.
+        self.failing_roles: frozenset[str] = frozenset()
         #: The deadline of each process that has been sent SIGTERM.
         self._stopping: dict[int, float] = {}
         self._lock = threading.Lock()
         self._is_closed = False
 
     def run_only(self, roles: Collection[str], *, may_fork: bool = False) -> None:
-        """Start the sidecars in `roles` that are not running, and signal the others to stop.
+        """Start the sidecars in `roles` that are not running, replace those that hang, and signal the others to stop.
 
         `may_fork` says that the worker has no threads yet. A fork is faster than a fresh process, and shares memory.
         """
         with self._lock:
             if self._is_closed:
                 return
-            for role in self._running.keys() - set(roles):
-                log.info("Another worker has taken over the %s.", role)
-                self._terminate(role)
+            now, by_pid = time.monotonic(), {pid: self._health[role] for role, pid in self._running.items()}
+            for pid, succeeded in self._pulses.read():
+                if pid in by_pid:
+                    by_pid[pid].note_pass(now, succeeded=succeeded)
+            for role in list(self._running):
+                self._check(role, now, is_wanted=role in roles)
             self._reap_stopping()
             for role in roles:
-                if role in self._running:
-                    if (code := _get_exit_code(self._running[role])) is None:
-                        continue
-                    del self._running[role]
-                    log.warning("the %s has ended; starting another one", role)
-                    if code > 0 and code != CRASHED:
-                        self._launcher = None
-                self._running[role] = self._start(role, may_fork)
-                log.info("This worker is elected to run the %s: pid %d", role, self._running[role])
+                if role not in self._running and self._health[role].may_start(now):
+                    self._running[role] = self._start(role, may_fork)
+                    self._health[role].note_start(time.monotonic())
+                    log.info("This worker is elected to run the %s: pid %d", role, self._running[role])
+            failing = frozenset(role for role, health in self._health.items() if health.is_failing(now))
+            for role in failing - self.failing_roles:
+                log.warning("The %s of this worker is failing. Another worker will take it over if there is one.", role)
+            self.failing_roles = failing
+
+    def excuse(self) -> None:
+        """Restart the sidecars' timeouts, because PostgreSQL is unavailable."""
+        with self._lock:
+            for health in self._health.values():
+                health.excuse(time.monotonic())
 
     def close(self) -> None:
         """Stop every sidecar and wait for it."""
         with self._lock:
+            if self._is_closed:
+                return
             self._is_closed = True
             for role in list(self._running):
                 self._terminate(role)
+            self._stopping = dict.fromkeys(self._stopping, time.monotonic() + GRACE)
             while self._stopping:
                 time.sleep(0.02)
                 self._reap_stopping()
+            self._pulses.close()
+
+    def _check(self, role: str, now: float, *, is_wanted: bool) -> None:
+        health = self._health[role]
+        if not is_wanted:
+            log.info("Another worker has taken over the %s.", role)
+            health.note_stop(now)
+            self._terminate(role)
+        elif (code := _get_exit_code(self._running[role])) is not None:
+            del self._running[role]
+            log.warning("the %s has ended; starting another one", role)
+            if code >= 0 and self._launcher is not None and not health.has_passed:
+                self._launcher = None
+                health.note_stop(now)
+            else:
+                health.note_crash(now)
+        elif health.is_hung(now):
+            log.warning("the %s does not respond; starting another one", role)
+            health.note_crash(now)
+            self._terminate(role)
 
     def _start(self, role: str, may_fork: bool) -> int:
         if self._launcher is not None and not may_fork:
             try:
-                return self._launcher.spawn(role)
+                return self._launcher.spawn(role, self._pulses)
             except (LookupError, OSError) as error:
                 log.warning("Cannot start the %s in a fresh process, so the worker forks it: %s", role, error)
                 self._launcher = None
-        return start_child(partial(run_sidecar, self.harness, role, self.worker))
+        return start_child(partial(run_sidecar, self.harness, role, self.worker, Pulse(self._pulses)))
 
     def _terminate(self, role: str) -> None:
         pid = self._running.pop(role)
         if _get_exit_code(pid) is None:
             os.kill(pid, signal.SIGTERM)
-            self._stopping[pid] = time.monotonic() + GRACE
+            self._stopping[pid] = time.monotonic() + LONG_GRACE
 
     def _reap_stopping(self) -> None:
         for pid, deadline in list(self._stopping.items()):

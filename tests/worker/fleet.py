@@ -8,6 +8,7 @@ from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.orm import Session, sessionmaker
 
 from harness import Harness, Job, Limit, Permanent, RetryLater
+from harness.relay import Relay
 from tests.rigs.apps.adapters import configure_adapter, get_adapter
 
 VARIATIONS = os.environ.get("FLEET", "").split()
@@ -77,3 +78,15 @@ if "late_tasks" in VARIATIONS:
     @signals.celeryd_init.connect
     def register(**_):
         app.task(name="late", lazy=False)(write)
+
+
+if "late_subscriber" in VARIATIONS:
+    signals.worker_init.connect(lambda **_: harness.events.subscribe(lambda event: None), weak=False)
+
+
+if "crashing_relay" in VARIATIONS:
+    Relay.step = lambda self: os._exit(1)
+
+
+if "relay_without_broker" in VARIATIONS:
+    app.conf.broker_write_url = f"redis+socket://{os.devnull}"

@@ -146,11 +146,25 @@ def test_worker_that_was_frozen_gives_up_its_sidecars(fleet):
     until(lambda: len(frozen.children()) == 1, 60, "only its pool process remains")
 
 
-def test_app_that_a_fresh_process_cannot_reproduce_is_forked(fleet):
-    worker = fleet.start("worker", variations="late_tasks", harness_watch="off")
+@pytest.mark.parametrize("fault", ["crashing_relay", "relay_without_broker", "hanging_relay"])
+def test_worker_whose_relay_is_failing_is_replaced(fleet, fault):
+    settings = {"harness_elected": 1, "harness_watch": "off"}
+    failing = fleet.start("failing", variations=fault, options=["-Q", "unused"], **settings)
+    if fault == "hanging_relay":
+        until(lambda: fleet.state.sql("SELECT FROM core.presence WHERE role = 'relay'"))
+        failing.find_sidecar("relay").suspend()
+    healthy = fleet.start("healthy", **settings)
+    fleet.relay_a_retry("order")
+    assert roles(healthy) == {"relay"}
+    assert "The relay of this worker is failing" in failing.text()
+
+
+@pytest.mark.parametrize(("variation", "part"), [("late_tasks", "tasks"), ("late_subscriber", "event subscribers")])
+def test_app_that_a_fresh_process_cannot_reproduce_is_forked(fleet, variation, part):
+    worker = fleet.start("worker", variations=variation, harness_watch="off")
     worker.find_sidecar("relay").kill()
     fleet.relay_a_retry("order")
-    assert "does not give the worker's tasks" in worker.text()
+    assert f"does not give the worker's {part}" in worker.text()
     assert not is_fresh(worker, "relay")
 
 
