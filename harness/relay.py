@@ -8,10 +8,11 @@ import platform
 import select
 import threading
 import time
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 import tenacity
 from sqlalchemy.orm import Session
@@ -36,8 +37,10 @@ log = logging.getLogger("harness")
 
 #: Seconds before retrying a row whose queue is missing or full.
 UNROUTABLE_DELAY = 15.0
-#: Seconds before retrying the row at which publishing failed.
+#: Seconds before retrying the row at which publishing failed, or a queue that accepted nothing.
 REFUSED_DELAY = 2.0
+#: After a failed batch: the errors at which a queue is given up, and the seconds after which any error ends the search.
+ERRORS_PER_QUEUE, SINGLING_TIME = 2, 1.0
 #: Seconds between scans for stuck ordering keys, and the keys per scan.
 REPAIR_EVERY, REPAIR_KEYS = 1.0, 500
 #: The fewest seconds that a relay waits for the next row to become due, so that close rows share a batch.
@@ -102,6 +105,8 @@ class Relay:
         self._pauses_next = 0.0
         #: After a failed batch, the next one is published row by row.
         self._row_by_row = False
+        #: The IDs of rows that have failed alone. They go last, so that the others of their queue get a chance.
+        self._suspects: deque[int] = deque(maxlen=1000)
 
     def run(self, stop: threading.Event, pulse: Callable[[bool], None] = lambda succeeded: None) -> None:
         """Publish until `stop` is set, backing off during outages. `pulse` is told whether each pass has succeeded."""
@@ -206,55 +211,81 @@ class Relay:
 
     def _publish(self, rows: list[InboxRow], outage: Exception | None = None) -> None:
         """Publish leased rows. On a broker error, or the connect error `outage`, release the rest and raise it."""
-        width = 1 if self._row_by_row else max(len(rows), 1)
-        sent, delays = Sent(), list[float]()
-        for start in range(0, len(rows), width):
-            chunk = rows[start : start + width]
-            sent = Sent(error=outage) if outage else self.publish(chunk)
-            confirmed = [row for row in chunk if row.id in sent.confirmed]
-            for row in confirmed:
-                failpoint("relay_published", row.job_id)
-            now = datetime.now(UTC)
-            delays += [(now - row.available_at).total_seconds() for row in confirmed]
-            self._remove_outside([row for row in confirmed if self.outside(row)])
-            for row in chunk:
-                if (refusal := sent.refused.get(row.id)) is not None:
-                    log.warning("relay: %s", refusal)
-                    if not (isinstance(refusal, Rejected) and self.dead_letter(row, refusal)):
-                        self._release([row], delay=UNROUTABLE_DELAY, error=str(refusal))
-            if sent.refused:
-                self._connected = self.connect is None  # the publisher may have disconnected
-            if sent.error is not None:
-                unknown = [row for row in chunk if row.id not in sent.confirmed and row.id not in sent.refused]
-                self._release_failed(unknown, sent.error)
-                self._release(rows[start + width :], error=None)
-                break
+        if self._row_by_row:
+            sent = self._publish_singly(rows, outage)
+        else:
+            sent = Sent() if not rows else Sent(error=outage) if outage else self.publish(rows)
         self._row_by_row = sent.error is not None
-        if sent.error is not None:
-            self._connected = self.connect is None
-        if delays:
-            self.events.emit(Relayed(len(delays), self.service, tuple(delays)))
+        if sent.error is not None or sent.refused:
+            self._connected = self.connect is None  # the publisher may have disconnected
+        confirmed = [row for row in rows if row.id in sent.confirmed]
+        for row in confirmed:
+            failpoint("relay_published", row.job_id)
+        now = datetime.now(UTC)
+        self._remove_outside([row for row in confirmed if self.outside(row)])
+        if len(confirmed) < len(rows):
+            self._handle_unsent(rows, sent)
+        if delays := tuple((now - row.available_at).total_seconds() for row in confirmed):
+            self.events.emit(Relayed(len(delays), self.service, delays))
         if sent.error is not None:
             raise sent.error
 
-    def _release_failed(self, rows: list[InboxRow], error: Exception) -> None:
-        """Release rows after an error. Delay one only once row-by-row publishing has singled it out."""
-        if self._row_by_row:
-            self._release(rows, delay=REFUSED_DELAY, error=f"{type(error).__name__}: {error}"[:1000])
-        else:
-            self._release(rows, error=None)
+    def _publish_singly(self, rows: list[InboxRow], outage: Exception | None) -> Sent:
+        """Find the rows or queues that made a batch fail. Stop if it is the broker."""
+        total, errors, deadline = Sent(), Counter[str](), time.monotonic() + SINGLING_TIME
+        for row in sorted(rows, key=lambda row: row.id in self._suspects):
+            if errors[row.message.queue] >= ERRORS_PER_QUEUE:
+                continue
+            sent = Sent(error=outage) if outage else self.publish([row])
+            total.confirmed |= sent.confirmed
+            total.refused |= sent.refused
+            if sent.error is None:
+                continue
+            total.error = total.failed[row.id] = sent.error
+            self._suspects.append(row.id)
+            errors[row.message.queue] += 1
+            if outage or self.connect is None or time.monotonic() > deadline or self._connect():
+                break
+        return total
 
-    def _release(self, rows: list[InboxRow], *, delay: float = 0.0, error: str | None) -> None:
-        if not rows:
+    def _handle_unsent(self, rows: list[InboxRow], sent: Sent) -> None:
+        """Release the unconfirmed rows of a batch, and suspend the queues that accepted nothing."""
+        working = {row.message.queue for row in rows if row.id in sent.confirmed}
+        errors = Counter(row.message.queue for row in rows if row.id in sent.failed)
+        releases, unavailable, logged = list[_Release](), [], set()
+        for row in rows:
+            queue = row.message.queue
+            if (refusal := sent.refused.get(row.id)) is not None:
+                is_final = isinstance(refusal, Rejected)
+                if is_final or queue not in logged:
+                    log.warning("relay: %s", refusal)
+                    logged.add(queue)
+                if not (isinstance(refusal, Rejected) and self.dead_letter(row, refusal)):
+                    releases.append(_Release(row, UNROUTABLE_DELAY, str(refusal)))
+                if not is_final and len(rows) >= self.batch:
+                    unavailable.append(row)
+            elif (error := sent.failed.get(row.id)) is not None:
+                releases.append(_Release(row, REFUSED_DELAY, f"{type(error).__name__}: {error}"[:1000]))
+                if errors[queue] >= ERRORS_PER_QUEUE:
+                    unavailable.append(row)
+            elif row.id not in sent.confirmed:
+                releases.append(_Release(row))
+        suspended = [row.id for row in unavailable if row.message.queue not in working]
+        self.cursor.progress.lanes.suspend(suspended, REFUSED_DELAY)
+        self._release(releases)
+
+    def _release(self, releases: list[_Release]) -> None:
+        if not releases:
             return
-        if not delay:
+        if not all(release.delay for release in releases):
             self.cursor.progress.rewind()
         try:
-            with self.database.begin("release", rows[0].job_id) as session:
-                self.store.inbox.release(session, rows, delay=delay, error=error)
+            with self.database.begin("release", releases[0].row.job_id) as session:
+                for row, delay, error in releases:
+                    self.store.inbox.release(session, [row], delay=delay, error=error)
         except DatabaseUnavailable as outage:
-            self._stranded += rows
-            log.warning("relay: could not release %d leases yet: %s", len(rows), outage)
+            self._stranded += [release.row for release in releases]
+            log.warning("relay: could not release %d leases yet: %s", len(releases), outage)
 
     def _remove_outside(self, rows: list[InboxRow]) -> None:
         """Delete the published rows of plain tasks and resolve their dead letters, since no worker will.
@@ -282,6 +313,7 @@ class Relay:
         with self.database.begin("pauses") as session:
             self.store.pauses.release(session, self.service)
             self.refresh(session)
+        self._pauses_next = max(self._pauses_next, now + 4 * (time.monotonic() - now))  # publishing comes first
 
     def repair_order(self) -> int:
         """Wake rows that missed their turn in the next range of ordering keys, and return their number."""
@@ -294,6 +326,14 @@ class Relay:
                 session, self.service, self._last_repaired_key, REPAIR_KEYS
             )
         return found
+
+
+class _Release(NamedTuple):
+    """A row that was not published, the seconds until it is due again, and the error to record on it."""
+
+    row: InboxRow
+    delay: float = 0.0
+    error: str | None = None
 
 
 class _NotConnected(Exception):
@@ -315,6 +355,8 @@ class Sent:
     confirmed: set[int] = field(default_factory=set)
     refused: dict[int, Unroutable] = field(default_factory=dict)
     error: Exception | None = None
+    #: The rows that caused an error when they were published alone.
+    failed: dict[int, Exception] = field(default_factory=dict)
 
 
 #: Publishes rows and waits for the broker's confirms.

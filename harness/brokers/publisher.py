@@ -105,9 +105,8 @@ class Publisher:
 
     def _open(self) -> "Sender":
         if self._sender is None:
-            self._connection = connection = self.app.connection_for_write()
-            connection.transport_options = _transport_options(connection)
-            connection.ensure_connection(max_retries=len(connection.alt) or 1, interval_start=0, timeout=5)
+            # `Confirmed` waits for a whole batch, where kombu would wait for each message.
+            self._connection = connection = connect(self.app, confirm_publish=False)
             producer = Producer(connection.default_channel, auto_declare=False)
             if isinstance(connection.default_channel, amqp.Channel):
                 self._sender = Confirmed(connection, producer)
@@ -125,16 +124,18 @@ def is_rejection(error: BaseException) -> bool:
     return error.__cause__ is not None and is_rejection(error.__cause__)
 
 
-def _transport_options(connection: Any) -> dict[str, Any]:
-    """Return the application's transport options, adjusted for the relay."""
-    options = dict(connection.transport_options or {})
-    # `Confirmed` waits for a whole batch, where kombu would wait for each message.
-    options["confirm_publish"] = False
-    if connection.transport.driver_type == "redis":
-        # kombu has no default timeouts.
-        options.setdefault("socket_timeout", REPLY_TIMEOUT)
-        options.setdefault("socket_connect_timeout", CONNECT_TIMEOUT)
-    return options
+def connect(app: Celery, **overrides: Any) -> Any:
+    """Open a connection for the relay, with `overrides` of the app's transport options. Raises the broker's error."""
+    connection = app.connection_for_write()
+    timeouts = {"socket_timeout": REPLY_TIMEOUT, "socket_connect_timeout": CONNECT_TIMEOUT}  # kombu has no defaults
+    defaults = timeouts if connection.transport.driver_type == "redis" else {}
+    connection.transport_options = defaults | dict(connection.transport_options or {}) | overrides
+    try:
+        return connection.ensure_connection(max_retries=len(connection.alt) or 1, interval_start=0, timeout=5)
+    except Exception:
+        with contextlib.suppress(Exception):
+            connection.release()
+        raise
 
 
 # Rows as messages

@@ -7,7 +7,7 @@ code that wakes a row should make it due now, and not at some earlier time.
 
 import json
 import time
-from collections.abc import Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any
@@ -29,6 +29,8 @@ WINDOWS = (None, timedelta(seconds=60), timedelta(seconds=1))
 REST_PER_ENTRY = 2e-5
 #: The longest such rest, in seconds.
 LONGEST_REST = 10.0
+#: While batches take nothing, one search in this many is a normal one. It drops the lanes that others have emptied.
+FRUITLESS_RUN = 50
 
 #: The types of a lane's fields, for `json_to_recordset`. The prefix sets them apart from the inbox's columns.
 _FIELDS = "of_priority int, of_consumer text, of_queue int, of_tenant text"
@@ -36,7 +38,7 @@ _FIELDS = "of_priority int, of_consumer text, of_queue int, of_tenant text"
 
 @dataclass
 class Progress:
-    """What a relay remembers between searches."""
+    """The state that a relay keeps between searches."""
 
     lanes: DueLanes = field(default_factory=DueLanes)
     #: The database's time at the previous search.
@@ -47,24 +49,26 @@ class Progress:
     rests: dict[timedelta | None, float] = field(default_factory=dict)
     #: For each priority class, the lane after which the walk continues.
     walked: dict[int, Lane] = field(default_factory=dict)
+    #: The same for a second walk, which leaves each consumer and queue after one page.
+    skipped: dict[int, Lane] = field(default_factory=dict)
     #: Whether the last full search read more than a page.
     crowded: bool = False
-    #: Whether the last batch took nothing although lanes remain. They are tried before the same ones are found again.
-    fruitless: bool = False
+    #: The batches in a row that took nothing although lanes remain. Those are tried before the same are found again.
+    fruitless: int = 0
     #: Whether a search since the last full one, or that one, stopped before it had seen every due lane.
     incomplete: bool = False
     #: The rows taken since the last full search.
     taken: int = 0
 
     def copy(self) -> "Progress":
-        return replace(self, lanes=self.lanes.copy(), rests=dict(self.rests), walked=dict(self.walked))
+        return replace(self, lanes=self.lanes.copy(), rests=dict(self.rests))
 
     def finish_batch(self, taken: int, full: Set[str] = frozenset()) -> bool:
         """Note how many rows a batch took, and return whether more may be ready. The `full` consumers have no room."""
         consumers = self.lanes.consumers()
         more = bool(consumers - full)
         self.taken += taken
-        self.fruitless = more and not taken
+        self.fruitless = self.fruitless + 1 if more and not taken else 0
         if self.incomplete and self.taken and not consumers:
             self.rewind()
             return True
@@ -72,7 +76,7 @@ class Progress:
 
     def rewind(self) -> None:
         """Make the next search a full one, because rows are due that only it would find."""
-        self.rests, self.fruitless = {}, False
+        self.rests, self.fruitless = {}, 0
 
 
 class LaneIndex:
@@ -90,9 +94,10 @@ class LaneIndex:
 
     def search(self, session: Session, service: str, progress: Progress) -> None:
         """Add the due lanes to `progress`, searching the widest window that has rested."""
+        progress.lanes.resume()
         now = time.monotonic()
         rested = (window for window in WINDOWS if progress.rests.get(window, now) <= now)
-        window = timedelta() if progress.fruitless else next(rested, WINDOWS[-1])
+        window = timedelta() if progress.fruitless % FRUITLESS_RUN else next(rested, WINDOWS[-1])
         if window is None or progress.searched_at is None:
             cost = self._search_all(session, service, progress)
             progress.crowded = cost > PAGE
@@ -138,15 +143,36 @@ class LaneIndex:
 
     def _walk_lanes(self, session: Session, service: str, progress: Progress) -> int:
         """Find the next page of due lanes in each class, however many rows each of them has."""
-        after = [progress.walked.get(priority, Lane(priority, "", -(2**31), "")) for priority in PRIORITY_CLASSES]
+        before, first = progress.walked, {each: Lane(each, "", -(2**31), "") for each in PRIORITY_CLASSES}
+        cost, progress.walked = self._walk_page(session, service, progress.lanes, (first | before).values())
+        progress.incomplete = bool(progress.walked or before)
+        if not progress.walked:
+            return cost
+        # One job may have enough due tenants for a hundred pages, and the jobs that follow it must not wait for them.
+        after = [
+            progress.skipped.get(priority, first[priority]) if priority in before else self._leave_route(lane)
+            for priority, lane in progress.walked.items()
+        ]
+        more, ends = self._walk_page(session, service, progress.lanes, after)
+        progress.skipped = {priority: self._leave_route(lane) for priority, lane in ends.items()}
+        return cost + more
+
+    def _walk_page(
+        self, session: Session, service: str, lanes: DueLanes, after: Iterable[Lane]
+    ) -> tuple[int, dict[int, Lane]]:
+        """Add a page of lanes after each of `after`. Return the cost, and the last lane of each page that is full."""
         found = session.execute(self._walk, {"service": service, "after": json.dumps([*map(_name, after)])}).one()
         pages: dict[int, list[Lane]] = {}
         for lane, due in _read_lanes(found).items():
-            progress.lanes.add(lane, (due, 0))
+            lanes.add(lane, (due, 0))
             pages.setdefault(lane.priority, []).append(lane)
-        walked = {priority: page[-1] for priority, page in pages.items() if len(page) == PAGE}
-        progress.walked, progress.incomplete = walked, bool(walked or progress.walked)
-        return int(found.cost)
+        return int(found.cost), {priority: page[-1] for priority, page in pages.items() if len(page) == PAGE}
+
+    def _leave_route(self, lane: Lane) -> Lane:
+        """Return a key that follows every tenant of a lane's consumer and queue."""
+        if "queue" in self._key:
+            return lane._replace(queue=min(lane.queue + 1, 2**31 - 1), tenant="")
+        return lane._replace(consumer=f"{lane.consumer} ", tenant="")
 
     @property
     def _lane(self) -> str:

@@ -5,6 +5,7 @@ because that changes with the clock. So each relay searches for them (see `lane_
 memory is only a hint: the next full search finds any row that it lacks.
 """
 
+import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -14,6 +15,8 @@ from typing import NamedTuple
 
 #: A row's place in its lane: its due time and its ID.
 Place = tuple[datetime, int]
+#: A consumer and the hash of a queue.
+Route = tuple[str, int]
 
 
 class Lane(NamedTuple):
@@ -46,7 +49,11 @@ class DueLanes:
 
     def __init__(self) -> None:
         #: Places by priority class, then by consumer and queue, then by tenant.
-        self._classes: dict[int, dict[tuple[str, int], dict[str, Place]]] = {}
+        self._classes: dict[int, dict[Route, dict[str, Place]]] = {}
+        #: The route of each row of the last batch, by ID.
+        self._route_of: dict[int, Route] = {}
+        #: The monotonic time until which each suspended route gets no share.
+        self._suspended: dict[Route, float] = {}
 
     def __iter__(self) -> Iterator[Lane]:
         for priority, routes in self._classes.items():
@@ -55,12 +62,27 @@ class DueLanes:
 
     def copy(self) -> "DueLanes":
         made = DueLanes()
+        made._suspended = dict(self._suspended)
         for priority, routes in self._classes.items():
             made._classes[priority] = {route: dict(tenants) for route, tenants in routes.items()}
         return made
 
     def consumers(self) -> set[str]:
-        return {consumer for routes in self._classes.values() for consumer, _ in routes}
+        """Return the consumers of the lanes that are not suspended."""
+        return {route[0] for routes in self._classes.values() for route in routes if route not in self._suspended}
+
+    def suspend(self, row_ids: Iterable[int], seconds: float) -> None:
+        """Pass over the consumers and queues of these rows of the last batch, which the broker did not accept.
+
+        Their backlog would otherwise fill every batch, and keep less urgent rows from being published.
+        """
+        routes = [self._route_of[row_id] for row_id in row_ids if row_id in self._route_of]
+        self._suspended |= dict.fromkeys(routes, time.monotonic() + seconds)
+
+    def resume(self) -> None:
+        """End the suspensions that have expired."""
+        now = time.monotonic()
+        self._suspended = {route: until for route, until in self._suspended.items() if until > now}
 
     def add(self, lane: Lane, start: Place) -> None:
         """Note that a lane has a due row at `start`. A known lane keeps its turn."""
@@ -101,8 +123,10 @@ class DueLanes:
         `cut_short` means that reading stopped at the last of `rows`, because the batch was full.
         """
         rows_of: dict[int, list[Read]] = defaultdict(list)
+        self._route_of = {}
         for row in rows:
             rows_of[row.share].append(row)
+            self._route_of[row.place[1]] = shares[row.share].lane[1:3]
         last = max(rows_of, default=-1) if cut_short else len(shares)
         for number, share in enumerate(shares[: last + 1]):
             read = rows_of[number]
@@ -115,7 +139,8 @@ class DueLanes:
 
     def _in_turn(self, priority: int, rooms: Mapping[str, int]) -> Iterator[tuple[Lane, Place]]:
         """Yield a tenant of each consumer and queue in turn, so that a job with many tenants holds up no other."""
-        routes, yielded = self._classes[priority], Counter[str]()
+        routes = {route: of for route, of in self._classes[priority].items() if route not in self._suspended}
+        yielded = Counter[str]()
         tenants = [islice(of.items(), rooms.get(consumer)) for (consumer, _), of in routes.items()]
         for turn in zip_longest(*tenants):
             for (consumer, queue), tenant in zip(routes, turn, strict=True):

@@ -137,8 +137,10 @@ class Dispatch:
         return InFlight(rooms, [row_id for row in rows for row_id in row.expired or ()])
 
     def _in_flight_statement(self) -> str:
-        # Two statements in one round trip: the second runs under the lock, and so sees what its last holder committed.
+        # One round trip: the last statement runs under the lock, and so sees what its last holder committed. The
+        # timeout takes the lock from a relay that has frozen.
         return f"""
+            SET LOCAL idle_in_transaction_session_timeout = '30s';
             SELECT set_config('harness.counting', pg_try_advisory_xact_lock(hashtextextended(:lock, 0))::text, true);
             SELECT cap.key AS consumer, cap.value::int - published.count AS room, published.expired
             FROM json_each_text(CAST(:limits AS json)) cap CROSS JOIN LATERAL (
@@ -153,9 +155,8 @@ class Dispatch:
         return text(f"""
             {self.locks.snapshot(":service", always=":crowded")}
             WITH seen_locks AS MATERIALIZED (SELECT unnest(current_setting('harness.seen_locks')::bigint[]) AS number),
-                pauses AS MATERIALIZED ({self.pauses.of_service(exists=pauses)}),
                 due AS MATERIALIZED ({self._lock_due(index)}),
-                judged AS MATERIALIZED (SELECT d.*, {self._turn("d")} AS turn FROM due d),
+                judged AS MATERIALIZED (SELECT d.*, {self._turn("d", pauses)} AS turn FROM due d),
                 leased AS ({self._lease_rows()}),
                 set_aside AS ({self._set_aside()})
             SELECT j.id AS read_id, j.share, j.due, j.turn, leased.*, (SELECT min(held) FROM set_aside) AS held
@@ -172,11 +173,11 @@ class Dispatch:
             UNION ALL {index.lock_shares(_JUDGED_BY, f"NOT {expired}")}
             LIMIT :look"""
 
-    def _turn(self, row: str) -> str:
+    def _turn(self, row: str, pauses: bool) -> str:
         """Return SQL that decides whether `row` may `go`, is `paused`, goes `back` to wait, or is `held` briefly."""
         order = self.order
         return f"""CASE
-            WHEN {self.pauses.holds("pauses", row)} AND {order.is_claim(row)} IS NOT TRUE THEN 'paused'
+            WHEN {self.pauses.holds(row) if pauses else "false"} AND {order.is_claim(row)} IS NOT TRUE THEN 'paused'
             WHEN {row}.sequence IS NULL THEN 'go'
             WHEN NOT ({order.is_first(row)} AND {order.is_free(row)})
             THEN CASE WHEN {order.is_claim(row)} THEN 'go' ELSE 'back' END

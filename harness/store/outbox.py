@@ -74,10 +74,10 @@ class Outbox:
         return sorted(free, key=lambda row: (sign * shares[row.share].lane.priority, next(ranks[row.share])))
 
     def _lock_statement(self, index: LaneIndex, pauses: bool) -> TextClause:
+        paused = self._pauses.holds("d", ":of_service") if pauses else "false"
         return text(f"""
-            WITH pauses AS MATERIALIZED ({self._pauses.of_service(":of_service", exists=pauses)}),
-                due AS MATERIALIZED ({index.lock_shares(_COLUMNS)} LIMIT :limit),
-                judged AS MATERIALIZED (SELECT d.*, {self._pauses.holds("pauses", "d")} AS paused FROM due d),
+            WITH due AS MATERIALIZED ({index.lock_shares(_COLUMNS)} LIMIT :limit),
+                judged AS MATERIALIZED (SELECT d.*, {paused} AS paused FROM due d),
                 set_aside AS (
                     UPDATE {self._table} SET leased_until = {SET_ASIDE}, relay_error = '{PAUSED}'
                     WHERE id = ANY(ARRAY(SELECT id FROM judged WHERE paused))

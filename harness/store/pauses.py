@@ -6,28 +6,28 @@ or, if it has a `rate`, during it.
 
 from __future__ import annotations
 
-import math
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any
 
-from sqlalchemy import Table, and_, any_, delete, func, literal, or_, select, text, update
+from sqlalchemy import Table, func, literal, or_, select, text, update
 from sqlalchemy.dialects.postgresql import INTERVAL, insert
 from sqlalchemy.orm import Session
 
 from harness.store import capabilities
-from harness.store.tables import outbox_service
+from harness.store.tables import PARKED_KIND, outbox_service
 
 #: The `relay_error` values of a paused row and of a released one.
 PAUSED, RELEASED = "paused", "goes on after a pause"
-#: Makes a paused row due now.
-_RELEASE = {"leased_until": func.now(), "relay_error": RELEASED}
 #: The default number of jobs released per second after a pause.
 RATE = 100.0
 #: Retention of an ended pause: a relay that has not seen its end may still set rows aside.
 ENDED_RETENTION = timedelta(seconds=10)
+#: The most pauses, and the seconds after which no further one is begun, in one call of `release`.
+RELEASE_PAGE, RELEASE_TIME = 200, 0.2
 
 
 class What(StrEnum):
@@ -90,6 +90,11 @@ class Pauses:
 
     def __init__(self, table: Table, inbox: Table) -> None:
         self.table, self.inbox = table, inbox
+        self._lock_releasing = text(self._build_lock_releasing())
+        self._release_rows = {what: text(self._build_release_rows(what)) for what in What}
+        one = "WHERE service = :service AND what = :what AND name = :stored"
+        self._note_release = text(f"UPDATE {table.fullname} SET released_at = clock_timestamp() {one}")
+        self._forget = text(f"DELETE FROM {table.fullname} {one}")
 
     def exists(self, session: Session) -> bool:
         """Return whether this connection may use the table."""
@@ -136,69 +141,73 @@ class Pauses:
         return [self._pause(row) for row in session.execute(query)]
 
     def release(self, session: Session, service: str) -> int:
-        """Make held rows due, as far as each pause's rate allows across all relays. Return their number."""
+        """Make held rows due, as far as each pause's rate allows across all relays. Return their number.
+
+        Pauses take turns, and the rest are left to the next call once `RELEASE_TIME` has passed.
+        """
         if not self.exists(session):
             return 0
-        t, released = self.table, 0
-        over = and_(t.c.until.is_not(None), t.c.until <= func.clock_timestamp())
-        query = select(
-            t.c.what,
-            t.c.name,
-            func.coalesce(t.c.rate, RATE).label("rate"),
-            func.extract("epoch", func.clock_timestamp() - t.c.released_at).label("seconds"),
-            and_(over, t.c.until < func.clock_timestamp() - literal(ENDED_RETENTION, INTERVAL)).label("forget"),
-        ).where(t.c.service == service, or_(t.c.rate.is_not(None), over))
-        for row in session.execute(query.order_by(t.c.what, t.c.name).with_for_update(skip_locked=True)).all():
-            # Cap the burst after a period without a relay.
-            limit = math.floor(min(float(row.seconds) * row.rate, max(5 * row.rate, 1)))
-            if limit < 1:
-                continue
-            which = (t.c.service == service, t.c.what == row.what, t.c.name == row.name)
-            session.execute(update(t).where(*which).values(released_at=func.clock_timestamp()))
-            count = self._release_rows(session, service, What(row.what), row.name, limit)
+        deadline, released = time.monotonic() + RELEASE_TIME, 0
+        for pause in session.execute(self._lock_releasing, {"service": service}).all():
+            name, tenant = _split_name(pause.what, pause.name)
+            values = {"service": service, "what": pause.what, "stored": pause.name, "name": name, "tenant": tenant}
+            count = 0
+            for owner in (service, outbox_service(service)):
+                rows = values | {"owner": owner, "most": pause.most - count}
+                count += len(session.execute(self._release_rows[pause.what], rows).all())
+            session.execute(self._forget if pause.has_expired and count < pause.most else self._note_release, values)
             released += count
-            if row.forget and count < limit:
-                session.execute(delete(t).where(*which))
+            if time.monotonic() > deadline:
+                break
         return released
 
-    def _release_rows(self, session: Session, service: str, what: What, name: str, limit: int) -> int:
-        i = self.inbox
-        name, tenant = _split_name(what, name)
-        held = [i.c.relay_error == PAUSED, i.c[COLUMNS[what]] == name]
-        held += [] if tenant is None else [i.c.tenant == tenant]
-        other = text(
-            f"NOT EXISTS (SELECT 1 FROM ({self.of_service()}) p WHERE p.rate IS NULL AND {self.match('p', 'inbox')})"
-        )
-        rows = select(i.c.id).where(*held, other.bindparams(service=service)).order_by(i.c.available_at)
-        released = 0
-        for owner in (service, outbox_service(service)):
-            first = rows.where(i.c.service == owner).limit(limit - released).with_for_update(skip_locked=True)
-            due = update(i).where(i.c.id == any_(func.array(first.scalar_subquery())))
-            released += len(session.execute(due.values(_RELEASE).returning(i.c.id)).all())
-        return released
+    def _build_lock_releasing(self) -> str:
+        """Return a query for the throttles and ended pauses that may release rows, with the `most` for each."""
+        rate = f"coalesce(rate, {RATE})"
+        # The burst after a period without a relay is capped.
+        most = f"floor(least(extract(epoch FROM clock_timestamp() - released_at) * {rate}, greatest(5 * {rate}, 1)))"
+        return f"""
+            SELECT what, name, CAST(least({most}, 1e9) AS int) AS most,
+                until < clock_timestamp() - interval '{ENDED_RETENTION.total_seconds()} s' AS has_expired
+            FROM {self.table.fullname}
+            WHERE service = :service AND (rate IS NOT NULL OR until <= clock_timestamp()) AND {most} >= 1
+            ORDER BY released_at LIMIT {RELEASE_PAGE} FOR UPDATE SKIP LOCKED"""
 
-    def of_service(self, service: str = ":service", *, exists: bool = True) -> str:
-        """Return a query for the active pauses of `service`. Unless the table `exists`, it finds none."""
-        if not exists:
-            return "SELECT '' AS what, '' AS name, NULL AS rate WHERE false"
+    def _build_release_rows(self, what: What) -> str:
+        """Return the statement that releases the oldest rows of one pause, unless another one holds them too."""
+        column = COLUMNS[what]
+        # These conditions are redundant. They let `inbox_parked_idx` skip other pauses' rows without reading them.
+        hashed = "" if what is What.key else f"AND {PARKED_KIND} = 'pause' AND hashtext({column}) = hashtext(:name)"
+        return f"""
+            UPDATE {self.inbox.fullname} SET leased_until = now(), relay_error = '{RELEASED}' WHERE id = ANY(ARRAY(
+                SELECT id FROM {self.inbox.fullname} held
+                WHERE service = :owner AND relay_error = '{PAUSED}' AND {column} = :name {hashed}
+                  AND (CAST(:tenant AS text) IS NULL OR tenant = :tenant)
+                  AND NOT {self.matches("held", ":service", "p.rate IS NULL")}
+                ORDER BY available_at LIMIT :most FOR UPDATE SKIP LOCKED
+            )) RETURNING id"""
+
+    def of_service(self, service: str = ":service") -> str:
+        """Return a query for the active pauses of `service`."""
         return (
             f"SELECT what, name, rate FROM {self.table.fullname} "
             f"WHERE service = {service} AND (until IS NULL OR until > now())"
         )
 
-    def holds(self, pauses: str, row: str) -> str:
-        """Return the condition that one of `pauses` keeps the inbox row `row` from being published."""
-        return (
-            f"EXISTS (SELECT FROM {pauses} p WHERE {self.match('p', row)} "
-            f"AND (p.rate IS NULL OR {row}.relay_error IS DISTINCT FROM '{RELEASED}'))"
-        )
+    def holds(self, row: str, service: str = ":service") -> str:
+        """Return the condition that a pause of `service` keeps the inbox row `row` from being published."""
+        return self.matches(row, service, f"p.rate IS NULL OR {row}.relay_error IS DISTINCT FROM '{RELEASED}'")
 
-    @staticmethod
-    def match(pause: str, row: str) -> str:
-        """Return the condition that `pause` applies to the inbox row `row`."""
+    def matches(self, row: str, service: str, condition: str) -> str:
+        """Return the condition that an active pause `p` applies to `row` and meets `condition`."""
         names = ", ".join(f"('{what}', {row}.{column})" for what, column in COLUMNS.items())
         names += f", ('{What.key}', {row}.ordering_key || chr({ord(SEPARATOR)}) || {row}.tenant)"
-        return f"({pause}.what, {pause}.name) IN ({names})"
+        # LIMIT makes each name one index probe, however many pauses there are.
+        return f"""(EXISTS ({self.of_service(service)}) AND EXISTS (
+            SELECT FROM (VALUES {names}) target (kind, stored) CROSS JOIN LATERAL (
+                {self.of_service(service)} AND what = target.kind AND name = target.stored LIMIT 1
+            ) p WHERE {condition}
+        ))"""
 
     @property
     def _in_force(self) -> Any:

@@ -22,17 +22,18 @@ TERM, TERM_IF_CLOSED = 7.0, 3.0
 _SET_TIMEOUTS = text(
     "SELECT set_config('lock_timeout', '3s', true), set_config('idle_in_transaction_session_timeout', '5s', true)"
 )
+_PAUSE_HASH = "hashtextextended(name, hashtext(what) # hashfloat8(coalesce(rate, 0)))"
 
 
 class Standing(NamedTuple):
     """The pauses and seats, which a worker reads every second.
 
     Attributes:
-        pauses: The kind, stored name and rate of each active pause.
+        pauses: The kind, stored name and rate of each active pause, or None if they have not changed.
         seats: The seats that are taken, or None if the schema cannot store any.
     """
 
-    pauses: list[tuple[str, str, float | None]]
+    pauses: list[tuple[str, str, float | None]] | None
     seats: list[Seat] | None
 
 
@@ -43,22 +44,28 @@ class Seats:
         self._table, self._pauses = tables_of(store.schema).workers, store.pauses
         self._names = {"service": service, "elected": f"{service}/elected"}
         self._rows = f"{self._table.fullname} WHERE service = :elected"
+        self._digest = ""
 
     def read(self, session: Session, holder: str) -> Standing:
         """Return the pauses and the seats in one statement. The seats of `holder` count even if they have expired."""
-        pauses = seats = "NULL"
+        pauses, seats = "SELECT '' AS what, '' AS name, 0.0 AS rate WHERE false", "NULL"
         if capabilities.has(session, self._pauses.table, "UPDATE", per_job=True):
-            pauses = f"(SELECT json_agg(json_build_array(what, name, rate)) FROM ({self._pauses.of_service()}) p)"
+            pauses = self._pauses.of_service()
         if capabilities.has(session, self._table, "SELECT, INSERT, UPDATE, DELETE", per_job=True):
-            taken = f"status->>'holder' = :holder OR NOT {_is_vacant(TERM_IF_CLOSED)}"
-            seats = f"(SELECT coalesce(json_agg(status), '[]') FROM {self._rows} AND ({taken}))"
+            is_taken = f"status->>'holder' = :holder OR NOT {_is_vacant(TERM_IF_CLOSED)}"
+            seats = f"(SELECT coalesce(json_agg(status), '[]') FROM {self._rows} AND ({is_taken}))"
+        query = f"""
+            SELECT digest, {seats}, CASE WHEN digest <> :digest THEN (
+                SELECT coalesce(json_agg(json_build_array(what, name, rate)), '[]') FROM ({pauses}) p
+            ) END FROM (SELECT concat(count(*), ':', sum({_PAUSE_HASH})) AS digest FROM ({pauses}) p) known"""
         try:
-            row = session.execute(text(f"SELECT {pauses}, {seats}"), self._names | {"holder": holder}).one()
+            values = self._names | {"holder": holder, "digest": self._digest}
+            self._digest, taken, changed = session.execute(text(query), values).one()
         except Exception:
             if not session.connection().invalidated:
                 capabilities.forget(session)
             raise
-        return Standing(list(map(tuple, row[0] or ())), None if row[1] is None else list(map(_load, row[1])))
+        return Standing(changed and list(map(tuple, changed)), taken and list(map(_load, taken)))
 
     def lock(self, session: Session, holder: str, *, is_starting: bool) -> list[Seat]:
         """Exclude other candidates until the transaction ends, delete the expired seats and return the others.

@@ -168,13 +168,13 @@ class Waiters:
                     )
                 ) ranked WHERE is_other AND place <= room
             )) AND {IS_WAITER} FOR UPDATE SKIP LOCKED"""
-        statement = f"""WITH pauses AS MATERIALIZED ({pauses.of_service("%(service)s")}), free AS MATERIALIZED (
+        statement = f"""WITH free AS MATERIALIZED (
                 SELECT name, capacity - ({self._count_holders("n.name")}) AS room
                 FROM unnest(%(names)s::text[], %(capacities)s::int[]) AS n (name, capacity)
             ), line AS MATERIALIZED (
                 SELECT name, room, w.* FROM free CROSS JOIN LATERAL (
                     SELECT id, queue, created_at,
-                        EXISTS (SELECT FROM pauses p WHERE p.rate IS NULL AND {pauses.match("p", "i")}) AS is_paused
+                        {pauses.matches("i", "%(service)s", "p.rate IS NULL")} AS is_paused
                     FROM {self._inbox} i WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || name OFFSET 0
                 ) w WHERE room > 0
             ), woken AS ({self._wake_rows(chosen)}) SELECT count(*) FROM woken"""

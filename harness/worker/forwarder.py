@@ -2,6 +2,8 @@
 
 import logging
 import time
+from collections import Counter, defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -12,7 +14,7 @@ from sqlalchemy import Row
 
 from harness.brokers.messages import BrokerMessage, build_delivery, is_redis, mark_released
 from harness.brokers.outbox import EVENT, publish_stored
-from harness.brokers.publisher import is_rejection
+from harness.brokers.publisher import connect, is_rejection
 from harness.canvas.publishing import AMBIGUOUS_ERRORS, PERMANENT_ERRORS
 from harness.core.failure import Kind, classify
 from harness.core.outcome import Dead
@@ -45,6 +47,8 @@ class Forwarder:
         settings = harness.settings
         self._outbox = Outbox(settings.schema_name, settings.service, highest_first=not is_redis(harness.app.conf))
         self._connection: Any = None
+        #: The queues that have accepted nothing since they last failed.
+        self._failing: set[str] = set()
 
     def __call__(self) -> int:
         """Publish one batch and return its size, or a full batch's if more may be due.
@@ -62,12 +66,14 @@ class Forwarder:
         published: list[int] = []
         undeliverable: list[tuple[Row[Any], Exception]] = []
         outage: Exception | None = None
+        #: The rows that the broker did not accept, by queue.
+        failing: dict[str, list[int]] = defaultdict(list)
         with self.harness.database.begin("outbox") as session:
             rows = self._outbox.lock_due(session, self.harness.settings.relay_batch)
             size, deadline = len(rows), time.monotonic() + BATCH_TIMEOUT
             served: set[int] = set()
             for row in rows:
-                if row.share in served and time.monotonic() > deadline:
+                if (row.share in served or row.queue in failing) and time.monotonic() > deadline:
                     self._outbox.progress.rewind()
                     size = self.harness.settings.relay_batch
                     break
@@ -76,6 +82,8 @@ class Forwarder:
                     rejection = self._publish(row)
                 except Exception as error:
                     outage = error
+                    if self._connection is not None:
+                        failing[row.queue].append(row.id)
                     self.close()
                     # Step over this row next time, in case it is what breaks the connection.
                     self._outbox.postpone(session, row.id, REFUSED_DELAY, _describe(error), rejected=False)
@@ -83,10 +91,12 @@ class Forwarder:
                 if rejection is None:
                     published.append(row.id)
                 else:
+                    failing[row.queue].append(row.id)
                     self._outbox.postpone(session, row.id, UNROUTABLE_DELAY, _describe(rejection), rejected=True)
                     if row.dispatches + 1 >= MAX_REJECTIONS:
                         undeliverable.append((row, rejection))
             self._outbox.delete(session, published)
+        self._suspend_failing(rows, failing, set(published))
         for row, rejection in undeliverable:
             if row.task != EVENT:
                 self._dead_letter(row, rejection)
@@ -95,6 +105,15 @@ class Forwarder:
         if outage:
             raise outage
         return size
+
+    def _suspend_failing(self, rows: Sequence[Row[Any]], failing: dict[str, list[int]], published: set[int]) -> None:
+        """Pass over the queues that have accepted nothing in two batches running, so that others get their turn."""
+        working = {row.queue for row in rows if row.id in published}
+        sizes = Counter(row.queue for row in rows)
+        for queue in failing.keys() & self._failing - working:
+            if sizes[queue] > 1 or self._outbox.has_more:
+                self._outbox.progress.lanes.suspend(failing[queue], REFUSED_DELAY)
+        self._failing = (self._failing | failing.keys()) - working
 
     def close(self) -> None:
         """Drop the broker connection. The next message opens a new one."""
@@ -106,8 +125,7 @@ class Forwarder:
     def _publish(self, row: Row[Any]) -> Exception | None:
         """Publish a row. Return the error if this message is rejected, and raise it if the broker is unavailable."""
         if self._connection is None:
-            self._connection = self.harness.app.connection_for_write()
-            self._connection.ensure_connection(max_retries=len(self._connection.alt) or 1, interval_start=0, timeout=5)
+            self._connection = connect(self.harness.app)
         producer = Producer(self._connection.default_channel, auto_declare=False)
         message = load_message(row)
         if row.relay_error == RELEASED:

@@ -76,7 +76,8 @@ class Poller:
         try:
             with self.harness.shared.turn(urgent=True):
                 standing = self.candidate.read()
-                KNOWN.update(standing.pauses)
+                if standing.pauses is not None:
+                    KNOWN.update(standing.pauses)
                 self.candidate.follow(standing.seats, is_starting=is_starting)
         except Exception as error:
             self._failures += 1

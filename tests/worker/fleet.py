@@ -2,12 +2,14 @@
 
 import json
 import os
+from unittest.mock import Mock
 
 from celery import Celery, signals
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.orm import Session, sessionmaker
 
 from harness import Harness, Job, Limit, Permanent, RetryLater
+from harness.brokers import publisher
 from harness.relay import Relay
 from tests.rigs.apps.adapters import configure_adapter, get_adapter
 
@@ -89,4 +91,4 @@ if "crashing_relay" in VARIATIONS:
 
 
 if "relay_without_broker" in VARIATIONS:
-    app.conf.broker_write_url = f"redis+socket://{os.devnull}"
+    publisher.connect = Mock(side_effect=ConnectionRefusedError)

@@ -5,17 +5,19 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from sqlalchemy import event
+from sqlalchemy import event, text
 
-from harness.relay import Relay
-from harness.store import lane_search
+from harness import relay as relay_module
+from harness.relay import Relay, Unroutable
+from harness.store import lane_search, pauses
 from harness.store.leases import Caps
 from tests.delivery.ordering.lane import Lane
+from tests.rigs.publishing import row_by_row
 from tests.rigs.workers import until
 
 ROWS = """
@@ -103,6 +105,122 @@ def test_job_with_thousands_of_due_tenants_does_not_hold_up_another(lane: Lane, 
     for _ in range(10):
         relay.step()
     assert "other1" in lane.sent
+
+
+@pytest.mark.parametrize("other", ["s/a", "s/c"])
+@pytest.mark.parametrize("has_newest_index", [True, False])
+def test_job_is_found_between_the_pages_of_a_limited_jobs_tenants(
+    lane: Lane, monkeypatch: pytest.MonkeyPatch, other: str, has_newest_index: bool
+) -> None:
+    monkeypatch.setattr(lane_search, "PAGE", 20)
+    if not has_newest_index:
+        lane.all("DROP INDEX core.inbox_routes_idx")
+    monkeypatch.setattr(lane.store.inbox.dispatch, "indexes", lane_search.LaneIndexes(lane.store.inbox.table))
+    add(lane, "many", 1000, tenants=1000, consumer="s/b", due_in="-3 hours")
+    relay = lane.make_relay(caps=lambda: Caps({"s/b": 1}))
+    relay.step()
+    add(lane, "other", 1, consumer=other, due_in="-2 hours")
+    for _ in range(3):
+        relay.cursor.progress.rewind()
+        relay.step()
+    assert "other1" in lane.sent
+
+
+def test_lanes_that_were_emptied_elsewhere_are_not_tried_one_by_one(lane: Lane) -> None:
+    add(lane, "cancelled", 500, tenants=500)
+    relay = lane.make_relay(caps=lambda: Caps({"s/t": 1}))
+    relay.step()
+    lane.all("DELETE FROM core.inbox")
+    relay.step()
+    add(lane, "late", 1, due_in="-1 s")
+    for _ in range(lane_search.FRUITLESS_RUN + 1):
+        relay.cursor.progress.rests.clear()
+        relay.step()
+    assert "late1" in lane.sent
+
+
+def make_failing_relay(lane: Lane, error: Exception, fails: Any) -> Relay:
+    """Return a relay whose broker accepts connections, but raises `error` for the rows that `fails` selects."""
+
+    def publish(row: Any) -> None:
+        if fails(row):
+            raise error
+        lane.sent[row.job_id] = row
+
+    relay = lane.make_relay(batch=10, connect=lambda: None)
+    relay.publish = row_by_row(publish)
+    return relay
+
+
+@pytest.mark.parametrize("error", [Unroutable("no such queue"), PermissionError("no access")], ids=repr)
+def test_urgent_backlog_for_an_unusable_queue_does_not_hold_up_others(
+    lane: Lane, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    monkeypatch.setattr(relay_module, "REFUSED_DELAY", 3600.0)
+    add(lane, "urgent", 500, tenants=50, priority=9, queue="unusable")
+    add(lane, "usual", 15)
+    relay = make_failing_relay(lane, error, lambda row: row.message.queue == "unusable")
+    for _ in range(5):
+        with suppress(PermissionError):
+            relay.step()
+    assert len(lane.sent) == 15
+    assert relay.step() == 0, "the relay sleeps"
+
+
+def test_rows_that_break_the_connection_do_not_block_their_queue(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(relay_module, "REFUSED_DELAY", 0.0)
+    monkeypatch.setattr(relay_module, "SINGLING_TIME", 3600.0)
+    add(lane, "poison", 5, due_in="-1 hour")
+    add(lane, "job", 3)
+    relay = make_failing_relay(lane, ConnectionError("reset"), lambda row: row.job_id.startswith("poison"))
+    for _ in range(5):
+        with suppress(ConnectionError):
+            relay.step()
+    assert sorted(lane.sent) == ["job1", "job2", "job3"]
+
+
+PAUSES = """
+    INSERT INTO core.pauses (service, what, name, reason, actor, rate, released_at)
+    SELECT 's', 'tenant', :mark || g, 'unpaid', 'ann', :rate, now() - interval '1 minute'
+    FROM generate_series(0, :count - 1) g
+"""
+
+
+def test_poll_does_not_read_the_pauses_of_other_tenants(lane: Lane) -> None:
+    lane.all(PAUSES, mark="paused", count=5000, rate=None)
+    lane.all("ANALYZE core.pauses")
+    add(lane, "paused", 5, tenants=5)
+    add(lane, "job", 5, tenants=5)
+    read = """SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
+        WHERE relnamespace = 'core'::regnamespace AND relname LIKE '%pauses%'"""
+    with lane.database.begin() as session:
+        before = session.scalar(text(read))
+        rows = lane.store.inbox.lease_due(session, "s", limit=100, lease=60, longest=60)
+        assert session.scalar(text(read)) - before < 100
+    assert sorted(row.job_id for row in rows) == [f"job{number}" for number in range(1, 6)]
+
+
+def test_throttles_take_turns_when_there_are_too_many_for_one_pass(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pauses, "RELEASE_TIME", 0.0)
+    lane.all(PAUSES, mark="slow", count=20, rate=1000)
+    add(lane, "slow", 20, tenants=20)
+    assert lane.relay() == []
+    for _ in range(20):
+        with lane.database.begin() as session:
+            assert lane.store.pauses.release(session, "s") == 1
+    assert len(lane.relay()) == 20
+
+
+def test_throttle_does_not_read_the_rows_of_another_pause(lane: Lane) -> None:
+    lane.all(PAUSES, mark="slow", count=1, rate=10)
+    add(lane, "unpaid", 20_000)
+    lane.all("UPDATE core.inbox SET relay_error = 'paused', leased_until = now() + interval '1 hour'")
+    lane.all("ANALYZE core.inbox")
+    read = "SELECT pg_stat_get_xact_blocks_fetched('core.inbox'::regclass)"
+    with lane.database.begin() as session:
+        before = session.scalar(text(read))
+        lane.store.pauses.release(session, "s")
+        assert session.scalar(text(read)) - before < 50
 
 
 def test_locked_rows_neither_hold_up_others_nor_keep_the_relay_awake(lane: Lane) -> None:

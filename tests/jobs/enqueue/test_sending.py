@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from harness import InvalidPayload, JobTask, UsageError
 from harness.brokers.messages import TENANT
+from harness.brokers.outbox import publish_stored
 from harness.store import counts
 from harness.store.pauses import What
 from harness.worker.forwarder import MAX_REJECTIONS, Forwarder
@@ -150,6 +151,29 @@ def test_fan_out_does_not_hold_up_a_higher_priority(live, broker_url):
     send_copies(live, 1, queue="shared", priority=high)
     forward(live)
     assert receive(live, "shared")[0].properties["priority"] == high
+
+
+@on_one_broker
+@pytest.mark.parametrize("error", [ValueError("rejected"), PermissionError("no access")], ids=repr)
+def test_urgent_backlog_for_an_unusable_queue_does_not_hold_up_another(live, monkeypatch, error):
+    def publish(app, producer, message):
+        if message.queue == "unusable":
+            raise error
+        publish_stored(app, producer, message)
+
+    monkeypatch.setattr("harness.worker.forwarder.publish_stored", publish)
+    monkeypatch.setattr("harness.worker.forwarder.REFUSED_DELAY", 3600)
+    monkeypatch.setitem(vars(live.harness), "settings", live.harness.settings.model_copy(update={"relay_batch": 3}))
+    with live.session() as session, live.harness.sending(session):
+        for _ in range(30):
+            live.app.send_task("plain", queue="unusable", priority=0)
+        live.app.send_task("plain", queue="usual", priority=1)
+        session.commit()
+    with closing(Forwarder(live.harness)) as forwarder:
+        for _ in range(3):
+            with suppress(PermissionError):
+                forwarder()
+    assert "usual" not in {row.queue for row in live.rows()}
 
 
 @on_one_broker
