@@ -13,7 +13,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks.processes import family, memory
+from benchmarks.processes import family
 from harness.admin.prune import DAY, prune
 from tests.campaigns.production.load import Load, Shape
 from tests.campaigns.production.tasks import SERVICE, TABLES, Tasks, build_tasks
@@ -129,7 +129,7 @@ class _Run:
             worker.launch()
 
     def _sample(self, done: float, throughput: float) -> None:
-        used = memory(family(worker.process.pid for worker in self.workers if worker.process))
+        used = _measure_memory(family(worker.process.pid for worker in self.workers if worker.process))
         tables = self.state.sql(TABLE_SIZE)[0][0] / 2**20
         seconds, held = time.monotonic() - self.began, self.snapshot is not None
         self.result.samples.append(Sample(seconds, done, throughput, self.load.oldest_due(), used, tables, held))
@@ -145,6 +145,15 @@ class _Run:
             if time.monotonic() - progressed > QUIET:
                 return
             time.sleep(0.2)
+
+
+def _measure_memory(pids: list[int]) -> float:
+    """Return the total RSS in MiB. PSS jumps when a fresh sidecar replaces a forked one, which shares pages."""
+    total = 0
+    for pid in pids:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            total += psutil.Process(pid).memory_info().rss
+    return total / 2**20
 
 
 def _prune(tasks: Tasks, state: State) -> int:

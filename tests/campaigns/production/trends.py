@@ -23,7 +23,7 @@ class Sample:
 TITLES = {
     "throughput": "Throughput, jobs per second",
     "oldest_due": "Oldest due job, seconds",
-    "memory": "Memory of all workers, PSS MiB",
+    "memory": "Memory of all workers, RSS MiB",
     "tables": "Inbox and fences with their indexes, MiB",
 }
 #: The parts of a run that are compared, as shares of its jobs. The fan-out precedes the first, and the snapshot lies
@@ -33,12 +33,16 @@ SNAPSHOT = (0.4, 0.55)
 
 
 def compare(samples: Sequence[Sample]) -> dict[str, tuple[float, float]]:
-    """Return each measure's median early and late in the run."""
+    """Return each measure's typical value early and late in the run."""
 
-    def median(name: str, part: tuple[float, float]) -> float:
-        return statistics.median(getattr(sample, name) for sample in samples if part[0] <= sample.done <= part[1])
+    def summarize(name: str, part: tuple[float, float]) -> float:
+        values = [getattr(sample, name) for sample in samples if part[0] <= sample.done <= part[1]]
+        # After a kill, the oldest job waits for a lease to expire. On a fast machine that is half of the time.
+        return float(statistics.quantiles(values)[0] if name == "oldest_due" else statistics.median(values))
 
-    return {name: (median(name, AFTER_SNAPSHOT if name == "tables" else EARLY), median(name, LATE)) for name in TITLES}
+    return {
+        name: (summarize(name, AFTER_SNAPSHOT if name == "tables" else EARLY), summarize(name, LATE)) for name in TITLES
+    }
 
 
 def worsened(samples: Sequence[Sample]) -> list[str]:
