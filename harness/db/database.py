@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from harness.core.failpoints import failpoint
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
-from harness.db.direct import DirectSql, first_row, read_timeouts
+from harness.db.direct import DirectSql, read_timeouts
 from harness.db.drivers import confirm_replication, confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
 from harness.db.guard import Guard
@@ -109,28 +109,48 @@ class Database:
         return raw
 
     @contextmanager
-    def connect(self, *, autocommit: bool = False, borrow: bool = False) -> Iterator[Connection]:
-        """Provide a connection for one READ COMMITTED transaction. Raises SQLAlchemy's errors.
+    def connect_in_autocommit_mode(self) -> Iterator[Connection]:
+        """Provide one of the pool's connections, which sends neither BEGIN nor COMMIT. Raises SQLAlchemy's errors."""
+        with self.engine.connect() as connection:
+            raw: Any = connection.connection.dbapi_connection
+            raw.autocommit = True
+            try:
+                yield connection
+            except Exception as error:
+                if sqlstate(error) == READ_ONLY:  # it leads to a former primary
+                    connection.invalidate()
+                raise
+            finally:
+                if is_lost(raw):
+                    connection.invalidate()
+                else:
+                    raw.autocommit = False
 
-        Args:
-            autocommit: Send neither BEGIN nor COMMIT, so that a statement costs one round trip.
-            borrow: Prefer the application's idle connection. With `autocommit`, use it only through `DirectSql`.
-        """
-        with self.lender.lend(autocommit=autocommit) if borrow and self.lender else nullcontext() as lent:
+    @contextmanager
+    def _connect_directly(self) -> Iterator[DirectSql]:
+        with self.lender.lend(autocommit=True) if self.lender else nullcontext() as lent:
             if lent is not None:
-                yield lent
+                yield DirectSql(lent, self.engine, lambda: StoreSession(lent.connect(self.engine)))
+                return
+        with self.connect_in_autocommit_mode() as connection:
+            yield DirectSql(connection.connection.dbapi_connection, self.engine, lambda: StoreSession(connection))
+
+    @contextmanager
+    def _connect(self, *, borrow: bool) -> Iterator[Connection]:
+        with self.lender.lend(autocommit=False) if borrow and self.lender else nullcontext() as lent:
+            if lent is not None:
+                with lent.connect(self.engine) as connection:
+                    yield connection
                 return
         with self.engine.connect() as connection:
-            is_own = self.test_connection is None and not autocommit
-            if is_own and connection.dialect.default_isolation_level != OWN_ISOLATION:
+            if self.test_connection is None and connection.dialect.default_isolation_level != OWN_ISOLATION:
                 connection.execution_options(isolation_level=OWN_ISOLATION)  # part of BEGIN: no extra round trip
-            with _in_autocommit_mode(connection) if autocommit else nullcontext():
-                yield connection
+            yield connection
 
     def execute_autocommit(self, sql: str, parameters: dict[str, Any]) -> None:
         """Run `sql` outside a transaction, in one round trip. Raises SQLAlchemy's errors."""
-        with self.connect(autocommit=True, borrow=True) as connection:
-            first_row(connection, sql, parameters)
+        with self._connect_directly() as direct:
+            direct.first_row(sql, parameters)
 
     @contextmanager
     def begin(self, name: str = "", job_id: str = "") -> Iterator[Session]:
@@ -146,7 +166,7 @@ class Database:
         failpoint(f"before {name}", job_id)
         with (
             _detect_outage(),
-            self.connect(borrow=bool(name)) as connection,
+            self._connect(borrow=bool(name)) as connection,
             (StoreSession if name else Session)(connection, expire_on_commit=False) as session,
             session.begin(),
         ):
@@ -166,10 +186,8 @@ class Database:
             return
         failpoint(f"before {name}", job_id)
         failpoint(f"{name} written", job_id)  # the last moment at which nothing is committed
-        with _detect_outage(), self.connect(autocommit=True, borrow=True) as connection:
-            raw = connection.connection.dbapi_connection
-            with confirm_replication(raw):
-                yield DirectSql(raw, self.engine, lambda: StoreSession(connection))
+        with _detect_outage(), self._connect_directly() as sql, confirm_replication(sql.raw):
+            yield sql
         failpoint(f"{name} committed", job_id)
 
 
@@ -183,23 +201,6 @@ def _detect_outage() -> Iterator[None]:
         if is_unavailable(error) or sqlstate(error) in RETRYABLE_SQLSTATES:
             raise DatabaseUnavailable(str(error.orig or error)) from error
         raise
-
-
-@contextmanager
-def _in_autocommit_mode(connection: Connection) -> Iterator[None]:
-    raw: Any = connection.connection.dbapi_connection
-    raw.autocommit = True
-    try:
-        yield
-    except Exception as error:
-        if sqlstate(error) == READ_ONLY:  # it leads to a former primary
-            connection.invalidate()
-        raise
-    finally:
-        if is_lost(raw):
-            connection.invalidate()
-        else:
-            raw.autocommit = False
 
 
 def call_reconnecting(operation: Callable[[], T]) -> T:

@@ -11,7 +11,7 @@ from typing import Any
 
 from psycopg2.extensions import connection as PgConnection
 from psycopg2.extensions import cursor as PgCursor
-from sqlalchemy import Connection, Engine, QueuePool, event
+from sqlalchemy import Engine, QueuePool, event
 
 from harness.db import batching
 from harness.db.app_sessions import AppSessions
@@ -92,8 +92,8 @@ class Lender(ABC):
             self._setup = f'SET TRANSACTION ISOLATION LEVEL {OWN_ISOLATION}; SET LOCAL ROLE U&"{escaped}"; {restored}'
 
     @contextmanager
-    def lend(self, *, autocommit: bool) -> Iterator[Connection | None]:
-        """Yield the application's connection with the harness's dialect, or None if it is not available."""
+    def lend(self, *, autocommit: bool) -> Iterator[LentConnection | None]:
+        """Yield the application's connection, or None if it is not available."""
         is_enabled = getattr(self._thread, "is_enabled", False) and self._setup
         if not is_enabled or CURRENT.get() is not None or time.monotonic() < self._paused_until:
             yield None
@@ -105,8 +105,7 @@ class Lender(ABC):
                 return
             before, raw.autocommit = raw.autocommit, True
             try:
-                with LentConnection(raw, self._setup, autocommit=autocommit).connect(self.database.engine) as lent:
-                    yield lent
+                yield LentConnection(raw, self._setup, autocommit=autocommit)
             except Exception as error:
                 if READ_ONLY in map(sqlstate, causes(error)):
                     self._paused_until = time.monotonic() + READ_ONLY_PAUSE

@@ -44,14 +44,14 @@ class SharedConnection:
 @contextmanager
 def autocommit(database: Database) -> Iterator[Session]:
     """Yield a session that sends neither BEGIN nor COMMIT, so that a statement costs one round trip."""
-    with database.connect(autocommit=True) as connection, StoreSession(connection) as session:
+    with database.connect_in_autocommit_mode() as connection, StoreSession(connection) as session:
         yield session
 
 
 @contextmanager
 def autocommit_cursor(database: Database) -> Iterator[Any]:
     """Like `autocommit`, but yield the driver's cursor, which is faster and raises the driver's errors."""
-    with database.connect(autocommit=True) as connection, closing(connection.connection.cursor()) as cursor:
+    with database.connect_in_autocommit_mode() as connection, closing(connection.connection.cursor()) as cursor:
         yield cursor
 
 
