@@ -236,6 +236,9 @@ def test_relay_loses_no_rows_when_server_is_killed(
     publish: Callable[..., Publisher], own_redis: Valkey, lane: Lane
 ) -> None:
     """The server is killed three times while the relay publishes 3,000 rows."""
+    own_redis.kill()
+    own_redis.fsync = True  # otherwise it postpones writing its log while the disk is busy, and a kill loses messages
+    own_redis.start()
     jobs = [f"job {number:04}" for number in range(3000)]
     lane.put(*jobs, key=None)
     relay, stop = lane.make_relay(poll=0.05), threading.Event()
