@@ -131,13 +131,10 @@ class Pipe:
     def read(self) -> Iterator[Any]:
         """Yield all available lines."""
         rest = b""
-        while True:
-            try:
-                read = os.read(self.reader, 1 << 20)
-            except BlockingIOError:
-                return
-            *lines, rest = (rest + read).split(b"\n")
-            yield from map(json.loads, lines)
+        with open(self.reader, "rb", buffering=0, closefd=False) as stream:  # eventlet's os.read would wait
+            while read := stream.read(1 << 16):
+                *lines, rest = (rest + read).split(b"\n")
+                yield from map(json.loads, lines)
 
     def close(self) -> None:
         os.close(self.reader)

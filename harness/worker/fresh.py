@@ -87,10 +87,12 @@ class Launcher:
 def describe(harness: Runtime) -> dict[str, Any]:
     """Return the facts about an app that a sidecar depends on, by the name under which a difference is logged."""
     settings, conf, engine = harness.settings, harness.app.conf, harness.database.engine
+    hooks: list[Any] = [engine.dialect.dispatch.do_connect, engine.pool.dispatch.connect]
     subscribers = [each for each in harness.events._subscribers if not isinstance(each, EventCounter)]
     return {
         "settings": {name: _outline(getattr(settings, name)) for name in type(settings).model_fields},
-        "database": (harness.database_url, len(engine.dialect.dispatch.do_connect), len(engine.pool.dispatch.connect)),
+        "database": harness.database_url,
+        "connection hooks": [len(each.listeners) for each in hooks],
         "broker": _outline([conf.broker_write_url, conf.broker_use_ssl, conf.broker_transport_options]),
         "serializers": sorted(registry.name_to_type),
         "tasks": sorted(harness.app.tasks),
