@@ -256,7 +256,7 @@ NOT_BUGS: list[Callable[[], Any]] = [
     # Errors in evaluated input or inside a library.
     lambda: eval("unknown_name"),
     lambda: exec(compile("unknown_name", __file__, "exec"), {}),
-    lambda: sorted([1], key=takes_one, reverse=None),  # type: ignore[call-overload]
+    lambda: sorted(None, key=takes_one),  # type: ignore[call-overload]
     lambda: Thread(target=takes_one).run(),
     fails_while_handling_bug,
 ]

@@ -18,6 +18,7 @@ from tests.rigs.servers import end_on_sigterm
 CACHE = ROOT / ".venv-compat"
 TEST_TOOLS = (
     "asyncpg",
+    "celery-once",
     "django",
     "eventlet",
     "flask-sqlalchemy",
@@ -30,6 +31,8 @@ TEST_TOOLS = (
     "psycopg[binary,pool]",
     "pytest-timeout",
     "rich",
+    "wrapt",
+    "zope.sqlalchemy",
 )
 SHORT = (
     "tests/compat/versions",
