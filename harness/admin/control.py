@@ -77,12 +77,12 @@ class Controls(Runtime):
     ) -> Cancellation | None:
         """Cancel a waiting or running job. It becomes a `revoked` dead letter, which can be replayed.
 
-        The cancellation commits by itself, whatever becomes of the caller's transaction.
+        The cancellation commits immediately, independently of the caller's transaction.
 
         Args:
             job_id, tenant, task: As for `status`.
-            actor: Who cancelled the job, for the dead letter and the audit log.
-            reason: Why.
+            actor: The name of the user or system, for the dead letter and the audit log.
+            reason: The explanation, recorded with `actor`.
 
         Returns:
             "cancelled" if nothing past the job's last checkpoint will commit, "requested" if it is running and cannot

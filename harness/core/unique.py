@@ -22,7 +22,7 @@ class Unique:
             None exempts the job. Defaults to all of the arguments. Keys are scoped by task and tenant.
         debounce: Seconds, or a timedelta, for which no job of the key must have arrived before one starts.
         max_wait: The longest time for which new arrivals can postpone the start. Defaults to ten times `debounce`.
-        while_running: What becomes of a job that arrives while its key is running: `"wait"` runs it afterwards, and
+        while_running: The handling of a job that arrives while its key is running: `"wait"` runs it afterwards, and
             `"skip"` drops it.
 
     Raises:

@@ -239,7 +239,7 @@ class Job:
         Args:
             done: The amount of work that is finished.
             total: The whole amount, if it is known.
-            message: What the job is doing. Truncated to 1,000 bytes.
+            message: A description of the current step. Truncated to 1,000 bytes.
 
         Returns:
             A value that an async handler may await, but need not.

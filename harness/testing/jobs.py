@@ -157,7 +157,7 @@ class Jobs(Assertions):
             yield
 
     def merged_into(self, job_id: str) -> str | None:
-        """Find the job that stands in for a merged one.
+        """Find the job that a unique job was merged into.
 
         Args:
             job_id: The ID under which a unique job was sent.
@@ -259,7 +259,7 @@ class Jobs(Assertions):
         """Cancel the next job with `status=True` that reports this much progress, while it runs.
 
         Args:
-            done: The least value of the first argument of `job.progress()` at which it raises `Cancelled`.
+            done: The threshold. `job.progress()` raises `Cancelled` once its `done` reaches it.
         """
         self._statuses.threshold = done
 
